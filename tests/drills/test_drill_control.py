@@ -38,6 +38,7 @@ def test_ctrl_c_resumes_frozen_node_and_writes_partial_report(
     eventually(lambda: drill_leftovers(procfile_cluster.cluster.nodes[0]) == ([], []), 30, "a clean cluster")
 
 
+@pytest.mark.long
 def test_read_storm_removes_its_service_when_interrupted(procfile_cluster: ProcfileCluster) -> None:
     drill = procfile_cluster.drill("read-storm", "--yes", "--short", "--readers", "2", light=True)
     assert drill.stderr is not None

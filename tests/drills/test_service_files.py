@@ -29,7 +29,7 @@ def files(tmp_path: Path) -> Path:
     return tmp_path / "files"
 
 
-@pytest.fixture(params=["node", "edge"])
+@pytest.fixture(params=[pytest.param("node", marks=pytest.mark.long), "edge"])
 def agent(request: pytest.FixtureRequest, tmp_path: Path, files: Path) -> Iterator[Node]:
     options = ["--services-dir", str(files), "--checks-scripts"]
     with secured_cluster(tmp_path, options=options if request.param == "node" else []) as cluster:

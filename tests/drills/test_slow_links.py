@@ -106,7 +106,8 @@ def reports_lag(site, host):
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("role", ["follower", pytest.param("edge", marks=pytest.mark.long)])
+@pytest.mark.parametrize("role", ["follower", "edge"])
+@pytest.mark.long
 def test_lagging_host_acts_like_one_without_a_leader(site, role):
     host = follower_with_an_edge(site) if role == "follower" else site["n5"]
     name = next(_names)

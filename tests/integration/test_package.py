@@ -256,6 +256,7 @@ def test_installed_wheel_serves_and_resolves_with_oldest_aiohttp(installed: Path
 
 @pytest.mark.system
 @pytest.mark.timeout(600)
+@pytest.mark.long
 def test_installed_wheel_serves_and_resolves_on_newest_python(wheel: Path, tmp_path: Path) -> None:
     """This Python is from conda-forge, whose builds lack some system calls."""
     folder = new_environment(tmp_path / "env", newest_python())

@@ -83,7 +83,7 @@ def post_fork(server, worker):
     os.setuid(65534)
     assert libc.capset((ctypes.c_uint32 * 2)(0x20080522, 0), (ctypes.c_uint32 * 6)(10, 10)) == 0
 """
-IN_CI = {("gunicorn", "node"), ("gunicorn-uvicorn", "node")}
+IN_CI = {("gunicorn", "node")}
 
 
 class Application:

@@ -90,6 +90,7 @@ def test_read_sees_every_earlier_write(server: ZooKeeper, zk: KazooClient) -> No
             ]
 
 
+@pytest.mark.long
 def test_many_children_over_tls(server: ZooKeeper, zk: KazooClient, tmp_path: Path) -> None:
     addresses = [f"10.1.{number // 250}.{number % 250}" for number in range(1000)]
     zk.ensure_path("/many/web")
@@ -258,6 +259,7 @@ def test_serverset_with_chroot_and_login(server: ZooKeeper, zk: KazooClient, nod
     assert answer.endswith("31000 shard-0.prod-hello.default.svc.cluster.local.")
 
 
+@pytest.mark.long
 def test_sync_survives_kill_and_source_restart(server: ZooKeeper, zk: KazooClient, node: Node, tmp_path: Path) -> None:
     announce(zk, "/services/web/a", A)
     announce(zk, "/services/web/b", B)

@@ -107,6 +107,7 @@ def test_node_unit_restarts_after_any_exit_code() -> None:
 
 @pytest.mark.system
 @pytest.mark.timeout(240)
+@pytest.mark.long
 def test_systemd_starts_watches_and_stops_the_node(tmp_path: Path) -> None:
     with running_systemd(tmp_path, {"discovery.toml": SINGLE_NODE, "agent.env": AGENT}, "WatchdogSec=5\n") as systemd:
         systemd.run("systemctl", "start", "discovery", "discovery-agent")

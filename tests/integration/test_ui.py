@@ -417,6 +417,7 @@ def test_page_keeps_up_with_300_changes(large_page: Any, large_node: Node) -> No
     assert frame_ms < FRAME_MS_MAX
 
 
+@pytest.mark.long
 def test_hidden_tab_closes_its_watch_and_catches_up(page: Any, node: Node) -> None:
     def hide(hidden: bool) -> None:
         page.evaluate(f"""() => {{
