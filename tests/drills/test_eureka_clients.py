@@ -150,10 +150,10 @@ def test_stopped_applications_deregister_and_killed_ones_expire(site):
     for app in python + spring:
         app.stop(signal.SIGKILL)
 
-    # The first closed port hides its instance. Once most are suspect, none is hidden until its lease ends.
-    eventually(lambda: site.in_dns("billing") == site.in_dns("mail") == set(HOSTS), 20, "all killed instances")
+    # The edge sees its own port close. The machine "app" has no agent, so only the lease removes its instances.
+    eventually(lambda: site.in_dns("mail") == {"app"}, 20, "the mark of the closed port")
     eventually(lambda: not site.in_dns("billing"), 20, "the expiry of the short leases")
-    assert site.in_dns("mail") == set(HOSTS)
+    assert site.in_dns("mail") == {"app"}
     eventually(lambda: not site.in_dns("mail"), TTL_S, "the expiry of the default leases")
     site.wait_known("billing", 0)
     site.wait_known("mail", 0)
