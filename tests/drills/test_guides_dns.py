@@ -75,3 +75,8 @@ def test_clients_guide(host: str, tmp_path: Path, require_tool) -> None:
             operator.run("sed -i s/https:/http:/ prometheus-http-sd.yml")
         operator.run(f"{prometheus} --config.file=prometheus-http-sd.yml --web.listen-address=127.0.0.1:9090 &")
         operator.expect("curl http://127.0.0.1:9090/api/v1/targets", '…"__address__":"10.9.0.7:9100"…')
+
+        operator.run("discovery register web --id second --address 10.9.0.9 --ttl none")
+        operator.expect("getent hosts web | wc -l", "2")
+        operator.follow(page, "Spread the calls of glibc clients")
+        operator.expect("getent hosts web | wc -l", "1")
