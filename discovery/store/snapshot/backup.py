@@ -203,6 +203,8 @@ class Reader:
                 raise CorruptData("the file is not a discovery snapshot: its header is too long")
             return False
         name = lines[0][len(MAGIC) :][:20].decode("ascii", "replace")
+        if name.endswith("\r"):
+            raise CorruptData("the snapshot is damaged: its line endings were converted; copy it again in binary mode")
         if name not in map(str, FORMATS):
             supported = " and ".join(map(str, FORMATS))
             raise CorruptData(

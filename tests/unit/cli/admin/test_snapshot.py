@@ -144,6 +144,7 @@ def test_inspect_prints_the_header_without_a_request(cli: Cli, server: Any, data
         (lambda data: b"", "ends after 0 bytes"),
         (lambda data: data[:-40], "ends after"),
         (lambda data: data[:1000] + b"?" + data[1001:], "is damaged"),
+        (lambda data: data.replace(b"\n", b"\r\n"), "line endings were converted"),
         (lambda data: b"\x7fELF" + data, "not a discovery snapshot"),
         (lambda data: data.replace(b"snapshot 2", b"snapshot 3", 1), "format 3, this version reads 1 and 2"),
     ],
