@@ -20,7 +20,8 @@ from urllib.parse import urlsplit
 
 from discovery import limits, validation
 from discovery.cli.common import output
-from discovery.client.http import API, CONNECT_TIMEOUT_S, Body, Client, Response, Unreachable, with_query
+from discovery.client.http import API, Body, Client, Response, Unreachable, with_query
+from discovery.client.protocol import CONNECT_TIMEOUT_S
 from discovery.client.service_names import Service
 from discovery.system.host import has_address, route_source
 
