@@ -112,11 +112,20 @@ class PemFiles(NamedTuple):
                 ssl_context = refuse_services(verifying_context(cafile=ca))
             if self.cert:
                 culprit = f"{self.cert_label}{self.cert}"
-                with normalized(self.cert) as cert, normalized(self.key or self.cert) as key:
-                    ssl_context.load_cert_chain(cert, key, self.password)
+                _load_certificate(ssl_context, self.cert, self.key or self.cert, self.password)
         except OSError as error:
             raise OSError(f"{culprit}: {error.strerror or error}") from error
         return ssl_context
+
+
+def _load_certificate(
+    ssl_context: ssl.SSLContext, cert: user_files.UserPath, key: user_files.UserPath, password: str | None
+) -> None:
+    try:
+        with normalized(cert) as cert_file, normalized(key) as key_file:
+            ssl_context.load_cert_chain(cert_file, key_file, password)
+    except ssl.SSLError as error:  # for most faults of either file, OpenSSL says only "PEM lib"
+        raise OSError(f"must be a certificate in PEM format, with its private key in {key} ({error})") from error
 
 
 def _content(path: user_files.UserPath | None) -> bytes | None:

@@ -156,3 +156,12 @@ async def test_running_client_follows_its_ca_file_and_token_file(tmp_path, monke
         await send()
         ca_file.write_bytes(other.pair.cert)
         await assert_untrusted()
+
+
+@pytest.mark.parametrize("content", ["", "not PEM\n"])
+def test_unusable_client_certificate_is_explained(tmp_path, content):
+    certificate = tmp_path / "client.pem"
+    certificate.write_text(content)
+
+    with pytest.raises(OSError, match=r"client\.pem: must be a certificate in PEM format, with its private key in "):
+        client_tls.PemFiles(cert=certificate).load()
