@@ -33,10 +33,10 @@ from discovery.client.login import Login
 from discovery.client.operations import SERVER_TIMEOUT_S, KeyValue, Operations
 from discovery.client.protocol import instance_path
 from discovery.client.registration_state import Phase
-from discovery.client.runner import Runner
 from discovery.client.servers import split_servers, to_list
+from discovery.client.service_names import Service
 from discovery.client.service_state import Excluded, Selection, ServiceState, excluded
-from discovery.client.stop_signal import Guard, warn_under_uwsgi
+from discovery.client.stop_signal import Guard, exit_handlers, warn_under_uwsgi
 from discovery.client.watch_state import KeyState, WatchState
 from discovery.client.worker_file import WorkerFile
 from discovery.client.worker_state import WorkerState
@@ -56,7 +56,7 @@ LOCK_TTL_S: Final = 15.0
 GROUP_TTL_S: Final = limits.LEASE_TTL_MS_DEFAULT / 1000
 _BOOT_CLOCK: Final[int | None] = getattr(time, "CLOCK_BOOTTIME", None)
 _NOT_AWAITED: Final = "is not awaited; pass a plain function, which may start a task or set an event"
-_clients: Final[weakref.WeakSet[BaseClient]] = weakref.WeakSet()
+_clients: Final[weakref.WeakSet[BaseClient]] = weakref.WeakSet()  # those that log in
 
 
 @atexit.register  # at the import, so that it runs after the handlers that deregister
@@ -284,10 +284,13 @@ class BaseClient:
         self._servers = to_list(self.servers, learns=True, clock=clock)
         self._operations = Operations(clock, timeout_s, SERVER_TIMEOUT_S, settings.token_note, self._servers)
         self._balancer = Balancer(clock, random.random)
+        self._overdue: Service | None = None  # the last service for which an adapter has waited in vain
         self._closed = False
         if settings.login_profile is not None:
             follower.shared(settings.login_profile.absolute()).follow(self)
-        _clients.add(self)
+        if isinstance(self._token, Login):
+            _clients.add(self)
+            exit_handlers.add(_log_out_all)
         self._setup()
 
     def _setup(self) -> None:
@@ -295,9 +298,8 @@ class BaseClient:
 
     def _log_out(self) -> None:
         """Revoke the tokens of a login, with blocking I/O."""
-        if isinstance(self._token, Login):
-            with http.Client(self._servers, tls_context=self._tls_context) as transport:
-                Runner(transport).run(self._token.log_out())
+        with http.Client(self._servers, self._token, tls_context=self._tls_context) as transport:
+            transport.log_out()
 
     def _require_open(self) -> None:
         if self._closed:

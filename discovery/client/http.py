@@ -251,6 +251,17 @@ class Client:
             self.token = client_tls.read_token(self.token_file, self.token)
         return self._send(self.token, method, path, body, headers, limit_s, failover_on, read_body, route)
 
+    def log_out(self) -> None:
+        """Revoke the tokens of the client's login, if it has one."""
+
+        def perform(step: object) -> Response:
+            assert isinstance(step, Request)
+            timeout_s = step.timeout_s or self.timeout_s
+            return self._send("", step.method, step.path, step.body, step.headers, timeout_s, route=step.route)
+
+        if isinstance(self.token, Login):
+            drive(self.token.log_out(), perform)
+
     def _send(
         self, token: str, method: str, path: str, body: Body, headers: Mapping[str, str] | None, timeout_s: float,
         failover_on: frozenset[int] = FAILOVER_STATUSES, read_body: BodyReader = http.client.HTTPResponse.read,

@@ -34,6 +34,7 @@ GUNICORN: Final = "gunicorn.arbiter"
 POLL_S: Final = 0.02  # only during the drain
 CHECK_S: Final = 0.25
 WRAP_ATTEMPTS: Final = 12
+EXIT_HANDLER_S: Final = 2.0
 _EVENT_LOOPS: Final = ("asyncio", "uvloop")  # they read signals from a pipe, whatever the handler does
 
 
@@ -46,6 +47,8 @@ class _Stop:
 
 
 _stop: Final = PerProcess(_Stop).get
+exit_handlers: Final[set[Callable[[], object]]] = set()
+"""The functions that :func:`die` calls, because a process that dies of a signal skips those of ``atexit``."""
 
 
 def remaining_s() -> float | None:
@@ -67,22 +70,22 @@ class Guard:
             _wrap()
             if os.name == "posix" and signal.getsignal(signal.SIGURG) == signal.SIG_DFL:
                 signal.signal(signal.SIGURG, _wrap)
-        self._thread = threads.Thread("discovery-stop", self._run)
+        self._thread = threads.Thread("discovery-stop", self._run, then=self._pass_on_signal)
         self._thread.start(native=True)
 
     def _run(self) -> None:
+        self._keep_wrapped()
+        if _stop().deadline is not None:
+            self._state.leave()
+            self._wake()
+        while remaining_s() and self._state.phase != "closed":
+            time.sleep(POLL_S)
+
+    def _pass_on_signal(self) -> None:
         stop = _stop()
-        try:
-            self._keep_wrapped()
-            if stop.deadline is not None:
-                self._state.leave()
-                self._wake()
-            while remaining_s() and self._state.phase != "closed":
-                time.sleep(POLL_S)
-        finally:
-            stop.guards.remove(self)
-            if stop.deadline is not None and not stop.guards:
-                os.kill(os.getpid(), signal.SIGTERM)
+        stop.guards.remove(self)
+        if stop.deadline is not None and not stop.guards:
+            os.kill(os.getpid(), signal.SIGTERM)
 
     def _keep_wrapped(self) -> None:
         """Have each new handler wrapped, until the signal arrives or the guard is closed."""
@@ -147,6 +150,13 @@ class _Handler:
 
 def die(number: int) -> NoReturn:
     """End the process as the default action of a signal does. Runs in the main thread."""
+    signal.signal(number, lambda *_: None)  # a repeated signal must not cut the handlers short
+    for handler in list(exit_handlers):
+        # The interrupted code may be an event loop, or hold a lock that the handler needs.
+        has_ended = threads.NativeEvent()
+        with contextlib.suppress(RuntimeError):  # no thread can be started
+            threads.Thread("discovery-exit", handler, then=has_ended.set).start(native=True)
+            has_ended.wait(EXIT_HANDLER_S)
     signal.signal(number, signal.SIG_DFL)
     signal.raise_signal(number)
     os._exit(128 + number)  # the kernel ignores that signal in the first process of a container

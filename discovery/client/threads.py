@@ -99,7 +99,7 @@ class Thread:
         gevent = importlib.import_module("gevent")
         if native:
             gevent.get_hub()  # the first hub gets the default loop, which belongs in the application's thread
-            gevent.monkey.get_original("_thread", "start_new_thread")(self._work_with_own_hub, (gevent,))
+            gevent.monkey.get_original("_thread", "start_new_thread")(self._work, (_destroy_hub,))
         else:
             _greenlets.add(gevent.spawn(self._work))
 
@@ -115,28 +115,29 @@ class Thread:
         while not self.has_ended and time.monotonic() < deadline:
             time.sleep(_POLL_S)
 
-    def _work_with_own_hub(self, gevent: Any) -> None:
+    def _work(self, clean_up: Callable[[], object] = lambda: None) -> None:
+        self._ident = threading.get_ident()
         try:
-            self._run_and_report()
-            gevent.get_hub().destroy(destroy_loop=True)  # it has descriptors, and threads for DNS
-        finally:
-            self.has_ended = True  # only now: the interpreter must not exit while this thread switches greenlets
-
-    def _work(self) -> None:
-        try:
-            self._run_and_report()
+            if self._run_and_report():
+                clean_up()  # first, because `then` and `has_ended` may let the interpreter exit
+                self._then()
         finally:
             self.has_ended = True
 
-    def _run_and_report(self) -> None:
-        self._ident = threading.get_ident()
+    def _run_and_report(self) -> bool:
+        """Return false if this is the copy in a forked child, which has ended it."""
         try:
             self._run()
         except BaseException as error:
-            if self._pid != os.getpid():  # a forked child has ended its copy
-                return
+            if self._pid != os.getpid():
+                return False
             report_failure(self._name, error, self._on_failure)
-        self._then()
+        return True
+
+
+def _destroy_hub() -> None:
+    """Free the descriptors and DNS threads of this thread's hub. An exit during this call can corrupt the heap."""
+    sys.modules["gevent"].get_hub().destroy(destroy_loop=True)
 
 
 def _end_greenlets() -> None:

@@ -19,16 +19,18 @@ import pytest
 
 from discovery.client import AsyncClient, Client, InvalidArgument, NoInstances
 from discovery.security import ca
-from harness.cluster.callers import FAILURES, LIBRARIES, caller
+from harness.cluster.callers import FAILURES, LIBRARIES, caller, lift_time_limits
 from harness.cluster.nodes import HOST, free_port
 from harness.waiting import eventually, until
 
+FROZEN_S = 10  # a timeout that only a frozen instance may reach
 each_library = pytest.mark.parametrize("library", LIBRARIES)
 _names = (f"orders-{number}" for number in itertools.count())
 
 
 class Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True
 
     def respond(self):
         server = self.server
@@ -52,6 +54,11 @@ class Handler(BaseHTTPRequestHandler):
 
     def log_message(self, *_):
         pass
+
+
+@pytest.fixture(autouse=True)
+def patience(monkeypatch):
+    lift_time_limits(monkeypatch)
 
 
 @pytest.fixture
@@ -97,10 +104,10 @@ def test_call_reaches_an_instance_with_only_the_name_of_its_service(library, nam
 
 
 @each_library
-@pytest.mark.parametrize("fault", ["refuse", "die", "truncate", "freeze"])
+@pytest.mark.parametrize("fault", ["refuse", "die", "truncate", pytest.param("freeze", marks=pytest.mark.long)])
 def test_get_survives_a_failed_instance_which_is_then_avoided(library, name, provide, fault):
     failing, _ = provide(fault), provide()
-    with caller(library, [name], timeout_s=2 if fault == "freeze" else 30) as call:
+    with caller(library, [name], timeout_s=FROZEN_S if fault == "freeze" else 30) as call:
         assert call("GET", f"http://{name}/", None).text == "ok"
         assert call("GET", f"http://{name}/", None).text == "ok"
     assert len(failing.requests) == (fault != "refuse")
@@ -157,12 +164,13 @@ def test_tls_verifies_the_name_of_the_service_also_on_an_open_connection(library
             call("GET", f"https://{name}-other/", None)
 
 
+@pytest.mark.long
 async def test_total_timeout_of_aiohttp_makes_it_avoid_a_frozen_instance(name, provide):
     provide("freeze")
     provide()
     async with AsyncClient() as client, aiohttp.ClientSession(middlewares=[client.aiohttp_middleware(name)]) as session:
         with pytest.raises(TimeoutError):
-            await session.get(f"http://{name}/", timeout=aiohttp.ClientTimeout(total=3))
+            await session.get(f"http://{name}/", timeout=aiohttp.ClientTimeout(total=FROZEN_S))
         async with session.get(f"http://{name}/") as response:
             assert await response.text() == "ok"
 

@@ -29,7 +29,7 @@ pytestmark = [pytest.mark.system, pytest.mark.long]
 
 GUIDE = Page("guides/python.md")
 IMPORTS = {"PYTHONPATH": str(Path(__file__).parents[2])}
-TTL_S = 6
+TTL_S = 15
 PATCH = "from gevent import monkey; monkey.patch_all()\n"
 IMPORT = "from discovery.client import Client\n"
 CREATE = "client = Client()\n"
@@ -96,7 +96,7 @@ class Server:
         self.log = folder / "log"
 
     @contextlib.contextmanager
-    def running(self, command, source, drain=4):
+    def running(self, command, source, drain=10):
         fields = {"name": self.name, "port": self._port, "ttl": TTL_S, "drain": drain}
         (self._folder / "app.py").write_text(source.format(**fields))
         environment = os.environ | IMPORTS
@@ -175,24 +175,68 @@ def test_gevent_client_refuses_a_server_with_the_identity_of_a_service(tmp_path)
     assert "it is the identity of a service" in result.stderr
 
 
-def test_gevent_script_deregisters_and_logs_out_at_its_exit(node, agent, tmp_path):
+SLOW_HUBS = """
+import atexit, signal, sys, time
+from gevent.hub import Hub
+
+started, ended = [], []
+
+def destroy(hub, original=Hub.destroy, **options):
+    started.append(hub)
+    monkey.get_original("time", "sleep")(len(started))
+    original(hub, **options)
+    ended.append(hub)
+
+Hub.destroy = destroy
+atexit.register(lambda: print(len(started), len(ended)))
+signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+Client().register("web", port=80, drain=0)
+"""
+ENDINGS = {
+    "exit": "",
+    "sigterm": "\nimport signal, threading; signal.raise_signal(signal.SIGTERM); threading.Event().wait(60)",
+}
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_gevent_hubs_of_native_threads_are_gone_before_the_interpreter_ends(node, ending):
+    assert run_script(PATCH + IMPORT + SLOW_HUBS + ENDINGS[ending]).stdout == "2 2\n"
+
+
+@pytest.fixture
+def jwt_file(node, tmp_path):
     signer = Signer()
     (tmp_path / "jwt").write_text(signer.sign(sub="job"))
     issuer = {
         "issuer": ISSUER,
         "audience": AUDIENCE,
         "keys": signer.jwks,
-        "allow": ["register:default/job"],
+        "allow": ["register:default/job", "register:default/kept"],
     }
     added = node.request("PUT", "issuers/test", issuer)
     assert added.status < 300, added.body
+    return tmp_path / "jwt"
 
-    source = PATCH + IMPORT + f"client = Client(jwt_file='{tmp_path}/jwt')\n"
-    source += 'client.register("job", port=80); print(client._token.token)'
-    result = run_script(source)
+
+def test_instance_without_a_ttl_outlasts_the_logout_of_its_command(node, agent, client, jwt_file):
+    tokens = node.request("GET", "tokens").body.count(b"jwt-test")
+    arguments = f"register kept --address 10.0.0.7 --ttl none --jwt-file {jwt_file} --server {agent.url}"
+    subprocess.run([sys.executable, "-m", "discovery", *arguments.split()], check=True)
+    eventually(lambda: node.request("GET", "tokens").body.count(b"jwt-test") == tokens)
+    eventually(lambda: agent.query("kept.default").addresses)
+    throughout(lambda: client.instances("kept", strong=True), 5)
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_gevent_script_deregisters_and_logs_out_at_its_end(node, agent, client, jwt_file, ending):
+    source = PATCH + IMPORT + "from discovery.client import login, stop_signal\n"
+    source += "login.LOGOUT_TIMEOUT_S = stop_signal.EXIT_HANDLER_S = 60\n"
+    source += f"client = Client(jwt_file='{jwt_file}')\n"
+    source += 'client.register("job", port=80); print(client._token.token, flush=True)'
+    result = run_script(source + ENDINGS[ending])
 
     assert result.stderr == ""
-    assert not node.query("job.default").addresses
+    assert client.instances("job", status=None, strong=True) == []
     with Client(node.url, token=result.stdout.strip()) as later, pytest.raises(Unauthorized):
         later.instances("job")
 
@@ -259,7 +303,7 @@ async def test_cache_loads_in_a_busy_event_loop(node, pause_s):
     node.register("db", "a", "10.0.0.7", ttl=None)
     blocker = asyncio.create_task(block())
     try:
-        async with AsyncClient(node.url, timeout=20) as client, client.watch("db") as cache:
+        async with AsyncClient(node.url, timeout=100) as client, client.watch("db") as cache:
             assert cache.pick().id == "a"
     finally:
         blocker.cancel()

@@ -29,9 +29,11 @@ import requests_mock
 from requests.adapters import BaseAdapter, HTTPAdapter
 from urllib3 import Retry
 
-from discovery.client import AsyncClient, Client, Unavailable
+from discovery.client import AsyncClient, Client, InvalidArgument, Unavailable
 from discovery.security import ca
+from harness.cluster.callers import lift_time_limits
 from harness.cluster.nodes import HOST, free_port
+from harness.fakes import http_server
 from harness.waiting import until
 
 ZONE = "discovery.internal"
@@ -104,6 +106,11 @@ def hosts_file(monkeypatch):
     return names
 
 
+@pytest.fixture(autouse=True)
+def patience(monkeypatch):
+    lift_time_limits(monkeypatch)
+
+
 @pytest.fixture
 def name():
     return next(_names)
@@ -157,6 +164,7 @@ def create_session(library, **settings):
         return aiohttp.ClientSession(trust_env=True, **settings)
     if library in HTTPX:
         settings.setdefault("verify", ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))  # loading the public CAs is slow
+        settings.setdefault("timeout", 60)
         return HTTPX[library][1](**settings)
     session = requests.Session()
     if "adapter" in settings:
@@ -168,6 +176,7 @@ def create_session(library, **settings):
 
 def create_client(library, *servers, **options):
     is_async = library == "aiohttp" or library.endswith("-async")
+    options.setdefault("timeout", 60)
     return (AsyncClient if is_async else Client)(*servers, **options)
 
 
@@ -439,6 +448,58 @@ async def test_mocks_get_urls_as_the_application_wrote_them(name, secured):
         assert await outcome(session, f"http://{name}/") == f"200 {name}"
 
 
+async def test_session_keeps_its_own_choice_of_an_adapter(name, provide):
+    provider = provide()
+    with contextlib.closing(Signing()) as adapter:
+        async with application("requests", [name], get_adapter=lambda url: adapter) as session:
+            session.get(f"http://{HOST}:{provider.server_port}/a")
+            session.get(f"http://{name}/b")
+            pickle.dumps(session)
+    assert [headers.get("Signature") for _, _, headers, _ in provider.requests] == ["/a", "/b"]
+
+
+async def test_session_works_after_it_was_mocked(name, provide):
+    provide()
+    async with application("requests", [name]) as session:
+        with requests_mock.Mocker(session=session) as mocker:
+            mocker.get(f"http://{name}/", text="mocked")
+            assert await outcome(session, f"http://{name}/") == "200 mocked"
+        assert await outcome(session, f"http://{name}/") == "200 ok"
+
+
+async def test_setting_on_the_adapter_of_a_url_takes_effect(name, provide):
+    provide("busy")
+    async with application("requests", [name]) as session:
+        session.get_adapter(f"http://{name}/").max_retries = Retry(1, status_forcelist=[503])
+        assert await outcome(session, f"http://{name}/") == "RetryError"
+
+
+@pytest.mark.filterwarnings("ignore::urllib3.exceptions.InsecureRequestWarning")
+@pytest.mark.long
+async def test_concurrent_calls_keep_their_own_verification(name, provide, tls):
+    provide(tls=tls.server)
+    async with application("requests", [name], cert=tls.cert_file, trust_env=False) as session:
+        choices = [False, True, tls.ca_file] * 2
+        calls = [asyncio.to_thread(session.get, f"https://{name}/", verify=verify) for verify in choices]
+        results = await asyncio.gather(*calls, return_exceptions=True)
+    assert [type(each).__name__ for each in results] == ["Response", "SSLError", "Response"] * 2
+
+
+async def test_patch_of_the_transport_class_applies_after_a_call_to_a_service(name, provide, monkeypatch):
+    provide()
+    async with application("httpx", [name]) as session:
+        assert await outcome(session, f"http://{name}/") == "200 ok"
+        monkeypatch.setattr(httpx.HTTPTransport, "handle_request", lambda *_: httpx.Response(200, text="patched"))
+        assert await outcome(session, "http://other.test/") == "200 patched"
+
+
+def test_mount_refuses_an_httpx_whose_proxies_it_cannot_recognize(silent_registry, monkeypatch):
+    with Client(silent_registry) as client, create_session("httpx") as session:
+        monkeypatch.setattr(httpx, "HTTPTransport", lambda **_: object())
+        with pytest.raises(InvalidArgument, match="use httpx_mounts"):
+            client.mount(session)
+
+
 @pytest.mark.parametrize("duplicate", [copy.copy, copy.deepcopy, lambda session: pickle.loads(pickle.dumps(session))])
 async def test_copy_of_a_session_calls_services_with_its_settings(duplicate, name, provide):
     provide()
@@ -448,6 +509,7 @@ async def test_copy_of_a_session_calls_services_with_its_settings(duplicate, nam
             assert await outcome(other, f"http://{name}/busy") == "RetryError"
 
 
+@pytest.mark.long
 async def test_pickled_session_works_in_another_process_and_has_no_token(name, provide, node):
     provide()
     async with application("requests", [name], Client(token=node.token)) as session:
@@ -473,6 +535,7 @@ async def test_unlisted_names_that_cannot_be_balanced_are_passed_on(library, nam
                 assert await outcome(session, f"http://{host}:{port}/") == "200 ok"
 
 
+@pytest.mark.long
 @each_library
 async def test_zone_is_that_of_the_cluster(library, name, provide, node, agent):
     provide()
@@ -481,6 +544,50 @@ async def test_zone_is_that_of_the_cluster(library, name, provide, node, agent):
         with pytest.raises(FAILURES, match="not in the hosts file"):
             await result(session.get(f"http://{name}.default.svc.cluster.local/"))
         assert await outcome(session, f"http://{name}.default.svc.{ZONE}/") == "200 ok"
+
+
+@pytest.mark.parametrize(("headers", "zone"), [({"X-Registry-Zone": ZONE}, ZONE), ({}, "cluster.local")])
+async def test_zone_is_the_default_if_the_server_reports_none(headers, zone):
+    with http_server.server() as registry:
+        registry.respond_with((200, b'{"kind": "synced", "revision": 5}\n', headers))
+        async with application("requests", ["orders"], create_client("requests", registry.url)) as session:
+            with pytest.raises(FAILURES, match="no ready instance"):
+                session.get(f"http://orders.default.svc.{zone}/")
+
+
+@pytest.fixture
+def silent_registry():
+    with socket.create_server((HOST, 0)) as listener:
+        yield f"http://{HOST}:{listener.getsockname()[1]}"
+
+
+@each_library
+async def test_silent_registry_delays_one_unlisted_call(library, provide, hosts_file, silent_registry, monkeypatch):
+    port = provide(service="").server_port
+    hosts_file.update({"a.shop.svc.cluster.local", "b.shop.svc.cluster.local"})
+    async with application(library, [], create_client(library, silent_registry)) as session:
+        monkeypatch.setattr("discovery.client.adapters.router.SERVER_TIMEOUT_S", SHORT_S)
+        assert await outcome(session, f"http://a.shop.svc.cluster.local:{port}/") == "200 ok"
+        monkeypatch.setattr("discovery.client.adapters.router._POLL_S", None)  # any further wait raises
+        for host in hosts_file:
+            assert await outcome(session, f"http://{host}:{port}/") == "200 ok"
+
+
+async def test_cancelled_wait_for_a_silent_registry_is_not_repeated(provide, hosts_file, silent_registry, monkeypatch):
+    hosts_file.add("a.shop.svc.cluster.local")
+    url = f"http://a.shop.svc.cluster.local:{provide(service='').server_port}/"
+    async with application("aiohttp", [], AsyncClient(silent_registry)) as session:
+        await outcome(session, url, timeout=aiohttp.ClientTimeout(SHORT_S))
+        monkeypatch.setattr("discovery.client.adapters.router._POLL_S", None)  # any further wait raises
+        assert await outcome(session, url) == "200 ok"
+
+
+@pytest.mark.long
+async def test_silent_registry_leaves_an_unlisted_call_time_to_succeed(provide, hosts_file, silent_registry):
+    port = provide(service="").server_port
+    hosts_file.add("a.shop.svc.cluster.local")
+    async with application("aiohttp", [], AsyncClient(silent_registry), timeout=aiohttp.ClientTimeout(20)) as session:
+        assert await outcome(session, f"http://a.shop.svc.cluster.local:{port}/") == "200 ok"
 
 
 NO_PROXY = ["", "{name}", "{name}:{port}", "http://{name}", f".default.svc.{ZONE}", f"{ZONE}:{{port}}"]

@@ -32,7 +32,6 @@ _SETTINGS: Final = "discovery.settings"
 _CREDENTIALS: Final = "discovery.credentials"
 _JWT_FILE: Final = "discovery.jwt_file"
 LOGIN_WAIT_S: Final = 3.0  # for each server, before a daemon starts without a token
-LOGOUT_TIMEOUT_S: Final = 0.5
 COMPLETION_TIMEOUT_S: Final = 1.0
 
 
@@ -278,9 +277,8 @@ def _log_in(context: click.Context, settings: profile.ConnectionSettings, login:
     timeout_s = LOGIN_WAIT_S if can_wait else context.params.get("timeout_s", TIMEOUT_S)
 
     def log_out() -> None:
-        with contextlib.suppress(Unreachable), Client(shared, login.token, LOGOUT_TIMEOUT_S) as last:
-            if login.token:
-                last.send("POST", "/v1/acl/logout")
+        with Client(shared, login) as last:
+            last.log_out()
 
     context.call_on_close(log_out)
     with Client(shared, login, timeout_s) as first:

@@ -50,7 +50,7 @@ class Middleware:
         timeout_s = timeout.connect or timeout.sock_connect or timeout.sock_read
         attempt = _failed.get()
         if attempt is None or not attempt.is_repeated_by(request):
-            route = await wait_async(find_route([self._router], request.host, timeout_s))
+            route = await wait_async(find_route([self._router], request.host, _spare_s(timeout_s, timeout.total)))
             if route is None:
                 return await send(request)
             attempt = _Attempt(request, route)
@@ -67,6 +67,13 @@ class Middleware:
             attempt.error = error
             _failed.set(attempt)
             raise
+
+
+def _spare_s(timeout_s: float | None, total_s: float | None) -> float | None:
+    """Return how long to wait for the registry, so that a request to a host that is no service has time left."""
+    if not total_s:
+        return timeout_s
+    return min(timeout_s or total_s, total_s / 2)
 
 
 async def _balance(

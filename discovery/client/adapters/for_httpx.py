@@ -1,7 +1,7 @@
 """The adapter for httpx and httpx2, blocking and asyncio. It imports neither, and uses the one of each request.
 
 httpx has no public way to reach the transports of an existing client. :func:`mount` therefore uses private attributes,
-all in :class:`_TransportForUrl`. :func:`mounts` uses none, but cannot see the client's settings.
+which it checks first. :func:`mounts` uses none, but cannot see the client's settings.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import copy
 import functools
+import inspect
 import itertools
 import sys
 import urllib.request
@@ -33,11 +34,23 @@ def library_of(value: object, class_name: str) -> Any:
 
 def mount(session: Any, router: Router) -> None:
     """Make a client of httpx call services with its own transports."""
-    if not (hasattr(session, "_transport_for_url") and hasattr(session, "_transport")):
+    if not _has_known_internals(session):
         raise InvalidArgument("mount does not support this version of httpx; use httpx_mounts")
     if not isinstance(session._transport_for_url, _TransportForUrl):
         session._transport_for_url = _TransportForUrl(session)
     session._transport_for_url.routers.insert(0, router)
+
+
+def _has_known_internals(session: Any) -> bool:
+    if not hasattr(session, "_transport_for_url") or not hasattr(session, "_transport"):
+        return False
+    httpx = library_of(session, "Client") or library_of(session, "AsyncClient")
+    sample = httpx.HTTPTransport(proxy="http://localhost", verify=False)  # it sends nothing, and loading CAs is slow
+    return _is_proxy(sample)
+
+
+def _is_proxy(transport: object) -> bool:
+    return hasattr(getattr(transport, "_pool", None), "_proxy_url")
 
 
 class _TransportForUrl:
@@ -52,8 +65,8 @@ class _TransportForUrl:
         routers = [router for router in self.routers if router.may_serve(url.host)]
         if not routers:
             return usual
-        is_proxy = hasattr(getattr(usual, "_pool", None), "_proxy_url")
-        return _ServiceTransport(routers, usual, self._session._transport if is_proxy else usual)
+        direct = self._session._transport if _is_proxy(usual) else usual
+        return _ServiceTransport(routers, usual, direct)
 
 
 def mounts(router: Router, options: Mapping[str, Any], *, is_async: bool) -> dict[str, Any]:
@@ -149,9 +162,17 @@ class _ServiceTransport:
 
     def _add_lower_part(self, kind: type[object], method: str, send: Callable[..., Any]) -> None:
         for transport in layers.transports(self._direct, kind, method):
-            original = getattr(transport, method)
+            original = vars(transport).get(method) or functools.partial(_call_class, transport, method)
             if getattr(original, "func", None) is not send:
                 setattr(transport, method, functools.partial(send, original))
+
+
+def _call_class(transport: object, method: str, request: Any) -> Any:
+    """Call the method that a transport's class has now. Tracers and mocks replace it at any time."""
+    function = inspect.getattr_static(type(transport), method)
+    if hasattr(function, "__get__"):  # a Mock does not get the transport
+        function = function.__get__(transport, type(transport))
+    return function(request)
 
 
 def _send(original: Callable[[Any], Any], request: Any) -> Any:

@@ -29,9 +29,14 @@ _FAILURES: Final = (exceptions.TimeoutError, exceptions.ProtocolError, exception
 
 def mount(session: requests.Session, router: Router) -> None:
     """Extend the session's choice of an adapter, so that it does not matter which ones are mounted, or when."""
-    previous = session.get_adapter
-    earlier = previous.mounts if isinstance(previous, _GetAdapter) else []
-    vars(session)["get_adapter"] = _GetAdapter(session, [_Mount(router, uuid.uuid4().hex), *earlier])
+    mounts = [_Mount(router, uuid.uuid4().hex)]
+    patch = vars(session).get("get_adapter")
+    earlier = getattr(patch, "__self__", None)
+    if isinstance(earlier, _Chooser):
+        mounts += earlier.mounts
+        patch = earlier.patch
+    # It must be a bound method, because requests-mock binds any other callable to the session when it restores it.
+    vars(session)["get_adapter"] = _Chooser(session, mounts, patch).get_adapter
     # Copies and pickles of a session have only the attributes in this list.
     vars(session)["__attrs__"] = [*type(session).__attrs__, "__attrs__", "get_adapter"]
 
@@ -70,15 +75,27 @@ def _shared_client(kind: Any, servers: tuple[str, ...], namespace: str) -> Any:
     return kind(servers, namespace=namespace)
 
 
-class _GetAdapter:
-    """The method ``get_adapter`` of a session that calls services."""
+class _Chooser:
+    """The choice of an adapter in a session that calls services.
 
-    def __init__(self, session: requests.Session, mounts: Sequence[_Mount]) -> None:
+    Attributes:
+        patch: the ``get_adapter`` that the application had set on the session, if any.
+    """
+
+    def __init__(
+        self, session: requests.Session, mounts: Sequence[_Mount], patch: Callable[[str], BaseAdapter] | None
+    ) -> None:
         self.mounts = mounts
+        self.patch = patch
         self._session = session
 
-    def __call__(self, url: str) -> BaseAdapter:
-        adapter = type(self._session).get_adapter(self._session, url)
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"patch": None}  # requests does not pickle it either
+
+    def get_adapter(self, url: str) -> BaseAdapter:
+        """Return the application's adapter, which is wrapped if the URL may be that of a service."""
+        usual = self.patch or functools.partial(type(self._session).get_adapter, self._session)
+        adapter = usual(url)
         routers = [mount.router for mount in self.mounts if mount.router.may_serve(_host(url))]
         if not routers:
             return adapter
@@ -86,15 +103,23 @@ class _GetAdapter:
 
 
 class _ServiceAdapter(BaseAdapter):
-    """The upper part of the adapter (see :mod:`.layers`)."""
+    """The upper part of the adapter (see :mod:`.layers`). It has the attributes of the application's adapter."""
+
+    _adapter: BaseAdapter
+    _routers: Sequence[Router]
 
     def __init__(self, adapter: BaseAdapter, routers: Sequence[Router]) -> None:
         super().__init__()
-        self._adapter = adapter
-        self._routers = routers
+        vars(self).update(_adapter=adapter, _routers=routers)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(object.__getattribute__(self, "_adapter"), name)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        if name in ("send", "close"):  # a wrapper of one would call itself through the application's adapter
+            vars(self)[name] = value
+        else:
+            setattr(self._adapter, name, value)
 
     def send(self, request: requests.PreparedRequest, **options: Any) -> requests.Response:  # type: ignore[override]
         """Send a request with the application's adapter."""
@@ -228,7 +253,7 @@ class _ServicePool:
         call.may_repeat = method in IDEMPOTENT and isinstance(options.get("body"), bytes | str | None)
         while True:
             pool = self._pool_of(call)
-            vars(pool).update(vars(self))
+            vars(pool).update(vars(self))  # calls with another `verify` or `cert` have another pool
             pool.conn_kw.update(self.conn_kw)
             try:
                 return pool.urlopen(method, url, retries=False, **options)

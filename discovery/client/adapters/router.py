@@ -25,6 +25,7 @@ class _Client(Protocol):
     namespace: str
     _balancer: Balancer
     _operations: Operations
+    _overdue: Service | None
 
     @property
     def servers(self) -> Sequence[str]: ...
@@ -76,15 +77,29 @@ class Router:
         for source in (*self.listed.values(), service):
             if self.zone:
                 break
-            state = yield from self._load(source, deadline, errors.DiscoveryError)
+            state = yield from self._probe(source, deadline)
             if _has_contents(state):
                 self.zone = state.zone or hosts.DEFAULT_ZONE
         if zone != self.zone:
             return False
         if service in self.listed.values():
             return True
-        state = yield from self._load(service, deadline, errors.DiscoveryError)
+        state = yield from self._probe(service, deadline)
         return bool(state.current.select((), None).groups)
+
+    def _probe(self, service: Service, deadline: float) -> Waiting[CacheState]:
+        """Return a cache for a request that can do without it. Once a wait was in vain, later requests do not wait."""
+        overdue = self.client._overdue
+        if overdue is not None and not _has_answer(self._peek(overdue)):
+            return self._peek(service)
+        try:
+            return (yield from self._load(service, deadline, errors.DiscoveryError))
+        finally:  # also if the caller has given up
+            if not _has_answer(self._peek(service)):
+                self.client._overdue = service
+
+    def _peek(self, service: Service) -> CacheState:
+        return self.client._cache(service)._followed(deadline=base.clock())
 
     def start_call(self, service: Service, timeout_s: float | None) -> Waiting[Call]:
         """Choose the first instance for a request. Raises DiscoveryError."""
@@ -158,6 +173,8 @@ async def wait_async(waiting: Waiting[T]) -> T:
             await asyncio.sleep(_POLL_S)
     except StopIteration as end:
         return cast(T, end.value)
+    finally:
+        waiting.close()
 
 
 def _deadline(timeout_s: float | None, limit_s: float) -> float:
@@ -166,3 +183,7 @@ def _deadline(timeout_s: float | None, limit_s: float) -> float:
 
 def _has_contents(state: CacheState) -> bool:
     return state.loaded or bool(state.current.instances)  # a forked child has the instances of its parent
+
+
+def _has_answer(state: CacheState) -> bool:
+    return _has_contents(state) or isinstance(state.error, errors.RequestRejected)

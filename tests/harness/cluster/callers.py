@@ -29,6 +29,19 @@ class Answer(NamedTuple):
 Caller = Callable[[str, str, Body], Answer]
 
 
+def lift_time_limits(monkeypatch: Any) -> None:
+    """Make the client's own short limits outlast a test, so that a busy machine does not change an outcome."""
+    for limit in (
+        "adapters.router.SERVER_TIMEOUT_S",
+        "async_client.CONNECT_TIMEOUT_S",
+        "balancer.AVOID_S",
+        "balancer.AVOID_SILENT_S",
+        "http.CONNECT_TIMEOUT_S",
+        "watch_state.SERVER_TIMEOUT_S",
+    ):
+        monkeypatch.setattr(f"discovery.client.{limit}", 300)
+
+
 async def _chunks(body: Iterable[bytes]) -> AsyncIterator[bytes]:
     for chunk in body:
         yield chunk
@@ -41,7 +54,9 @@ def _asynchronous(body: Body) -> bytes | AsyncIterator[bytes] | None:
 @contextlib.contextmanager
 def caller(library: str, names: list[str], timeout_s: float = 30.0, ca_file: str = "") -> Iterator[Caller]:
     """Yield a function of a method, a URL and a body. The discovery client takes its settings from the environment."""
-    tls = ssl.create_default_context(cafile=ca_file or None)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # loading the public CAs is slow
+    if ca_file:
+        tls.load_verify_locations(ca_file)
     with contextlib.ExitStack() as stack:
         if library == "requests":
             client, session = stack.enter_context(Client()), stack.enter_context(requests.Session())

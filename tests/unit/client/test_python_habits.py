@@ -8,6 +8,7 @@ import dataclasses
 import inspect
 import json
 import pickle
+import signal
 import subprocess
 import sys
 
@@ -232,3 +233,49 @@ def test_last_process_with_a_token_logs_out_at_its_exit(server, jwt_file, first)
     subprocess.run([sys.executable, "-c", FORKING, server.url, jwt_file, first], stdout=subprocess.PIPE, check=True)
     assert logouts(server) == ["Bearer a"]
     assert "/kv/last" in server.requests[-2].path
+
+
+TERMINATED = """
+import asyncio, inspect, signal, sys
+from discovery.client import {kind}, login, stop_signal
+
+login.LOGOUT_TIMEOUT_S = stop_signal.EXIT_HANDLER_S = 60
+
+async def main():
+    registration = {kind}(sys.argv[1], jwt_file=sys.argv[2]).register("web", drain={drain})
+    if inspect.isawaitable(registration):
+        await registration
+    signal.raise_signal(signal.SIGTERM)
+    await asyncio.sleep(60)
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.parametrize(("kind", "drain"), [("Client", None), ("Client", 0), ("AsyncClient", None)])
+def test_process_logs_out_before_sigterm_ends_it(server, jwt_file, kind, drain):
+    server.respond_with(grant("a"), REGISTERED)
+    program = TERMINATED.format(kind=kind, drain=drain)
+    assert subprocess.call([sys.executable, "-c", program, server.url, jwt_file]) == -signal.SIGTERM
+    assert logouts(server) == ["Bearer a"]
+    assert server.requests[-2].method == "DELETE"
+
+
+def run_command(jwt_file, *servers):
+    options = [f"--server={server.url}" for server in servers]
+    argv = [sys.executable, "-m", "discovery", "kv", "get", "k", "--jwt-file", jwt_file, *options]
+    return subprocess.run(argv, capture_output=True, text=True, check=False)
+
+
+def test_command_reports_a_failed_logout(server, jwt_file):
+    server.respond_with(grant("a"), (200, {}), (404, {}), (503, {}))
+    assert "cannot log out" in run_command(jwt_file, server).stderr
+    assert logouts(server) == ["Bearer a"]
+
+
+def test_command_reports_a_quota_after_asking_each_server_once(server, second_server, jwt_file):
+    for each in (server, second_server):
+        each.respond_with((429, {"detail": "the cluster has too many tokens"}, {"Retry-After": "60"}))
+    assert "the cluster has too many tokens" in run_command(jwt_file, server, second_server).stderr
+    assert len(server.requests) == 1
+    assert len(second_server.requests) == 1
