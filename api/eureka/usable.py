@@ -5,6 +5,7 @@ Eureka only passes most fields on, so working applications have placeholders and
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping
 from ipaddress import IPv6Address, ip_address
 from typing import Final, NamedTuple
@@ -15,7 +16,8 @@ from discovery.reserved_keys.agents import Caller, is_loopback
 
 DURATION_S: Final = 90
 RENEWAL_S: Final = 30
-_OWN_HOST_NAMES: Final = ("localhost", "localhost.localdomain", "host.docker.internal", "host.containers.internal")
+_OWN_HOST_DOMAINS: Final = (".localhost", ".localhost.localdomain", ".docker.internal", ".containers.internal")
+_IP_WITH_PORT: Final = re.compile(r"(?P<ip>[0-9.]+|\[.+\]):[0-9]+")
 
 
 class Stated(NamedTuple):
@@ -53,7 +55,10 @@ def derive(stated: Stated, caller: Callable[[], Caller]) -> Usable:
 
 def _ttl_s(stated: Stated) -> int:
     """Return at least two renewal intervals. Clients renew a little late, and Eureka waits twice the duration."""
-    renewal_s = stated.renewal_s or min(stated.duration_s, RENEWAL_S)
+    renewal_s = stated.renewal_s
+    is_milliseconds = renewal_s >= 1000 and renewal_s > stated.duration_s  # would keep a dead instance for hours
+    if not renewal_s or is_milliseconds:
+        renewal_s = min(stated.duration_s, RENEWAL_S)
     ttl_s = max(stated.duration_s, 2 * renewal_s)
     return min(ttl_s, limits.LEASE_TTL_MS_MAX // 1000)
 
@@ -79,6 +84,8 @@ def _address(stated: Stated, caller: Callable[[], Caller]) -> str | None:
 
 def _routable_ip(text: str) -> str:
     """Return the canonical form of an IP address that other hosts can call, or else an empty string."""
+    if match := _IP_WITH_PORT.fullmatch(text.strip()):  # some proxies forward the client's port too
+        text = match["ip"]
     try:
         ip = ip_address(text.strip(" []").partition("%")[0])  # Java adds the zone to global addresses too
     except ValueError:
@@ -93,4 +100,5 @@ def _shared_name(text: str) -> str:
     """Return the canonical form of a name that means the same host to every caller, or else an empty string."""
     name = validation.canonical_host(text.strip())
     is_valid = not validation.host_rule(name) and is_host_name(name)
-    return name if is_valid and name not in _OWN_HOST_NAMES else ""
+    means_own_host = f".{name}".endswith(_OWN_HOST_DOMAINS)
+    return name if is_valid and not means_own_host else ""

@@ -279,6 +279,13 @@ async def test_lease_lasts_two_renewal_intervals_and_shows_its_duration(client, 
     assert (await shown(client))["leaseInfo"]["durationInSecs"] == duration_s
 
 
+@pytest.mark.parametrize(("renewal", "duration_s", "ttl_s"), [(30_000, 90, 90), (1000, 15, 30), (3600, 3600, 7200)])
+async def test_renewal_interval_in_milliseconds_does_not_keep_a_dead_instance(client, renewal, duration_s, ttl_s):
+    await register(client, leaseInfo={"renewalIntervalInSecs": renewal, "durationInSecs": duration_s})
+    assert (await client.request("GET", NATIVE)).json["lease"]["ttl"] == ttl_s
+    assert (await shown(client))["leaseInfo"]["renewalIntervalInSecs"] == renewal
+
+
 @pytest.mark.parametrize(
     ("place", "ip_addr", "host_name", "address"),
     [
@@ -288,6 +295,10 @@ async def test_lease_lasts_two_renewal_intervals_and_shows_its_duration(client, 
         ("remote", "0:0:0:0:0:0:0:1", "localhost", "10.0.0.9"),
         ("remote", "169.254.172.2", "host-1", "10.0.0.9"),
         ("remote", "host.docker.internal", "host-1", "10.0.0.9"),
+        ("remote", "kubernetes.docker.internal", "host-1", "10.0.0.9"),
+        ("remote", "cart.localhost", "host-1", "10.0.0.9"),
+        ("remote", "10.0.0.5:3000", "host-1", "10.0.0.5"),
+        ("remote", "[2001:db8::5]:3000", "host-1", "2001:db8::5"),
         ("remote", "127.0.0.1", "10.0.0.5", "10.0.0.5"),
         ("remote", "::ffff:10.0.0.5", "host-1", "10.0.0.5"),
         ("remote", "2001:db8:0:0:0:0:0:5%eth0", "host-1", "2001:db8::5"),
@@ -317,10 +328,11 @@ async def test_copy_with_a_placeholder_does_not_get_the_address_of_its_sender(cl
     assert stored(registry).spec.addresses == ("host-1",)
 
 
-async def test_placeholder_behind_a_proxy_becomes_the_address_of_its_client(registry):
+@pytest.mark.parametrize("header", ["10.0.0.9, 10.0.0.8", "10.0.0.9:4711"])
+async def test_placeholder_behind_a_proxy_becomes_the_address_of_its_client(registry, header):
     async with serving(registry, "none") as node, edge_of(registry, node) as edge:
         proxy = with_token(edge, registry, "proxy", "register")
-        await proxy.request("POST", APP, instance(ipAddr="127.0.0.1"), {"X-Forwarded-For": "10.0.0.9, 10.0.0.8"})
+        await proxy.request("POST", APP, instance(ipAddr="127.0.0.1"), {"X-Forwarded-For": header})
     assert stored(registry).spec.addresses == ("10.0.0.9",)
 
 
@@ -340,6 +352,12 @@ async def test_originals_outlast_a_restart_in_every_format(client, registry):
             assert root.findtext(".//ipAddr") == "0.0.0.0"
             assert root.findtext(".//port") == "-1"
             assert {child.tag: child.text for child in root.find(".//metadata")} == metadata
+
+
+async def test_short_pairs_that_policies_select_by_do_not_overflow(client, registry):
+    build_info = {f"git.property{number}": "value" for number in range(80)}
+    await register(client, metadata=build_info | {"version": "v2"})
+    assert ("version", "v2") in stored(registry).spec.meta
 
 
 def test_packed_metadata_is_valid_and_complete():
