@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+import subprocess
 
 import pytest
 
+from harness.cluster.requirements import require_npm, require_tool
 from harness.cluster.walkthrough import EDGE, operating
 from harness.eureka.programs import name_hosts, node_app, spring_app
 from harness.guides import Page
@@ -54,6 +56,35 @@ def test_node_applications_with_a_placeholder_are_called_from_other_hosts(operat
     remote.stop()
     eventually(lambda: local.count(remote.name) == 0, WAIT_S, "the deregistration in a delta")
     local.stop()
+
+
+@pytest.fixture
+def node_example_in_an_outage():
+    """The finished process of the guide's example, whose server answers the right token with 503."""
+    [example] = Page("guides/eureka.md").blocks("Node.js", "js")
+    script = f"""
+        const {{ Eureka }} = require({str(require_npm("eureka-js-client"))!r});
+        const token = "cart.secret";
+        const instance = {{ app: "cart", vipAddress: "cart", port: 80, dataCenterInfo: {{ name: "MyOwn" }} }};
+        const server = require("node:http").createServer((request, response) => {{
+            const isKnown = request.headers.authorization === `Bearer ${{token}}`;
+            response.writeHead(isKnown ? 503 : 401).end();
+        }});
+        server.listen(0, "127.0.0.1", () => {{
+            server.unref();
+            {example.text.replace("8500", '" + server.address().port + "')}
+        }});
+    """
+    return subprocess.run(
+        [require_tool("node", "nodejs")], input=script, capture_output=True, text=True, timeout=WAIT_S, check=False
+    )
+
+
+def test_node_example_neither_logs_its_token_nor_runs_unregistered(node_example_in_an_outage):
+    process = node_example_in_an_outage
+    assert "status: 503" in process.stdout + process.stderr
+    assert "cart.secret" not in process.stdout + process.stderr
+    assert process.returncode == 1
 
 
 def test_spring_application_whose_lease_lasts_one_interval_never_expires(operator):
