@@ -101,6 +101,8 @@ MARKS: Final = 14
 """An instance is suspect while its host acknowledges no packet or its port is closed."""
 LOGIN_RULES: Final = 14
 """An issuer's rule can map a service's name as the Consul API does, and quote the value of a condition."""
+LOGOUTS: Final = 14
+"""The logout of an expiring token leaves no revocation. A restore adds no such token of an issuer that is known."""
 MAX_ADDRESSES: Final = 14
 """A selection policy can limit the records in an A or AAAA answer."""
 LEVEL: Final = 14

@@ -16,7 +16,7 @@ from urllib.parse import quote
 
 from msgspec.structs import replace
 
-from discovery import limits
+from discovery import feature_levels, limits
 from discovery.access import actors, token_lifecycle
 from discovery.access.acl import Access
 from discovery.api.auth import Authorizer
@@ -75,7 +75,7 @@ class Logins:
         """Return the text and the record of a token for a JWT. Raises RegistryError.
 
         Args:
-            current: the client's token, which is extended if it belongs to the same subject.
+            current: the client's token, which is extended if it expires and belongs to the same subject.
             method: the name of the issuer, for a login through the Consul API.
         """
         self._limiter.check(client_of(actors.parse(call.actor).address), time.monotonic())
@@ -92,11 +92,11 @@ class Logins:
 
         name, _, secret = current.partition(".")
         old = call.store.token(token_lifecycle.name_of(name)) if name.startswith(prefix) else None
-        if old is not None and tokens.matches(old, secret):
+        if old is not None and token_lifecycle.is_expiring_login(old) and tokens.matches(old, secret):
             renewed = replace(old, rules=permissions, expires_ms=expires_ms, renewed_ms=now_ms)
             return current, await _renew(call, issuer, old, renewed)
 
-        self._quota.take(prefix, issuer.name, subject)
+        self._quota.take(prefix, issuer.name, subject, expires=bool(expires_ms))
         text, token = tokens.generate(prefix + secrets.token_hex(4), permissions, expires_ms)
         token = replace(token, voucher_key=tokens.new_key(), renewed_ms=expires_ms and now_ms)
         await _create(call, issuer, token)
@@ -185,7 +185,11 @@ def _key_not_fetched() -> TooManyRequests:
 
 
 class _Quota:
-    """The limits that keep logins from taking the room of other subjects or of operators."""
+    """The limits that keep logins from taking the room of other subjects or of operators.
+
+    A token counts while it is valid. If its logout leaves a revocation, it also counts for the rest of the hour,
+    because the cluster remembers only a limited number of those.
+    """
 
     def __init__(self, registry: ServedRegistry) -> None:
         self._registry: Final = registry
@@ -193,7 +197,7 @@ class _Quota:
         self._created: Counter[str] = Counter()  # in that hour, by the prefix of the names
         self._at_limit: Final[dict[str, tuple[str, str]]] = {}  # prefix -> issuer and subject; they may have recovered
 
-    def take(self, prefix: str, issuer: str, subject: str) -> None:
+    def take(self, prefix: str, issuer: str, subject: str, *, expires: bool) -> None:
         """Count a new token of a subject. Raises TooManyRequests."""
         valid = self._valid_names()
         room = self._room(prefix, valid)
@@ -202,12 +206,13 @@ class _Quota:
             if len(self._at_limit) > _REPORTED_SUBJECTS_MAX:
                 del self._at_limit[next(iter(self._at_limit))]
         if room <= 0:
-            detail = f"a subject gets at most {limits.LOGIN_TOKENS_MAX} tokens at a time and per hour; renew the token"
+            detail = f"a subject gets at most {self._reached_limit(prefix)}; renew the token"
             raise TooManyRequests(f"cannot log in: {detail} instead of getting new ones", (), _RETRY_AFTER_S)
         if _is_full(len(valid)):
             detail = "the cluster has too many tokens; ask an operator to check `discovery tokens list`"
             raise TooManyRequests(f"cannot log in: {detail}", (), _RETRY_AFTER_S)
-        self._created[prefix] += 1
+        if not expires or self._registry.level < feature_levels.LOGOUTS:
+            self._created[prefix] += 1
 
     def conditions(self) -> Iterator[Condition]:
         """Yield the limits that refuse logins now."""
@@ -225,10 +230,14 @@ class _Quota:
             yield Condition(
                 "login_limit",
                 f"refuses new logins of the subject {subject} of the issuer {issuer}, which has reached its limit of "
-                f"{limits.LOGIN_TOKENS_MAX} tokens at a time or per hour",
+                f"{self._reached_limit(prefix)}",
                 "make the workload keep one client and close it at the end, or give the issuer a shorter --ttl; "
                 f"`discovery tokens list` shows its tokens as {prefix}*",
             )
+
+    def _reached_limit(self, prefix: str) -> str:
+        period = "per hour" if self._created[prefix] >= limits.LOGIN_TOKENS_MAX else "at a time"
+        return f"{limits.LOGIN_TOKENS_MAX} tokens {period}"
 
     def _valid_names(self) -> list[str]:
         now_ms = round(cluster_time(self._registry) * 1000)

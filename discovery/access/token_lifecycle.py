@@ -157,6 +157,11 @@ def login_issuer(name: str) -> str:
     return match[1] if (match := _LOGIN_NAME.fullmatch(name)) else ""
 
 
+def is_expiring_login(token: Token) -> bool:
+    """Return whether a token is from a login and expires, so that its client is prepared to log in again."""
+    return bool(token.expires_ms) and token.creator == f"jwt:{login_issuer(token.name)}"
+
+
 def login_host(token: Token) -> str:
     """Return the agent with whose removal a token from a login ends, or an empty string if there is none."""
     return token.creator.partition("@")[2] if login_issuer(token.name) else ""

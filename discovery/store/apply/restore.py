@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from discovery import feature_levels, limits, validation
 from discovery.access import host_tokens, join_token
-from discovery.access.token_lifecycle import is_expired, supersedes
+from discovery.access.token_lifecycle import is_expired, is_expiring_login, login_issuer, supersedes
 from discovery.command import Failure, Result, Stage, Switch, Unstage, Written
 from discovery.errors import CorruptData, FieldError, InvalidInput
 from discovery.model import OWN_SERVICE, InstanceRecord, KeyRecord, Token
@@ -413,6 +413,8 @@ def _keep_departures(old: Tables, fresh: Tables) -> None:
 
 def _keep_tokens(old: Tables, fresh: Tables, level: int) -> None:
     """Keep the restoring cluster's tokens. On a name clash the backup's token wins, since many clients may hold it."""
+    if level >= feature_levels.LOGOUTS:
+        fresh.tokens = {name: token for name, token in fresh.tokens.items() if not _may_have_logged_out(token, old)}
     if level >= feature_levels.CONVERGENCE:
         _keep_removals(old, fresh)
         live = _keep_revocations(old, fresh) if level >= feature_levels.REVOCATIONS else old.tokens
@@ -424,6 +426,12 @@ def _keep_tokens(old: Tables, fresh: Tables, level: int) -> None:
         fresh.tokens = {**old.tokens, **fresh.tokens}
     else:  # as older versions do
         fresh.tokens.update(old.tokens)
+
+
+def _may_have_logged_out(saved: Token, old: Tables) -> bool:
+    """Return whether the cluster may have dropped a token of the backup without keeping a revocation."""
+    knows_issuer = consul_names.ISSUERS + login_issuer(saved.name) in old.keys.records
+    return is_expiring_login(saved) and knows_issuer and saved.name not in old.tokens
 
 
 def _is_kept(token: Token, saved: Token, time_ms: int) -> bool:

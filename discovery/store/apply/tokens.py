@@ -8,8 +8,9 @@ from __future__ import annotations
 import msgspec
 
 from discovery import feature_levels, limits, validation
-from discovery.access.token_lifecycle import is_expired
+from discovery.access.token_lifecycle import is_expired, is_expiring_login
 from discovery.command import DropToken, Failure, PutToken, ReplaceToken, Result
+from discovery.model import Token
 from discovery.store.apply.context import ApplyContext, invalid, limit_reached
 
 
@@ -52,6 +53,14 @@ def drop(ctx: ApplyContext, command: DropToken) -> Result:
     tokens = ctx.tables.tokens
     if command.name in tokens:
         ctx.tables.tokens = {name: token for name, token in tokens.items() if name != command.name}
-        if ctx.level >= feature_levels.REVOCATIONS:
+        if _leaves_revocation(ctx, tokens[command.name]):
             ctx.tables.revocations.append((command.name, tokens[command.name].created_ms))
     return ctx.written(deleted=int(command.name in tokens))
+
+
+def _leaves_revocation(ctx: ApplyContext, token: Token) -> bool:
+    """Return whether to remember a dropped token. Logouts are so frequent that they would displace all others."""
+    is_logout = is_expiring_login(token) and ctx.client == token.creator
+    if is_logout and ctx.level >= feature_levels.LOGOUTS:
+        return False
+    return ctx.level >= feature_levels.REVOCATIONS

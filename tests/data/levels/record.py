@@ -23,6 +23,7 @@ from discovery.model import (
     Token,
     Verdict,
 )
+from discovery.reserved_keys import consul_names
 from discovery.reserved_keys.agents import SETTINGS_KEY
 from discovery.store import Store
 from discovery.store.tables.agent_records import keys_of
@@ -372,6 +373,14 @@ class Recorder:
         self.apply(c.encode(c.Stage(7, 0, b"".join(source.snapshot().content()), 0, *options)))
         self.apply(c.encode(c.Switch(7, 1, history, source.revision, source.serial, *options)))
 
+    def restore_after_logout(self):
+        token = Token("jwt-ci-0123456789ab-01234567", bytes(32), ("read",), expires_ms=self.time_ms + 3_600_000)
+        self.apply(c.encode(c.Put(consul_names.ISSUERS + "ci", b"{}")))
+        self.apply(c.encode(c.PutToken(token), None, "::1 jwt:ci"))
+        saved = Store.load(self.store.snapshot().chunks())
+        self.apply(c.encode(c.DropToken(token.name), None, "::1 jwt:ci"))
+        self.restore(saved, "logout", True)
+
 
 def record(level, overrides):
     with patch.dict(vars(limits), overrides):
@@ -401,6 +410,8 @@ def record(level, overrides):
         if level >= feature_levels.RECOVERY:
             log.restore(source.store, "forced", True)
             log.run(STEPS // 4)
+        if level >= feature_levels.LOGOUTS:
+            log.restore_after_logout()
         # Expire the idempotency table, so that the digest does not depend on the wording of stored errors.
         log.time_ms += limits.IDEMPOTENCY_AGE_MS
         log.apply(c.encode(c.Revoke(999_999), c.Idempotency("last", b"body")))

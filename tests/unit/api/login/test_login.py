@@ -21,6 +21,7 @@ from discovery.access import token_lifecycle
 from discovery.api.login import exchange, issuers, key_urls
 from discovery.command import Delete, Put, PutToken, ReplaceToken, Stage, Switch
 from discovery.security import tokens
+from discovery.store import Store
 from harness.api.server import Client, bound_socket, serving
 from harness.cluster import certificates
 from harness.jwts import AUDIENCE, ISSUER, Signer
@@ -63,6 +64,10 @@ async def log_in(node, jwt=None, **fields):
 
 async def consul_login(node, jwt=None, method="ci"):
     return await node.request("POST", "/v1/acl/login", {"AuthMethod": method, "BearerToken": jwt or SIGNER.sign()})
+
+
+async def log_out(node, token):
+    assert (await node.request("POST", "/v1/acl/logout", headers=bearer(token))).status == 200
 
 
 async def register(node, token, service="web"):
@@ -452,7 +457,68 @@ async def test_one_subject_cannot_take_the_tokens_of_others(node, operator, monk
     assert (await log_in(node, SIGNER.sign(sub="db"))).status == 200
 
 
-async def test_logging_out_does_not_reset_the_hourly_limit(node, operator, monkeypatch):
+async def test_logout_gives_its_room_back(node, operator, monkeypatch):
+    monkeypatch.setattr(limits, "LOGIN_TOKENS_MAX", 1)
+    await log_out(node, (await log_in(node)).json["token"])
+    assert (await log_in(node)).status == 200
+
+
+async def test_logouts_do_not_displace_a_revocation(node, operator, registry, monkeypatch):
+    monkeypatch.setattr(limits, "REVOCATIONS_MAX", 2)
+    registry.store = Store.load(registry.store.snapshot().chunks())
+    leaked = (await log_in(node)).json
+    before = registry.store.snapshot()
+    await operator.request("DELETE", f"/api/v1/tokens/{leaked['name']}")
+    for _ in range(2):
+        await log_out(node, (await log_in(node)).json["token"])
+    after = registry.store.snapshot()
+    registry.store = Store.load(before.chunks())  # only the backup knows of the revocation
+
+    restore(registry, after)
+
+    assert await register(node, leaked["token"]) == 401
+
+
+@pytest.mark.parametrize("claims", [{}, {"nomad_allocation_id": "1"}], ids=["expiring", "nomad"])
+async def test_restore_does_not_undo_a_logout(node, operator, registry, claims):
+    ended = (await consul_login(node, SIGNER.sign(**claims))).json["SecretID"]
+    live = (await consul_login(node, SIGNER.sign(**claims))).json["SecretID"]
+    saved = registry.store.snapshot()
+    await log_in(node, token=ended)  # a renewal must not change how the logout is remembered
+    await log_out(node, ended)
+
+    restore(registry, saved)
+
+    assert await register(node, ended) == 401
+    assert await register(node, live) == 201
+
+
+async def test_rebuilt_cluster_has_the_logins_of_its_backup(node, operator, registry):
+    without_logins = registry.store.snapshot()
+    token = (await log_in(node)).json["token"]
+    saved = registry.store.snapshot()
+    registry.store = Store.load(without_logins.chunks())
+    registry.apply(Delete(issuers.PREFIX + "ci"))
+
+    restore(registry, saved)
+
+    assert await register(node, token) == 201
+
+
+async def test_tokens_without_an_expiry_have_an_hourly_limit(node, operator, registry, monkeypatch):
+    clock = SimpleNamespace(monotonic=lambda: 1.0)
+    monkeypatch.setattr(exchange, "time", clock)
+    monkeypatch.setattr(limits, "LOGIN_TOKENS_MAX", 1)
+    jwt = SIGNER.sign(nomad_allocation_id="1")
+    await log_out(node, (await consul_login(node, jwt)).json["SecretID"])
+    assert (await consul_login(node, jwt)).status == 429
+    assert conditions(registry, "login_limit")
+    clock.monotonic = lambda: 3601.0
+    assert not conditions(registry, "login_limit")
+
+
+async def test_all_tokens_have_an_hourly_limit_during_an_upgrade(node, operator, registry, monkeypatch):
+    registry.level = feature_levels.ISSUERS
     monkeypatch.setattr(limits, "LOGIN_TOKENS_MAX", 1)
     monkeypatch.setattr(exchange, "time", SimpleNamespace(monotonic=lambda: 1.0))
     await node.request("POST", "/v1/acl/logout", headers=bearer((await log_in(node)).json["token"]))
@@ -460,16 +526,12 @@ async def test_logging_out_does_not_reset_the_hourly_limit(node, operator, monke
 
 
 async def test_subject_at_its_limit_is_a_condition_until_it_can_log_in(node, operator, registry, monkeypatch):
-    clock = SimpleNamespace(monotonic=lambda: 1.0)
-    monkeypatch.setattr(exchange, "time", clock)
     monkeypatch.setattr(limits, "LOGIN_TOKENS_MAX", 2)
     token = (await log_in(node)).json["token"]
     assert not conditions(registry, "login_limit")
     await log_in(node)
     assert "the subject web of the issuer ci" in conditions(registry, "login_limit")[0].what
-    await node.request("POST", "/v1/acl/logout", headers=bearer(token))
-    assert conditions(registry, "login_limit")
-    clock.monotonic = lambda: 3601.0
+    await log_out(node, token)
     assert not conditions(registry, "login_limit")
 
 
