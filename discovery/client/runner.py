@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import http.client
+import sys
 import threading
 from collections.abc import Callable
 
@@ -24,6 +25,17 @@ def perform(
     if wakeup.wait(max(0.0, step.seconds)):
         wakeup.clear()  # the operation reads its state after this, so no wake-up is lost
     return None
+
+
+def _import_gevent_resolver() -> None:
+    """Import the modules that the first connection would otherwise import in a background thread.
+
+    A server may fork at that moment. Its worker would inherit the module's lock, and wait for it forever.
+    """
+    if threads.under_gevent():
+        config = sys.modules["gevent"].config
+        for setting in ("resolver", "threadpool"):
+            config.settings[setting].get()  # imports the configured class
 
 
 class Runner:
@@ -54,6 +66,7 @@ class Runner:
             with contextlib.suppress(ClientClosed), self._transport:
                 self.run(operation)
 
+        _import_gevent_resolver()
         if native:
             self._wakeup = threads.NativeEvent()
         self._thread = threads.Thread(name, work, on_failure, then)
