@@ -55,6 +55,7 @@ class Login:
         self._busy = forks.PerProcess(threading.Lock)
         self._busy_since = math.inf
         self._held: deque[tuple[str, forks.Share]] = deque(maxlen=HELD_TOKENS_MAX)  # includes replaced tokens
+        self._unused: list[str] = []  # kept until a logout ends, so that an interrupted one can be repeated
         self._renew_at = self._retry_at = -math.inf
         self._failure: Response | str = ""  # of the last login: a refusal, or the reason why there was no decision
         self._failures = 0
@@ -89,12 +90,13 @@ class Login:
         """
         held = list(self._held)
         self._held.clear()
-        unused = [token for token, share in reversed(held) if share.release()]
+        self._unused += [token for token, share in reversed(held) if share.release()]
         deadline = self._clock() + LOGOUT_TIMEOUT_S
-        for token in unused:
+        for token in self._unused:
             if not (yield from failing_over_until(lambda: self._clock() >= deadline, _revoke(token))):
                 self.log("cannot log out, because no server confirmed it; the token stays valid until it expires")
-                return
+                break
+        self._unused = []
 
     def _refresh(self, timeout_s: float, rejected: str = "") -> Generator[Request | Sleep, Any, None]:
         """Log in if that is due. A caller with a usable token neither waits for another's login nor beyond its timeout.

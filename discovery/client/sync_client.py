@@ -191,6 +191,13 @@ class Client(base.BaseClient, _Closing):
             closer()
         self._log_out()
 
+    def _close_at_exit(self) -> None:
+        """Close, and resume if a signal handler exits again, as that of a gunicorn worker does after SIGINT."""
+        while True:
+            with contextlib.suppress(SystemExit):
+                self.close()
+                return
+
     def _cache(self, service: Service) -> InstanceCache:
         """Return the cache that the adapters use for a service, and start it if needed. Raises ClientClosed."""
         with self._work().mutex:
@@ -232,7 +239,7 @@ class Client(base.BaseClient, _Closing):
             self._require_open()
             start()
             if not work.closers:
-                atexit.register(self.close)
+                atexit.register(self._close_at_exit)
             work.closers.append(closer)
 
     def _forget(self, closer: Callable[[], None]) -> None:
@@ -240,7 +247,7 @@ class Client(base.BaseClient, _Closing):
         with work.mutex:
             work.closers = [other for other in work.closers if other != closer]
             if not work.closers:
-                atexit.unregister(self.close)
+                atexit.unregister(self._close_at_exit)
 
 
 class KV:

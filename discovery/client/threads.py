@@ -104,14 +104,14 @@ class Thread:
             _greenlets.add(gevent.spawn(self._work))
 
     def join(self, timeout_s: float | None = None) -> None:
-        """Wait until the thread has ended, unless it is the caller."""
-        if self._ident == threading.get_ident():
+        """Wait until the thread has ended, unless it is the caller or belongs to the parent process."""
+        if self._ident == threading.get_ident() or self._pid != os.getpid():
             return
+        deadline = math.inf if timeout_s is None else time.monotonic() + timeout_s
+        # A greenlet that waited on a native lock would stop all the others.
         if self._standard is not None and not under_gevent():
             self._standard.join(timeout_s)
-            return
-        # A greenlet that waited on a native lock would stop all the others.
-        deadline = math.inf if timeout_s is None else time.monotonic() + timeout_s
+        # Once a signal handler has interrupted a join, Python 3.11 returns from the next one too early.
         while not self.has_ended and time.monotonic() < deadline:
             time.sleep(_POLL_S)
 

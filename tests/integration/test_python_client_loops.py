@@ -241,6 +241,35 @@ def test_gevent_script_deregisters_and_logs_out_at_its_end(node, agent, client, 
         later.instances("job")
 
 
+# gunicorn can repeat its SIGQUIT, whose handler exits, while a worker is already exiting.
+QUIT_DURING_EXIT = """
+import atexit, os, signal, sys
+from discovery.client import login
+
+def revoke(token, original=login._revoke):
+    login._revoke = original
+    signal.raise_signal(signal.SIGALRM)
+
+login.LOGOUT_TIMEOUT_S = 60
+signal.signal(signal.SIGALRM, lambda *_: sys.exit())
+client = Client(jwt_file=os.environ["JWT"])
+client.register("job", port=80, drain=2)
+print(client._token.token)
+"""
+INTERRUPTIONS = {"drain": "atexit.register(signal.alarm, 1)", "logout": "login._revoke = revoke"}
+
+
+@pytest.mark.parametrize("patch", ["", PATCH], ids=["threads", "gevent"])
+@pytest.mark.parametrize("step", INTERRUPTIONS)
+def test_repeated_stop_signal_leaves_no_instance_or_token(node, agent, client, jwt_file, patch, step):
+    result = run_script(patch + IMPORT + QUIT_DURING_EXIT + INTERRUPTIONS[step], JWT=str(jwt_file))
+
+    with Client(node.url, token=result.stdout.strip()) as later, pytest.raises(Unauthorized):
+        later.instances("job")
+    assert client.instances("job", status=None, strong=True) == []
+    assert result.stderr == ""
+
+
 @pytest.fixture
 def uwsgi():
     """Return the guide's command, in two parts: ``discovery run`` and uWSGI."""
