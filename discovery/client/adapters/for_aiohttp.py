@@ -11,6 +11,7 @@ from typing import Final
 import aiohttp
 from aiohttp import hdrs
 
+from discovery.client.adapters import hosts
 from discovery.client.adapters.router import Route, Router, find_route, wait_async
 from discovery.client.balancer import DELIVERIES_MAX, IDEMPOTENT, Call
 from discovery.client.errors import DiscoveryError
@@ -22,17 +23,17 @@ _UNSENT: Final = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)
 class _Attempt:
     """One attempt of the application. After a broken connection, aiohttp passes it to the middlewares once more."""
 
-    request: aiohttp.ClientRequest
     route: Route
     deliveries: int = 0
     error: Exception | None = None
 
     def is_repeated_by(self, request: aiohttp.ClientRequest) -> bool:
-        """Return whether a request is aiohttp's own retry. An outer middleware would send the same object again."""
-        # Nothing public ties the two requests together, but each call of a session has one timer.
-        timer = getattr(request, "_timer", None)
-        is_same_call = timer is not None and timer is self.request._timer
-        return is_same_call and request is not self.request and request.host == self.request.host
+        """Return whether a request is aiohttp's own retry, and not one of the application or of an outer middleware."""
+        if self.error is None or self.error.__traceback__ is None:
+            return False
+        # Nothing public ties the two requests together, but a traceback begins where its exception was caught.
+        caught_in = self.error.__traceback__.tb_frame.f_globals.get("__name__")
+        return caught_in == aiohttp.ClientSession.__module__ and hosts.normalize(request.host) == self.route.host
 
 
 _failed: Final[ContextVar[_Attempt | None]] = ContextVar("failed_attempt", default=None)
@@ -53,7 +54,7 @@ class Middleware:
             route = await wait_async(find_route([self._router], request.host, _spare_s(timeout_s, timeout.total)))
             if route is None:
                 return await send(request)
-            attempt = _Attempt(request, route)
+            attempt = _Attempt(route)
         elif attempt.error is not None and attempt.deliveries >= DELIVERIES_MAX:
             raise attempt.error
         _failed.set(None)
@@ -108,8 +109,8 @@ async def _balance(
 
 def _waited_for_pool(error: BaseException) -> bool:
     """Return whether the time ran out in the application's full pool. aiohttp has no separate exception for that."""
-    while error.__cause__ is not None:
-        error = error.__cause__
+    while isinstance(error, TimeoutError) and error.__context__ is not None:  # Python 3.11.2 sets no __cause__
+        error = error.__context__
     functions = [frame.f_code.co_name for frame, _ in traceback.walk_tb(error.__traceback__)]
     return "_wait_for_available_connection" in functions
 
