@@ -160,11 +160,12 @@ class Machine:
         self.sockets.listen(self.name, self.loop, server)
         self.is_serving = True
 
-    def published(self) -> set[str]:
-        """Return the addresses that its DNS workers would serve."""
+    def published(self, service: str | None = None) -> set[str]:
+        """Return the addresses that its DNS workers would serve, for one service or all."""
         specs = {(r.spec.namespace, r.spec.service, r.spec.id): r.spec for r in self.state.store.all_instances()}
         served = {**specs, **(self.state.hub.overrides or {})}.values()
-        return {spec.addresses[0] for spec in served if spec is not None and spec.status == "ready"}
+        ready = [spec for spec in served if spec is not None and spec.status == "ready"]
+        return {spec.addresses[0] for spec in ready if service in (None, spec.service)}
 
 
 def _url(address: str) -> str:

@@ -48,10 +48,14 @@ class Applications:
 
     async def differences(self, machine: Machine) -> list[str]:
         """Describe the interfaces of a host that do not offer exactly the running applications."""
-        expected = set(self._addresses.values())
+        stated = set(self._addresses.values())
+        # The Eureka API takes a loopback address for a placeholder, which only its own clients see.
+        host = self._machine.sockets.addresses[self._machine.name]
+        usable = {host if api == "eureka" else address for api, address in self._addresses.items()}
         shown = await interfaces(machine, SERVICE)
-        shown["DNS"] = {address for address in machine.published() if address.startswith(_SUBNET)}
-        wrong = {interface: addresses for interface, addresses in shown.items() if addresses != expected}
+        shown["DNS"] = machine.published(SERVICE)
+        expected = dict.fromkeys(shown, usable) | {"Eureka": stated}
+        wrong = {interface: addresses for interface, addresses in shown.items() if addresses != expected[interface]}
         return [f"{machine.name} must offer {self._addresses}, but has {wrong}"] if wrong else []
 
 
