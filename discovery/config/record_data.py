@@ -22,7 +22,7 @@ DATA_BYTES_MAX: Final = limits.DNS_STATIC_RECORD_BYTES_MAX
 NAME_CHARS_MAX: Final = 253
 _LABEL_BYTES_MAX: Final = 63
 _BROWSED_NAME: Final = re.compile(r"(?:[^.\\]|\\.)++\._[a-z0-9-]+\._(tcp|udp)(\..*)?", re.IGNORECASE | re.ASCII)
-_PLAIN_NAME: Final = re.compile(r"[A-Za-z0-9_*-]{1,63}(?:\.[A-Za-z0-9_*-]{1,63})*+")
+_PLAIN_NAME: Final = re.compile(r"[A-Za-z0-9_*-]{1,63}(?:\.[A-Za-z0-9_*-]{1,63})*")
 _LOCATION: Final = re.compile(
     r"(\d{1,2})(?: (\d\d?)(?: (\d\d?(?:\.\d{1,3})?))?)? ([NS]) "
     r"(\d{1,3})(?: (\d\d?)(?: (\d\d?(?:\.\d{1,3})?))?)? ([EW]) "

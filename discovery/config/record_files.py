@@ -21,7 +21,7 @@ from discovery.naming.static_records import AAAA, PTR, SOA, A
 from discovery.system.user_files import InvalidFile
 
 _HOST_LINE: Final = re.compile(r"^[^\S\n]*+([^\s#][^#\n]*+)", re.MULTILINE)
-_HOST_NAME: Final = re.compile(r"((?:[a-z0-9_/-]{1,63}|\*)(?:\.(?:[a-z0-9_/-]{1,63}|\*))*+)\.?")
+_HOST_NAME: Final = re.compile(r"((?:[a-z0-9_/-]{1,63}|\*)(?:\.(?:[a-z0-9_/-]{1,63}|\*)){0,126})\.?")
 _IPV4_LIKE: Final = re.compile(r"[0-9]+(\.[0-9]+)+")
 _ZONE_LINE: Final = re.compile(r"^([ \t]*+[^ \t;\n].*)", re.MULTILINE)
 _PLAIN_LINE: Final = re.compile(r"[ \t!#-'*-:<-\[\]-~]*")  # ASCII without quotes, parentheses, comments and escapes

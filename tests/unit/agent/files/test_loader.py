@@ -190,6 +190,11 @@ def test_hcl_values_are_those_of_hcl_1(text, value):
     assert json.loads(hcl.to_json(f"a {text}")) == {"a": value}
 
 
+@pytest.mark.parametrize("text", ["a = 1 /*", "a = 1\n/* b = 2\n"])
+def test_unclosed_hcl_comment_is_an_error(text):
+    assert "error" in convert(text)
+
+
 @settings(max_examples=60, derandomize=True, deadline=None)
 @given(st.lists(st.sampled_from([*'a"=,{}[]\\\n#1é', " ", "${", "/*", "<<E\n", "\nE\n", "a = ", "true"]), max_size=12))
 def test_any_hcl_text_gives_json_or_an_error_with_a_line(parts):
