@@ -15,13 +15,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import itertools
 import json
 import math
 import os
 import socket
 import sys
 import tempfile
+import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from functools import reduce
@@ -48,6 +48,8 @@ from harness.waiting import until
 
 RECORDED: Final = ROOT / "tests/data/call_counts.json"
 SAMPLES: Final = 30
+QUICK_S: Final = 0.05  # on a busy machine, a request can take so long that it always meets a timer
+SAMPLES_MAX: Final = 120  # including those slower ones
 SETTLE_ITERATIONS: Final = 20  # of the event loop, for the work that follows a response
 
 _PACKAGE: Final = f"{Path(discovery.__file__).parent}/"
@@ -180,10 +182,17 @@ async def _http_counts(folder: str) -> dict[str, dict[str, int]]:
     async with _running_node(folder) as port, _connection(port) as send:
         for request in _SETUP:
             await send(request)
-        for (name, make_request), number in itertools.product(_REQUESTS.items(), range(SAMPLES)):
-            with counting() as calls:
-                await send(make_request(number))
-            samples[name].append(calls)
+        for name, make_request in _REQUESTS.items():
+            quick_samples = 0
+            for number in range(SAMPLES_MAX):
+                started_s = time.monotonic()
+                with counting() as calls:
+                    await send(make_request(number))
+                samples[name].append(calls)
+                if time.monotonic() - started_s < QUICK_S:
+                    quick_samples += 1
+                if quick_samples == SAMPLES:
+                    break
     return {name: _lowest(counts[1:]) for name, counts in samples.items()}
 
 

@@ -69,6 +69,8 @@ async def connect() -> AsyncIterator[Any]:
     async def readers(client: Any, count: int, source: str = "127.0.0.1") -> list[Reader]:
         for _ in range(count):
             opened.append(Reader(*await asyncio.open_connection("127.0.0.1", client.port, local_addr=(source, 0))))
+            # Otherwise the kernel may grow this buffer until it holds a response that nobody reads.
+            opened[-1].writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2**17)
             opened[-1].send("/healthz")
             await opened[-1].response()
         for connection in client.server.connections:  # as on a real network, the kernel cannot take a whole response

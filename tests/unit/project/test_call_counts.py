@@ -45,7 +45,7 @@ def recorded_counts() -> Counts:
 
 def test_requests_stay_within_their_call_budgets():
     command = [sys.executable, "-P", "-m", call_counts.__name__]  # a node takes over the signals and may exit
-    counts = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True, timeout=120).stdout)
+    counts = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True, timeout=220).stdout)
     assert counts.keys() == BUDGETS.keys()
     assert all(counts.values())
     lines = overruns(counts, recorded_counts())

@@ -17,7 +17,7 @@ from harness.fakes.kubernetes_mirror import running_mirror
 from harness.waiting import eventually
 
 
-@pytest.mark.parametrize("text", [b"\xff\xfe", b"two\nlines", "línes".encode(), None])
+@pytest.mark.parametrize("text", [b"\xff\xff", b"two\nlines", "línes".encode(), None])
 def test_reflector_recovers_from_invalid_token_file(tmp_path: Path, text: bytes | None) -> None:
     api, token = ApiServer(), tmp_path / "token"
     api.service("web")
