@@ -94,6 +94,7 @@ def test_calls_fail_until_allowed_and_no_packet_has_plain_text(mesh):
         assert get(client, 9191).status == 503
         mesh.allow("api", "web")
         eventually(lambda: "/secret-path" in get(client, 9191, "/secret-path").text)
+        eventually(lambda: greeting(web.host, 9192))  # each port has its own listener
         with open_echo(web.host, 9192) as sock:
             assert echoes(sock, b"secret-echo")
         eventually(lambda: get(client, 8080, "/control-path", mesh.nodes[1].address).who == "exposed")

@@ -146,7 +146,8 @@ def test_restore_of_a_backup_from_before_a_redeployment_fails_no_call(mesh):
 
 
 def test_distrust_closes_the_connections_of_both_sides_and_a_rotation_closes_none(mesh):
-    api, web = serve(mesh, mesh.edges[0]), caller(mesh)
+    api = serve(mesh, mesh.edges[0], "--ttl 5m")  # its lease must outlast the freeze
+    web = caller(mesh)
     wait_for_answers(web, "e1")
 
     for absent, present in ((web, api), (api, web)):  # the absent one stands for a holder of the old key
