@@ -58,7 +58,7 @@ spec:
     matchLabels: &node { app.kubernetes.io/name: discovery, app.kubernetes.io/component: node }
   template:
     metadata:
-      labels: *node
+      labels: { app.kubernetes.io/name: discovery, app.kubernetes.io/component: node }
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false # the Services would add variables named DISCOVERY_*

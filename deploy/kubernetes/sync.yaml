@@ -45,7 +45,8 @@ spec:
   selector:
     matchLabels: &sync { app.kubernetes.io/name: discovery, app.kubernetes.io/component: sync }
   template:
-    metadata: { labels: *sync }
+    metadata:
+      labels: { app.kubernetes.io/name: discovery, app.kubernetes.io/component: sync }
     spec:
       serviceAccountName: discovery-sync
       enableServiceLinks: false # the Services would add variables named DISCOVERY_*

@@ -19,6 +19,7 @@ from harness.dev.tree import ROOT
 pytestmark = pytest.mark.system
 
 EVERYTHING = ("serviceMonitor.enabled=true", "clientNamespaces={shop}", "sync.export={shop}")
+VOLUME = "extraVolumes[0].name=extra,extraVolumes[0].emptyDir.medium=Memory"
 
 
 def render(*values: str, release: str = "discovery", namespace: str = "discovery") -> dict:
@@ -31,9 +32,17 @@ def by_identity(text: str) -> dict:
     return {(each["kind"], each["metadata"].get("namespace"), each["metadata"]["name"]): each for each in objects}
 
 
-def pod(objects: dict, kind: str = "StatefulSet") -> dict:
+def template(objects: dict, kind: str = "StatefulSet") -> dict:
     [workload] = [each for each in objects.values() if each["kind"] == kind]
-    return workload["spec"]["template"]["spec"]
+    return workload["spec"]["template"]
+
+
+def pod(objects: dict, kind: str = "StatefulSet") -> dict:
+    return template(objects, kind)["spec"]
+
+
+def containers(spec: dict) -> list[dict]:
+    return spec.get("initContainers", []) + spec["containers"]
 
 
 def variables(spec: dict) -> dict:
@@ -141,6 +150,90 @@ def test_values_reach_the_pods() -> None:
         assert spec["tolerations"] == [{"key": "infra"}]
 
 
+def test_labels_annotations_and_priority_reach_all_pods_and_no_selector() -> None:
+    objects = render("podLabels.team=infra,podAnnotations.note=a: {{ b }} #c,priorityClassName=high")
+    for kind, name in (("StatefulSet", "discovery"), ("Deployment", "discovery-sync")):
+        selector = objects[kind, "discovery", name]["spec"]["selector"]["matchLabels"]
+        metadata = template(objects, kind)["metadata"]
+        assert "team" not in selector
+        assert metadata["labels"] == selector | {"team": "infra"}
+        assert metadata["annotations"]["note"] == "a: {{ b }} #c"
+        assert pod(objects, kind)["priorityClassName"] == "high"
+    assert "kubectl.kubernetes.io/default-container" in template(objects)["metadata"]["annotations"]
+
+
+def test_security_contexts_change_only_the_given_fields() -> None:
+    objects = render(
+        "podSecurityContext.runAsUser=1000680000,podSecurityContext.runAsGroup=0,podSecurityContext.fsGroup=null",
+        "securityContext.readOnlyRootFilesystem=false,securityContext.capabilities.add={NET_BIND_SERVICE}",
+    )
+    for spec in (pod(objects), pod(objects, "Deployment")):
+        assert spec["securityContext"]["runAsUser"] == 1000680000
+        assert spec["securityContext"]["runAsGroup"] == 0
+        assert spec["securityContext"]["runAsNonRoot"]
+        assert "fsGroup" not in spec["securityContext"]
+        for container in containers(spec):
+            assert container["securityContext"] == {
+                "allowPrivilegeEscalation": False,
+                "readOnlyRootFilesystem": False,
+                "capabilities": {"drop": ["ALL"], "add": ["NET_BIND_SERVICE"]},
+            }
+
+
+@pytest.mark.parametrize(
+    ("prefix", "kind", "other"), [("", "StatefulSet", "Deployment"), ("sync.", "Deployment", "StatefulSet")]
+)
+def test_placement_and_volumes_reach_only_their_own_pods(prefix: str, kind: str, other: str) -> None:
+    values = (
+        "affinity.nodeAffinity.preferredDuringSchedulingIgnoredDuringExecution[0].weight=1",
+        "topologySpreadConstraints[0].maxSkew=1",
+        "topologySpreadConstraints[0].topologyKey=rack",
+        "topologySpreadConstraints[0].whenUnsatisfiable=DoNotSchedule",
+        "extraVolumeMounts[0].name=extra",
+        "extraVolumeMounts[0].mountPath=/extra",
+        *VOLUME.split(","),
+    )
+    default = render()
+    objects = render(*(prefix + value for value in values))
+    spec = pod(objects, kind)
+    assert "nodeAffinity" in spec["affinity"]
+    assert spec["affinity"]["podAntiAffinity"] == pod(default, kind)["affinity"]["podAntiAffinity"]
+    [spread] = spec["topologySpreadConstraints"]
+    assert spread["labelSelector"] == {"matchLabels": template(objects, kind)["metadata"]["labels"]}
+    assert {"name": "extra", "emptyDir": {"medium": "Memory"}} in spec["volumes"]
+    for container in containers(spec):
+        assert {"name": "extra", "mountPath": "/extra"} in container["volumeMounts"]
+    assert pod(objects, other) == pod(default, other)
+
+
+def test_own_anti_affinity_replaces_that_of_the_chart() -> None:
+    required = "requiredDuringSchedulingIgnoredDuringExecution"
+    spec = pod(render(f"affinity.podAntiAffinity.{required}[0].topologyKey=rack"))
+    assert spec["affinity"] == {"podAntiAffinity": {required: [{"topologyKey": "rack"}]}}
+
+
+def test_service_values_expose_only_the_api() -> None:
+    default = render(*EVERYTHING)
+    objects = render(
+        *EVERYTHING,
+        "service.type=LoadBalancer,service.nodePort=30850,service.annotations.scheme=internal",
+        "service.loadBalancerSourceRanges={192.0.2.0/24}",
+    )
+    [changed] = [each for identity, each in objects.items() if each != default[identity]]
+    assert changed["metadata"]["annotations"] == {"scheme": "internal"}
+    assert changed["spec"]["type"] == "LoadBalancer"
+    assert changed["spec"]["loadBalancerSourceRanges"] == ["192.0.2.0/24"]
+    [port] = changed["spec"]["ports"]
+    assert port["targetPort"] == "http"
+    assert port["nodePort"] == 30850
+
+
+def test_rendering_without_a_cluster_keeps_every_namespace() -> None:
+    objects = render(*EVERYTHING)
+    assert ("ConfigMap", "shop", "discovery-ca") in objects
+    assert ("Role", "shop", "discovery-export") in objects
+
+
 def test_chart_without_the_sync_has_no_token_or_role_for_it() -> None:
     objects = render("sync.enabled=false")
     settings = json.loads(objects.pop(("ConfigMap", "discovery", "discovery-setup"))["data"]["settings"])
@@ -164,6 +257,16 @@ def test_chart_without_the_sync_has_no_token_or_role_for_it() -> None:
         ("tls.enabled=false", "need tls.enabled"),
         ("sync.enabled=false,sync.export={shop}", "needs sync.enabled"),
         ("env.DISCOVERY_PEERS=a", "env cannot set DISCOVERY_PEERS"),
+        (r"podLabels.app\.kubernetes\.io/name=x", "podLabels cannot set app.kubernetes.io/name"),
+        ("podLabels.team=a b", "/podLabels/team"),
+        ("service.type=ExternalName", "/service/type"),
+        ("service.nodePort=30850", "service.nodePort needs"),
+        ("service.type=NodePort,service.loadBalancerSourceRanges={192.0.2.0/24}", "needs service.type=LoadBalancer"),
+        ("securityContext.fsGroup=1", "move it to podSecurityContext"),
+        ("extraVolumes[0].name=data", "extraVolumes cannot use the name data"),
+        ("sync.extraVolumes[0].name=token", "sync.extraVolumes cannot use the name token"),
+        ("extraVolumeMounts[0].name=typo,extraVolumeMounts[0].mountPath=/x", "add it to extraVolumes"),
+        (f"{VOLUME},extraVolumeMounts[0].name=extra,extraVolumeMounts[0].mountPath=/var/lib/discovery/", "in use"),
     ],
 )
 def test_mistake_is_rejected(value: str, message: str) -> None:

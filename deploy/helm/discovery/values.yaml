@@ -30,9 +30,28 @@ setup:
   resources:
     requests: { cpu: 10m, memory: 96Mi }
 
-antiAffinity: required # "preferred" lets nodes share a host
+# The Service of the API. DNS and Raft have their own Services, which stay inside the cluster.
+service:
+  type: ClusterIP # or NodePort, or LoadBalancer
+  nodePort: 0 # by default, Kubernetes chooses it
+  annotations: {}
+  loadBalancerSourceRanges: []
+
+# For all pods.
 nodeSelector: {}
 tolerations: []
+priorityClassName: ""
+podLabels: {}
+podAnnotations: {}
+podSecurityContext: {} # merged into defaults that meet the restricted level
+securityContext: {} # likewise, for each container
+
+# For the pods of the nodes.
+antiAffinity: required # "preferred" lets nodes share a host
+affinity: {}
+topologySpreadConstraints: []
+extraVolumes: []
+extraVolumeMounts: []
 env: {} # further options of the nodes, such as DISCOVERY_LOG_FORMAT: json
 
 # Pods log in with their service account; see docs/guides/login.md.
@@ -51,6 +70,10 @@ sync:
   args: [] # further options, such as --namespace=shop
   resources:
     requests: { cpu: 50m, memory: 128Mi }
+  affinity: {}
+  topologySpreadConstraints: []
+  extraVolumes: []
+  extraVolumeMounts: []
 
 # Needs the Prometheus Operator.
 serviceMonitor:

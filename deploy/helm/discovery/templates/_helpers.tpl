@@ -33,30 +33,6 @@ nodes={{ .Values.nodes }},tls.enabled={{ .Values.tls.enabled }},clusterDomain={{
 nodes=3,tls.enabled=false,clusterDomain=cluster.local
 {{- end }}
 
-{{/* The fields that the pods of the nodes and of the sync share. */}}
-{{- define "discovery.pod" -}}
-enableServiceLinks: false # the Services would add variables named DISCOVERY_*
-{{- with .Values.image.pullSecrets }}
-imagePullSecrets:
-  {{- range . }}
-  - { name: {{ quote . }} }
-  {{- end }}
-{{- end }}
-{{- with .Values.nodeSelector }}
-nodeSelector: {{ toJson . }}
-{{- end }}
-{{- with .Values.tolerations }}
-tolerations: {{ toJson . }}
-{{- end }}
-{{- end }}
-
-{{- define "discovery.containerSecurity" -}}
-securityContext:
-  allowPrivilegeEscalation: false
-  readOnlyRootFilesystem: true
-  capabilities: { drop: [ALL] }
-{{- end }}
-
 {{/* The configuration of a node. */}}
 {{- define "discovery.nodeEnv" -}}
 {{- $name := include "discovery.name" . }}
@@ -106,5 +82,28 @@ securityContext:
 - { name: DISCOVERY_DNS_LINGER, value: 12s }
 {{- range $variable, $value := omit .Values.env "DISCOVERY_HTTP_HOSTS" "DISCOVERY_DNS_FORWARD" }}
 - { name: {{ $variable }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }} }
+{{- end }}
+{{- end }}
+
+{{/*
+The client namespaces that the installed release lists, but that have been deleted, as a YAML list.
+A newly listed namespace is never among them, so a misspelled one fails, and a parent chart can create one.
+Without access to the cluster, lookup finds no release, and the list is empty.
+*/}}
+{{- define "discovery.deletedNamespaces" -}}
+{{- $name := include "discovery.name" . }}
+{{- if .Values.clientNamespaces }}
+{{- $setup := lookup "v1" "ConfigMap" .Release.Namespace (printf "%s-setup" $name) }}
+{{- $installed := dig "data" "settings" "{}" $setup | fromJson }}
+{{- range .Values.clientNamespaces }}
+{{- $wasListed := has (printf "/api/v1/namespaces/%s/configmaps/%s-ca" . $name) $installed.bundles }}
+{{- /* The ConfigMap comes first, so that an ordinary upgrade needs no permission to read namespaces. */}}
+{{- if and $wasListed (not (lookup "v1" "ConfigMap" . (printf "%s-ca" $name))) }}
+{{- $phase := lookup "v1" "Namespace" "" . | dig "status" "phase" "" }}
+{{- if ne $phase "Active" }}
+- {{ quote . }}
+{{- end }}
+{{- end }}
+{{- end }}
 {{- end }}
 {{- end }}

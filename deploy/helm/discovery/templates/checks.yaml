@@ -23,6 +23,47 @@
 {{- fail "sync.export needs sync.enabled" }}
 {{- end }}
 
+{{- $selector := include "discovery.nodeLabels" . | fromYaml | keys }}
+{{- range $label, $_ := .Values.podLabels }}
+{{- if has $label $selector }}
+{{- fail (printf "podLabels cannot set %s, because the chart selects its pods by that label: choose another one" $label) }}
+{{- end }}
+{{- end }}
+
+{{- range $field, $_ := .Values.securityContext }}
+{{- if has $field (list "fsGroup" "fsGroupChangePolicy" "supplementalGroups" "sysctls") }}
+{{- fail (printf "securityContext is for containers, which have no field %s: move it to podSecurityContext" $field) }}
+{{- end }}
+{{- end }}
+
+{{- $service := .Values.service | default dict }}
+{{- if and $service.nodePort (not (has $service.type (list "NodePort" "LoadBalancer"))) }}
+{{- fail "service.nodePort needs service.type=NodePort or LoadBalancer: set the type, or set service.nodePort=0" }}
+{{- end }}
+{{- if and $service.loadBalancerSourceRanges (ne (toString $service.type) "LoadBalancer") }}
+{{- fail "service.loadBalancerSourceRanges needs service.type=LoadBalancer, because it restricts no other type" }}
+{{- end }}
+
+{{- range $prefix, $values := dict "" .Values "sync." .Values.sync }}
+{{- $volumes := list }}
+{{- range $values.extraVolumes }}
+{{- if has .name (concat $volumes (list "data" "account" "secret" "token")) }}
+{{- fail (printf "%sextraVolumes cannot use the name %s, which another volume has: rename it" $prefix .name) }}
+{{- end }}
+{{- $volumes = append $volumes .name }}
+{{- end }}
+{{- $paths := list "/var/lib/discovery" "/run/secrets/discovery" "/var/run/secrets/kubernetes.io/serviceaccount" }}
+{{- range $values.extraVolumeMounts }}
+{{- if not (has .name $volumes) }}
+{{- fail (printf "%sextraVolumeMounts names the unknown volume %s: add it to %sextraVolumes" $prefix .name $prefix) }}
+{{- end }}
+{{- if has (clean .mountPath) $paths }}
+{{- fail (printf "%sextraVolumeMounts cannot mount at %s, which is in use: choose another path" $prefix .mountPath) }}
+{{- end }}
+{{- $paths = append $paths (clean .mountPath) }}
+{{- end }}
+{{- end }}
+
 {{- $seen := dict }}
 {{- range include "discovery.nodeEnv" . | fromYamlArray }}
 {{- if hasKey $seen .name }}

@@ -2,6 +2,7 @@
 {{- $namespace := quote .Release.Namespace }}
 {{- $labels := include "discovery.nodeLabels" . }}
 {{- $tls := .Values.tls.enabled }}
+{{- $service := .Values.service | default dict }}
 {{- $probe := ternary "port: http, scheme: HTTPS" "port: http" $tls }}
 {{- if not $tls }}
 # The nodes need the Secret {{ $name }}-cluster with the key "secret".
@@ -20,15 +21,22 @@ spec:
     matchLabels: &node {{ $labels }}
   template:
     metadata:
-      labels: *node
-      {{- if $tls }}
-      annotations: { kubectl.kubernetes.io/default-container: discovery }
+      labels: {{ include "discovery.merged" (dict "defaults" $labels "changes" .Values.podLabels) }}
+      {{- if or $tls .Values.podAnnotations }}
+      {{- $annotations := "{ kubectl.kubernetes.io/default-container: discovery }" }}
+      annotations: {{ include "discovery.merged" (dict "defaults" $annotations "changes" .Values.podAnnotations) }}
       {{- end }}
     spec:
       automountServiceAccountToken: false
       {{- include "discovery.pod" . | nindent 6 }}
       terminationGracePeriodSeconds: 30 # the preStop hook takes 5 s, and shutdown at most 23 s
       affinity:
+        {{- range $kind, $rules := .Values.affinity }}
+        {{- if $rules }}
+        {{ $kind }}: {{ toJson $rules }}
+        {{- end }}
+        {{- end }}
+        {{- if not (.Values.affinity).podAntiAffinity }}
         podAntiAffinity:
           {{- if eq .Values.antiAffinity "required" }}
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -41,13 +49,13 @@ spec:
             - weight: 100
               podAffinityTerm: { topologyKey: kubernetes.io/hostname, labelSelector: { matchLabels: *node } }
             {{- end }}
+        {{- end }}
+      {{- with .Values.topologySpreadConstraints }}
+      {{- include "discovery.spread" (dict "constraints" . "labels" $labels) | nindent 6 }}
+      {{- end }}
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
-        fsGroup: 65532
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: { type: RuntimeDefault }
+        {{- $security := include "discovery.nodeSecurityDefaults" . }}
+        {{- include "discovery.merged" (dict "defaults" $security "changes" .Values.podSecurityContext) | nindent 8 }}
       {{- if $tls }}
       serviceAccountName: {{ $name }}-setup
       initContainers:
@@ -76,6 +84,10 @@ spec:
           volumeMounts:
             - { name: data, mountPath: /var/lib/discovery }
             - { name: account, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true }
+            {{- /* This container loads the node's configuration, which can name files on these volumes. */}}
+            {{- range .Values.extraVolumeMounts }}
+            - {{ toJson . }}
+            {{- end }}
       {{- end }}
       containers:
         - name: discovery
@@ -113,6 +125,9 @@ spec:
             {{- if not $tls }}
             - { name: secret, mountPath: /run/secrets/discovery, readOnly: true }
             {{- end }}
+            {{- range .Values.extraVolumeMounts }}
+            - {{ toJson . }}
+            {{- end }}
       volumes:
         {{- if $tls }}
         - name: account # only the container setup may call the API server
@@ -122,6 +137,9 @@ spec:
               - configMap: { name: kube-root-ca.crt }
         {{- else }}
         - { name: secret, secret: { secretName: {{ $name }}-cluster, defaultMode: 0440 } }
+        {{- end }}
+        {{- range .Values.extraVolumes }}
+        - {{ toJson . }}
         {{- end }}
   volumeClaimTemplates:
     - metadata:
@@ -168,10 +186,21 @@ metadata:
   name: {{ $name }}
   namespace: {{ $namespace }}
   labels: {{ $labels }}
+  {{- with $service.annotations }}
+  annotations: {{ toJson . }}
+  {{- end }}
 spec:
+  {{- if has $service.type (list "NodePort" "LoadBalancer") }}
+  type: {{ $service.type }}
+  {{- end }}
+  {{- with $service.loadBalancerSourceRanges }}
+  loadBalancerSourceRanges: {{ toJson . }}
+  {{- end }}
   selector: {{ $labels }}
+  {{- /* service.type exposes every port here, so DNS and Raft must stay in their own Services. */}}
   ports:
-    - { name: http, port: 8500, targetPort: http{{ if $tls }}, appProtocol: https{{ end }} }
+    - { name: http, port: 8500, targetPort: http{{ if $tls }}, appProtocol: https{{ end }}
+      {{- with $service.nodePort }}, nodePort: {{ . }}{{ end }} }
 ---
 apiVersion: v1
 kind: Service

@@ -1,4 +1,4 @@
-{{- /* The objects that the container setup fills, and its permissions. Nothing here is random or looked up. */}}
+{{- /* The objects that the container setup fills, and its permissions. No credential is random or looked up. */}}
 {{- if .Values.tls.enabled }}
 {{- $name := include "discovery.name" . }}
 {{- $namespace := .Release.Namespace }}
@@ -34,9 +34,12 @@ metadata:
   labels: {{ $labels }}
   annotations: { helm.sh/resource-policy: keep } # like the volumes
 
+{{- /* A deleted namespace stays in the bundles, so that discovery status reports it and the next upgrade knows it. */}}
+{{- $deleted := include "discovery.deletedNamespaces" . | fromYamlArray }}
 {{- $bundles := list }}
 {{- range prepend .Values.clientNamespaces $namespace | uniq }}
 {{- $bundles = append $bundles (printf "/api/v1/namespaces/%s/configmaps/%s-ca" . $name) }}
+{{- if not (has . $deleted) }}
 ---
 apiVersion: v1
 kind: ConfigMap
@@ -67,6 +70,7 @@ metadata:
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}-setup }
 subjects:
   - { kind: ServiceAccount, name: {{ $name }}-setup, namespace: {{ quote $namespace }} }
+{{- end }}
 {{- end }}
 ---
 apiVersion: v1

@@ -47,21 +47,32 @@ spec:
   selector:
     matchLabels: &sync {{ $labels }}
   template:
-    metadata: { labels: *sync }
+    metadata:
+      labels: {{ include "discovery.merged" (dict "defaults" $labels "changes" .Values.podLabels) }}
+      {{- with .Values.podAnnotations }}
+      annotations: {{ toJson . }}
+      {{- end }}
     spec:
       serviceAccountName: {{ $name }}-sync
       {{- include "discovery.pod" . | nindent 6 }}
       affinity:
+        {{- range $kind, $rules := .Values.sync.affinity }}
+        {{- if $rules }}
+        {{ $kind }}: {{ toJson $rules }}
+        {{- end }}
+        {{- end }}
+        {{- if not (.Values.sync.affinity).podAntiAffinity }}
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
             - weight: 100
               podAffinityTerm: { topologyKey: kubernetes.io/hostname, labelSelector: { matchLabels: *sync } }
+        {{- end }}
+      {{- with .Values.sync.topologySpreadConstraints }}
+      {{- include "discovery.spread" (dict "constraints" . "labels" $labels) | nindent 6 }}
+      {{- end }}
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
-        fsGroup: 65532
-        seccompProfile: { type: RuntimeDefault }
+        {{- $security := include "discovery.syncSecurityDefaults" . }}
+        {{- include "discovery.merged" (dict "defaults" $security "changes" .Values.podSecurityContext) | nindent 8 }}
       containers:
         - name: sync
           image: {{ include "discovery.image" . | quote }}
@@ -98,6 +109,9 @@ spec:
           {{- include "discovery.containerSecurity" . | nindent 10 }}
           volumeMounts:
             - { name: token, mountPath: /run/secrets/discovery, readOnly: true }
+            {{- range .Values.sync.extraVolumeMounts }}
+            - {{ toJson . }}
+            {{- end }}
       volumes:
         {{- if .Values.tls.enabled }}
         - name: token
@@ -108,6 +122,9 @@ spec:
               - configMap: { name: {{ $name }}-ca, items: [{ key: ca.pem, path: ca.pem }] }
         {{- else }}
         - { name: token, secret: { secretName: {{ $name }}-sync, defaultMode: 0440 } }
+        {{- end }}
+        {{- range .Values.sync.extraVolumes }}
+        - {{ toJson . }}
         {{- end }}
 ---
 apiVersion: policy/v1
