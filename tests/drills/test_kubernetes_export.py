@@ -196,7 +196,7 @@ def test_gateway_routes_to_http_https_grpc_and_unnamed_ports(tmp_path: Path) -> 
         allow_export(api, api.namespace("shop"))
         options = ("--kubeconfig", str(account_kubeconfig(api)), "--server", node.url, "--no-import")
         stack.callback(SyncProcess(tmp_path / "sync.log", *options, "--export", "shop").kill)
-        eventually(lambda: api.items("endpointslices", "shop"), WAIT_S, "the export")
+        eventually(lambda: len(api.items("endpointslices", "shop")) == len(ports), WAIT_S, "a slice for each port")
 
         gateway = stack.enter_context(running_traefik(api, "shop", ca.cert))
         for name, port in ports.items():

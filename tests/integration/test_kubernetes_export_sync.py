@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import shutil
 import signal
 import subprocess
@@ -24,6 +25,7 @@ from harness.cluster.secured import SecuredCluster
 from harness.dev.tree import ROOT
 from harness.guides import Page
 from harness.kubernetes.apiserver import ApiServer, Json, pod, resource_path, running_api_server
+from harness.kubernetes.consumer import Consumer
 from harness.kubernetes.export import account_kubeconfig, allow_export, install_crd
 from harness.kubernetes.sync import WAIT_S, SyncProcess, isolated_environment, wait_for_dns
 from harness.waiting import eventually, throughout
@@ -296,10 +298,51 @@ def test_services_of_release_0_8_are_corrected(export: Export) -> None:
     assert services["four"]["metadata"]["uid"] == four["metadata"]["uid"]
     assert services["four"]["spec"]["clusterIPs"] == four["spec"]["clusterIPs"][:1]
     assert services["six"]["spec"]["clusterIPs"] == six["spec"]["clusterIPs"][1:]
-    for holder in (*(service["spec"] for service in services.values()), *export.objects("endpointslices").values()):
-        protocols = {port["name"]: port.get("appProtocol") for port in holder["ports"]}
-        assert protocols == {"grpc": "kubernetes.io/h2c", "https": "https", "default": None}
+    slice_ports = [port for body in export.objects("endpointslices").values() for port in body["ports"]]
+    for found in (services["four"]["spec"]["ports"], services["six"]["spec"]["ports"], slice_ports):
+        protocols = {(port["name"], port.get("appProtocol")) for port in found}
+        assert protocols == {("grpc", "kubernetes.io/h2c"), ("https", "https"), ("default", None)}
     assert "Planned writes: 0." in export.once("--dry-run").stderr
+
+
+def replay_once(export: Export) -> Iterator[Consumer]:
+    """Run the export once, and yield a consumer after each event that the API server reports for the slices."""
+    path, consumer = resource_path("endpointslices", export.ns), Consumer()
+    listing = export.api.request("GET", path).json()
+    for body in listing["items"]:
+        consumer.observe(body["metadata"]["name"], body)
+    result = export.once()
+    assert result.returncode == 0, result.stderr
+    query = f"watch=1&timeoutSeconds=2&resourceVersion={listing['metadata']['resourceVersion']}"
+    for event in map(json.loads, export.api.request("GET", f"{path}?{query}").body.splitlines()):
+        body = event["object"]
+        consumer.observe(body["metadata"]["name"], None if event["type"] == "DELETED" else body)
+        yield consumer
+    assert consumer.slices.keys() == export.objects("endpointslices").keys()
+
+
+def test_endpoints_survive_the_upgrade_from_0_9_and_changes_of_other_ports(export: Export) -> None:
+    export.register("plain", "10.1.0.2")
+    export.register("web", "10.1.0.1", ports=[*HTTP, {"name": "metrics", "port": 9100}])
+    old = export.start(env={"PYTHONPATH": str(source_of("0.9.0"))})
+    export.wait_for("plain", "10.1.0.2")
+    export.wait_for("web", "10.1.0.1")
+    old.kill()
+    name, plain = min(export.objects("endpointslices").items())
+    http = {("plain", "10.1.0.2", "http", 8080), ("web", "10.1.0.1", "http", 8080)}
+    everything = {*http, ("web", "10.1.0.1", "metrics", 9100)}
+
+    merged = everything
+    for consumer in replay_once(export):
+        assert consumer.union == everything
+        merged = consumer.merged
+    assert merged == everything
+    assert export.objects("endpointslices")[name] == plain
+
+    for others in ([{"name": "metrics", "port": 9200}], [], [{"name": "admin", "port": 9300}]):
+        export.register("web", "10.1.0.1", ports=[*HTTP, *others])
+        for consumer in replay_once(export):
+            assert http <= consumer.merged
 
 
 def test_status_names_a_service_that_cannot_be_exported(export: Export) -> None:

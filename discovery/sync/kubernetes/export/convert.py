@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import ipaddress
+import itertools
 import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
@@ -203,7 +204,7 @@ def choose_ports(instances: Sequence[Instance], chosen: Sequence[Port]) -> tuple
 def objects(
     name: str, settings: ExportedSettings, instances: Sequence[Instance], ports: Sequence[Port], routes: Resource | None
 ) -> Iterator[Wanted]:
-    """Yield the objects of a service. ``routes`` is the resource for a split, if the cluster has one."""
+    """Yield the objects of a service, with slices of any size. ``routes`` is the cluster's resource for a split."""
     yield from _service(name, instances, ports)
     weights = {}
     for tag, share in settings.split:
@@ -244,26 +245,32 @@ def _service(name: str, instances: Sequence[Instance], ports: Sequence[Port]) ->
     elif families:
         spec["ipFamilyPolicy"] = DUAL_STACK
     yield Wanted("services", name, {"spec": spec})
-    groups: dict[tuple[str, tuple[Port, ...]], dict[str, str]] = {}
+    for (address_type, port), statuses in sorted(_statuses(instances, ports).items()):
+        endpoints = [_endpoint(address, status) for address, status in sorted(statuses.items())]
+        content = {"addressType": address_type, "ports": [_port(port)], "endpoints": endpoints}
+        # With the empty string, a slice of 0.9.0 that has one port keeps its name.
+        digest = _digest(name, address_type, "", tuple(port))[: 2 * _DIGEST_CHARS]
+        yield Wanted("endpointslices", f"{name}-{digest}", content, (name,))
+
+
+def _statuses(instances: Sequence[Instance], ports: Sequence[Port]) -> dict[tuple[str, Port], dict[str, str]]:
+    """Return the best status of each address, by family and port. Only the names in ``ports`` count.
+
+    Istio keeps one endpoint per address and port name, whatever its health. An unready one is therefore left out if
+    there is a ready one.
+    """
+    exported = {port.name for port in ports}
+    ready: set[tuple[str, str]] = set()
+    groups: dict[tuple[str, Port], dict[str, str]] = {}
     for instance in sorted(instances, key=lambda instance: _STATUS_ORDER.index(instance.status)):
-        for address in instance.addresses:  # of two instances with the same address and ports, the better one counts
-            groups.setdefault((family(address), instance.ports), {}).setdefault(address, instance.status)
-    for (address_type, group_ports), statuses in sorted(groups.items()):
-        for part, addresses in _divide(sorted(statuses)):
-            endpoints = [_endpoint(address, statuses[address]) for address in addresses]
-            content = {"addressType": address_type, "ports": list(map(_port, group_ports)), "endpoints": endpoints}
-            digest = _digest(name, address_type, part, *map(tuple, group_ports))[: 2 * _DIGEST_CHARS]
-            yield Wanted("endpointslices", f"{name}-{digest}", content, (name,))
-
-
-def _divide(addresses: Sequence[str], part: str = "") -> Iterator[tuple[str, Sequence[str]]]:
-    """Halve a list by the bits of a digest until each part fits a slice. A change then concerns only one slice."""
-    if len(addresses) > limits.KUBERNETES_SLICE_ENDPOINTS_MAX:
-        bits = {address: int(_digest(address), 16) >> len(part) & 1 for address in addresses}
-        for bit in (0, 1):
-            yield from _divide([address for address in addresses if bits[address] == bit], f"{part}{bit}")
-    elif addresses:
-        yield part, addresses
+        for address, port in itertools.product(instance.addresses, instance.ports):
+            if instance.status == "ready":
+                ready.add((address, port.name))
+            elif (address, port.name) in ready:
+                continue
+            if port.name in exported:
+                groups.setdefault((family(address), port), {}).setdefault(address, instance.status)
+    return groups
 
 
 def _port(port: Port) -> Body:

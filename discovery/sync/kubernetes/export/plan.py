@@ -19,7 +19,7 @@ import msgspec
 from discovery import model
 from discovery.reserved_keys import sync_keys
 from discovery.sync.engine.model import Body
-from discovery.sync.kubernetes.export import convert
+from discovery.sync.kubernetes.export import convert, slices
 from discovery.sync.kubernetes.export.convert import ExportedSettings, Instance, Port, Wanted
 from discovery.sync.kubernetes.objects import (
     CUSTOM_RESOURCES,
@@ -81,7 +81,7 @@ class Plan:
     """The writes for one service, in the order that keeps it reachable.
 
     Attributes:
-        deferred: the creations that wait until a Service exists.
+        deferred: the creations that wait until a Service exists, and the deletions that wait for a new slice.
         problems: why objects cannot be written.
         warnings: what Kubernetes cannot represent.
         notices: what is as intended, but may surprise.
@@ -147,10 +147,18 @@ def plan(
             result.warnings.append("its split has no route; install the CRD HTTPRoute of the Gateway API")
         if not usable:
             annotations[EMPTY_ANNOTATION], result.expires_at = str(empty_since), empty_since + target.grace_s
-    kept = _write(name, _unobstructed(wanted, owned, find, target.registry, result), annotations, owned, target, result)
+    stored_slices = {ref[1]: body for ref, body in owned.items() if ref[0] == "endpointslices"}
+    wanted = list(slices.divide(wanted, stored_slices))
+    wanted = list(_unobstructed(wanted, owned, find, target.registry, result))
+    migration = slices.migration(wanted, stored_slices)
+    marks: dict[Ref, Body] = {("services", name): annotations}
+    for successor in migration.successors:
+        marks["endpointslices", successor] = {slices.MIGRATING_ANNOTATION: "true"}
+    kept = _write(name, wanted, marks, owned, target, result)
     unwanted = (ref for ref in owned if ref not in kept and ref[0] not in target.unknown)
     for ref in sorted(unwanted, key=lambda ref: (ref[0] not in CUSTOM_RESOURCES, ref)):  # routes, slices, Services
-        result.writes += _deletion(ref, owned[ref])
+        writes = result.deferred if ref[1] in migration.needed else result.writes
+        writes.extend(_deletion(ref, owned[ref]))
     return result
 
 
@@ -213,7 +221,12 @@ def _unobstructed(
 
 
 def _write(
-    name: str, wanted: Iterable[Wanted], annotations: Body, owned: Mapping[Ref, Body], target: Target, result: Plan
+    name: str,
+    wanted: Iterable[Wanted],
+    annotations: Mapping[Ref, Body],
+    owned: Mapping[Ref, Body],
+    target: Target,
+    result: Plan,
 ) -> set[Ref]:
     """Add the creations and updates to a plan, and return the objects that must stay."""
     kept = set()
@@ -223,8 +236,7 @@ def _write(
         version, kind = KINDS[item.resource]
         marks: Body = {OBJECT_ANNOTATION: object_path(kind, target.namespace, item.name)}
         metadata: Body = {"name": item.name, "labels": labels, "annotations": marks}
-        if ref == ("services", name):
-            marks |= annotations
+        marks |= annotations.get(ref, {})
         if item.resource == "endpointslices":
             manager = "endpointslice.kubernetes.io/managed-by"
             metadata["labels"] = {**labels, SERVICE_NAME_LABEL: item.services[0], manager: "discovery"}
@@ -238,6 +250,7 @@ def _write(
             content, marks[UNUSED_ANNOTATION] = _with_possible_families(content, stored, target, result)
         patch = {"metadata": metadata, **content}
         digest = marks[DIGEST_ANNOTATION] = hashlib.sha256(msgspec.json.encode(patch)).hexdigest()[:16]
+        marks.setdefault(slices.MIGRATING_ANNOTATION, None)  # not in the digest, or an upgrade would rewrite everything
         body = _merge(stored, patch)
         if replacement := _replacement(stored, body):
             result.writes += [*_deletion(ref, stored), Write("create", *ref, replacement)]

@@ -6,14 +6,17 @@ import copy
 import itertools
 import random
 import re
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
+from discovery import limits
 from discovery.sync.kubernetes.export import convert
 from discovery.sync.kubernetes.export.convert import ExportedSettings, derived_name
 from discovery.sync.kubernetes.export.copies import Objects, Stored
 from discovery.sync.kubernetes.export.plan import Plan, Ref, Target, Write, owner, plan
+from harness.kubernetes.consumer import Consumer, Endpoint, readiness
 
 Json = dict[str, Any]
 SPLIT = ExportedSettings(split=(("v1", 9000), ("v2", 1000)))
@@ -68,7 +71,7 @@ class Kubernetes:
         elif write.resource == "endpointslices":
             parent = self.stored["services", write.body["metadata"]["labels"]["kubernetes.io/service-name"]]
             assert owner(parent)[0] == registry
-            assert 0 < len(write.body["endpoints"]) <= 1000
+            assert 0 < len(write.body["endpoints"]) <= limits.KUBERNETES_SLICE_ENDPOINTS_MAX
         else:
             assert all(owner(self.stored["services", name])[0] == registry for name in backends(write.body))
         return self.put(ref, write.body)
@@ -443,3 +446,116 @@ def test_two_registries_converge_and_touch_only_their_own_objects(k8s: Kubernete
         k8s.target = k8s.target._replace(registry=registry, now=k8s.target.now + GRACE_S)
         k8s.export(name, [])
     assert [ref for ref, body in k8s.stored.items() if owner(body)[0]] == []
+
+
+def _random_instance(rng: random.Random) -> Json:
+    return view(
+        f"10.0.0.{rng.randrange(1, 9)}",
+        ports=rng.choice(["http=80", "http=80", "http=81", "http=80 metrics=90", "http=80 metrics=91", ""]),
+        tags=rng.sample(["v1", "v2"], 1),
+        status=rng.choice(["ready", "ready", "ready", "draining", "not_ready"]),
+    )
+
+
+def _ready(views: list[Json]) -> set[Endpoint]:
+    return {
+        (service, instance["addresses"][0], port["name"], port["port"])
+        for instance in views
+        if instance["status"] == "ready"
+        for service in ["web", *(derived_name("web", tag) for tag in instance["tags"])]
+        for port in instance["ports"]
+    }
+
+
+def _unreliable_export(k8s: Kubernetes, consumer: Consumer, views: list[Json], rng: random.Random) -> Iterator[None]:
+    """Export with failing writes and restarts. Yield after each write of a slice."""
+    for _ in range(100):
+        if not (writes := k8s.plan("web", views, SPLIT).writes):
+            return
+        for write in writes:
+            if write.resource != "endpointslices":
+                k8s.apply(write)
+            elif rng.random() < 0.1:
+                break
+            elif rng.random() < 0.8:
+                k8s.apply(write)
+                consumer.observe(write.name, k8s.stored.get((write.resource, write.name)))
+                yield
+    raise AssertionError("no steady state")
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_endpoint_never_moves_between_slices(k8s: Kubernetes, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+    monkeypatch.setattr(limits, "KUBERNETES_SLICE_ENDPOINTS_MAX", 2)
+    rng, consumer = random.Random(seed), Consumer()
+    views: list[Json] = []
+    for _ in range(20):
+        homes = {endpoint: name for name, found in consumer.slices.items() for endpoint in found}
+        views = [instance for instance in views if rng.random() < 0.8]
+        views += [_random_instance(rng) for _ in range(rng.randrange(5))]
+        staying = consumer.merged & _ready(views)
+        for _ in _unreliable_export(k8s, consumer, views, rng):
+            assert staying <= consumer.merged
+        assert consumer.merged == _ready(views)
+        for name, found in consumer.slices.items():
+            assert {homes.get(endpoint, name) for endpoint in found} == {name}
+
+
+def _copy_slice(k8s: Kubernetes, original: Json, name: str, **content: Any) -> None:
+    metadata = {**original["metadata"], "annotations": {"discovery/object": f"EndpointSlice/shop/{name}"}}
+    k8s.put(("endpointslices", name), {**original, "metadata": metadata, **content})
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_slices_with_several_ports_are_replaced_without_a_gap(k8s: Kubernetes, seed: int) -> None:
+    views = [view("10.0.0.1", ports="http=80")]
+    k8s.export("web", views, SPLIT)
+    [single] = k8s.of("endpointslices").values()
+    for number in (2, 3):
+        address = f"10.0.0.{number}"
+        views.append(view(address, ports=f"http=80 metrics={number}"))
+        ports = [*single["ports"], {"name": "metrics", "protocol": "TCP", "port": number}]
+        endpoints = [{"addresses": [address], "conditions": {"ready": True}}]
+        _copy_slice(k8s, single, f"web-{number:016}", ports=ports, endpoints=endpoints)
+    consumer = Consumer()
+    for name, body in k8s.of("endpointslices").items():
+        consumer.observe(name, body)
+
+    for _ in _unreliable_export(k8s, consumer, views, random.Random(seed)):
+        assert consumer.union == _ready(views)
+
+    assert consumer.merged == _ready(views)
+    assert [len(body["ports"]) for body in k8s.of("endpointslices").values()] == [1, 1, 1]
+
+
+def test_endpoint_that_racing_replicas_put_in_two_slices_stays_in_both(k8s: Kubernetes) -> None:
+    k8s.export("web", [view("10.0.0.1")])
+    [(name, body)] = k8s.of("endpointslices").items()
+    _copy_slice(k8s, body, f"{name}-1")
+    k8s.export("web", [view("10.0.0.1", status="draining")])
+    assert k8s.endpoints() == [("10.0.0.1", False)] * 2
+
+
+@pytest.mark.parametrize("edit", [{"endpoints": None}, {"ports": None}, {"ports": [{}]}])
+def test_emptied_slices_are_repaired_or_deleted(k8s: Kubernetes, edit: Json) -> None:
+    k8s.export("web", views := [view("10.0.0.1")])
+    [(name, body)] = k8s.of("endpointslices").items()
+    _copy_slice(k8s, body, name, **edit)
+    _copy_slice(k8s, body, "web-obsolete", **edit)
+    k8s.export("web", views)
+    assert k8s.endpoints() == [("10.0.0.1", True)]
+    assert k8s.of("endpointslices")[name]["ports"] == body["ports"]
+
+
+@pytest.mark.parametrize("status", ["draining", "not_ready", "maintenance"])
+@pytest.mark.parametrize("number", [80, 81])
+def test_unready_instance_does_not_hide_a_ready_one(k8s: Kubernetes, status: str, number: int) -> None:
+    unready = view("10.0.0.1", ports=f"http={number} admin=90", status=status)
+    k8s.export("web", [unready, view("10.0.0.1", ports="http=80")])
+    found = [item for body in k8s.of("endpointslices").values() for item in readiness(body).items()]
+    assert sorted(found) == [(("web", "10.0.0.1", "admin", 90), False), (("web", "10.0.0.1", "http", 80), True)]
+
+
+def test_ports_that_do_not_fit_the_service_get_no_slice(k8s: Kubernetes) -> None:
+    k8s.export("web", [view(f"10.0.0.{n}", ports=f"p{n}={n}") for n in range(1, 120)])
+    assert len(k8s.of("endpointslices")) == limits.KUBERNETES_EXPORT_PORTS_MAX
