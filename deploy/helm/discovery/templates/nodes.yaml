@@ -1,3 +1,4 @@
+{{- if not (include "discovery.syncOnly" .) }}
 {{- $name := include "discovery.name" . }}
 {{- $namespace := quote .Release.Namespace }}
 {{- $labels := include "discovery.nodeLabels" . }}
@@ -216,3 +217,4 @@ spec:
   ports:
     - { name: dns, port: 53, targetPort: dns, protocol: UDP }
     - { name: dns-tcp, port: 53, targetPort: dns-tcp }
+{{- end }}

@@ -1,5 +1,5 @@
 {{- /* The objects that the container setup fills, and its permissions. No credential is random or looked up. */}}
-{{- if .Values.tls.enabled }}
+{{- if and .Values.tls.enabled (not (include "discovery.syncOnly" .)) }}
 {{- $name := include "discovery.name" . }}
 {{- $namespace := .Release.Namespace }}
 {{- $labels := include "discovery.nodeLabels" . }}
