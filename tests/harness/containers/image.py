@@ -25,9 +25,10 @@ ROOT: Final = Path(__file__).parents[3]
 WHEELS: Final = ROOT / ".wheels"
 BASE: Final = "python:3.13-slim"  # the default of the Dockerfile, which therefore needs no build argument
 VERSION: Final = f"python{sys.version_info[0]}.{sys.version_info[1]}"
-EXCLUDED: Final = frozenset(
-    ("test", "tests", "idlelib", "tkinter", "turtledemo", "lib2to3", "ensurepip", "site-packages", "dist-packages")
-)
+EXCLUDED: Final = {
+    *("test", "tests", "idlelib", "tkinter", "turtledemo", "lib2to3", "ensurepip", "site-packages", "dist-packages"),
+    *("EXTERNALLY-MANAGED", "sitecustomize.py"),  # Debian's additions
+}
 NATIVE: Final = ("uvloop", "cryptography", "msgspec", "aiohttp")
 APPLETS: Final = ("sh", "mkdir", "chown", "chmod", "cat", "ls", "rm", "id", "env", "true")
 PIP_CONF: Final = "[global]\nno-index = true\nfind-links = /wheels\n"
@@ -69,6 +70,7 @@ def _add_python(tar: tarfile.TarFile) -> None:
     for entry in _stdlib_entries(library):
         tar.add(entry, f"{home}/{entry.name}", filter=_without_tests_and_bytecode)
     tar.add(Path(sysconfig.get_path("purelib")) / "pip", f"{home}/site-packages/pip")
+    _add_entry(tar, f"{home}/dist-packages", tarfile.SYMTYPE, link="site-packages")  # where Debian's Python looks
     extensions = [path for name in NATIVE for path in (Path(sysconfig.get_path("platlib")) / name).rglob("*.so")]
     modules = [
         program,
