@@ -291,11 +291,11 @@ class Host(Systemd):
         eventually(lambda: self.output(f"{engine} info"), TIMEOUT_S, f"{engine} on {self.name}")
         self.pipe(f"{engine} import --change 'ENV PATH=/bin' - {BUSYBOX}", busybox.archive())
 
-    def build_image(self) -> None:
+    def build_image(self, release: str | None = None) -> None:
         """Build the unmodified Dockerfile with Docker as the image ``discovery``, on a stand-in for its base image."""
         eventually(lambda: self.output("docker info"), TIMEOUT_S, f"docker on {self.name}")
         self.pipe(f"docker import --change 'ENV PATH=/usr/local/bin:/usr/bin:/bin' - {image.BASE}", image.base_image())
-        self.output(f"docker build --tag discovery {self.checkout()}", timeout_s=3 * TIMEOUT_S)
+        self.output(f"docker build --tag discovery {self.checkout(release)}", timeout_s=3 * TIMEOUT_S)
 
 
 def copy_source(target: Path, release: str | None = None) -> None:

@@ -28,6 +28,7 @@ _PKI: Final = "/share/kubernetes/pki"
 _CLUSTER_DNS: Final = "10.96.0.10"
 _PAUSE: Final = "localhost/pause:1"
 IMAGE: Final = ":".join(re.findall(r"new(?:Name|Tag): (\S+)", (MANIFESTS / "kustomization.yaml").read_text()))
+REPOSITORY: Final = IMAGE.partition(":")[0]
 NEXT_IMAGE: Final = IMAGE.replace(":v1", ":v2")
 
 _UNIT: Final = """[Unit]
@@ -150,24 +151,34 @@ spec:
 
 
 @contextlib.contextmanager
-def running_kubernetes(folder: Path) -> Iterator[list[Host]]:
-    """Run Kubernetes on the hosts k1, k2 and k3 during the block. ``kubectl`` and ``helm`` are administrators."""
+def running_kubernetes(folder: Path, outside: Sequence[str] = (), release: str | None = None) -> Iterator[list[Host]]:
+    """Run Kubernetes on the hosts k1, k2 and k3 during the block. ``kubectl`` and ``helm`` are administrators.
+
+    Args:
+        outside: the names of further hosts, which follow those three in the result. They have the program installed,
+            and no routes to the pods.
+        release: a release whose image the kubelets also get, with its version as the tag.
+    """
     programs = Path(require_client("kube-apiserver")).resolve().parent  # with the kubelet, kubeadm and CoreDNS
     helm = Path(require_client("helm"))
-    with debian_hosts(folder, ["k1", "k2", "k3", "builder"], [_LAYER], boot=False) as (*hosts, builder):
-        _build_images(builder)
+    layers = {"k1": [_LAYER], "k2": [_LAYER], "k3": [_LAYER], "builder": [ENGINES], **dict.fromkeys(outside, ())}
+    with debian_hosts(folder, list(layers), layers, boot=False) as (k1, k2, k3, builder, *others):
+        hosts = [k1, k2, k3]
+        _build_images(builder, release)
         for host in hosts:
             host.mounts[_PROGRAMS] = programs
             _write_files(host)
         shutil.copy(helm, hosts[0].mounts["/share"])
-        boot_all(hosts)
+        boot_all([*hosts, *others])
+        for host in others:
+            host.install()
         _start_control_plane(hosts[0])
         for host in hosts:
             _start_node(host, hosts)
         eventually(lambda: hosts[0].output("kubectl get serviceaccount default"), TIMEOUT_S, "the controllers")
         hosts[0].output("kubectl apply --filename -", _ADDONS)
         hosts[0].output("kubectl -n kube-system rollout status deployment/coredns")
-        yield hosts
+        yield [*hosts, *others]
 
 
 def add_volume(host: Host, name: str) -> None:
@@ -185,15 +196,17 @@ def change_signing_key(host: Host) -> None:
     eventually(lambda: host.output("kubectl get --raw /readyz"), TIMEOUT_S, "the API server")
 
 
-def _build_images(builder: Host) -> None:
+def _build_images(builder: Host, release: str | None) -> None:
     """Save our image and one for the pods' sandboxes in ``/share/images.tar``."""
-    builder.layers = [ENGINES]
     builder.boot()
     builder.build_image()
     builder.import_busybox()
     builder.output(f"docker build --tag {_PAUSE} -", f'FROM {BUSYBOX}\nUSER 65535\nENTRYPOINT ["sleep", "inf"]\n')
     builder.output(f"docker tag discovery {IMAGE}; docker tag discovery {NEXT_IMAGE}")
-    builder.output(f"docker save --output /share/images.tar {IMAGE} {NEXT_IMAGE} {_PAUSE}")
+    if release:
+        builder.build_image(release)
+        builder.output(f"docker tag discovery {REPOSITORY}:{release}")
+    builder.output(f"docker save --output /share/images.tar {REPOSITORY} {_PAUSE}")
     builder.crash()
 
 
