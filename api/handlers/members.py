@@ -12,7 +12,7 @@ from discovery.access import host_tokens
 from discovery.api.handlers import operator
 from discovery.api.request.context import ALREADY_VISIBLE, JSON, Call
 from discovery.api.schema import codec, requests
-from discovery.api.schema.types import TEXT, Body, Field, Kind, described
+from discovery.api.schema.types import FLAG, TEXT, Body, Field, Kind, described
 from discovery.config.addresses import HOST_NAME, PEER_RULE, WILDCARDS, listen_address, split_address
 from discovery.errors import NotApplied, NotFound
 from discovery.registry import host_removal
@@ -25,7 +25,13 @@ _URL_RULE: Final = "must be a URL such as http://10.0.0.1:8500"
 async def add(call: Call) -> web.StreamResponse:
     """Add a member, at first as a learner. Repeating the request changes nothing."""
     fields = ADD.read(call.body)
-    await call.registry.consensus().admin.add(fields["id"], fields["raft"], fields.get("http", ""), actor=call.actor)
+    admin = call.registry.consensus().admin
+    id, raft, http = fields["id"], fields["raft"], fields.get("http", "")
+    if fields.get("if_empty"):
+        call.app.refuse_during_rotation()
+        await admin.admit(id, raft, http, actor=call.actor)
+    else:
+        await admin.add(id, raft, http, actor=call.actor)
     return await _cluster_response(call)
 
 
@@ -107,6 +113,6 @@ _ADDRESSES: Final = {
     "raft": Field(described(Kind(_raft, TEXT.schema), "The HOST:PORT that other members connect to"), required=True),
     "http": Field(described(Kind(_http, TEXT.schema), "The URL of its API; the node updates it once connected")),
 }
-ADD: Final = Body({"id": Field(requests.LABEL, "A stable node ID, not an address", required=True), **_ADDRESSES})
+ADD: Final = Body({"id": Field(requests.LABEL, "A stable node ID, not an address", required=True), **_ADDRESSES, "if_empty": Field(FLAG, "Also replace a member that has lost its data, but refuse a node that an operator removed"),})
 UPDATE: Final = Body(_ADDRESSES)
 TRANSFER: Final = Body({"to": Field(requests.LABEL, "The ID of a voter", required=True)})

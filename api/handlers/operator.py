@@ -128,6 +128,7 @@ def _member(member: MemberStatus) -> Member:
         "http": member.http,
         "role": _ROLES.get(member.role, "follower"),  # a candidate is reported as a follower
         "alive": member.alive,
+        "empty": member.empty,
         "last_contact_ms": member.last_contact_ms,
         "applied": member.applied,
         "problem": member.problem or None,

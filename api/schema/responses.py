@@ -266,6 +266,7 @@ class Member(TypedDict):
     http: str
     role: Role
     alive: bool
+    empty: bool
     last_contact_ms: int | None
     applied: int | None
     problem: str | None

@@ -50,6 +50,7 @@ REPLACE_REMEDY: Final = (
     "run `discovery members remove {id}`, then `discovery join` on its host, or start it with an empty data directory "
     "and run `discovery members add {id} --raft HOST:PORT`"
 )
+EMPTY: Final = "has an empty data directory, so it neither votes nor serves"
 TOKEN_URGENT_S: Final = 24 * 3600.0
 TOKEN_EARLY_S_MAX: Final = 3600.0
 OVERLAP_URGENT_S: Final = 15 * 60.0
@@ -147,6 +148,13 @@ class ClusterView(msgspec.Struct, frozen=True):
         return [node for node in self.nodes if not node.error]
 
     @property
+    def empty_members(self) -> list[Mapping[str, Any]]:
+        """The members that run with an empty data directory, according to any node. Before 0.10.0, none says so."""
+        views = (self.cluster, *(node.cluster for node in self.reachable))
+        ids = {member["id"] for view in views for member in view.get("members", ()) if member.get("empty")}
+        return [member for member in self.members if member["id"] in ids]
+
+    @property
     def bootstrapped(self) -> bool:
         """Whether any node belongs to a cluster."""
         return any((node.cluster or self.cluster).get("history") for node in self.reachable)
@@ -186,7 +194,12 @@ def diagnose(view: ClusterView) -> list[Finding]:
         own = [_finding(edge.id, condition) for condition in raised]
         is_explained = any(condition.name in ("token", "lag") for condition in raised)
         return own if is_explained else [_cut_off(edge, view), *own]
-    findings = [finding for rule in RULES for finding in rule(view)] if view.bootstrapped else [_not_bootstrapped(view)]
+    if not view.bootstrapped:
+        return [_not_bootstrapped(view)]
+    # An empty node fails most checks, all for the same reason.
+    empty = {member["id"]: _empty_member(member, view) for member in view.empty_members}
+    findings = [finding for rule in RULES for finding in rule(view) if finding.node not in empty]
+    findings += empty.values()
     return sorted(dict.fromkeys(findings), key=lambda finding: finding.kind != "problem")
 
 
@@ -196,7 +209,7 @@ def summarize(view: ClusterView, findings: Sequence[Finding]) -> str:
     if not problems:
         return "healthy" + (f", with {_plural(len(findings), 'piece')} of advice" if findings else "")
     if view.reachable and not view.bootstrapped:
-        return "not bootstrapped yet"
+        return "this node is not a member yet" if _peers_with_data(view) else "not bootstrapped yet"
     if view.has_leader:
         state = "running, but needs attention"
     elif view.cut_off_edge:
@@ -216,8 +229,32 @@ def _no_reports(node: NodeReport) -> Finding:
     return Finding("problem", "", what, remedy)
 
 
+def _empty_member(member: Mapping[str, Any], view: ClusterView) -> Finding:
+    id = member["id"]
+    if view.has_leader:
+        remedy = (
+            f"on another node, run `discovery members remove {id}`, then `discovery members add {id} --raft "
+            f"{member['raft']}`. A pod of the Helm chart with TLS does that by itself; if it does not, the log of its "
+            "container setup says why"
+        )
+    else:
+        remedy = "it can be added again only when the cluster has a leader"
+    return Finding("problem", id, EMPTY, remedy)
+
+
+def _peers_with_data(view: ClusterView) -> list[str]:
+    """Return the connected peers that belong to a cluster, if the node that gave this view does not."""
+    empty = {member["id"] for member in view.empty_members}
+    if view.cluster["node"] not in empty:
+        return []
+    return [member["id"] for member in view.members if member["alive"] and member["id"] not in empty]
+
+
 def _not_bootstrapped(view: ClusterView) -> Finding:
-    """Explain why the cluster has not formed. A node whose data directory was emptied looks the same."""
+    """Explain why no node that this client may read belongs to a cluster."""
+    if peers := _peers_with_data(view):
+        remedy = f"the cluster exists, so run `discovery status` on {peers[0]} for the next step"
+        return Finding("problem", view.cluster["node"], EMPTY, remedy)
     if reason := next(
         (text for node in view.reachable for name, text in node.readiness_failures if name == "bootstrap"), ""
     ):
@@ -246,9 +283,14 @@ def _check_leader(view: ClusterView) -> Iterator[Finding]:
     if not view.has_leader:
         down = ", ".join(node.id for node in view.nodes if node.error)
         action = f"start {down}" if down else "check that the nodes reach each other on their Raft ports"
+        empty = [member["id"] for member in view.empty_members if member["role"] != "learner"]
+        voters = [member for member in view.members if member["role"] != "learner"]
         if any(node.removed for node in view.reachable):  # a recovery on this side could bring back an old state
             remedy = "see the removed or fenced nodes below; the cluster may be running on other nodes"
             yield Finding("problem", "", "has no leader as seen from this host", remedy)
+        elif empty and 2 * len(empty) >= len(voters):
+            what = f"has no leader, because the data of {', '.join(empty)} is lost"
+            yield Finding("problem", "", what, RECOVER_REMEDY)
         elif not down and (reverted := _reverted_majority(view)):
             intact = ", ".join(node.id for node in view.nodes if node.id not in reverted)
             what = f"has no leader, because the disks of {', '.join(reverted)} were reverted"
@@ -341,12 +383,13 @@ REMEDIES: Final = {
 
 
 def _check_identities(view: ClusterView) -> Iterator[Finding]:
+    history = view.cluster.get("history", "")  # an empty node has none to compare with
     for node in view.reachable:
         responder = node.cluster.get("node", node.id)
         if responder != node.id:
             remedy = f"correct --http-advertise on {node.id}"
             yield Finding("problem", node.id, f"advertises {node.url}, but {responder} responds there", remedy)
-        elif node.cluster.get("history", "") not in ("", view.cluster.get("history", "")):
+        elif history and node.cluster.get("history", "") not in ("", history):
             remedy = (
                 "it belongs to another cluster or has not applied a restore yet. If this persists, check its --peer "
                 f"list, or move its data directory aside, {REPLACE_REMEDY.format(id=node.id)}"
@@ -510,7 +553,8 @@ def _check_versions(view: ClusterView) -> Iterator[Finding]:
 def _check_cluster_size(view: ClusterView) -> Iterator[Finding]:
     voters = [member for member in view.members if member["role"] != "learner"]
     alive, majority = sum(bool(member["alive"]) for member in voters), len(voters) // 2 + 1
-    if len(voters) > 2 and alive == majority and view.has_leader:
+    is_any_down = any(not member["alive"] and member not in view.empty_members for member in voters)
+    if is_any_down and alive == majority and view.has_leader:
         yield Finding(
             "problem", "", "will lose its quorum if one more node fails", "start or replace the members that are down"
         )

@@ -22,7 +22,7 @@ from discovery.errors import Conflict, InvalidInput, NotApplied, NotFound, Outco
 from discovery.raft.membership import Membership
 from discovery.raft.protocol.addresses import same_address
 from discovery.raft.protocol.bootstrap import MEMBERS_BYTES_MAX, members_bytes
-from discovery.raft.protocol.configuration import Add, Change, Remove, Update, decode_change
+from discovery.raft.protocol.configuration import Add, Admit, Change, Remove, Update, decode_change
 from discovery.raft.protocol.types import RaftStatus
 
 _log: Final = logging.getLogger(__name__)
@@ -85,6 +85,12 @@ class Admin:
         """
         self._check_size(node, raft)
         await self._send_to_leader(_CHANGE_RPC, msgspec.msgpack.encode(Add(node, raft, http, actor)), timeout_s)
+
+    async def admit(self, node: str, raft: str, http: str, *, actor: str = "") -> None:
+        """Add an empty node under the rule of :mod:`.protocol.admission`. Raises the errors of :meth:`add`."""
+        self._check_size(node, raft)
+        request = msgspec.msgpack.encode(Admit(node, raft, http, actor))
+        await self._send_to_leader(_CHANGE_RPC, request, limits.MEMBERSHIP_TIMEOUT_S)
 
     async def update(
         self, node: str, raft: str, http: str, timeout_s: float = limits.MEMBERSHIP_TIMEOUT_S, *, actor: str = ""

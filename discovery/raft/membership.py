@@ -271,6 +271,12 @@ class Membership:
         member = self.active.members.get(peer)
         return self._http_addresses.get(peer) or ("" if member is None else member.http)
 
+    def is_empty(self, peer: str) -> bool:
+        """Return whether this node or a connected peer has a data directory that belongs to no cluster."""
+        if peer == self.node:
+            return not self.identity.bootstrapped
+        return peer in self.announcements and not self.announcements[peer].cluster
+
     def role_of(self, peer: str) -> str:
         """Return ``learner`` or ``voter``."""
         member = self.active.members.get(peer)

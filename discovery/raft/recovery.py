@@ -23,12 +23,12 @@ from discovery.errors import ConfigError, CorruptData
 from discovery.raft.core.install_snapshot import reconcile
 from discovery.raft.protocol import entries
 from discovery.raft.protocol.configuration import (
-    FORMER_MAX,
     Configuration,
     ConfigurationHistory,
     FormerMember,
     Member,
     split_snapshot,
+    trim_former,
 )
 from discovery.raft.protocol.types import SaveSnapshot, save_snapshot
 from discovery.raft.storage.data_dir import IDENTITY_FILE, DataDirectory, check_level
@@ -138,7 +138,7 @@ class Survivor:
         members = identity.members | old.members
         all_members = [
             *old.former,
-            *(FormerMember(node, member.incarnation, member.raft) for node, member in members.items()),
+            *(FormerMember(node, member.incarnation, member.raft, was_lost=node in old.members) for node, member in members.items()),
         ]
         address = next(
             (old_member.raft for old_member in reversed(all_members) if old_member.incarnation == identity.incarnation),
@@ -147,7 +147,7 @@ class Survivor:
         former = dict.fromkeys(other for other in all_members if other.incarnation and other.node != identity.node)
         return Configuration(
             {identity.node: Member(address, identity.incarnation)},
-            tuple(former)[-FORMER_MAX:],
+            trim_former(former),
             index=max(self._wal[-1][1], identity.index) + 1,
             level=max(old.level, identity.level),
         )

@@ -106,4 +106,5 @@ def _member_status(members: Membership, peer: PeerStatus, leader: str | None) ->
         level=members.level if peer.id == members.node else level,
         version=members.version if peer.id == members.node else version,
         raft_mismatch=members.address_mismatch(peer.id),
+        empty=members.is_empty(peer.id),
     )

@@ -20,8 +20,10 @@ from discovery.command import encode
 from discovery.errors import Conflict, NotApplied, OutcomeUnknown, RegistryError
 from discovery.raft.core.syncobj import LEADER, Core
 from discovery.raft.core.syncobj_patch import frozen
+from discovery.raft.protocol.admission import admit
 from discovery.raft.protocol.configuration import (
     Add,
+    Admit,
     Change,
     Configuration,
     Update,
@@ -80,6 +82,10 @@ class ConfChanges:
         active = self._core.configurations.active
         if isinstance(change, Add):
             after = active.add_learner(change, self._joining_incarnation(change.node))
+        elif isinstance(change, Admit):
+            after = admit(active, change, self.empty_nodes.get(change.node, ""))
+            if after.voters() != active.voters():
+                self._check_removal(change.node, after)
         elif isinstance(change, Update):
             after = active.update_member(change)
         else:
@@ -106,7 +112,7 @@ class ConfChanges:
                     f"held back by {'; '.join(blockers)}. Upgrade and start those nodes first"
                 )
             raise NotApplied(f"the cluster is being raised to feature level {feature_levels.MEMBERS}; try again")
-        if isinstance(change, Add) and (peer_level := self.peer_levels.get(change.node, level)) < level:
+        if isinstance(change, Add | Admit) and (peer_level := self.peer_levels.get(change.node, level)) < level:
             raise Conflict(
                 f"{change.node} supports feature level {peer_level}, but the cluster is at {level}: install the "
                 f"version that the other members run"

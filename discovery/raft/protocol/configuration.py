@@ -13,7 +13,7 @@ An *incarnation* is the random id of a node's data directory. Hazard numbers ref
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final, Literal
 
 import msgspec
@@ -43,15 +43,28 @@ class Member(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class FormerMember(msgspec.Struct, frozen=True, array_like=True):
-    """A removed member. The others keep dialing it to notify it of the removal."""
+    """A removed member. The others keep dialing it to notify it of the removal.
+
+    ``was_lost`` is true if a recovery or the loss of its data removed it, and false if an operator did.
+    """
 
     node: str
     incarnation: str
     raft: str
+    was_lost: bool = False
 
 
 class Add(msgspec.Struct, frozen=True, tag="add"):
     """A request to add a node as a learner, which is promoted once it has caught up."""
+
+    node: str
+    raft: str
+    http: str
+    actor: str = ""
+
+
+class Admit(msgspec.Struct, frozen=True, tag="admit"):
+    """A request to add a node that has an empty data directory, if :mod:`.admission` allows that."""
 
     node: str
     raft: str
@@ -75,7 +88,7 @@ class Update(msgspec.Struct, frozen=True, tag="update"):
     actor: str = ""
 
 
-Change = Add | Remove | Update
+Change = Add | Admit | Remove | Update
 
 
 class Configuration(msgspec.Struct, frozen=True):
@@ -138,7 +151,7 @@ class Configuration(msgspec.Struct, frozen=True):
         """Return the configuration with a learner promoted to voter."""
         return self._with_member(node, msgspec.structs.replace(self.members[node], role="voter"))
 
-    def remove_member(self, node: str) -> Configuration:
+    def remove_member(self, node: str, *, was_lost: bool = False) -> Configuration:
         """Return the configuration without a member.
 
         Raises:
@@ -152,7 +165,11 @@ class Configuration(msgspec.Struct, frozen=True):
             raise Conflict(f"cannot remove {node}: it is the only voter")
         former = self.former
         if member.incarnation:
-            former = (*former, FormerMember(node, member.incarnation, member.raft))[-FORMER_MAX:]
+            former = trim_former((*former, FormerMember(node, member.incarnation, member.raft, was_lost)))
+        else:  # it never connected, so only the records of its predecessors can say who removed this id last
+            former = tuple(
+                msgspec.structs.replace(old, was_lost=was_lost) if old.node == node else old for old in former
+            )
         members = {peer: self.members[peer] for peer in self.members if peer != node}
         return Configuration(members, former, level=self.level)
 
@@ -164,6 +181,16 @@ class Configuration(msgspec.Struct, frozen=True):
         members = dict(sorted({**self.members, node: member}.items()))
         former = tuple(old for old in self.former if (old.node, old.incarnation) != (node, member.incarnation))
         return Configuration(members, former, level=self.level)
+
+
+def trim_former(former: Iterable[FormerMember]) -> tuple[FormerMember, ...]:
+    """Drop the oldest records beyond the limit. The last one of each id stays longest: it says who removed that id."""
+    kept = list(former)
+    while len(kept) > FORMER_MAX:
+        ids = [old.node for old in kept]
+        repeated = (position for position, node in enumerate(ids) if ids.count(node) > 1)
+        del kept[next(repeated, 0)]
+    return tuple(kept)
 
 
 def initial_configuration(members: Mapping[str, Member], level: int = feature_levels.LEVEL) -> Configuration:
@@ -188,6 +215,8 @@ def describe_change(before: Configuration, after: Configuration) -> Note | None:
         if old is None or new is None:
             member = old or after.members[node]
             return Note("member", "added" if old is None else "removed", node, f"{member.role} at {member.raft}")
+        if old.incarnation not in ("", new.incarnation):
+            return Note("member", "added", node, f"{new.role} at {new.raft}, replacing its lost data directory")
         if old.role != new.role:
             return Note("member", "promoted", node, f"{old.role} -> {new.role}")
         fields = (("raft", old.raft, new.raft), ("http", old.http or "none", new.http or "none"))

@@ -77,6 +77,7 @@ class MemberStatus(msgspec.Struct, frozen=True):
         level: the highest feature level that it announced; ``None`` before its first announcement.
         version: its program version.
         raft_mismatch: the Raft address that it advertises, if that contradicts ``raft``.
+        empty: whether it is connected with a data directory that belongs to no cluster.
     """
 
     id: str
@@ -90,6 +91,7 @@ class MemberStatus(msgspec.Struct, frozen=True):
     level: int | None = None
     version: str = ""
     raft_mismatch: str = ""
+    empty: bool = False
 
 
 class DiskStatus(msgspec.Struct, frozen=True):

@@ -17,7 +17,7 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery.raft.protocol.configuration import Add, Change, Configuration, Member, Remove, initial_configuration
+from discovery.raft.protocol.configuration import Add, Admit, Change, Configuration, Member, Remove, initial_configuration
 from discovery.raft.protocol.types import Output
 from harness.sim.disk import SimDisk
 from harness.sim.invariants import Violation
@@ -119,7 +119,7 @@ class Operator:
         if not name:
             self._steps[0] = kind, self._choose(leader)
             return
-        {"add": self._add, "remove": self._remove, "replace": self._replace}[kind](leader, name)
+        {"add": self._add, "admit": self._admit, "remove": self._remove, "replace": self._replace}[kind](leader, name)
         if self._random.random() < 0.2:
             remove_another = kind == "remove" and len(leader.engine.members()[0].voters()) > VOTERS_MIN
             self._request_change(leader, Remove(self._choose(leader)) if remove_another else Add("n9", "", ""))
@@ -139,6 +139,16 @@ class Operator:
             leader.engine.empty_node_connected(name, node.incarnation)
             leader.wake()
 
+    def _admit(self, leader: SimNode, name: str) -> None:
+        node = self._simulation.host(name)
+        if node.empty and name in leader.engine.members()[0].members and "n9" not in self._leader_members():
+            leader.engine.empty_node_connected(name, node.incarnation)
+            self._request_change(leader, Admit(name, "", ""))
+        elif node.empty and "n9" in self._leader_members():  # a learner that never catches up blocks the admission
+            self._steps.insert(0, ("remove", "n9"))
+        else:
+            self._add(leader, name)
+
     def _remove(self, leader: SimNode, name: str) -> None:
         if name not in leader.engine.members()[1].members:
             self._finish_step(f"{name} removed")
@@ -154,7 +164,7 @@ class Operator:
         return self._simulation.host(name).empty
 
     def _replace(self, leader: SimNode, name: str) -> None:
-        """Wipe a member's disk, then remove the member and add it as a new one."""
+        """Wipe a member's disk, then remove the member and add it as a new one, in two entries or in one."""
         node = self._simulation.host(name)
         if leader.name == name or not self._healthy(leader):
             self._steps[0] = "replace", ""  # wiped and down nodes together must stay a minority
@@ -162,7 +172,7 @@ class Operator:
         node.wipe()
         self._simulation.retire(node)
         self._finish_step(f"{name} wiped")
-        self._steps[:0] = [("remove", name), ("add", name)]
+        self._steps[:0] = self._random.choice(([("remove", name), ("add", name)], [("admit", name)]))
 
     def _healthy(self, leader: SimNode) -> bool:
         voters = leader.engine.members()[0].voters()

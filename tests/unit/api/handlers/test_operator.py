@@ -101,6 +101,7 @@ async def test_cluster_status_is_this_nodes_view(client: Any) -> None:
                 "http": "http://127.0.0.1:8500",
                 "role": "leader",
                 "alive": True,
+                "empty": False,
                 "last_contact_ms": 0,
                 "applied": 7,
                 "problem": None,
