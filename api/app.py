@@ -471,6 +471,11 @@ class App:
         head = "".join(f"{name}: {value}\r\n" for name, value in response.headers.items())
         return f"HTTP/1.1 {error.status} {response.reason}\r\n{head}\r\n".encode() + body
 
+    def refuse_during_rotation(self) -> None:
+        """Raise Conflict if a new node would get only half of the cluster's credentials."""
+        if self.authority is not None:
+            self.authority.refuse_during_rotation()
+
     def ca_digest(self) -> str:
         """Return the digest of the CAs that clients must trust, or an empty string without the CA key."""
         return "" if self.authority is None else self.authority.digest

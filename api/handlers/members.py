@@ -113,6 +113,14 @@ _ADDRESSES: Final = {
     "raft": Field(described(Kind(_raft, TEXT.schema), "The HOST:PORT that other members connect to"), required=True),
     "http": Field(described(Kind(_http, TEXT.schema), "The URL of its API; the node updates it once connected")),
 }
-ADD: Final = Body({"id": Field(requests.LABEL, "A stable node ID, not an address", required=True), **_ADDRESSES, "if_empty": Field(FLAG, "Also replace a member that has lost its data, but refuse a node that an operator removed"),})
+ADD: Final = Body(
+    {
+        "id": Field(requests.LABEL, "A stable node ID, not an address", required=True),
+        **_ADDRESSES,
+        "if_empty": Field(
+            FLAG, "Also replace a member that has lost its data, but refuse a node that an operator removed"
+        ),
+    }
+)
 UPDATE: Final = Body(_ADDRESSES)
 TRANSFER: Final = Body({"to": Field(requests.LABEL, "The ID of a voter", required=True)})

@@ -181,6 +181,9 @@ class Application(Protocol):
     backups: int
     restoring: bool
 
+    def refuse_during_rotation(self) -> None:
+        """Raise Conflict if a new node would get only half of the cluster's credentials."""
+
     @property
     def bodies(self) -> Uploads:
         """The request bodies that are still arriving."""

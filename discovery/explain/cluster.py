@@ -234,8 +234,8 @@ def _empty_member(member: Mapping[str, Any], view: ClusterView) -> Finding:
     if view.has_leader:
         remedy = (
             f"on another node, run `discovery members remove {id}`, then `discovery members add {id} --raft "
-            f"{member['raft']}`. A pod of the Helm chart with TLS does that by itself; if it does not, the log of its "
-            "container setup says why"
+            f"{member['raft']}`, or else `discovery join` on its host. A pod of the Helm chart with TLS rejoins by "
+            "itself; if it does not, the log of its container setup says why"
         )
     else:
         remedy = "it can be added again only when the cluster has a leader"

@@ -195,10 +195,10 @@ class Membership:
             return {peer: (address,) for peer, address in self.configured.items()}
         if self.replaced:
             return {}
-        removed = {(former.node, former.raft) for former in self.active.former}
+        removed = {(former.node, former.raft) for former in self.active.former_with_data()}
         configured = {peer: address for peer, address in self.configured.items() if (peer, address) not in removed}
         addresses = {peer: address for peer, address in self.configured.items() if peer != self.node}
-        addresses |= {former.node: former.raft for former in self.active.former}
+        addresses |= {former.node: former.raft for former in self.active.former_with_data()}
         addresses |= {peer: member.raft for peer, member in identity.members.items()}
         addresses |= {peer: member.raft for peer, member in self.active.members.items()}
         # This node's log may be behind: the leader may be a member that it does not know yet, or one that has moved.
@@ -216,7 +216,7 @@ class Membership:
         used_addresses = {member.raft for member in members.values()}
         return frozenset(
             (former.node, former.raft)
-            for former in self.identity.former
+            for former in self.identity.configuration().former_with_data()
             if former.node in members
             and members[former.node].incarnation not in ("", former.incarnation)
             and former.raft not in used_addresses

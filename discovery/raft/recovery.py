@@ -138,7 +138,10 @@ class Survivor:
         members = identity.members | old.members
         all_members = [
             *old.former,
-            *(FormerMember(node, member.incarnation, member.raft, was_lost=node in old.members) for node, member in members.items()),
+            *(
+                FormerMember(node, member.incarnation, member.raft, was_lost=node in old.members)
+                for node, member in members.items()
+            ),
         ]
         address = next(
             (old_member.raft for old_member in reversed(all_members) if old_member.incarnation == identity.incarnation),

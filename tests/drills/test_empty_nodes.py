@@ -7,9 +7,14 @@ import json
 
 import pytest
 
+from discovery.cli.setup.chart.members import Pod, ask_to_join, differences, is_empty
+from discovery.cli.setup.errors import SetupError
+from discovery.client.http import Client
 from harness.cluster.cli import run_cli
 from harness.cluster.nodes import Cluster, Node
 from harness.cluster.recovery import assert_filled, discovery, fill, members, recover, view, wait_for_status, wipe
+from harness.cluster.releases import running_from, source_of
+from harness.cluster.requirements import PIP_PROGRAM
 from harness.waiting import eventually
 
 pytestmark = pytest.mark.long
@@ -51,3 +56,80 @@ def test_status_reports_an_empty_node_once_and_its_commands_work(cluster):
     discovery(*add.split()[1:], server=other.url)
     wait_for_status(other, "healthy")
     assert_filled(lost)
+
+
+def pods(nodes) -> list[Pod]:
+    return [Pod(node.id, node.raft, node.url, is_added=node.id > "n3") for node in nodes]
+
+
+def join(nodes) -> None:
+    """Let each empty node ask, as its container ``setup`` does, until all are voters."""
+
+    def have_joined() -> bool:
+        for node in reversed(nodes):
+            with Client([node.url]) as client, contextlib.suppress(SetupError):
+                if is_empty(client):
+                    ask_to_join(node.id, pods(nodes), "")
+        seen = view(nodes[0])["members"]
+        voters = [member for member in seen if member["alive"] and member["role"] != "learner"]
+        return len(voters) == len(nodes) and all(view(node)["history"] for node in nodes)
+
+    eventually(have_joined, 120, "all voters")
+
+
+def test_empty_node_rejoins_but_not_a_silent_or_a_removed_one(cluster):
+    lost, other = cluster["n1"], cluster["n2"]
+    lose_disks(lost)
+    join(cluster.nodes)
+    assert_filled(lost)
+    wait_for_status(other, "healthy")
+    assert not list(differences(pods(cluster), members(other)))
+
+    lost.kill()
+    leader = cluster.leader()
+    with pytest.raises(SetupError, match="not connected"):
+        ask_to_join(lost.id, pods(cluster), "")
+
+    discovery("members", "remove", lost.id, server=leader.url)
+    lose_disks(lost.start())
+    with pytest.raises(SetupError, match="an operator has removed n1"):
+        ask_to_join(lost.id, pods(cluster), "")
+    [difference] = differences(pods(cluster), members(leader))
+    assert "discovery members add n1" in difference
+
+
+@pytest.mark.timeout(600)
+def test_cluster_grows_and_then_recovers_from_the_loss_of_its_first_nodes(cluster, tmp_path):
+    first, added = cluster.nodes, [Node("n4", tmp_path), Node("n5", tmp_path)]
+    with contextlib.closing(Cluster.of(first + added)) as grown:
+        for node in added:
+            node.start()
+        join(grown.nodes)
+        survivor, other = added
+
+        lose_disks(*first)
+        eventually(lambda: all(all(members(node).values()) for node in first), 60, "the connections")
+        assert all(member["empty"] for member in view(first[0])["members"][:3])
+        wait_for_status(survivor, "BROKEN", code=1)
+        assert "discovery recover" in problems(survivor)[0]["remedy"]
+
+        survivor.kill()
+        lose_disks(other)
+        recover(survivor)
+        survivor.start()
+        join(grown.nodes)
+        for node in grown:
+            assert_filled(node)
+
+
+def test_cluster_of_release_0_9_0_grows_before_its_nodes_are_upgraded(tmp_path):
+    old = Cluster(tmp_path, prefix=running_from(source_of("0.9.0")), program=PIP_PROGRAM)
+    added = [Node("n4", tmp_path), Node("n5", tmp_path)]
+    with contextlib.closing(old), contextlib.closing(Cluster.of(old.start().nodes + added)) as grown:
+        fill(old.leader())
+        with pytest.raises(SetupError, match="n4 must become a voter first"):
+            ask_to_join("n5", pods(grown), "")
+        for node in added:
+            node.start()
+        join(grown.nodes)
+        assert_filled(grown["n5"])

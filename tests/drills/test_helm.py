@@ -223,12 +223,17 @@ def test_upgrade_and_rollback_fail_no_request_and_keep_the_ca_and_the_data(k1: H
         check_service(k1)
 
 
-def test_number_of_nodes_cannot_change(k1: Host) -> None:
-    with pytest.raises(OSError, match="belongs to a cluster with nodes=3"):
-        run(k1, f"{UPGRADE} --set nodes=5")
+def test_cluster_domain_cannot_change(k1: Host) -> None:
+    with pytest.raises(OSError, match="these values cannot change"):
+        run(k1, f"{UPGRADE} --set clusterDomain=other.local")
+
+
+def test_growth_from_helm_template_needs_the_initial_number_of_nodes(k1: Host) -> None:
+    apply = "kubectl apply --server-side --force-conflicts --dry-run=server --filename -"
     rendered = f"helm template {RELEASE} --set image.repository=discovery --set nodes=5"
     with pytest.raises(OSError, match="updates to statefulset spec"):
-        run(k1, f"{rendered} | kubectl apply --server-side --force-conflicts --dry-run=server --filename -")
+        run(k1, f"{rendered} | {apply}")
+    run(k1, f"{rendered} --set initialNodes=3 | {apply}")
 
 
 def test_login_follows_a_new_signing_key(k1: Host) -> None:
@@ -261,10 +266,8 @@ def test_lost_volume_is_replaced_after_a_rotation(hosts: list[Host], k1: Host) -
 
     [host] = [host for host in hosts if host.name == read(k1, "pod", "discovery-2")["spec"]["nodeName"]]
     add_volume(host, "replacement")  # first: a pod that has found no volume may wait five minutes for the scheduler
-    k1.output("kubectl -n discovery delete persistentvolumeclaim/data-discovery-2 pod/discovery-2")
-    eventually(lambda: node_ca(k1, 2) == ca, TIMEOUT_S, "the new pod")
     follow(k1, "Replace a lost volume")
-    k1.output("kubectl -n discovery rollout status statefulset/discovery")
+    assert node_ca(k1, 2) == ca
     check_service(k1)
 
 
@@ -272,8 +275,8 @@ def test_new_installation_continues_on_the_kept_volumes(k1: Host) -> None:
     ca = published_ca(k1)
     k1.output("helm uninstall discovery --namespace discovery")
     install = code_blocks(PAGE, "Install")[0].replace("--wait", "--wait --set 'clientNamespaces={shop}'")
-    with pytest.raises(OSError, match="belongs to a cluster with nodes=3"):
-        run(k1, install.replace("--wait", "--set nodes=5"))
+    with pytest.raises(OSError, match="these values cannot change"):
+        run(k1, install.replace("--wait", "--set clusterDomain=other.local"))
     run(k1, install)
     assert published_ca(k1) == ca
     assert api(k1, "whoami", secret(k1, "discovery-operator"))["name"] == "chart-operator"

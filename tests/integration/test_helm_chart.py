@@ -11,6 +11,7 @@ import yaml
 
 from discovery import __version__
 from discovery.cli.setup import chart
+from discovery.cli.setup.chart.credentials import LAYOUT
 from harness.cluster.releases import RELEASES
 from harness.cluster.requirements import require, require_client
 from harness.dev.manifests import CHART, generated, helm
@@ -91,10 +92,10 @@ def test_chart_has_the_version_of_the_project() -> None:
 def test_node_reads_the_files_that_its_setup_writes() -> None:
     spec = pod(render())
     assert spec["initContainers"][0]["command"] == ["python3", "-m", chart.__name__]
-    assert variables(spec)["DISCOVERY_TLS_CA"] == str(chart.LAYOUT.ca)
-    assert variables(spec)["DISCOVERY_TLS_CA_KEY"] == str(chart.LAYOUT.ca_key)
-    assert variables(spec)["DISCOVERY_TLS_CERT"] == str(chart.LAYOUT.cert)
-    assert variables(spec)["DISCOVERY_TLS_KEY"] == str(chart.LAYOUT.key)
+    assert variables(spec)["DISCOVERY_TLS_CA"] == str(LAYOUT.ca)
+    assert variables(spec)["DISCOVERY_TLS_CA_KEY"] == str(LAYOUT.ca_key)
+    assert variables(spec)["DISCOVERY_TLS_CERT"] == str(LAYOUT.cert)
+    assert variables(spec)["DISCOVERY_TLS_KEY"] == str(LAYOUT.key)
 
 
 def test_manual_lists_every_value() -> None:
@@ -126,6 +127,22 @@ def test_five_nodes_know_each_other() -> None:
     assert objects["StatefulSet", "discovery", "discovery"]["spec"]["replicas"] == 5
     assert len(variables(pod(objects))["DISCOVERY_PEERS"].split(",")) == 5
     assert len(variables(pod(objects, "Deployment"))["DISCOVERY_SERVER"].split(",")) == 5
+
+
+@pytest.mark.parametrize(("values", "initial"), [("nodes=3", 3), ("nodes=5", 5), ("nodes=5,initialNodes=3", 3)])
+def test_claim_template_keeps_the_annotation_of_the_installation(values: str, initial: int) -> None:
+    [claim] = render(values)["StatefulSet", "discovery", "discovery"]["spec"]["volumeClaimTemplates"]
+    layout = f"nodes={initial},tls.enabled=true,clusterDomain=cluster.local"  # as in release 0.9.0
+    assert claim["metadata"]["annotations"] == {"discovery/layout": layout}
+
+
+def test_grown_release_expects_five_pods_and_needs_all_to_bootstrap() -> None:
+    objects = render("nodes=5,initialNodes=3")
+    pods = json.loads(objects["ConfigMap", "discovery", "discovery-setup"]["data"]["settings"])["pods"]
+    assert [each["id"] for each in pods if each["is_added"]] == ["discovery-3", "discovery-4"]
+    peers = variables(pod(objects))["DISCOVERY_PEERS"]
+    peers = peers.replace("$(PEERS)", "discovery-peers.discovery.svc.cluster.local")
+    assert peers.split(",") == [f"{each['id']}={each['raft']}" for each in pods]
 
 
 def test_values_reach_the_pods() -> None:

@@ -5,8 +5,10 @@ image:
   tag: "" # by default, the chart's version
   pullSecrets: [] # names of Secrets
 
-# These three cannot change after the installation.
 nodes: 3 # 3 or 5
+initialNodes: 0 # only for helm template, once nodes has changed: its value at the installation
+
+# These two cannot change after the installation.
 clusterDomain: cluster.local
 tls:
   enabled: true # false gives HTTP, needs two Secrets that you create, and has no login or ServiceMonitor

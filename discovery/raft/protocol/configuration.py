@@ -24,6 +24,7 @@ from discovery.errors import Conflict, CorruptData, InvalidInput, NotFound
 
 MEMBERSHIP: Final = b"\x02"
 FORMER_MAX: Final = limits.PEERS_MAX
+_NEVER_CONNECTED: Final = "none"  # matches no incarnation, not even the empty one of a learner
 _SNAPSHOT_MARKER: Final = b"\xc1members"  # 0xC1 is unused in msgpack, so no state chunk starts with it
 
 MemberRole = Literal["voter", "learner", "removed", "unknown"]
@@ -106,6 +107,10 @@ class Configuration(msgspec.Struct, frozen=True):
         """Return the ids of the members whose votes and acknowledgments count."""
         return frozenset(node for node, member in self.members.items() if member.role == "voter")
 
+    def former_with_data(self) -> list[FormerMember]:
+        """Return the former members that must learn of their removal. The others' addresses may be mistyped."""
+        return [former for former in self.former if former.incarnation != _NEVER_CONNECTED]
+
     def member_role(self, node: str, incarnation: str) -> MemberRole:
         """Return the role of the node with this id and incarnation."""
         member = self.members.get(node)
@@ -163,13 +168,8 @@ class Configuration(msgspec.Struct, frozen=True):
             raise NotFound(f"{node} is not a member")
         if self.voters() == {node}:
             raise Conflict(f"cannot remove {node}: it is the only voter")
-        former = self.former
-        if member.incarnation:
-            former = trim_former((*former, FormerMember(node, member.incarnation, member.raft, was_lost)))
-        else:  # it never connected, so only the records of its predecessors can say who removed this id last
-            former = tuple(
-                msgspec.structs.replace(old, was_lost=was_lost) if old.node == node else old for old in former
-            )
+        record = FormerMember(node, member.incarnation or _NEVER_CONNECTED, member.raft, was_lost)
+        former = trim_former((*self.former, record))
         members = {peer: self.members[peer] for peer in self.members if peer != node}
         return Configuration(members, former, level=self.level)
 

@@ -17,7 +17,15 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery.raft.protocol.configuration import Add, Admit, Change, Configuration, Member, Remove, initial_configuration
+from discovery.raft.protocol.configuration import (
+    Add,
+    Admit,
+    Change,
+    Configuration,
+    Member,
+    Remove,
+    initial_configuration,
+)
 from discovery.raft.protocol.types import Output
 from harness.sim.disk import SimDisk
 from harness.sim.invariants import Violation

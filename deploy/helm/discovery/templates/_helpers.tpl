@@ -24,9 +24,22 @@
 {{ ternary "[::]" "0.0.0.0" .Values.ipv6 }}
 {{- end }}
 
+{{/*
+The number of nodes that the StatefulSet was created with. Its volume claim template states it, and cannot change.
+Without access to the cluster, lookup finds nothing, so a release that has grown needs the value initialNodes.
+*/}}
+{{- define "discovery.initialNodes" -}}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace (include "discovery.name" .) }}
+{{- $layout := first .spec.volumeClaimTemplates | dig "metadata" "annotations" "discovery/layout" (include "discovery.plainLayout" $) }}
+{{- regexFind "[0-9]+" $layout }}
+{{- else }}
+{{- .Values.initialNodes | default .Values.nodes }}
+{{- end }}
+{{- end }}
+
 {{/* The values that the data on a volume depends on. Volumes without this annotation have "discovery.plainLayout". */}}
 {{- define "discovery.layout" -}}
-nodes={{ .Values.nodes }},tls.enabled={{ .Values.tls.enabled }},clusterDomain={{ .Values.clusterDomain }}
+nodes={{ include "discovery.initialNodes" . }},tls.enabled={{ .Values.tls.enabled }},clusterDomain={{ .Values.clusterDomain }}
 {{- end }}
 
 {{- define "discovery.plainLayout" -}}
@@ -37,6 +50,7 @@ nodes=3,tls.enabled=false,clusterDomain=cluster.local
 {{- define "discovery.nodeEnv" -}}
 {{- $name := include "discovery.name" . }}
 {{- $any := include "discovery.anyAddress" . }}
+{{- /* A cluster forms only if all peers are empty. With fewer of them, emptied pods could form a second one. */}}
 {{- $peers := list }}
 {{- range until (int .Values.nodes) }}
 {{- $peers = append $peers (printf "%s-%d=%s-%d.$(PEERS):8300" $name . $name .) }}

@@ -73,11 +73,16 @@
 {{- end }}
 
 {{- /* Without access to the cluster, lookup finds nothing. The API server then refuses to change the StatefulSet. */}}
-{{- range until 5 }}
+{{- range $ordinal := until 5 }}
 {{- with lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (printf "data-%s-%d" $name .) }}
 {{- $stored := dig "metadata" "annotations" "discovery/layout" (include "discovery.plainLayout" $) . }}
-{{- if ne $stored (include "discovery.layout" $) }}
-{{- fail (printf "the volume %s belongs to a cluster with %s, and these values cannot change: keep them, or restore a backup into a new release (docs/deploy/kubernetes.md)" .metadata.name $stored) }}
+{{- $fixed := regexReplaceAll "^nodes=[0-9]+," $stored "" }}
+{{- if not (hasSuffix $fixed (include "discovery.layout" $)) }}
+{{- fail (printf "the volume %s belongs to a cluster with %s, and these values cannot change: keep them, or restore a backup into a new release (docs/deploy/kubernetes.md)" .metadata.name $fixed) }}
+{{- end }}
+{{- $mayHoldMember := and .spec.volumeName (not .metadata.deletionTimestamp) }}
+{{- if and $mayHoldMember (ge $ordinal (int $.Values.nodes)) }}
+{{- fail (printf "nodes=%v would leave the member %s-%d without a pod: set nodes=5, or first remove that member and delete the claim %s (docs/deploy/kubernetes.md, Change the number of nodes)" $.Values.nodes $name $ordinal .metadata.name) }}
 {{- end }}
 {{- end }}
 {{- end }}

@@ -90,6 +90,13 @@ metadata:
 data:
   {{- $ca := printf "/api/v1/namespaces/%s/secrets/%s-ca" $namespace $name }}
   {{- $revoked := list (ternary "" "chart-sync" .Values.sync.enabled) (ternary "" "chart-metrics" .Values.serviceMonitor.enabled) | compact }}
+  {{- $initial := include "discovery.initialNodes" . | int }}
+  {{- $pods := list }}
+  {{- range until (int .Values.nodes) }}
+  {{- $id := printf "%s-%d" $name . }}
+  {{- $host := printf "%s.%s-peers.%s.svc.%s" $id $name $namespace $.Values.clusterDomain }}
+  {{- $pods = append $pods (dict "id" $id "raft" (printf "%s:8300" $host) "http" (printf "https://%s:8500" $host) "is_added" (ge . $initial)) }}
+  {{- end }}
   settings: |
-    {{- dict "ca" $ca "bundles" $bundles "tokens" $tokens "revoked" $revoked "login" .Values.login | toPrettyJson | nindent 4 }}
+    {{- dict "ca" $ca "pods" $pods "bundles" $bundles "tokens" $tokens "revoked" $revoked "login" .Values.login | toPrettyJson | nindent 4 }}
 {{- end }}

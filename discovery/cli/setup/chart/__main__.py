@@ -1,0 +1,87 @@
+"""The container's loop.
+
+Its arguments are the API path of the ConfigMap with its settings, the ID of the node, and its host names.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import signal
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from discovery import limits
+from discovery.cli.setup.chart import members
+from discovery.cli.setup.chart.apis import Field, registry, updating
+from discovery.cli.setup.chart.credentials import CA_FIELD, LAYOUT, publish, write_certificates
+from discovery.cli.setup.configuration import LOOPBACK, Host
+from discovery.client.http import Client, Unreachable, path
+from discovery.system import log
+from discovery.text import printable
+
+
+def _report(node: Client, errors: list[str]) -> None:
+    """Keep an instance that is ready unless there are errors, so that `discovery status` and the alerts show them."""
+    target = path("namespaces", "system", "services", "chart-setup", "instances", "setup")
+    meta = {"error": printable(errors[0])[: limits.META_VALUE_CHARS_MAX]} if errors else {}
+    state = {"status": "not_ready" if errors else "ready", "meta": meta}
+    if not state.items() <= node.get(target).json().items():
+        registry(node, "PUT", target, state | {"address": LOOPBACK, "host": "", "ttl": None})
+
+
+def _is_leader(node: Client, id: str) -> bool:
+    with contextlib.suppress(Unreachable):
+        return node.get("/readyz").ok and registry(node, "GET", path("cluster"))["leader"] == id
+    return False
+
+
+def _pods(settings: dict[str, Any]) -> list[members.Pod]:
+    """Return the expected pods. The chart of release 0.9.0 lists none, and leaves the members to the operator."""
+    return msgspec.convert(settings.get("pods", []), list[members.Pod])
+
+
+def _join(id: str, settings: dict[str, Any]) -> None:
+    pods = _pods(settings)
+    token = Field(settings["tokens"]["chart-operator"]["secret"], "token").text  # empty until a cluster has formed
+    if pods and token:
+        members.ask_to_join(id, pods, token)
+
+
+def _lead(node: Client, settings: dict[str, Any], errors: list[str]) -> None:
+    publish(node, settings, errors)
+    if pods := _pods(settings):
+        cluster = registry(node, "GET", path("cluster"))
+        errors += members.differences(pods, [member["id"] for member in cluster["members"]])
+
+
+def main(settings_path: str, id: str, *names: str) -> None:
+    """Give a new volume its certificates and its membership. Keep the chart's objects current while leading."""
+    log.setup(process="setup")
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit())  # PID 1 has no default action
+    while not LAYOUT.cert.exists():
+        with updating(str(LAYOUT.tls_dir), []):
+            secret = Field(json.loads(Field(settings_path, "settings").text)["ca"], CA_FIELD)
+            write_certificates(secret, Host(id, LOOPBACK, 0, 0, 0, names))
+        time.sleep(1)
+    node = Client([os.environ["DISCOVERY_SERVER"]], token_file=Path(os.environ["DISCOVERY_TOKEN_FILE"]))
+    while True:
+        with updating("the members", []):
+            if members.is_empty(node):
+                _join(id, json.loads(Field(settings_path, "settings").text))
+        errors: list[str] = []
+        with updating("the service system/chart-setup", []):
+            if _is_leader(node, id):
+                with updating("the chart's objects", errors):
+                    _lead(node, json.loads(Field(settings_path, "settings").text), errors)
+                _report(node, errors)
+        time.sleep(5)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

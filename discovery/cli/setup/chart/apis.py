@@ -1,0 +1,61 @@
+"""Requests to the Kubernetes API server and to the nodes, and the handling of their failures."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import json
+import logging
+from collections.abc import Iterator
+from typing import Any, Final
+
+import httpx2
+
+from discovery.cli.setup.errors import SetupError
+from discovery.client.http import Client
+from discovery.client.problem import format_problem
+from discovery.sync.kubernetes import kubeconfig
+from discovery.sync.kubernetes.transport import Transport
+
+logger: Final = logging.getLogger(__name__)
+
+
+def kubernetes(method: str, target: str, body: object = None) -> Any:
+    api = kubeconfig.find(None, None, None, None)
+    try:
+        return json.loads(Transport(api).request(method, target, timeout_s=10, body=body))
+    except httpx2.TransportError as error:
+        raise SetupError(f"cannot reach the Kubernetes API server: {error}") from None
+
+
+def registry(node: Client, method: str, target: str, body: object = None) -> Any:
+    if not (response := node.send(method, target, None if body is None else json.dumps(body).encode())).ok:
+        raise SetupError(format_problem(response))
+    return response.json()
+
+
+class Field:
+    """A field of a Secret or a ConfigMap. Writing it fails if the object has changed since it was read."""
+
+    def __init__(self, target: str, name: str) -> None:
+        self._target, self._name, self._object = target, name, kubernetes("GET", target)
+        self._is_secret = self._object["kind"] == "Secret"
+        stored = self._object.get("data", {}).get(name, "")
+        self.text: str = base64.b64decode(stored).decode() if self._is_secret else stored
+
+    def write(self, text: str) -> None:
+        if text != self.text:
+            data = {"stringData" if self._is_secret else "data": {self._name: text}}
+            kubernetes("PUT", self._target, self._object | data)
+            self.text = text
+            logger.info("updated %s", self._target)
+
+
+@contextlib.contextmanager
+def updating(subject: str, errors: list[str]) -> Iterator[None]:
+    """Log and collect any failure. An exit of this container would take the node out of its Services."""
+    try:
+        yield
+    except Exception as error:
+        logger.warning("cannot update %s, retrying: %s", subject, error)
+        errors.append(f"cannot update {subject}: {error}")
