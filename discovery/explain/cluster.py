@@ -21,6 +21,7 @@ from discovery.client.instance import Instance
 from discovery.conditions import DISK_REMEDY, RENEW_REMEDY, Condition
 from discovery.explain import obstacles
 from discovery.explain.host_diagnosis import brief
+from discovery.reserved_keys import sync_keys, sync_tokens
 from discovery.reserved_keys.agents import learns_members
 from discovery.security import rotation_plan
 from discovery.traffic.name_servers import NameServer
@@ -707,6 +708,18 @@ def _check_syncs(view: ClusterView) -> Iterator[Finding]:
             yield Finding("advice", "", what, "run `discovery sync status`")
 
 
+def _check_sync_tokens(view: ClusterView) -> Iterator[Finding]:
+    """Report the Kubernetes syncs that have stopped. Once their leases have ended, only their tokens remain."""
+    listed = {sync["sync"] for sync in view.syncs}
+    for token in view.tokens:
+        for cluster in sync_tokens.clusters(token["allow"]):
+            importer, exporter = f"{sync_keys.KUBERNETES}/{cluster}", f"{sync_keys.EXPORT}/{cluster}"
+            if listed.isdisjoint((importer, exporter)):
+                what = f"has a token for the sync {importer}, which is not running or cannot connect"
+                remedy = f"read the log of its pods; if it was removed, run `discovery tokens revoke {token['name']}`"
+                yield Finding("advice", "", what, remedy)
+
+
 def _check_edges(view: ClusterView) -> Iterator[Finding]:
     for agent in view.agents:
         name, lag = agent["name"], agent["lag_revisions"] or 0
@@ -786,6 +799,7 @@ RULES: Final[tuple[Callable[[ClusterView], Iterator[Finding]], ...]] = (
     _check_suspect_hosts,
     _check_calls,
     _check_syncs,
+    _check_sync_tokens,
     _check_quotas,
     _check_brakes,
     _check_versions,

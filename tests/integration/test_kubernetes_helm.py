@@ -174,3 +174,16 @@ def test_pod_of_the_login_guide_is_admitted_in_a_restricted_namespace(api):
     manifest = code_blocks("guides/login.md", "Kubernetes", "yaml")[0]
     result = api.kubectl("apply", "--validate=strict", "--warnings-as-errors", "--filename=-", stdin=manifest)
     assert result.returncode == 0, result.stderr
+
+
+def test_token_does_not_delete_the_nodes_of_a_release(api):
+    release = Release(api, CHART)
+    with pytest.raises(ValueError, match="would delete the nodes"):
+        release.upgrade("--set=sync.tokenSecret=mine")
+
+
+def test_forgotten_token_starts_no_nodes(api):
+    release = Release(api, CHART, "--set=sync.tokenSecret=mine")
+    admit(api, "deployments", release.namespace)
+    with pytest.raises(ValueError, match="would start a new, empty registry"):
+        release.upgrade(IMAGE, reuse="--reset-values")

@@ -134,7 +134,9 @@ def _rotate(credential: Credential, wait_s: float, as_json: bool, client: Client
         progress = _step(client, request | {"replace": progress.replace})
         display.show(progress)
     if credential == "ca":
-        output.note("note: login tokens pin the old CA; `discovery tokens rotate NAME --login` prints a new one")
+        output.note(
+            "note: unused login tokens outlive three rotations; `discovery tokens rotate NAME --login` prints a new one"
+        )
         output.note(
             "note: services trust the old CA for 72 hours; if its key may have leaked, run `discovery certs distrust`"
         )

@@ -13,8 +13,9 @@ from typing import Any, Final
 import click
 from click.core import ParameterSource
 
-from discovery import limits
+from discovery import limits, model, validation
 from discovery.access import acl, host_tokens, join_token, token_lifecycle
+from discovery.cli.admin import helm_command
 from discovery.cli.common import options, output, targets
 from discovery.cli.common.command import Command, Group
 from discovery.cli.setup import join_tokens
@@ -22,7 +23,7 @@ from discovery.cli.setup.layout import Layout, default_layout, rewrite
 from discovery.client import http, profile
 from discovery.client.http import API, Client, Response, Unreachable
 from discovery.errors import InvalidInput, RegistryError
-from discovery.reserved_keys import consul_names
+from discovery.reserved_keys import consul_names, sync_tokens
 from discovery.reserved_keys.agents import PERMISSION_TARGET
 from discovery.security import identity
 from discovery.supervisor import upgrade_status
@@ -67,6 +68,7 @@ Examples:
   discovery tokens rotate web > web.token.new   # the old secret works for another hour
   discovery tokens extend prometheus --ttl 365d
   discovery tokens join --edge --ttl 1h         # prints the command that adds a host
+  discovery tokens kubernetes --export default  # prints the command that connects Kubernetes
   discovery tokens revoke web
   discovery tokens revoke "$(cat leaked.token)" # by its value""",
 )
@@ -244,6 +246,70 @@ def _container_namespaces(values: Sequence[str]) -> list[str]:
             message = f"must be the name of a namespace other than system, and may end in * (got {name!r})"
             raise click.BadParameter(message, param_hint="--namespace")
     return namespaces or ["*"]
+
+
+@tokens.command()
+@click.argument("cluster", default="kubernetes")
+@click.option(
+    "--namespace", "-n", "imports", multiple=True, metavar="NS", help="Namespace to mirror (repeatable)  [default: all]"
+)
+@click.option("--export", "exports", multiple=True, metavar="NS", help="Namespace to write to Kubernetes (repeatable)")
+@click.option("--image", metavar="IMAGE", help="Image for the sync, such as registry.example.com/discovery:v1")
+@ttl_option
+@options.client
+def kubernetes(
+    cluster: str,
+    imports: Sequence[str],
+    exports: Sequence[str],
+    image: str | None,
+    ttl: float | None,
+    as_json: bool,
+    client: Client,
+) -> None:
+    """Print the Helm command that connects Kubernetes.
+
+    The command installs only the sync, with a new token named sync-CLUSTER. Each Kubernetes cluster needs its own name;
+    the default is kubernetes.
+    """
+    cluster = _label(cluster, "CLUSTER")
+    name = sync_tokens.NAME_PREFIX + cluster
+    imports = _namespaces(imports, "--namespace")
+    exports = _namespaces(exports, "--export")
+    image_values = {} if image is None else helm_command.image_values(image)
+    invitation = join_tokens.invitation(client)
+
+    allow = sync_tokens.rules(cluster, imports, exports)
+    response = _post(client, {"name": name, "allow": allow, "ttl": ttl}, NOT_APPLIED)
+    if response.status == HTTPStatus.CONFLICT:
+        hint = (
+            "another Kubernetes cluster needs its own name: run `discovery tokens kubernetes NAME`. "
+            f"For the same one, `discovery tokens rotate {name} --login` prints a new value for sync.token"
+        )
+        output.require_success(response, hint)
+    body = output.require_success(response).json()
+
+    token = join_tokens.login_command(invitation, body["token"], body["expires"]).split()[-1]
+    command = helm_command.install(image_values, cluster, imports, exports, token)
+    shown = {"name": name, "allow": body["allow"], "expires": body["expires"], "token": token, "command": command}
+    output.show(shown, command, as_json)
+    if image is None:
+        output.hint("add your image to this command: --set image.repository=REGISTRY/discovery --set image.tag=TAG")
+    if not exports:
+        output.hint("to let pods find the registry's services, add their namespaces: --set 'sync.export={default}'")
+    output.warn_if_token_is_public()
+
+
+def _namespaces(values: Sequence[str], parameter: str) -> list[str]:
+    """Return the distinct names. An empty value is an error, because no names would mean all namespaces."""
+    names = [name for value in values for name in inputs.comma_list(value) or [""]]
+    return list(dict.fromkeys(_label(name, parameter) for name in names))
+
+
+def _label(text: str, parameter: str) -> str:
+    name = inputs.name(text)
+    if not model.is_label(name):
+        raise click.BadParameter(f"{text!r} {validation.LABEL_RULE}", param_hint=parameter)
+    return name
 
 
 @tokens.command()

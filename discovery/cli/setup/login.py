@@ -27,6 +27,7 @@ OVERRIDES: Final = (
     profile.SERVER_VARIABLE,
     profile.TOKEN_VARIABLE,
     profile.TOKEN_FILE_VARIABLE,
+    profile.JWT_FILE_VARIABLE,
     client_tls.CA_VARIABLE,
 )
 EPILOG: Final = f"""\b

@@ -37,10 +37,12 @@ def trusting(ca: str) -> ssl.SSLContext:
 
 def fetch_pinned_ca(token: JoinToken) -> tuple[str, str]:
     """Return the CA certificate that the token pins, and the server that provided it. No secret is sent."""
+    # A rotation revokes join tokens, but not login tokens. A former CA verifies the server through link certificates.
+    fields = ("trusted", "former") if token.role == join_token.LOGIN else ("trusted",)
     reasons = []
     for server in token.servers:
         try:
-            offered = _download_ca(server, client_tls.unverified_context())
+            offered = _download_ca(server, client_tls.unverified_context(), fields)
             ca = join_token.pinned_authority(offered, token.fingerprint, token.noun)
             _download_ca(server, trusting(ca))  # anyone can send the CA certificate, because it is public
             return ca, server

@@ -2,16 +2,29 @@
 
 from __future__ import annotations
 
+import functools
 import logging
+import os
+import re
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from discovery.cli.common import options
+from discovery.cli.common import options, output
 from discovery.cli.common.command import Command
-from discovery.cli.sync.common import SECTIONS, SyncOptions, run_source, split_names, sync_options, validate_label
+from discovery.cli.setup.errors import SetupError
+from discovery.cli.sync.common import (
+    SECTIONS,
+    Callback,
+    SyncOptions,
+    run_source,
+    split_names,
+    sync_options,
+    validate_label,
+)
+from discovery.client import profile
 from discovery.reserved_keys import sync_keys
 from discovery.sync.engine.model import CLUSTER_META_KEY, Owner
 from discovery.sync.engine.work_queue import WorkQueue
@@ -28,6 +41,47 @@ _FILE: Final = options.UserPath(dir_okay=False, path_type=Path)
 
 def _validate_namespaces(ctx: click.Context, param: click.Parameter, values: Sequence[str]) -> tuple[str, ...]:
     return tuple(validate_label(ctx, param, name) for name in split_names(ctx, param, values))
+
+
+def _secret_path(ctx: click.Context, param: click.Parameter, value: str | None) -> str:
+    if value is None:
+        return ""
+    match = re.fullmatch(r"([a-z0-9-]+)/([a-z0-9][a-z0-9.-]*)", value)
+    if match is None:
+        raise click.BadParameter(f"{value!r} must name a Secret as NAMESPACE/NAME")
+    return f"/api/v1/namespaces/{match[1]}/secrets/{match[2]}"
+
+
+def _with_login_file(command: Callback) -> Callback:
+    """Turn ``--login-file`` into the client profile, before the options for the connection are resolved."""
+
+    @functools.wraps(command)
+    def with_profile(login_file: Path | None, login_state: str, **values: Any) -> None:
+        if login_file is not None:
+            _use_login_file(login_file, login_state, values["cluster"])
+        elif login_state:
+            raise click.UsageError("--login-state requires --login-file")
+        command(**values)
+
+    return with_profile
+
+
+def _use_login_file(file: Path, secret: str, cluster: str) -> None:
+    from discovery.cli.setup.login import OVERRIDES
+    from discovery.cli.sync.login_file import logged_in
+
+    context = click.get_current_context()
+    flags = {"servers": "--server", "ca_file": "--ca-file", "token_file": "--token-file", "jwt_file": "--jwt-file"}
+    for name, flag in flags.items():
+        if context.get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE:
+            raise click.UsageError(f"--login-file provides the servers, the CA and the token; remove {flag}")
+    for variable in OVERRIDES:
+        if os.environ.get(variable):
+            raise click.UsageError(f"--login-file provides the servers, the CA and the token; unset {variable}")
+    try:
+        os.environ[profile.VARIABLE] = str(context.with_resource(logged_in(file, cluster, secret)))
+    except SetupError as error:
+        output.fail(str(error), hint=error.hint)
 
 
 @click.command(
@@ -50,6 +104,7 @@ and changes only objects that it has created. They stay while the registry is un
         "Selecting Services": ("--namespace", "--exclude", "--selector"),
         "Exporting": ("--export", "--export-grace", "--no-import"),
         **SECTIONS,
+        "Connecting with a login token": ("--login-file", "--login-state"),
     },
 )
 @click.option("--api", metavar="URL", help="URL of the Kubernetes API server, instead of a kubeconfig")
@@ -113,6 +168,19 @@ and changes only objects that it has created. They stay while the registry is un
     help="How long an exported Service keeps its cluster IP and ports after its last instance has gone",
 )  # fmt: skip
 @click.option("--no-import", is_flag=True, help="Only export; mirror nothing into the registry")
+@click.option(
+    "--login-file",
+    type=_FILE,
+    metavar="FILE",
+    help="File with the output of `discovery tokens kubernetes`, which provides the servers, the CA and the token",
+)
+@click.option(
+    "--login-state",
+    callback=_secret_path,
+    metavar="NS/NAME",
+    help="Existing Secret, in the pod's own cluster, that keeps the current servers and CA for the next start",
+)
+@_with_login_file
 @sync_options(keep_stale="forever")
 def kubernetes(
     api: str | None, kubeconfig: Path | None, context: str | None, api_token_file: Path | None, api_ca: Path | None,

@@ -1,6 +1,7 @@
 {{- /* The mistakes that values.schema.json cannot find, or cannot explain. */}}
 {{- $name := include "discovery.name" . }}
 
+{{- include "discovery.syncOnlyChecks" . }}
 {{- if not .Values.image.repository }}
 {{- fail "image.repository is required: build and push the image (docs/deploy/docker.md), and pass --set image.repository=NAME" }}
 {{- end }}
@@ -73,8 +74,9 @@
 {{- end }}
 
 {{- /* Without access to the cluster, lookup finds nothing. The API server then refuses to change the StatefulSet. */}}
+{{- $hasNodes := not (include "discovery.syncOnly" .) }}
 {{- range $ordinal := until 5 }}
-{{- with lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (printf "data-%s-%d" $name .) }}
+{{- with and $hasNodes (lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (printf "data-%s-%d" $name .)) }}
 {{- $stored := dig "metadata" "annotations" "discovery/layout" (include "discovery.plainLayout" $) . }}
 {{- $fixed := regexReplaceAll "^nodes=[0-9]+," $stored "" }}
 {{- if not (hasSuffix $fixed (include "discovery.layout" $)) }}

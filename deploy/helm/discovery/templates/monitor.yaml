@@ -1,9 +1,10 @@
 {{- if .Values.serviceMonitor.enabled }}
 {{- $name := include "discovery.name" . }}
 {{- $namespace := .Release.Namespace }}
+{{- $runs := dict "node" (not (include "discovery.syncOnly" .)) "sync" .Values.sync.enabled }}
 {{- /* The name of a Service becomes the label `job`. These Services also list the pods that are not ready. */}}
 {{- range $component, $port := dict "node" 8500 "sync" 8502 }}
-{{- if or (eq $component "node") $.Values.sync.enabled }}
+{{- if get $runs $component }}
 apiVersion: v1
 kind: Service
 metadata:
@@ -29,6 +30,7 @@ spec:
   selector:
     matchLabels: { app.kubernetes.io/name: {{ $name }}, app.kubernetes.io/component: metrics }
   endpoints:
+    {{- if $runs.node }}
     - port: node
       interval: {{ .Values.serviceMonitor.interval }}
       honorLabels: true # the metrics of services have their own labels `namespace` and `service`
@@ -38,6 +40,7 @@ spec:
         ca: { configMap: { name: {{ $name }}-ca, key: ca.pem } }
       authorization:
         credentials: { name: {{ $name }}-metrics, key: token }
+    {{- end }}
     - port: sync
       interval: {{ .Values.serviceMonitor.interval }}
       honorLabels: true

@@ -4,6 +4,12 @@
 {{- $labels := include "discovery.syncLabels" . }}
 {{- /* A ClusterRole has no namespace, so its name must tell releases apart. */}}
 {{- $role := printf "%s-sync%s" $name (eq .Release.Namespace "discovery" | ternary "" (printf ".%s" .Release.Namespace)) }}
+{{- $syncOnly := include "discovery.syncOnly" . }}
+{{- $annotations := deepCopy (.Values.podAnnotations | default dict) }}
+{{- /* A new token starts new pods, so that helm upgrade --wait fails if it does not work. */}}
+{{- with .Values.sync.token }}
+{{- $_ := set $annotations "discovery/token-checksum" (sha256sum .) }}
+{{- end }}
 {{- $servers := list }}
 {{- range until (int .Values.nodes) }}
 {{- $servers = append $servers (printf "%s://%s-%d.$(PEERS):8500" (include "discovery.scheme" $) $name .) }}
@@ -49,7 +55,7 @@ spec:
   template:
     metadata:
       labels: {{ include "discovery.merged" (dict "defaults" $labels "changes" .Values.podLabels) }}
-      {{- with .Values.podAnnotations }}
+      {{- with $annotations }}
       annotations: {{ toJson . }}
       {{- end }}
     spec:
@@ -81,7 +87,12 @@ spec:
             - kubernetes
             - --cluster={{ .Values.sync.cluster }} # must be unique among the clusters that share a registry
             - --listen={{ include "discovery.anyAddress" . }}:8502
+            {{- if $syncOnly }}
+            - --login-file=/run/secrets/discovery/token
+            - --login-state=$(POD_NAMESPACE)/{{ $name }}-sync-state
+            {{- else }}
             - --token-file=/run/secrets/discovery/token
+            {{- end }}
             {{- range .Values.sync.export }}
             - --export={{ . }}
             {{- end }}
@@ -90,10 +101,14 @@ spec:
             {{- end }}
           env:
             - { name: POD_NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
+            {{- if $syncOnly }}
+            - { name: TMPDIR, value: /var/lib/discovery } # for its profile
+            {{- else }}
             - { name: PEERS, value: "{{ $name }}-peers.$(POD_NAMESPACE).svc.{{ .Values.clusterDomain }}" }
             - { name: DISCOVERY_SERVER, value: {{ join "," $servers | quote }} }
             {{- if .Values.tls.enabled }}
             - { name: DISCOVERY_CA_FILE, value: /run/secrets/discovery/ca.pem }
+            {{- end }}
             {{- end }}
           ports:
             - { name: http, containerPort: 8502 }
@@ -109,11 +124,21 @@ spec:
           {{- include "discovery.containerSecurity" . | nindent 10 }}
           volumeMounts:
             - { name: token, mountPath: /run/secrets/discovery, readOnly: true }
+            {{- if $syncOnly }}
+            - { name: data, mountPath: /var/lib/discovery }
+            {{- end }}
             {{- range .Values.sync.extraVolumeMounts }}
             - {{ toJson . }}
             {{- end }}
       volumes:
-        {{- if .Values.tls.enabled }}
+        {{- if $syncOnly }}
+        - name: token
+          secret:
+            secretName: {{ .Values.sync.tokenSecret | default (printf "%s-sync-login" $name) | quote }}
+            items: [{ key: token, path: token }]
+            defaultMode: 0440
+        - { name: data, emptyDir: { medium: Memory } }
+        {{- else if .Values.tls.enabled }}
         - name: token
           projected:
             defaultMode: 0440

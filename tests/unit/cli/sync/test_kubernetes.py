@@ -99,3 +99,18 @@ def test_interrupted_single_run_does_not_report_success(invoke: Invoke, monkeypa
     monkeypatch.setattr(Reconciler, "leave", lambda self: 60.0)
     result = invoke("--once", run=lambda reconciler: handlers[0]())
     assert (result.exit_code, "interrupted by a signal" in result.stderr) == (1, True)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (["--login-state=discovery/state"], "requires --login-file"),
+        (["--login-file=absent", "--login-state=state"], "NAMESPACE/NAME"),
+        (["--login-file=absent", "--server=127.0.0.1:1"], "remove --server"),
+        (["--login-file=absent", "--token-file=absent"], "remove --token-file"),
+    ],
+)
+def test_conflicting_login_options_are_refused(arguments, message):
+    result = CliRunner().invoke(group, ["sync", "kubernetes", *arguments])
+    assert result.exit_code == 2
+    assert message in result.stderr
