@@ -106,6 +106,7 @@ class ApiSettings(msgspec.Struct, frozen=True):
         host: the agent's record of what the clients on its host have registered.
         dns_addresses: the addresses on which this host serves DNS, ``IP:PORT``.
         is_unit: whether this daemon runs as ``discovery.service``.
+        external_url: the URL of the load balancer in front of the nodes, or empty.
     """
 
     zone: str = "cluster.local"
@@ -125,6 +126,7 @@ class ApiSettings(msgspec.Struct, frozen=True):
     dns_addresses: tuple[str, ...] = ()
     definition_errors: Callable[[], int] = int
     is_unit: bool = False
+    external_url: str = ""
 
 
 class App:
@@ -138,6 +140,7 @@ class App:
         self.zone: Final = settings.zone
         self.dns_addresses: Final = settings.dns_addresses
         self.is_unit: Final = settings.is_unit
+        self.external_url: Final = settings.external_url
         self.agent = settings.agent or AgentInfo(registry.node_id, "127.0.0.1")
         self.agents: Final = AgentDirectory.of(registry)
         self.link: Final = _link(settings)
@@ -187,7 +190,7 @@ class App:
             for anonymous in ("none", "read", "register")
             if acl.LEVEL.get(anonymous, 0) < acl.LEVEL.get(settings.anonymous, 0)
         }
-        self._callers: Final = callers.Callers(now)
+        self._callers: Final = callers.Callers(now, settings.external_url)
         self._rate_limiter: Final = RateLimiter(settings.rate_limit) if settings.rate_limit else None
         routes: Iterable[Route] = (*ROUTES, *consul.ROUTES, *eureka.ROUTES, *consul_login.ROUTES)
         node_routes = routes
@@ -237,6 +240,8 @@ class App:
         except Exception as error:
             log.exception("internal error in a request handler; please report it", extra={"route": route})
             response = self._error_response(request, problem.internal_error(error))
+        if response.status >= 500 and route != "readyz" and self._callers.uses_balancer(request):
+            response.force_close()  # the client can get to another node only with a new connection
         self.counters.count(route, request.method, response.status, self._now() - started)
         return response
 

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from ipaddress import ip_address
 from typing import Final, get_args
 
+from aiohttp import hdrs, web
 from multidict import istr
 
 from discovery.api.auth import Authorizer
@@ -46,17 +47,27 @@ class Callers:
 
     Args:
         now: returns monotonic seconds.
+        external_url: the URL of the load balancer in front of the nodes, or empty.
     """
 
-    def __init__(self, now: Callable[[], float]) -> None:
+    def __init__(self, now: Callable[[], float], external_url: str = "") -> None:
+        scheme, _, authority = external_url.partition("://")
+        default_port = ":443" if scheme == "https" else ":80"
+        self._external_hosts: Final = {authority, authority.removesuffix(default_port)} - {""}
         self._now: Final = now
         self._networks = HostNetworks((), (), "")
         self._read_at = float("-inf")
         self._warned = False
 
+    def uses_balancer(self, request: web.BaseRequest) -> bool:
+        """Return whether a request was sent to the external URL."""
+        return request.headers.get(hdrs.HOST, "").lower() in self._external_hosts
+
     def direct(self, call: Call, agent: AgentInfo) -> Caller:
         """Describe the other end of the request's connection."""
         address = peer_address(call)
+        if self.uses_balancer(call.request):  # the address may be the balancer's, which may run on this host
+            return Caller(agent.name, agent.address, address, "remote", uses_balancer=True)
         on_host = address.startswith("127.") or address in ("::1", _plain(connection_of(call.request).local))
         place = "host" if on_host else self._host_networks(agent).place(address)
         return Caller(agent.name, agent.address, address, place)

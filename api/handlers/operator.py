@@ -126,6 +126,7 @@ def _member(member: MemberStatus) -> Member:
         "raft": member.raft,
         "raft_mismatch": member.raft_mismatch or None,
         "http": member.http,
+        "external_url": member.external_url or None,
         "role": _ROLES.get(member.role, "follower"),  # a candidate is reported as a follower
         "alive": member.alive,
         "empty": member.empty,

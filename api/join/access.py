@@ -22,6 +22,7 @@ class JoinApp(Protocol):
     authority: Authority | None
     authorizer: Authorizer | None
     anonymous: str
+    external_url: str
     link: object
 
 

@@ -78,6 +78,7 @@ class NodeGrant(Grant):
     secret: str
     links: str
     former: str
+    external_url: str
 
 
 class JoinedMember(msgspec.Struct):
@@ -104,7 +105,9 @@ async def join_node(call: Call) -> web.StreamResponse:
     await audit.note(call.registry, call.actor, "cluster", "exported", "ca", f"the CA key, to the node {id} at {raft}")
     anonymous = access.app_of(call).anonymous
     settings = _settings(call, id, public.trusted)
-    return _respond(call, NodeGrant(*settings, key, authority.lifetime_s, anonymous, secret, links, public.former))
+    external_url = access.app_of(call).external_url
+    grant = NodeGrant(*settings, key, authority.lifetime_s, anonymous, secret, links, public.former, external_url)
+    return _respond(call, grant)
 
 
 async def add_member(call: Call) -> web.StreamResponse:

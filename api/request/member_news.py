@@ -53,7 +53,7 @@ class MemberNews:
             status = self._registry.status()
             is_listed = status.role == "edge" or any(member.id == status.node for member in status.members)
             is_current = status.leader is not None and status.caught_up and is_listed
-            self._urls = server_list.complete_urls(member.http for member in status.members) if is_current else []
+            self._urls = server_list.entries(status.members) if is_current else []
             self._digest = server_list.digest(self._registry.store.history, self._urls) if self._urls else ""
             self._read_at = self._now()
         return self._digest

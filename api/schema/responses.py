@@ -264,6 +264,7 @@ class Member(TypedDict):
     raft: str
     raft_mismatch: str | None
     http: str
+    external_url: str | None
     role: Role
     alive: bool
     empty: bool

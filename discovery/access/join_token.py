@@ -32,6 +32,7 @@ SOURCES: Final = {
 }
 CHARS_MAX: Final = 8192
 _FORM: Final = re.compile(r"discovery-(node|edge|login)-([A-Za-z0-9_-]*)")
+_POD_URL: Final = re.compile(r"https://[\w-]+-\d+\.[\w-]+\.[\w-]+\.svc[.:]")
 _CHECKSUM_BYTES: Final = 4
 _CREATE: Final = "`discovery tokens join` on a node prints one"
 
@@ -45,6 +46,7 @@ class JoinToken(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
         secret: the cluster token, ``NAME.SECRET``.
         expires: Unix time; 0 means never.
         containers: whether the host may register its containers. Like the role, it serves only the messages.
+        external: the one of ``servers`` that is the cluster's external URL, or empty.
     """
 
     role: Literal["node", "edge", "login"]
@@ -53,6 +55,7 @@ class JoinToken(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
     secret: str
     expires: int = 0
     containers: bool = False
+    external: str = ""
 
     def __repr__(self) -> str:
         return f"JoinToken({self.role}, {self.name})"
@@ -63,6 +66,11 @@ class JoinToken(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
         return "login token" if self.role == LOGIN else "join token"
 
     @property
+    def is_for_kubernetes(self) -> bool:
+        """Whether the nodes run in Kubernetes."""
+        return any(map(is_pod_url, self.servers))
+
+    @property
     def source(self) -> str:
         """The command that prints a new token of this kind."""
         return SOURCES[self.role]
@@ -71,6 +79,11 @@ class JoinToken(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
     def name(self) -> str:
         """The name of the cluster token, for ``discovery tokens revoke``."""
         return re.split(r"[~.]", self.secret)[0]
+
+
+def is_pod_url(url: str) -> bool:
+    """Return whether a member's URL has the name of a StatefulSet's pod, which resolves only inside Kubernetes."""
+    return bool(_POD_URL.match(url))
 
 
 def encode(token: JoinToken) -> str:

@@ -19,6 +19,7 @@ from discovery.access import trust
 from discovery.client import known_cluster, profile
 from discovery.client.http import API, Client, Unreachable
 from discovery.client.servers import learned_members
+from discovery.retry import server_list
 from discovery.security import client_tls
 
 logger: Final = logging.getLogger("discovery.client")
@@ -127,7 +128,7 @@ class Follower:
                 bundle = trust.read_bundle(client.get(trust.PATH).json())
             response = client.get(f"{API}cluster")
         if response.ok and (cluster := response.json())["leader"]:  # without a leader, the list may be outdated
-            members = [str(member["http"] or "") for member in cluster["members"]]
+            members = server_list.entries_of_json(cluster["members"])
         known_cluster.update(current.ca_file, members, bundle)
 
 

@@ -30,24 +30,48 @@ class KnownCluster:
         members: the URLs of the members.
         departed: the URLs of earlier members, oldest first.
         authorities: the fingerprints of the CA certificates that the cluster trusts.
+        external, former_external: the current and the earlier external URLs.
     """
 
     members: tuple[str, ...] = ()
     departed: tuple[str, ...] = ()
     authorities: tuple[str, ...] = ()
+    external: tuple[str, ...] = ()
+    former_external: tuple[str, ...] = ()
 
     def servers(self, configured: Sequence[str]) -> tuple[str, ...]:
-        """Return the configured servers, except members that have left, and then the other members."""
-        remaining = [url for url in configured if url not in self.departed]
-        return tuple(dict.fromkeys((*remaining, *server_list.usable(configured, self.members))))
+        """Return the configured servers, except members that have left, and then the other members and external URLs.
 
-    def with_members(self, urls: Iterable[str]) -> KnownCluster:
+        A profile with an external URL and no member is that of a host which cannot reach the members, so it gets none.
+        """
+        has_external = any(url in configured for url in (*self.external, *self.former_external))
+        has_member = any(url in configured for url in (*self.members, *self.departed))
+        is_outside = bool(self.external) and has_external and not has_member
+        members = [] if is_outside else server_list.usable(configured, self.members)
+        remaining = [url for url in configured if url not in self.departed]
+        urls = dict.fromkeys((*remaining, *members, *server_list.usable(configured, self.external)))
+        # A former external URL stays as the last resort, in case its successor does not work.
+        return tuple(sorted(urls, key=lambda url: url in self.former_external))
+
+    def with_members(self, entries: Iterable[str]) -> KnownCluster:
         """Return the record for the current members. Only HTTPS URLs count, and a list without any changes nothing."""
-        if not (members := _secure_urls(urls)):
+        entries = list(entries)
+        if not (members := _secure_urls(entries)):
             return self
-        departed = [url for url in dict.fromkeys((*self.departed, *self.members)) if url not in members]
-        del departed[DEPARTED_MAX // 2 : -DEPARTED_MAX // 2]  # a profile lists either the first members or recent ones
-        return dataclasses.replace(self, members=members, departed=tuple(departed))
+        external = _secure_urls(server_list.external_urls(entries))
+        return dataclasses.replace(
+            self,
+            members=members,
+            departed=_departed((*self.departed, *self.members), members),
+            external=external,
+            former_external=_departed((*self.former_external, *self.external), external),
+        )
+
+
+def _departed(earlier: Sequence[str], current: Sequence[str]) -> tuple[str, ...]:
+    departed = [url for url in dict.fromkeys(earlier) if url not in current]
+    del departed[DEPARTED_MAX // 2 : -DEPARTED_MAX // 2]  # a profile lists either the first URLs or recent ones
+    return tuple(departed)
 
 
 def _secure_urls(texts: Iterable[str]) -> tuple[str, ...]:
@@ -75,9 +99,11 @@ def load(ca_file: Path) -> KnownCluster:
         members, departed, authorities = (
             tuple(map(str, document[key])) for key in ("members", "departed", "authorities")
         )
+        external = _secure_urls(map(str, document.get("external", ())))  # both are absent before release 0.10.0
+        former_external = tuple(map(str, document.get("former_external", ())))
     except (ValueError, KeyError, TypeError, RecursionError):
         return KnownCluster()
-    return KnownCluster(_secure_urls(members), departed, authorities)
+    return KnownCluster(_secure_urls(members), departed, authorities, external, former_external)
 
 
 def update(ca_file: Path, members: Iterable[str], bundle: trust.Bundle | None) -> KnownCluster:

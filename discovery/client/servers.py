@@ -32,11 +32,12 @@ def to_list(
 
 
 def learned_members(of: frozenset[str]) -> frozenset[str]:
-    """Return the members that this process has learned through clients of any of these servers.
+    """Return the members and external URLs that this process has learned through clients of any of these servers.
 
     Raises RuntimeError if another thread creates a client meanwhile.
     """
-    return frozenset(url for item in _learning if not of.isdisjoint(item.configured) for url in item.known.members)
+    learned = [item.known for item in _learning if not of.isdisjoint(item.configured)]
+    return frozenset(url for known in learned for url in (*known.members, *known.external))
 
 
 def split_servers(servers: str | Iterable[str]) -> list[str]:

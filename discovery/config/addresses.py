@@ -8,6 +8,7 @@ from typing import Final
 from urllib.parse import SplitResult, urlsplit
 
 from discovery.config.schema import Config
+from discovery.model import is_label
 from discovery.syntax import inputs
 
 HOST_NAME: Final = re.compile(
@@ -64,6 +65,31 @@ def advertised_host(config: Config) -> str:
     """Return the host of the advertised URL, or an empty string if it is unset or invalid."""
     host = split_url(config.http.advertise).hostname or ""
     return host if parse_ip(host) or HOST_NAME.fullmatch(host) else ""
+
+
+def external_url(text: str) -> str:
+    """Return an external URL in its canonical form, which has a port. Raises InvalidValue."""
+    rule = "must be a URL without a path, such as https://discovery.example.com:8500"
+    url = split_url(inputs.server_url(text, default_scheme="https"))
+    host = inputs.name(url.hostname or "")
+    has_only_host = not (url.path or url.query or url.fragment or "@" in text or "%" in text)
+    if not host or host not in text.lower() or not has_only_host:  # an omitted host has become 127.0.0.1
+        raise inputs.InvalidValue(rule)
+    if address := parse_ip(host):
+        host = str(address)
+        if address.is_unspecified or address.is_multicast:
+            raise inputs.InvalidValue("must have an address that other hosts can connect to")
+    elif not HOST_NAME.fullmatch(host) or not all(map(is_label, host.split("."))):
+        raise inputs.InvalidValue(rule)
+    elif "." not in host:
+        raise inputs.InvalidValue("must have a name with a dot, because other names in a certificate are node IDs")
+    default_port = 443 if url.scheme == "https" else 80
+    return f"{url.scheme}://{inputs.join_host_port(host, url.port or default_port)}"
+
+
+def external_host(config: Config) -> str:
+    """Return the host of the external URL, or an empty string."""
+    return split_url(config.http.external_url).hostname or ""
 
 
 def is_engine_url(url: str) -> bool:

@@ -136,6 +136,9 @@ OPTIONS: Final[tuple[Option, ...]] = (
     Option("http.listen", "list", HTTP, "IP:PORT", "Address of the HTTP API and web UI", short="http"),
     Option("http.advertise", "text", HTTP, "URL", "URL at which other hosts reach this node's API",
            default_note="the listen address"),
+    Option("http.external_url", "text", HTTP, "URL",
+           "URL of a TCP load balancer for hosts that cannot reach the nodes. Must be the same on all nodes",
+           short="external_url"),
     Option("http.hosts", "list", HTTP, "NAME", "Additional name, or *.DOMAIN, that clients may use in the Host header",
            short="http.host"),
     Option("http.cert", "text", HTTP, "FILE", "Server certificate. Setting it enables HTTPS"),
@@ -286,6 +289,7 @@ class Http(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     rate_limit: int = 0
     insecure: bool = False
     hosts: tuple[str, ...] = ()
+    external_url: str = ""
 
 
 class Dns(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

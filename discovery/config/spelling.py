@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any, Final
 
 from discovery.config import upstreams
+from discovery.config.addresses import external_url
 from discovery.config.schema import BY_KEY, Option, RawConfig
 from discovery.syntax import inputs
 from discovery.system import user_files
@@ -140,6 +141,7 @@ _TEXT_PARSERS: Final[Mapping[str, Callable[[str], str]]] = {
     "edge.follow": _node_url,
     "containers.engines": engine_url,
     "http.anonymous": inputs.name,
+    "http.external_url": lambda text: text.strip() and external_url(text),
     "dns.txt_meta": partial(inputs.choice, choices=("filtered", "all", "none")),
     "log.format": partial(inputs.choice, choices=("text", "json")),
     "log.level": inputs.log_level,

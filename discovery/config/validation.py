@@ -237,6 +237,11 @@ def _check_advertised(config: Config, raw: RawConfig) -> None:
         _check_advertise_required(config, raw)
 
 
+def _check_external_url(config: Config, raw: RawConfig) -> None:
+    if config.http.cert and config.http.external_url.startswith("http://"):
+        raw.reject("http.external_url", "must start with https://, as --http-cert is set", config.http.external_url)
+
+
 def _with_port(netloc: str) -> str:
     return netloc if split_address(netloc) else f"{netloc}:80"
 
@@ -563,6 +568,7 @@ def _check_node_only_options(config: Config, raw: RawConfig) -> None:
     """Reject options that need a cluster member."""
     for key, value, remedy in (
         ("peers", config.peers, "an edge is not a cluster member"),
+        ("http.external_url", config.http.external_url, "set it on the nodes"),
         ("dns.update_keys", config.dns.update_keys, "send dynamic updates to a node"),
     ):
         if config.edge.follow and value:
@@ -599,6 +605,7 @@ _RULES: Final[tuple[Callable[[Config, RawConfig], None], ...]] = (
     _check_peers,
     _check_listeners,
     _check_advertised,
+    _check_external_url,
     check_exposure,
     _check_secret,
     _check_peer_certificate,

@@ -143,6 +143,8 @@ class AgentScope:
 
     def register(self, catalog: CatalogPlan, registration: ServiceRegistration, *, replace_checks: bool) -> None:
         """Register a service. It replaces the entry that the same client registered through another agent."""
+        if self.caller.uses_balancer and not registration.address:
+            reject("Address is required at the external URL, because a load balancer may hide the client's address")
         node, predecessor = self._placement(catalog.plan, registration)
         self.ensure_node(catalog, node)
         local = node != CLUSTER and node == self.node and self.caller.is_local

@@ -30,7 +30,7 @@ from discovery.edge.replica import Replica
 from discovery.errors import ConfigError, CorruptData, NotApplied, Unavailable
 from discovery.feed import edge_frames, frames
 from discovery.retry.backoff import retry_delay_s
-from discovery.retry.server_list import ServerList
+from discovery.retry.server_list import ServerList, entries
 from discovery.security import client_tls
 from discovery.store.apply import restore
 from discovery.system import user_files
@@ -210,13 +210,17 @@ class FeedClient:
         token = user_files.read_token(self._token_file) if self._token_file and not anonymous else ""
         level = {edge_frames.LEVEL_HEADER: str(feature_levels.supported())}
         url, connect_s = url or self.url, random.uniform(*CONNECT_TIMEOUT_S)  # noqa: S311 -- jitter
+        # The name of a spare may be valid only in another network, and a lookup of it may hang.
+        lookup_and_connect_s = None if url in self.servers.regular else connect_s
         return self._session.get(
             url + path,
             params=query,
             allow_redirects=False,
             headers=level | ({"Authorization": f"Bearer {token}"} if token else {}),
             ssl=client_tls.context().recent() if url.startswith("https:") else True,
-            timeout=aiohttp.ClientTimeout(total=None, sock_connect=connect_s, sock_read=read_timeout_s),
+            timeout=aiohttp.ClientTimeout(
+                total=None, connect=lookup_and_connect_s, sock_connect=connect_s, sock_read=read_timeout_s
+            ),
         )
 
     async def _requires_token(self, feed_response: aiohttp.ClientResponse) -> bool:
@@ -312,7 +316,7 @@ class FeedClient:
     def _on_node_state(self, state: edge_frames.State) -> None:
         """Record that the node is up. Raise FollowError if it is stale and there are other nodes to try."""
         if state.leader is not None and state.stale_ms < limits.STALE_AFTER_S * 1000:
-            urls = [member.http for member in state.members]
+            urls = entries(state.members)
             self.servers.learn(self._replica.store.history, random.sample(urls, len(urls)))
             if not self.following:
                 self.servers.served(self.url)

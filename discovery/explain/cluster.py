@@ -79,6 +79,7 @@ class NodeReport(msgspec.Struct, frozen=True):
         now: the local Unix time.
         quotas: usage of each resource (``/api/v1/quotas``).
         tokens: ``/api/v1/tokens``, if one needs attention and the client may list them.
+        is_missed: a load balancer has passed all connections to other nodes, which says nothing about this one.
     """
 
     id: str
@@ -91,6 +92,7 @@ class NodeReport(msgspec.Struct, frozen=True):
     now: float = 0.0
     quotas: Sequence[Mapping[str, Any]] = ()
     tokens: Sequence[Mapping[str, Any]] = ()
+    is_missed: bool = False
 
     def values(self, name: str) -> list[float]:
         """Return the values of a metric, or an empty list if the node does not export it."""
@@ -323,7 +325,7 @@ def _silent_members(view: ClusterView) -> set[str]:
 def _check_reachability(view: ClusterView) -> Iterator[Finding]:
     alive = {member["id"] for member in view.members if member["alive"]} - _silent_members(view)
     for node in view.nodes:
-        if not node.error:
+        if not node.error or (node.is_missed and node.id in alive):
             continue
         if CERTIFICATE_EXPIRED in node.error:
             pause = "While the leader's HTTPS certificate is invalid, leases do not expire, for at most 24 hours"
@@ -409,6 +411,15 @@ def _check_addresses(view: ClusterView) -> Iterator[Finding]:
                 f"otherwise start it with --raft-advertise {member['raft']}"
             )
             yield Finding("advice", str(member["id"]), what, remedy)
+
+
+def _check_external_urls(view: ClusterView) -> Iterator[Finding]:
+    """Report differences as advice, because they are normal while the nodes restart with a new URL."""
+    urls = {member["id"]: member.get("external_url") or "none" for member in view.members if member["alive"]}
+    if len(set(urls.values())) > 1:
+        listed = ", ".join(f"{id} {url}" for id, url in urls.items())
+        what = f"has nodes with different external URLs, so some connections to those may fail: {listed}"
+        yield Finding("advice", "", what, "set the same http.external_url on all nodes, and restart them one at a time")
 
 
 def _check_disks(view: ClusterView) -> Iterator[Finding]:
@@ -779,6 +790,7 @@ def old_edge_warning(name: str, version: str, what: str) -> str:
 
 RULES: Final[tuple[Callable[[ClusterView], Iterator[Finding]], ...]] = (
     _check_addresses,
+    _check_external_urls,
     _check_leader,
     _check_reachability,
     _check_identities,

@@ -241,7 +241,7 @@ class HostDetector:
         is_flapping = len(times) == FLAPS and times[-1] - times[0] < FLAP_WINDOW_S
         return is_flapping and now - times[-1] < FLAP_HOLD_S
 
-    def conditions(self, now: float) -> Iterator[Condition]:
+    def conditions(self, now: float, is_leader: bool = True) -> Iterator[Condition]:
         """Yield a condition if this node doubts itself, or would not notice the loss of some hosts."""
         if now < self._doubts_until:
             what = "gets no response from most hosts, so it doubts its own network and reports none as suspect"
@@ -257,9 +257,13 @@ class HostDetector:
                 f"`ufw allow from NODE to any port {port} proto tcp`; nothing needs to listen there"
             )
             yield Condition("host_probes", f"cannot probe {_some(names)}, {effect}", remedy, "advice")
-        if names := [name for name, since in self._unlocated_since.items() if now - since >= UNLOCATED_S]:
+        names = [name for name, since in self._unlocated_since.items() if now - since >= UNLOCATED_S]
+        if names and is_leader:  # the nodes share their connections, so all would report the same
             what = f"knows of no connection from an address of {_some(names)}, {effect}"
-            remedy = "let them connect to the nodes without NAT, a proxy or another edge in between"
+            remedy = (
+                "let them connect to the nodes without NAT, a proxy or another edge in between. A load balancer must "
+                "keep the client's address; with the Helm chart, set service.externalTrafficPolicy=Local"
+            )
             yield Condition("host_probes", what, remedy, "advice")
 
 

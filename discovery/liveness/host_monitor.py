@@ -69,7 +69,7 @@ class HostMonitor:
 
     def conditions(self) -> Iterator[Condition]:
         """Yield the conditions of the detector."""
-        return self._detector.conditions(time.monotonic())
+        return self._detector.conditions(time.monotonic(), self._registry.lead.ready)
 
     async def run(self, feeds: Feeds) -> None:
         """Watch the hosts until canceled, whenever the feature level and the settings allow marks."""

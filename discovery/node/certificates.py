@@ -11,6 +11,7 @@ from typing import Final
 from discovery.access import trust
 from discovery.api.join.authority import Authority
 from discovery.conditions import CERTIFICATE_FILES, Condition
+from discovery.config.addresses import external_host
 from discovery.config.schema import Config
 from discovery.errors import ConfigError, Unavailable
 from discovery.feed.frames import Sample
@@ -53,7 +54,8 @@ class Certificates:
             self.secrets = self._secret.secrets()
         except Unavailable as error:
             raise ConfigError(f"cannot use the cluster secret: {error.detail}") from error
-        self.renewer = Renewer(Request(tls.ca, tls.ca_key, paths, tls.cert_lifetime)) if tls.ca_key else None
+        hosts = {config.http.cert: external_host(config)}
+        self.renewer = Renewer(Request(tls.ca, tls.ca_key, paths, tls.cert_lifetime, hosts)) if tls.ca_key else None
         self._ca.renewer = self.renewer
         files = TlsFiles(tls.cert, tls.key, tls.ca)
         self.peer = CertReloader(files, config.id, renewer=self.renewer) if tls.cert else None

@@ -21,6 +21,7 @@ from discovery.client import known_cluster
 from discovery.conditions import CLIENT_FILES, Condition
 from discovery.config.schema import Config
 from discovery.reserved_keys.agents import AgentInfo
+from discovery.retry import server_list
 from discovery.security import client_tls
 
 if TYPE_CHECKING:
@@ -91,7 +92,7 @@ class ClientFiles:
         stored, stored_at = None, -math.inf
         while self._ca_file is not None:
             if (cluster := status()).leader is not None:
-                current = [member.http for member in cluster.members], await bundle()
+                current = server_list.entries(cluster.members), await bundle()
                 if current != stored or time.monotonic() - stored_at >= RECHECK_S:
                     acknowledged = await asyncio.to_thread(self._store, self._ca_file, *current)
                     stored, stored_at = current, time.monotonic()

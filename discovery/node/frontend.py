@@ -26,7 +26,7 @@ from discovery.api.http.server import Server
 from discovery.api.join.authority import Authority
 from discovery.api.request.context import ServedRegistry
 from discovery.checks.allowlist import Allowlist
-from discovery.config.addresses import WILDCARDS, advertised_host, is_wildcard, split_address
+from discovery.config.addresses import WILDCARDS, advertised_host, external_host, is_wildcard, split_address
 from discovery.config.schema import Config
 from discovery.containers.model import project_names_file
 from discovery.dns.lookup.resolver import Resolver
@@ -114,6 +114,12 @@ class Frontend:
         yield from self._network.conditions()
         if self.cert_reloader is not None and self.cert_reloader.load_error:
             yield conditions.CERTIFICATE_FILES
+        external = external_host(self._settings.config)
+        credentials = None if self.cert_reloader is None else self.cert_reloader.current
+        if external and credentials is not None and not credentials.is_valid_for(external):
+            what = f"has an HTTPS certificate without {external}, so clients of the external URL reject it"
+            remedy = f"replace http.cert with a certificate that also has {external}; no restart is needed"
+            yield conditions.Condition("external_url", what, remedy)
         if self.local_token is None and self._settings.config.http.anonymous != "operate":
             what = "could not write its operator-token file, which its container tracker needs too"
             yield conditions.Condition("disk", what, "free space in its data directory, and restart the daemon")
@@ -189,6 +195,7 @@ class Frontend:
             certificate_names=self._certificate_names,
             dns_addresses=_dns_addresses(self._settings),
             is_unit=host.runs_in_unit("discovery.service"),
+            external_url=config.http.external_url,
         )
         resources.report_low_limit()
         self._server = app.make_app(self._registry, resolver=self._resolver, settings=api_settings, streams=self.xds)
@@ -320,6 +327,7 @@ def accepted_names(settings: NodeSettings) -> frozenset[str]:
     config = settings.config
     names = {
         *config.http.hosts,
+        external_host(config),
         *own_names(config.id, config.zone, *config.dns.consul_zones),
         *zone_patterns(config.zone, ["svc"]),
     }

@@ -299,6 +299,7 @@ def _raft_config(settings: NodeSettings, certificates: Certificates) -> RaftConf
         peers=config.peers,
         raft=settings.raft_address,
         http=settings.http_url,
+        external_url=config.http.external_url,
         secret=certificates.secret(),
         keeper=certificates.peer,
         version=discovery.__version__,

@@ -60,6 +60,7 @@ class Membership:
         http: str,
         version: str,
         level: int = feature_levels.LEVEL,
+        external_url: str = "",
     ) -> None:
         check_level(directory.path, identity, level)
         self._directory = directory
@@ -68,6 +69,7 @@ class Membership:
         self.moves: dict[str, tuple[str, str]] = {}
         """The stored and the new Raft address of each member that an operator has tried to update through this node."""
         self._http, self.version, self.level = http, version, level
+        self._external_url = external_url
         self.announcements: dict[str, Announcement] = {}
         """The latest announcement of each connected peer."""
         self._rejection_reasons: dict[str, str] = {}  # why each peer is not counted as a member
@@ -167,6 +169,7 @@ class Membership:
             self.has_backup,
             self.starts_empty,
             self.process,
+            self._external_url,
         )
 
     def check_size(self) -> None:
@@ -276,6 +279,15 @@ class Membership:
         if peer == self.node:
             return not self.identity.bootstrapped
         return peer in self.announcements and not self.announcements[peer].cluster
+
+    def external_url(self, peer: str) -> str:
+        """Return the external URL that this node or a connected peer has, or an empty string."""
+        if peer == self.node:
+            return self._external_url
+        announcement = self.announcements.get(peer)
+        if announcement is None or is_foreign(self.identity, announcement):
+            return ""
+        return announcement.external_url
 
     def role_of(self, peer: str) -> str:
         """Return ``learner`` or ``voter``."""

@@ -74,6 +74,7 @@ class RaftConfig(msgspec.Struct, frozen=True):
     settings: RaftSettings = RaftSettings()
     segment_bytes: int = limits.WAL_SEGMENT_BYTES
     retained_bytes: int = limits.LOG_RETAINED_BYTES
+    external_url: str = ""
 
 
 class Raft:
@@ -111,7 +112,13 @@ class Raft:
         self._snapshots = SnapshotStore(self._disk)
         configured = {**config.peers, config.node: config.raft}
         self._members = Membership(
-            self._directory, identity, configured, http=config.http, version=config.version, level=config.level
+            self._directory,
+            identity,
+            configured,
+            http=config.http,
+            version=config.version,
+            level=config.level,
+            external_url=config.external_url,
         )
         self._members.process = secrets.token_hex(4)
         self._members.check_size()

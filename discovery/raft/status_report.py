@@ -107,4 +107,5 @@ def _member_status(members: Membership, peer: PeerStatus, leader: str | None) ->
         version=members.version if peer.id == members.node else version,
         raft_mismatch=members.address_mismatch(peer.id),
         empty=members.is_empty(peer.id),
+        external_url=members.external_url(peer.id),
     )

@@ -121,6 +121,7 @@ class Caller(msgspec.Struct, frozen=True):
         agent_address: the agent's advertised address.
         address: the client's IP address as the agent saw it.
         from_file: the client is the agent itself, with a definition from its ``services_dir``.
+        uses_balancer: the client has called the external URL, so ``address`` may be that of the load balancer.
     """
 
     agent: str
@@ -128,6 +129,7 @@ class Caller(msgspec.Struct, frozen=True):
     address: str
     place: ClientPlace
     from_file: bool = False
+    uses_balancer: bool = False
 
     @property
     def is_local(self) -> bool:

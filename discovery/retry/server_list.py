@@ -8,6 +8,8 @@ server until that one fails. A client that learns the members adds them after it
 * A *former* server is a configured one that was a member and has left.
 * A *spare* is a server that may well be unreachable: a former one, or a member while the client has only ever used
   fronts. At most one is tried per round, and only during an outage, so that spares delay a front's return very little.
+* The *external* URL is a load balancer that the cluster announces. A client that uses it follows its changes. Such a
+  client probably cannot reach the members, and any other may not reach that URL, so each tries the other way rarely.
 
 A client sends the digest of what it knows in :data:`HEADER`. A server that knows better lists the members in the same
 header of its response.
@@ -22,13 +24,15 @@ import math
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Final
+from typing import Any, Final, Protocol
 from urllib.parse import urlsplit
 
 from discovery import limits
 from discovery.syntax import inputs
 
 HEADER: Final = "X-Registry-Members"
+EXTERNAL: Final = "external="
+"""Precedes an external URL in a list of members. Clients before release 0.10.0 skip such an entry as invalid."""
 DEFAULT_PORT: Final = 8500
 RESTORED_REVISION: Final = 2**30
 """A restored or recovered cluster starts above this revision. A new one counts from 0."""
@@ -98,6 +102,39 @@ def complete_urls(advertised: Iterable[str]) -> list[str]:
     return [url for url in dict.fromkeys(urls) if url.isascii() and urlsplit(url).hostname not in ("0.0.0.0", "::")]  # noqa: S104
 
 
+class Member(Protocol):
+    """The URLs of a member."""
+
+    @property
+    def http(self) -> str:
+        """The URL of its own API."""
+
+    @property
+    def external_url(self) -> str:
+        """The external URL in its configuration, or an empty string."""
+
+
+def entries(members: Sequence[Member]) -> list[str]:
+    """Return the list that clients learn. It has several external URLs while the nodes change over to a new one."""
+    return _entries([member.http for member in members], [member.external_url for member in members])
+
+
+def entries_of_json(members: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Return the :func:`entries` for the members in ``GET /api/v1/cluster``."""
+    own = [str(member["http"] or "") for member in members]
+    return _entries(own, [str(member.get("external_url") or "") for member in members])
+
+
+def _entries(own: Sequence[str], external: Sequence[str]) -> list[str]:
+    members = complete_urls(own)
+    return members + [EXTERNAL + url for url in complete_urls(external) if url not in members]
+
+
+def external_urls(advertised: Iterable[str]) -> list[str]:
+    """Return the external URLs among :func:`entries`."""
+    return sorted(complete_urls(text.removeprefix(EXTERNAL) for text in advertised if text.startswith(EXTERNAL)))
+
+
 def usable(configured: Sequence[str], advertised: Iterable[str], *, is_direct: bool = False) -> list[str]:
     """Return the members that a client may use, spelled as in ``configured`` if they are in it.
 
@@ -139,6 +176,8 @@ class Known:
         history: that of the cluster when it listed the members.
         fronts, former: configured servers, as described for the module.
         is_direct: the client is known to reach members at their own addresses.
+        external: the external URLs.
+        uses_external: the client was configured with an external URL, or has been served at one.
     """
 
     history: str = ""
@@ -147,6 +186,8 @@ class Known:
     former: tuple[str, ...] = ()
     is_direct: bool = False
     digest: str = "none"
+    external: tuple[str, ...] = ()
+    uses_external: bool = False
 
 
 def _cluster_history(headers: Mapping[str, str]) -> str:
@@ -183,12 +224,19 @@ class ServerList:
     def urls(self) -> list[str]:
         """All servers but the former ones, in order of preference."""
         known = self.known
-        return [url for url in dict.fromkeys((*self.configured, *known.members)) if url not in known.former]
+        urls = dict.fromkeys((*self.configured, *self._used_external, *known.members))
+        return [url for url in urls if url not in known.former]
+
+    @property
+    def _used_external(self) -> tuple[str, ...]:
+        return self.known.external if self.known.uses_external else ()
 
     @property
     def regular(self) -> list[str]:
         """The servers that every round includes, in order of preference."""
-        return self.urls if self.known.is_direct else [url for url in self.urls if url in self.configured]
+        if self.known.is_direct:
+            return self.urls
+        return [url for url in self.urls if url in self.configured or url in self._used_external]
 
     def order(self) -> list[str]:
         """Return the servers for one round of attempts."""
@@ -225,7 +273,11 @@ class ServerList:
         if any(url not in failures for url in regular):
             return []
         outage_s = now - max((failures[url][0] for url in regular), default=now)
-        spares = [url for url in known.members if url not in regular] if outage_s >= SPARE_AFTER_S else []
+        members = [url for url in known.members if url not in regular]
+        spares = members if outage_s >= SPARE_AFTER_S and not self._used_external else []
+        unlikely = members if self._used_external else known.external
+        if outage_s >= RETURN_S and not any(self.has_failed(url, RETURN_S) for url in unlikely):
+            spares += unlikely
         if outage_s >= FORMER_AFTER_S:
             is_rested = not any(self.has_failed(url, RETURN_S) for url in known.former)
             spares += [url for url in known.former if is_rested or url not in failures]
@@ -273,7 +325,7 @@ class ServerList:
     def failed(self, url: str) -> None:
         """Record that a server could not serve a request. It is tried last until it serves one."""
         now, failures = self._clock(), self._failures
-        listed = (*self.configured, *self.known.members)
+        listed = (*self.configured, *self.known.members, *self.known.external)
         others = {other: times for other, times in failures.items() if other != url and other in listed}
         self._failures = {**others, url: (failures.get(url, (now, now))[0], now)}
 
@@ -290,6 +342,8 @@ class ServerList:
         if url in known.members:
             if not known.is_direct:
                 self.known = replace(known, is_direct=True)
+        elif url in known.external and not known.uses_external:
+            self.known = replace(known, uses_external=True)
         elif is_front and known.members and url in self.configured and url not in known.fronts:
             former = tuple(other for other in known.former if other != url)
             self.known = replace(known, fronts=(*known.fronts, url), former=former)
@@ -311,7 +365,8 @@ class ServerList:
             InvalidServer: the response must be ignored, and the server has failed.
         """
         if url not in self.configured:
-            if url not in self.known.members:  # the target of a redirect, or a member that has just left
+            is_learned = url in self.known.members or url in self.known.external
+            if not is_learned:  # the target of a redirect, or a member that has just left
                 return
             self._check_learned(status, headers)
         if staleness_s(headers) > limits.STALE_AFTER_S:
@@ -329,7 +384,8 @@ class ServerList:
             raise InvalidServer("it is not a discovery server")
         if status < 500 and not self._is_same_cluster(headers):
             raise InvalidServer("it now belongs to another cluster")
-        if status in (401, 403) and not self.known.is_direct:  # a front may have another policy, or add credentials
+        has_policy_of_nodes = self.known.is_direct or self.known.uses_external
+        if status in (401, 403) and not has_policy_of_nodes:  # a front may have another policy, or add credentials
             raise InvalidServer(f"status {status}")
 
     def _is_same_cluster(self, headers: Mapping[str, str]) -> bool:
@@ -351,6 +407,7 @@ class ServerList:
         listed = usable(self.configured, advertised, is_direct=old.is_direct)
         if not listed:
             self.known = replace(old, history=history, digest=new_digest)
+            self._set_external(external_urls(advertised), old.uses_external)
             return
         members = tuple(dict.fromkeys([*(url for url in old.members if url in listed), *listed]))
         absent = [url for url in self.configured if url not in members]
@@ -358,6 +415,12 @@ class ServerList:
         former = tuple(url for url in absent if url in old.members or url in old.former)
         is_direct = old.is_direct or len(absent) < len(self.configured)
         self.known = Known(history, members, fronts, former, is_direct, new_digest)
+        self._set_external(external_urls(advertised), old.uses_external)
+
+    def _set_external(self, urls: Sequence[str], was_used: bool) -> None:
+        external = tuple(usable(self.configured, urls))
+        is_configured = any(url in self.configured for url in external)
+        self.known = replace(self.known, external=external, uses_external=was_used or is_configured)
 
     def resume(self, known: Known) -> None:
         """Continue with what an earlier process has learned. The configured servers may have changed since."""
@@ -366,3 +429,4 @@ class ServerList:
         fronts = tuple(url for url in absent if url in known.fronts)
         former = tuple(url for url in absent if url in known.former and known.is_direct)
         self.known = Known(known.history, members, fronts, former, known.is_direct)
+        self._set_external(known.external, known.uses_external)

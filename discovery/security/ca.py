@@ -190,11 +190,14 @@ def is_issued_by(pem: bytes, authority: Pair) -> bool:
     return True
 
 
-def extend(authority: Pair, pem: bytes, days: float, now: float, addresses: Sequence[str] | None = None) -> bytes:
+def extend(
+    authority: Pair, pem: bytes, days: float, now: float, addresses: Sequence[str] | None = None, host: str = ""
+) -> bytes:
     """Return a certificate of this CA with new dates. Its key and names stay, so only one file has to be replaced.
 
     Args:
         addresses: replace its IP addresses.
+        host: a host name or an IP address to add.
 
     Raises:
         InvalidInput: the CA is unusable, has expired or did not sign the certificate.
@@ -202,7 +205,7 @@ def extend(authority: Pair, pem: bytes, days: float, now: float, addresses: Sequ
     if not is_issued_by(pem, authority):
         raise InvalidInput("the certificate was not issued by this CA")
     old = x509.load_pem_x509_certificate(pem)
-    return _copy(authority, old, old.public_key(), days, now, addresses)
+    return _copy(authority, old, old.public_key(), days, now, addresses, host)
 
 
 def new_key() -> bytes:
@@ -231,6 +234,7 @@ def _copy(
     days: float,
     now: float,
     addresses: Sequence[str] | None = None,
+    host: str = "",
 ) -> bytes:
     issuer, issuer_key = _load_authority(authority, now)
     builder = _builder(old.subject, issuer.subject, public, days, now, issuer.not_valid_after_utc)
@@ -243,6 +247,9 @@ def _copy(
             names = [name for name in value if not isinstance(name, x509.IPAddress)]
             names += [x509.IPAddress(_parse_address(text)) for text in addresses]
             value = x509.SubjectAlternativeName(list(dict.fromkeys(names)))
+        if isinstance(value, x509.SubjectAlternativeName) and host:
+            added = x509.DNSName(host) if model.is_host_name(host) else x509.IPAddress(_parse_address(host))
+            value = x509.SubjectAlternativeName(list(dict.fromkeys([*value, added])))
         if not isinstance(value, x509.SubjectKeyIdentifier | x509.AuthorityKeyIdentifier):
             builder = builder.add_extension(value, extension.critical)
     return builder.sign(issuer_key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)

@@ -42,7 +42,9 @@ def renew(request: Request, now: float) -> Report:
     errors = []
     for path in request.certificates:
         try:
-            if (result := _renew_file(path, authority, request.lifetime_s, now)) is not None:
+            if (
+                result := _renew_file(path, authority, request.lifetime_s, request.hosts.get(path, ""), now)
+            ) is not None:
                 managed[path] = result
         except (user_files.InvalidFile, InvalidInput) as error:
             errors.append(str(error))
@@ -64,8 +66,11 @@ def _public(text: str) -> str:
     return "".join(trust.certificates(text))
 
 
-def _renew_file(path: str, authority: ca.Pair, lifetime_s: float, now: float) -> Managed | None:
-    """Renew the first certificate in a file if it is due. The rest, which may include the key, is kept."""
+def _renew_file(path: str, authority: ca.Pair, lifetime_s: float, host: str, now: float) -> Managed | None:
+    """Renew the first certificate in a file if it is due or lacks ``host``.
+
+    The rest of the file, which may include the key, is kept. So are former hosts, which clients may still use.
+    """
     text = user_files.read_pem(path)
     if not ca.is_issued_by(text.encode(), authority):
         return None
@@ -76,10 +81,12 @@ def _renew_file(path: str, authority: ca.Pair, lifetime_s: float, now: float) ->
         return renewal_time(description.begins, description.expires, ca_expires, lifetime_s, now)
 
     renew_at = due(text)
-    renewed = renew_at is not None and renew_at <= now
+    current = ca.describe(text.encode())[0]
+    lacks_host = bool(host) and host not in (*current.names, *current.addresses)
+    renewed = lacks_host or (renew_at is not None and renew_at <= now)
     if renewed:
         old, *links = trust.certificates(text)
-        text = text.replace(old, ca.extend(authority, old.encode(), lifetime_s / ca.DAY_S, now).decode(), 1)
+        text = text.replace(old, ca.extend(authority, old.encode(), lifetime_s / ca.DAY_S, now, host=host).decode(), 1)
         for link in links:  # one that expires first would count as the end of the chain
             if ca.describe(link.encode())[0].expires < ca.describe(text.encode())[0].expires:
                 text = text.replace(link, "", 1)

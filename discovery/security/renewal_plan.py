@@ -11,12 +11,16 @@ CLOCK_STEP_S: Final = 3600.0
 
 
 class Request(msgspec.Struct, frozen=True):
-    """The input of :mod:`discovery.security.renew`: paths of PEM files, and the lifetime of new certificates."""
+    """The input of :mod:`discovery.security.renew`: paths of PEM files, and the lifetime of new certificates.
+
+    ``hosts`` has the host name or IP address that a certificate must be valid for, by path.
+    """
 
     ca: str
     ca_key: str
     certificates: tuple[str, ...]
     lifetime_s: float
+    hosts: dict[str, str] = {}
 
 
 class Managed(msgspec.Struct, frozen=True):

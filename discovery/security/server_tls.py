@@ -14,6 +14,7 @@ import math
 import re
 import ssl
 import time
+from ipaddress import ip_address
 from typing import Any, Final, Literal, NoReturn
 
 import msgspec
@@ -51,8 +52,8 @@ class Credentials(msgspec.Struct, frozen=True):
     """TLS contexts for both roles, and their validity period in Unix time.
 
     ``verifiers`` names the side that verifies the certificate, "peers" or "clients", for use in warnings. ``names``
-    are the DNS names of an HTTPS certificate, in lower case. ``authority_expires`` is when the last CA for client
-    certificates expires.
+    are the DNS names of an HTTPS certificate, in lower case, and ``addresses`` its IP addresses.
+    ``authority_expires`` is when the last CA for client certificates expires.
     """
 
     server: ssl.SSLContext
@@ -62,6 +63,12 @@ class Credentials(msgspec.Struct, frozen=True):
     verifiers: str = "peers"
     names: tuple[str, ...] = ()
     authority_expires: float = math.inf
+    addresses: tuple[str, ...] = ()
+
+    def is_valid_for(self, host: str) -> bool:
+        """Return whether an HTTPS certificate has a host name or a canonical IP address."""
+        wildcard = f"*.{host.partition('.')[2]}"
+        return host in self.addresses or host in self.names or wildcard in self.names
 
     def validity_warning(self, now: float) -> str:
         """Return a warning if the certificate is not yet valid, expired or expiring, otherwise an empty string."""
@@ -136,7 +143,9 @@ def load_https(files: TlsFiles, host: str) -> Credentials:
     authority_expires = max(map(_not_after, client_authorities), default=math.inf)
     alternatives: Any = certificate.get("subjectAltName", ())
     names = tuple(name.lower() for kind, name in alternatives if kind == "DNS")
-    return Credentials(server, client, not_before, min(expires, authority_expires), "clients", names, authority_expires)
+    addresses = tuple(str(ip_address(text)) for kind, text in alternatives if kind == "IP Address")
+    expires = min(expires, authority_expires)
+    return Credentials(server, client, not_before, expires, "clients", names, authority_expires, addresses)
 
 
 def _context(protocol: ssl._SSLMethod, files: TlsFiles) -> ssl.SSLContext:

@@ -245,6 +245,12 @@ def test_service_values_expose_only_the_api() -> None:
     assert port["nodePort"] == 30850
 
 
+def test_external_url_reaches_the_nodes() -> None:
+    objects = render("externalURL=https://192.0.2.1:30850,service.type=NodePort,service.externalTrafficPolicy=Local")
+    assert variables(pod(objects))["DISCOVERY_EXTERNAL_URL"] == "https://192.0.2.1:30850"
+    assert objects["Service", "discovery", "discovery"]["spec"]["externalTrafficPolicy"] == "Local"
+
+
 def test_rendering_without_a_cluster_keeps_every_namespace() -> None:
     objects = render(*EVERYTHING)
     assert ("ConfigMap", "shop", "discovery-ca") in objects
@@ -277,6 +283,10 @@ def test_chart_without_the_sync_has_no_token_or_role_for_it() -> None:
         (r"podLabels.app\.kubernetes\.io/name=x", "podLabels cannot set app.kubernetes.io/name"),
         ("podLabels.team=a b", "/podLabels/team"),
         ("service.type=ExternalName", "/service/type"),
+        ("externalURL=https://lb", "externalURL must be"),
+        ("externalURL=http://lb.example.com", "externalURL must be"),
+        ("externalURL=https://lb.example.com:70000", "externalURL must be"),
+        ("service.externalTrafficPolicy=Local", "service.externalTrafficPolicy needs"),
         ("service.nodePort=30850", "service.nodePort needs"),
         ("service.type=NodePort,service.loadBalancerSourceRanges={192.0.2.0/24}", "needs service.type=LoadBalancer"),
         ("securityContext.fsGroup=1", "move it to podSecurityContext"),

@@ -32,12 +32,16 @@ setup:
   resources:
     requests: { cpu: 10m, memory: 96Mi }
 
+# The URL at which hosts outside Kubernetes reach the Service below, such as https://10.0.0.5:30850.
+externalURL: ""
+
 # The Service of the API. DNS and Raft have their own Services, which stay inside the cluster.
 service:
   type: ClusterIP # or NodePort, or LoadBalancer
   nodePort: 0 # by default, Kubernetes chooses it
   annotations: {}
   loadBalancerSourceRanges: []
+  externalTrafficPolicy: "" # Local keeps the addresses of edges, so that the nodes notice a dead host sooner
 
 # For all pods.
 nodeSelector: {}

@@ -26,10 +26,12 @@ from discovery.explain import holds
 from discovery.explain.cluster import ClusterView, Finding, NodeReport, Samples, diagnose, summarize
 from discovery.explain.obstacles import Fleet
 from discovery.model import CONTAINER_ID
+from discovery.retry import server_list
 from discovery.system import dns_probe
 
 PATH: Final = f"{API}cluster"
 NODE_TIMEOUT_S: Final = 3.0  # per request, so that a hung node does not delay the report
+CONNECTIONS_PER_MEMBER: Final = 5  # a load balancer that chooses at random then rarely misses one
 OUTAGE_STATES: Final = ("down", "degraded", "drained")
 SUSPECT_REASONS: Final = {"host": "its host does not respond", "port": "its port has closed"}
 ROWS_MAX: Final = 20  # services or hosts in the text; --json has more
@@ -61,9 +63,9 @@ LABEL: Final = re.compile(r'(\w+)="((?:[^"\\]|\\.)*)"')
 def status(as_json: bool, client: Client) -> None:
     """Check the cluster's health, and list services that are down."""
     response = options.get_cluster(client)
-    view = _collect_view(
-        response.json(), response.server, cast(str, client.token), min(client.timeout_s, NODE_TIMEOUT_S)
-    )
+    cluster, timeout_s = response.json(), min(client.timeout_s, NODE_TIMEOUT_S)
+    balancer = _balancer(cluster, response.server, client.server_list.configured)
+    view = _collect_view(cluster, response.server, cast(str, client.token), timeout_s, balancer)
     findings = [*diagnose(view), *_advice_for_this_host(view, client)]
     output.show(_to_json(view, findings), _format_status(view, findings), as_json)
     sys.exit(any(finding.kind == "problem" for finding in findings))
@@ -89,12 +91,25 @@ def _advice_for_this_host(view: ClusterView, client: Client) -> list[Finding]:
     return [Finding(each.kind, host, each.what, each.remedy) for host, each in advice]
 
 
-def _collect_view(cluster: Mapping[str, Any], server: str, token: str, timeout_s: float) -> ClusterView:
+def _balancer(cluster: Mapping[str, Any], server: str, configured: Sequence[str]) -> str:
+    """Return the external URL if this client reaches the nodes through it, or else an empty string."""
+    entries = server_list.entries_of_json(cluster["members"])
+    external = server_list.external_urls(entries)
+    if server in external:
+        return server
+    if any(url in entries for url in configured):
+        return ""
+    return next((url for url in configured if url in external), "")
+
+
+def _collect_view(
+    cluster: Mapping[str, Any], server: str, token: str, timeout_s: float, balancer: str = ""
+) -> ClusterView:
     """Build the view from the node at ``server``. If that node has no leader but another does, use the other node."""
-    nodes = _probe_members(cluster, server, token, timeout_s)
+    nodes = _probe_members(cluster, server, token, timeout_s, balancer)
     connected = None if cluster["leader"] else next((node for node in nodes if node.cluster.get("leader")), None)
     if connected is not None:
-        return _collect_view(connected.cluster, connected.url, token, timeout_s)
+        return _collect_view(connected.cluster, connected.url, token, timeout_s, balancer)
     level = cluster.get("level") or 0
     with Client([server], token, timeout_s) as node:
         all_agents = fetch_agents(node, cluster) or ()
@@ -106,6 +121,8 @@ def _collect_view(cluster: Mapping[str, Any], server: str, token: str, timeout_s
         held = options.read_optional(node, f"{API}holds") if level >= feature_levels.HOLDS else None
     down = {member["id"] for member in cluster["members"] if not member["alive"]}  # these are reported anyway
     running = [agent for agent in all_agents if agent["name"] not in down]
+    if balancer:  # it passes on only the API
+        running = [agent for agent in running if agent["role"] != "node"]
     running.sort(key=lambda agent: agent["role"] != "node")  # a finding names only the first few
     dns_failures = dns_probe.failures(dns_probe.name_servers(running), timeout_s)
     return ClusterView(cluster, nodes, all_agents, tokens, syncs, outages, instances, held, dns_failures)
@@ -123,22 +140,48 @@ def _fetch_ready_instances(node: Client) -> list[Mapping[str, Any]]:
     return instances
 
 
-def _probe_members(cluster: Mapping[str, Any], server: str, token: str, timeout_s: float) -> list[NodeReport]:
+def _probe_members(
+    cluster: Mapping[str, Any], server: str, token: str, timeout_s: float, balancer: str
+) -> list[NodeReport]:
     """Probe all members. The node that responded first, possibly an edge, is probed at the URL known to work."""
 
     def probe(member: Mapping[str, Any]) -> NodeReport:
         url = server if member["id"] == cluster["node"] else member.get("http") or ""
         return _probe_node(str(member["id"]), url, token, timeout_s)
 
-    with ThreadPoolExecutor(limits.PEERS_MAX) as threads:
-        reports = list(threads.map(probe, cluster["members"]))
+    if balancer:
+        reports = _probe_through(balancer, cluster["members"], token, timeout_s)
+    else:
+        with ThreadPoolExecutor(limits.PEERS_MAX) as threads:
+            reports = list(threads.map(probe, cluster["members"]))
     if cluster["node"] not in [report.id for report in reports]:
         # An edge comes last: if the members have timed out because of a new cut, it has noticed the cut by now.
         reports.append(probe({"id": cluster["node"]}))
     return reports
 
 
+def _probe_through(
+    balancer: str, members: Sequence[Mapping[str, Any]], token: str, timeout_s: float
+) -> list[NodeReport]:
+    """Probe the members through a load balancer, which chooses a node for each connection."""
+    ids = [str(member["id"]) for member in members]
+    found: dict[str, NodeReport] = {}
+    reason = f"no connection to {balancer} has led to it"
+    deadline = time.monotonic() + timeout_s
+    with ThreadPoolExecutor(limits.PEERS_MAX) as threads:
+        for _ in range(CONNECTIONS_PER_MEMBER):
+            for report in threads.map(lambda _: _probe_node("", balancer, token, timeout_s), ids):
+                if report.error:
+                    reason = report.error
+                else:
+                    found[report.id] = report
+            if found.keys() >= set(ids) or time.monotonic() >= deadline:
+                break
+    return [found.get(id) or NodeReport(id, balancer, reason, is_missed=bool(found)) for id in ids]
+
+
 def _probe_node(id: str, url: str, token: str, timeout_s: float) -> NodeReport:
+    """Return the report of a node. With an empty ``id``, any node may respond."""
     if not url:
         return NodeReport(id, error="its API address is unknown")
     try:
@@ -150,6 +193,7 @@ def _probe_node(id: str, url: str, token: str, timeout_s: float) -> NodeReport:
             tokens = _fetch_list(node, "tokens", "?limit=10000") if TOKENS_DUE.search(metrics.body) else ()
     except (Unreachable, ValueError) as error:  # ValueError: the server is not a discovery node
         return NodeReport(id, url, str(error).rpartition("\n")[2].strip())
+    id = id or ready.headers.get("x-registry-node", "")
     if cluster.get("node", id) != id and "//127." in url:
         return NodeReport(id, url, f"{url} is a loopback address, reachable only on that node's host")
     return NodeReport(

@@ -227,6 +227,10 @@ def join(
     systemd, ttl_s = join_tokens.uses_systemd(client), join_tokens.DEFAULT_TTL_S if ttl is None else ttl
     overlay = join_tokens.overlay_flags(client) if containers else []
     token = join_tokens.create(client, "edge" if edge else "node", ttl_s, containers=allowed)
+    if token.is_for_kubernetes and token.external:  # no node has a unit, but the edge's host needs one
+        systemd = True
+    if limitation := join_tokens.limitation(token):
+        output.warn(limitation)
     command, expires = join_tokens.command(token, systemd, overlay), output.timestamp(token.expires)
     if as_json:
         text = join_token.encode(token)

@@ -53,7 +53,7 @@ Running the command again is harmless. It starts the node if necessary and print
 CONTAINER_SECTION: Final = {"Containers": ("--containers", "--overlay", "--overlay-public")}
 INIT_SECTIONS: Final = {
     **CONTAINER_SECTION,
-    "The cluster": ("--zone", "--datacenter", "--cert-lifetime"),
+    "The cluster": ("--zone", "--datacenter", "--external-url", "--cert-lifetime"),
     "Rebuilding a cluster": ("--restore", "--ca"),
 }
 RESTORED: Final = """
@@ -106,6 +106,15 @@ def _own_address(text: str) -> own_address.Choice:
     except inputs.InvalidValue as error:
         raise ValueError(f"{text!r} {error}") from None
     return own_address.Choice(_address(address), own_address.selector_of(text, host_names=False))
+
+
+def _external_url(text: str) -> str:
+    from discovery.config.addresses import external_url  # imported late to keep --help and completion quick
+
+    url = external_url(text)
+    if not url.startswith("https://"):
+        raise ValueError("must start with https://")
+    return url
 
 
 def _locality(text: str) -> str:
@@ -190,6 +199,12 @@ _host_options: Final = options.combined(
 @click.option("--zone", type=_NAME, metavar="ZONE", help="DNS zone to serve  [default: cluster.local]")
 @click.option("--datacenter", type=_NAME, metavar="NAME", help="Datacenter in the Consul API  [default: dc1]")
 @click.option(
+    "--external-url",
+    type=Parsed(_external_url),
+    metavar="URL",
+    help="URL of a TCP load balancer for edges and clients that cannot reach the nodes",
+)
+@click.option(
     "--cert-lifetime", "cert_lifetime_s", type=options.Duration(), metavar="TIME",
     help="Lifetime of node certificates, which are renewed halfway  [default: 90d]",
 )  # fmt: skip
@@ -213,7 +228,7 @@ def init(as_json: bool, **flags: Any) -> None:
     with running(settings.layout) as progress:
         daemon = steps.init(settings, progress)
         profile_file = daemon.write_profile()
-        summary = _summary(daemon, profile_file) + _about_containers(daemon, settings)
+        summary = _summary(daemon, profile_file) + _next_steps(daemon, settings)
     click.echo(summary + (RESTORED if settings.restore else ""), err=as_json)
     label = "restore" if settings.restore else ""
     has_containers = bool(settings.engines or settings.overlay)
@@ -283,7 +298,7 @@ def join(token: str | None, edge: bool, token_file: str | None, as_json: bool, *
     with running(settings.layout) as progress:
         daemon = steps.join(settings, parsed, progress)
         profile_file = daemon.write_profile()
-        summary = _summary(daemon, profile_file) + _about_containers(daemon, settings)
+        summary = _summary(daemon, profile_file) + _next_steps(daemon, settings)
     click.echo(summary, err=as_json)
     if as_json:
         output.print_json(_document(daemon, profile_file))
@@ -395,11 +410,14 @@ def _engines(values: Sequence[str], layout: Layout, systemd: bool) -> Sequence[F
         return containers.find(urls, systemd or isinstance(runners.installed(layout, False), runners.Systemd))
 
 
-def _about_containers(daemon: LocalDaemon, settings: Options) -> str:
-    from discovery.cli.setup import containers, overlay
+def _next_steps(daemon: LocalDaemon, settings: Options) -> str:
+    from discovery.cli.setup import containers, host_resolver, overlay
+    from discovery.supervisor.sockets import dialable
 
     text = containers.summary(daemon, settings.engines) if settings.engines else containers.hint(daemon.config)
     paragraphs = [overlay.summary(daemon) if settings.overlay else "", text]
+    if settings.systemd and not daemon.config.containers.engines:  # the text about engines has these commands too
+        paragraphs.append(host_resolver.instructions([dialable(daemon.config.dns.listen[-1])], daemon.config.zone))
     return "".join(f"\n\n{paragraph}" for paragraph in paragraphs if paragraph)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from ipaddress import ip_address
 from typing import Final
@@ -82,6 +82,7 @@ class Cluster:
     secret: str = ""
     links: str = ""
     former: str = ""
+    external_url: str = ""
 
     def __repr__(self) -> str:
         return f"Cluster({self.zone}, {self.members})"
@@ -93,6 +94,8 @@ def for_node(host: Host, cluster: Cluster, layout: Layout) -> str:
     certificate = {"cert": str(layout.cert), "key": str(layout.key)}
     renewal: dict[str, Value] = {"ca_key": str(layout.ca_key), "cert_lifetime": f"{cluster.cert_lifetime:.0f}s"}
     http: dict[str, Value] = {"advertise": host.url, "anonymous": cluster.anonymous}
+    if cluster.external_url:
+        http["external_url"] = cluster.external_url
     if host.dns_names:
         http["hosts"] = list(host.dns_names)
     sections: dict[str, Mapping[str, Value]] = {
@@ -106,11 +109,10 @@ def for_node(host: Host, cluster: Cluster, layout: Layout) -> str:
     return _document(host, cluster, layout, sections)
 
 
-def for_edge(host: Host, cluster: Cluster, layout: Layout, address: str) -> str:
+def for_edge(host: Host, cluster: Cluster, layout: Layout, address: str, follow: Sequence[str]) -> str:
     """Return an edge's configuration. Unless ``address`` is an IP address, the edge finds its own at each start."""
-    follow = [member.http for member in cluster.members if member.http]
     sections: dict[str, Mapping[str, Value]] = {
-        "edge": {"follow": follow, "token_file": str(layout.edge_token)},
+        "edge": {"follow": list(follow), "token_file": str(layout.edge_token)},
         "agent": _agent(host, address),
         "http": {"listen": _listen(host, host.http_port, is_edge=True)},
         "dns": {"listen": _listen(host, host.dns_port, is_edge=True)},

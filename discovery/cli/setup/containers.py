@@ -181,6 +181,8 @@ def engine_settings(daemon: LocalDaemon, engines: Sequence[FoundEngine] = ()) ->
     if not (kinds and (server := name_servers.own(config, daemon.address()))):
         return []
     others = [member for member in daemon.members() if member["id"] != config.id and member["http"]]
+    if daemon.external_urls():  # this host reaches no node's DNS port
+        others = []
     nodes = {member["id"]: urlsplit(member["http"]).hostname for member in others}
     second = name_servers.find_second(config.id, nodes)
     servers = [server, second] if second else [server]

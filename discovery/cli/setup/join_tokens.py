@@ -21,6 +21,7 @@ from discovery.cli.common import output
 from discovery.client.http import API, Client
 from discovery.errors import InvalidInput
 from discovery.reserved_keys import overlay_blocks
+from discovery.retry import server_list
 from discovery.system import user_files
 
 DEFAULT_TTL_S: Final = 24 * 3600.0
@@ -31,12 +32,35 @@ _COMMAND_WORDS: Final = re.compile(
 
 
 def invitation(node: Client) -> JoinToken:
-    """Return a login token without a secret. It names the voters, live ones first. Raises Unreachable, or exits."""
+    """Return a login token without a secret. Raises Unreachable, or exits.
+
+    It names the external URL and the voters, live ones first.
+    """
     members = output.require_success(node.get(f"{API}cluster")).json()["members"]
     ca = output.require_success(node.get(f"{API}join/ca")).json()["ca"]
     voters = [member for member in members if member["role"] != "learner" and member["http"]]
     servers = tuple(member["http"] for member in sorted(voters, key=lambda member: not member["alive"]))
-    return JoinToken(join_token.LOGIN, servers, join_token.fingerprint(ca), "")
+    external = next(iter(server_list.external_urls(server_list.entries_of_json(voters))), "")
+    if external:
+        servers = (external, *servers)
+    return JoinToken(join_token.LOGIN, servers, join_token.fingerprint(ca), "", external=external)
+
+
+def limitation(token: JoinToken) -> str:
+    """Return why a token does not work outside Kubernetes, with the remedy; or an empty string."""
+    if not token.is_for_kubernetes:
+        return ""
+    if token.role == "node":
+        return (
+            "the nodes run in Kubernetes, so a host cannot join as another node. To add nodes, raise the chart's value "
+            "`nodes`. To add a host, run `discovery tokens join --edge` in a node's pod"
+        )
+    if token.external:
+        return ""
+    return (
+        f"this {token.noun} works only inside Kubernetes. For a host outside it, set the chart's values "
+        f"`service.type` and `externalURL` (docs/deploy/kubernetes.md), and then run `{token.source}` again"
+    )
 
 
 def login_command(cluster: JoinToken, secret: str, expires: str | None) -> str:
@@ -65,7 +89,11 @@ def create(node: Client, role: Role, ttl_s: float, label: str = "", containers: 
     not_applied = frozenset({HTTPStatus.SERVICE_UNAVAILABLE})
     response = node.send("POST", f"{API}tokens", json.dumps(body).encode(), failover_on=not_applied)
     secret = output.require_success(response).json()["token"]
-    return JoinToken(role, cluster.servers, cluster.fingerprint, secret, expires, bool(containers))
+    token = msgspec.structs.replace(cluster, role=role, secret=secret, expires=expires, containers=bool(containers))
+    if role == "node":  # a node must reach the members themselves
+        members = tuple(server for server in token.servers if server != token.external)
+        return msgspec.structs.replace(token, servers=members, external="")
+    return token
 
 
 def uses_systemd(node: Client) -> bool:

@@ -25,6 +25,7 @@ from discovery.client.servers import server_url
 from discovery.conditions import Condition
 from discovery.config.loader import load
 from discovery.config.schema import Config
+from discovery.retry import server_list
 from discovery.security import client_tls
 from discovery.supervisor.sockets import dialable
 from discovery.system import user_files
@@ -107,6 +108,13 @@ class LocalDaemon:
         """Return the members that the daemon knows."""
         return list(json.loads(self._get(f"{API}cluster") or "{}").get("members", ()))
 
+    def external_urls(self) -> list[str]:
+        """Return the external URLs if this is an edge that follows no member. Otherwise return none."""
+        entries = server_list.entries_of_json(self.members())
+        if not self.is_edge or any(url in entries for url in self.config.edge.follow):
+            return []
+        return server_list.external_urls(entries)
+
     def conditions(self) -> list[Condition] | None:
         """Return the conditions of this host, or ``None`` if the daemon does not report them."""
         raised = json.loads(self._get(f"{API}cluster") or "{}").get("conditions")
@@ -164,7 +172,8 @@ class LocalDaemon:
             previous = None
         if previous is None or previous.ca_file != self.layout.client_ca:
             make_way(file)
-            servers = [self.url, *(member["http"] for member in self.members() if member["http"])]
+            others = self.external_urls() or [member["http"] for member in self.members() if member["http"]]
+            servers = [self.url, *others]
         elif server_url(self.url) in previous.servers and previous.token_file and previous.token_file.exists():
             return file
         else:

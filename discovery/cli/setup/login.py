@@ -106,7 +106,11 @@ def log_in(token: JoinToken, path: Path, preferred: tuple[str, ...] = ()) -> lis
         atomic_file.write(ca_file, ca, atomic_file.PUBLIC)
     known = known_cluster.update(ca_file, members, bundle)
     atomic_file.write(token_file, f"{token.secret}\n".encode(), atomic_file.PRIVATE)
-    servers = tuple(dict.fromkeys((*preferred, *(previous.servers if previous else known.members or token.servers))))
+    reachable = known.members or token.servers
+    if server == token.external or server in known.external:  # this host may reach no member
+        preferred = (*preferred, server)
+        reachable = ()
+    servers = tuple(dict.fromkeys((*preferred, *(previous.servers if previous else reachable))))
     if (current := profile.Profile(servers, ca_file, token_file)) != previous:
         profile.write(path, current)
     return kept

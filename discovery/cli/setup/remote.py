@@ -5,7 +5,9 @@ from __future__ import annotations
 import contextlib
 import http.client
 import json
+import socket
 import ssl
+import threading
 import time
 from collections.abc import Mapping, Sequence
 from http import HTTPStatus
@@ -17,16 +19,19 @@ import msgspec
 from discovery.access import join_token, trust
 from discovery.access.join_token import JoinToken
 from discovery.cli.common import output
+from discovery.cli.setup import join_tokens
 from discovery.cli.setup.configuration import Cluster
 from discovery.cli.setup.errors import Refused, SetupError
 from discovery.client.http import API, Client, Response, Unreachable
 from discovery.client.problem import format_problem
 from discovery.errors import InvalidInput
+from discovery.retry import server_list
 from discovery.security import client_tls
 from discovery.security.node_only import refuse_services
 from discovery.text import printable
 
 CA_TIMEOUT_S: Final = 5.0
+REACH_TIMEOUT_S: Final = 2.0
 CA_BYTES_MAX: Final = 262_144
 
 
@@ -40,7 +45,7 @@ def fetch_pinned_ca(token: JoinToken) -> tuple[str, str]:
     # A rotation revokes join tokens, but not login tokens. A former CA verifies the server through link certificates.
     fields = ("trusted", "former") if token.role == join_token.LOGIN else ("trusted",)
     reasons = []
-    for server in token.servers:
+    for server in _candidates(token):
         try:
             offered = _download_ca(server, client_tls.unverified_context(), fields)
             ca = join_token.pinned_authority(offered, token.fingerprint, token.noun)
@@ -55,11 +60,42 @@ def fetch_pinned_ca(token: JoinToken) -> tuple[str, str]:
         except (ValueError, KeyError, TypeError, RecursionError):
             reason = "the response is not from a node that accepts join tokens"
         reasons.append(f"  {printable(server)}: {printable(reason)}")
-    raise SetupError(
-        "\n".join([f"cannot verify any server in the {token.noun}", *reasons]),
-        "check that the nodes run, that this host reaches their HTTP port, and that its clock is right; "
-        f"`{token.source}` on a node prints a token with the current addresses and CA",
+    way = "the external URL, that it passes TCP on to their HTTP port" if token.external else "their HTTP port"
+    hint = join_tokens.limitation(token) or (
+        f"check that the nodes run, that this host reaches {way}, and that its clock is right; "
+        f"`{token.source}` on a node prints a token with the current addresses and CA"
     )
+    raise SetupError("\n".join([f"cannot verify any server in the {token.noun}", *reasons]), hint)
+
+
+def _candidates(token: JoinToken) -> Sequence[str]:
+    """Return the servers to try. Reachable members precede the external URL, which may hide this host's address."""
+    if not token.external:
+        return token.servers
+    members = [server for server in token.servers if server != token.external]
+    reachable: set[str] = set()
+
+    def connect(server: str) -> None:
+        with contextlib.suppress(OSError, ValueError):
+            url = urlsplit(server)
+            socket.create_connection((url.hostname, url.port or 443), REACH_TIMEOUT_S).close()
+            reachable.add(server)
+
+    # A lookup cannot be canceled, so it runs in a thread that does not delay the exit.
+    threads = [threading.Thread(target=connect, args=(server,), daemon=True) for server in members]
+    deadline = time.monotonic() + REACH_TIMEOUT_S
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(max(deadline - time.monotonic(), 0))
+    return [*(server for server in members if server in reachable), token.external]
+
+
+def to_follow(token: JoinToken, server: str, cluster: Cluster) -> list[str]:
+    """Return ``edge.follow`` for a host that has verified the cluster at ``server``."""
+    if server == token.external:
+        return [server]
+    return [member.http for member in cluster.members if member.http]
 
 
 def fetch_authorities(server: str, ca: str) -> str:
@@ -96,6 +132,8 @@ class Remote:
         self._ca = ca
         self._context = trusting(ca)
         self._servers = sorted(token.servers, key=lambda server: server != first)
+        if first and first == token.external:  # this host reaches no member
+            self._servers = [first]
 
     def enroll_node(self, id: str, raft: str, url: str) -> Cluster:
         """Return the cluster's settings and the credentials for a node. The membership does not change."""
@@ -124,7 +162,7 @@ class Remote:
         """Return the cluster's CAs and the URLs of its members. This needs a valid token, but no particular rule."""
         cluster, published = self._send("GET", f"{API}cluster"), self._send("GET", trust.PATH)
         try:
-            members = [str(member["http"] or "") for member in cluster.json()["members"]]
+            members = server_list.entries_of_json(cluster.json()["members"])
             return trust.read_bundle({"trusted": self._ca, **published.json()}), members  # 0.7.0 lacks the field
         except (ValueError, KeyError, TypeError) as error:
             raise SetupError(f"cannot decode the response of {cluster.server}") from error

@@ -45,13 +45,14 @@ def repair_edge(daemon: LocalDaemon, token: JoinToken, ca: str, progress: Progre
         return daemon
     progress.label = f"repairing {daemon.config.id}"
     _check_keeps_containers(daemon, token)
-    if (cluster := _enroll_edge(daemon, remote.Remote(token, ca))) is None:
+    server = remote.fetch_pinned_ca(token)[1] if token.external else token.servers[0]
+    if (cluster := _enroll_edge(daemon, remote.Remote(token, ca, server))) is None:
         return daemon
     rewrite(daemon.token_file, cluster.token + "\n")
-    members, layout = [member.http for member in cluster.members if member.http], daemon.layout
-    if not members or any(url in members or _is_ready(url, ca) for url in daemon.config.edge.follow):
+    follow, layout = remote.to_follow(token, server, cluster), daemon.layout
+    if not follow or any(url in follow or _is_ready(url, ca) for url in daemon.config.edge.follow):
         return daemon
-    _set_follow(layout.config, members)
+    _set_follow(layout.config, follow)
     return daemon.restarted(runners.installed(layout, is_edge=True))
 
 

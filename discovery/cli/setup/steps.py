@@ -61,6 +61,7 @@ class Options:
     zone: str | None = None
     datacenter: str | None = None
     cert_lifetime_s: float | None = None
+    external_url: str | None = None
     locality: str | None = None
     restore: Path | None = None
     ca: tuple[Path, ...] = ()
@@ -86,6 +87,7 @@ def init(options: Options, progress: Progress) -> LocalDaemon:
             header = bootstrap.verify(options.restore)
         given = Cluster("", options.zone or "", options.datacenter or "", cert_lifetime=options.cert_lifetime_s or 0)
         cluster = choose_cluster(options.layout, host.id, given, options.ca, header)
+        cluster = dataclasses.replace(cluster, external_url=options.external_url or "")
         with _first_setup(options, host, cluster, is_edge=False, header=header) as daemon:
             _start(daemon, progress)
     daemon = _finish(daemon, options, progress)
@@ -111,7 +113,7 @@ def join(options: Options, token: JoinToken, progress: Progress) -> LocalDaemon:
     else:
         cluster = nodes.enroll_node(host.id, host.raft, host.url)
         preflight.check_raft_ports(cluster.members)
-    with _first_setup(options, host, cluster, is_edge) as daemon:
+    with _first_setup(options, host, cluster, is_edge, follow=remote.to_follow(token, server, cluster)) as daemon:
         _start(daemon, progress)
         if not is_edge:
             _try_to_add(host, remote.Remote(msgspec.structs.replace(token, servers=(server,)), pinned))
@@ -194,7 +196,12 @@ def _check_host(options: Options, host: Host, is_edge: bool) -> None:
 
 @contextlib.contextmanager
 def _first_setup(
-    options: Options, host: Host, cluster: Cluster, is_edge: bool, header: Header | None = None
+    options: Options,
+    host: Host,
+    cluster: Cluster,
+    is_edge: bool,
+    header: Header | None = None,
+    follow: Sequence[str] = (),
 ) -> Iterator[LocalDaemon]:
     """Write the host's files. If that or the block fails, stop the daemon and remove them, but not on Ctrl-C."""
     layout = options.layout
@@ -204,7 +211,7 @@ def _first_setup(
         files.write(layout.client_ca, cluster.ca, PUBLIC)
         if is_edge:
             files.write(layout.edge_token, cluster.token + "\n", PRIVATE)
-            text = configuration.for_edge(host, cluster, layout, str(options.address or ""))
+            text = configuration.for_edge(host, cluster, layout, str(options.address or ""), follow)
         else:
             write_certificates(files, layout, host, cluster)
             text = configuration.for_node(host, cluster, layout)
@@ -296,6 +303,7 @@ def _comparisons(options: Options, config: Config) -> list[tuple[str, object, ob
         ("--dns-port", options.dns_port, inputs.host_port(config.dns.listen[0])[1]),
         ("--raft-port", options.raft_port, raft_port),
         ("--dns-name", options.dns_names or None, tuple(config.http.hosts)),
+        ("--external-url", options.external_url, config.http.external_url),
         ("--zone", options.zone, config.zone),
         ("--datacenter", options.datacenter, config.datacenter),
         ("--cert-lifetime", options.cert_lifetime_s, config.tls.cert_lifetime),

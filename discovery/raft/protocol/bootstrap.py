@@ -41,6 +41,7 @@ class Announcement(msgspec.Struct, frozen=True, array_like=True):
         has_backup: whether it was started with a backup to restore.
         starts_empty: whether it knows that no member of its cluster announced a backup.
         process: a random id of its process, which tells a copy of its data directory from it. Empty before 0.9.0.
+        external_url: its ``http.external_url``.
     """
 
     node: str
@@ -60,6 +61,7 @@ class Announcement(msgspec.Struct, frozen=True, array_like=True):
     has_backup: bool = False
     starts_empty: bool = False
     process: str = ""
+    external_url: str = ""
 
 
 REJOIN_HINT: Final = "Stop it, move its data directory aside, start it again and add it with `discovery members add`"

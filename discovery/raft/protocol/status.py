@@ -78,6 +78,7 @@ class MemberStatus(msgspec.Struct, frozen=True):
         version: its program version.
         raft_mismatch: the Raft address that it advertises, if that contradicts ``raft``.
         empty: whether it is connected with a data directory that belongs to no cluster.
+        external_url: its ``http.external_url``; empty while it is not connected.
     """
 
     id: str
@@ -92,6 +93,7 @@ class MemberStatus(msgspec.Struct, frozen=True):
     version: str = ""
     raft_mismatch: str = ""
     empty: bool = False
+    external_url: str = ""
 
 
 class DiskStatus(msgspec.Struct, frozen=True):

@@ -111,7 +111,9 @@ async def test_daemon_acknowledges_only_what_it_has_written(tmp_path: Path, monk
     monkeypatch.setattr(client_files, "POLL_S", 0.001)
     (file := tmp_path / "ca.pem").write_text(OLD)
     files, seen = client_files.ClientFiles(file), []
-    cluster = SimpleNamespace(leader="n1", members=[SimpleNamespace(http=url(1))], bundle=Bundle(OLD + NEW))
+    cluster = SimpleNamespace(
+        leader="n1", members=[SimpleNamespace(http=url(1, external_url=""))], bundle=Bundle(OLD + NEW)
+    )
 
     async def bundle() -> Bundle:
         return cluster.bundle
@@ -124,7 +126,7 @@ async def test_daemon_acknowledges_only_what_it_has_written(tmp_path: Path, monk
         cluster.bundle = Bundle(NEW, OLD)
         await until(lambda: len(seen) == 2)
         file.write_text(OLD + NEW)
-        cluster.members = [SimpleNamespace(http=url(2))]
+        cluster.members = [SimpleNamespace(http=url(2, external_url=""))]
         await until(lambda: len(seen) == 3)
     finally:
         task.cancel()
@@ -184,3 +186,14 @@ def test_follower_learns_nothing_from_an_unverified_or_leaderless_server(logged_
     server.respond_with((200, {"trusted": NEW, "leader": "n1", "members": [{"http": url(1)}]}))
     follower.update()
     assert (profile.read(path).servers, ca_file.read_text(), follower.is_lost) == ((server.url,), other, True)
+
+
+def test_profile_of_an_outside_host_follows_the_external_url_and_gets_members_only_without_one():
+    member, old, new = (f"https://{name}.example.com:8500" for name in ("member", "old", "new"))
+    known = known_cluster.KnownCluster().with_members([member, f"external={old}"])
+    assert known.servers([old]) == (old,)
+    known = known.with_members([member, f"external={new}"])
+    assert known.servers([old]) == (new, old)
+    assert known.servers([member]) == (member, new)
+    known = known.with_members([member])
+    assert known.servers([old]) == (member, old)

@@ -62,6 +62,17 @@ def with_quota(used: int, token_used: int = 0) -> ClusterView:
     return view_with(n1=node("n1", quotas=[quota]), n2=node("n2", quotas=[quota]))
 
 
+def test_different_external_urls_are_reported():
+    [finding] = diagnose(view_with(member("n2", external_url="https://lb.example.com:443")))
+    assert "n1 none, n2 https://lb.example.com:443, n3 none" in finding.what
+
+
+def test_node_that_a_load_balancer_skips_is_reported_only_if_it_is_down():
+    missed = NodeReport("n2", error="no connection", is_missed=True)
+    assert diagnose(view_with(n2=missed)) == []
+    assert diagnose(view_with(member("n2", alive=False), n2=missed))[0].what.startswith("is down")
+
+
 def test_reverted_majority_names_the_node_to_recover_from():
     reverted = {"leader": None, "conditions": [{"name": "reverted", "what": "has an older copy", "remedy": "wait"}]}
     nodes = {"n1": node("n1", reverted), "n2": node("n2", {"leader": None}), "n3": node("n3", reverted)}

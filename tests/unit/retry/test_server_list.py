@@ -239,3 +239,53 @@ def test_stored_members_are_checked_against_the_new_configuration():
         servers = ServerList(configured, float)
         servers.resume(plain.known)
         assert servers.order() == expected
+
+
+def behind_balancer(configured):
+    world = World(configured, members=(N1, N2, N3, server_list.EXTERNAL + FRONT))
+    world.up = set(configured)
+    assert world.request() == configured[0]
+    return world
+
+
+@pytest.mark.parametrize("seed", range(scaled(10, 500)))
+def test_client_of_the_external_url_rarely_tries_members_and_returns_at_once(seed):
+    chance, world = random.Random(seed), behind_balancer([FRONT])
+    world.up.clear()
+    attempts_at_members = 0
+    for _ in range(chance.randrange(200)):
+        world.request(chance.random())
+        attempts_at_members += len(world.tried) - 1
+        assert attempts_at_members <= world.now / RETURN_S
+    world.up.add(FRONT)
+    world.request()
+    assert world.tried == [FRONT]
+
+
+@pytest.mark.parametrize(("configured", "other_way"), [(FRONT, N1), (N1, FRONT)])
+def test_client_takes_the_other_way_in_a_long_outage(configured, other_way):
+    world = behind_balancer([configured])
+    world.up = {other_way}
+    assert world.request() is None
+    assert world.request(RETURN_S) == other_way
+    world.request()
+    assert world.tried == [other_way]
+
+
+def test_new_external_url_is_used_at_once_after_a_restart():
+    world, new = behind_balancer([FRONT]), "https://new.example.com:443"
+    world.members[-1] = server_list.EXTERNAL + new
+    world.request()
+    restarted = World([FRONT], world.members)
+    restarted.servers.resume(world.servers.known)
+    restarted.up = {new}
+    assert restarted.request() == new
+
+
+def test_members_are_ordinary_spares_once_the_external_url_is_removed():
+    world = behind_balancer([FRONT])
+    world.members.pop()
+    assert world.request() == FRONT
+    world.up = {N1}
+    world.request()
+    assert world.request(SPARE_AFTER_S) == N1

@@ -176,3 +176,14 @@ def test_pem_files_may_have_a_byte_order_mark_crlf_and_indentation(tmp_path: Pat
 def test_ca_that_was_dropped_by_a_clock_that_was_ahead_does_not_hold_up_distrust() -> None:
     assert FormerCa.dropped("", 1000).is_being_replaced(1000)
     assert not FormerCa.dropped("", 1000 + ca.DAY_S).is_being_replaced(1000)
+
+
+@pytest.mark.parametrize("external", ["lb.example.com", "192.0.2.1", "2001:db8::1"])
+def test_external_host_is_added_once_and_outlasts_renewals(tmp_path, external):
+    host = Host(tmp_path)
+    cert = str(host.cert)
+    request = Request(str(host.ca), str(host.ca_key), (cert,), LIFETIME_S, {cert: external})
+    assert renew(request, host.now).managed[cert].renewed
+    assert not renew(request, host.now).managed[cert].renewed
+    assert renew(request, host.now + LIFETIME_S).managed[cert].renewed
+    assert server_tls.load_https(host.files, external).is_valid_for("n1.test")

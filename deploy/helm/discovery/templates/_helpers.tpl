@@ -82,6 +82,9 @@ nodes=3,tls.enabled=false,clusterDomain=cluster.local
 {{- end }}
 - { name: DISCOVERY_HTTP, value: "{{ $any }}:8500" }
 - { name: DISCOVERY_HTTP_ADVERTISE, value: "{{ include "discovery.scheme" . }}://$(POD_NAME).$(PEERS):8500" }
+{{- with .Values.externalURL }}
+- { name: DISCOVERY_EXTERNAL_URL, value: {{ quote . }} }
+{{- end }}
 # *.$(PEERS) is for clients with a cached address that another of these pods has taken over.
 - name: DISCOVERY_HTTP_HOSTS
   value: "{{ $name }},{{ $name }}.$(POD_NAMESPACE),{{ $name }}.$(POD_NAMESPACE).svc,{{ $name }}.$(SERVICES),*.$(PEERS)

@@ -41,6 +41,18 @@
 {{- if and $service.nodePort (not (has $service.type (list "NodePort" "LoadBalancer"))) }}
 {{- fail "service.nodePort needs service.type=NodePort or LoadBalancer: set the type, or set service.nodePort=0" }}
 {{- end }}
+{{- if and $service.externalTrafficPolicy (not (has $service.type (list "NodePort" "LoadBalancer"))) }}
+{{- fail "service.externalTrafficPolicy needs service.type=NodePort or LoadBalancer" }}
+{{- end }}
+{{- with .Values.externalURL }}
+{{- $scheme := include "discovery.scheme" $ }}
+{{- $label := "[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?" }}
+{{- $form := printf "^%s://(%s(\\.%s)+|\\[[0-9a-f:]+\\])(:[1-9][0-9]{0,4})?/?$" $scheme $label $label }}
+{{- $port := regexFind ":[0-9]+/?$" . | trimAll ":/" | int }}
+{{- if or (not (regexMatch $form (lower .))) (gt $port 65535) }}
+{{- fail (printf "externalURL must be %s://HOST:PORT without a path, where HOST is an IP address or a name with a dot" $scheme) }}
+{{- end }}
+{{- end }}
 {{- if and $service.loadBalancerSourceRanges (ne (toString $service.type) "LoadBalancer") }}
 {{- fail "service.loadBalancerSourceRanges needs service.type=LoadBalancer, because it restricts no other type" }}
 {{- end }}

@@ -193,6 +193,9 @@ metadata:
 spec:
   {{- if has $service.type (list "NodePort" "LoadBalancer") }}
   type: {{ $service.type }}
+  {{- with $service.externalTrafficPolicy }}
+  externalTrafficPolicy: {{ . }}
+  {{- end }}
   {{- end }}
   {{- with $service.loadBalancerSourceRanges }}
   loadBalancerSourceRanges: {{ toJson . }}
