@@ -45,7 +45,8 @@ SUMMARY_CUT_OFF: Final = "BROKEN as seen from this host, whose edge is cut off"
 RECOVER_REMEDY: Final = (
     "If a majority is lost permanently, stop all survivors, run `discovery recover --data-dir DIR` on the one with the "
     "highest revision only, start it, and add the others again with empty data directories "
-    "(docs/recovery.md, A majority is lost)"
+    "(docs/recovery.md, A majority is lost). In Kubernetes, keep the survivors running, and follow "
+    "docs/deploy/kubernetes-recovery.md, Recover from a lost majority"
 )
 REPLACE_REMEDY: Final = (
     "run `discovery members remove {id}`, then `discovery join` on its host, or start it with an empty data directory "

@@ -108,16 +108,22 @@ def _parts(file: Path, splitter: backup.Splitter) -> Iterator[bytes]:
     yield splitter.finish()
 
 
-def verify(file: Path) -> backup.Header:
-    """Restore a file into a scratch store and return its header. Blocks; raises ConfigError."""
+def load(file: Path) -> tuple[Store, backup.Header]:
+    """Restore a file into a scratch store. Blocks; raises CorruptData."""
     store, splitter = Store(), backup.Splitter()
+    for command in _commands(file, splitter):
+        if isinstance(result := store.apply(encode(command), Meta(0, 0, 0)).result, Failure):
+            raise CorruptData(result.detail)
+    return store, splitter.header
+
+
+def verify(file: Path) -> backup.Header:
+    """Check that a file can be restored, and return its header. Blocks; raises ConfigError."""
     try:
-        for command in _commands(file, splitter):
-            if isinstance(result := store.apply(encode(command), Meta(0, 0, 0)).result, Failure):
-                raise CorruptData(result.detail)
+        _, header = load(file)
     except CorruptData as error:
         raise ConfigError(f"cannot restore {file}: {error.detail}; give --restore a readable, intact backup") from error
-    return splitter.header
+    return header
 
 
 class AwaitedLeases:

@@ -15,6 +15,7 @@ import logging
 import secrets
 import signal
 import socket
+import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NoReturn
@@ -40,7 +41,7 @@ from discovery.feed.connection import reject_update
 from discovery.feed.server import FeedHub
 from discovery.lease.leadership import BackgroundTasks
 from discovery.liveness.host_monitor import HostMonitor
-from discovery.node import self_registration
+from discovery.node import live_recovery, self_registration
 from discovery.node.agent import REGISTERING, NodeAgent
 from discovery.node.backups import BackupScheduler
 from discovery.node.bootstrap import Bootstrap
@@ -138,6 +139,7 @@ class Node:
 
     def _open_raft(self, config: RaftConfig) -> Raft:
         try:
+            when_unlocked(lambda: live_recovery.run_pending(config.directory, time.time()))
             return when_unlocked(lambda: Raft(config, self._registry, fatal=self._on_fatal))
         except OSError as error:  # a full disk raises DiskFull instead
             raise CorruptData(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import shutil
+from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 
 import pytest
@@ -119,3 +120,34 @@ def test_recover_opens_a_directory_of_the_oldest_format(tmp_path: Path):
         assert node.request("GET", "kv/config/k9").status == 404  # deleted by the last entry
         assert len(node.query("web.default").addresses) == 6
         register_with_retries(node, "new", "10.0.0.3")
+
+
+@pytest.mark.long
+def test_live_recovery_keeps_dns_and_refuses_a_healthy_an_empty_and_a_fenced_node(cluster: Cluster):
+    emptied, stale, survivor = cluster
+    register_with_retries(survivor, "db", "10.0.0.1")
+    wait_for_name(survivor, "db", "10.0.0.1")
+    assert "docs/deploy/kubernetes-recovery.md" in recover(survivor, code=1)
+    assert "needs no recovery" in recover(survivor, "--live", code=1)
+    stale.kill()
+    emptied.kill()
+    shutil.rmtree(emptied.data)
+    emptied.start()
+    eventually(lambda: emptied.request("GET", "/healthz").status == 200, 60)
+    assert "holds no cluster state" in recover(emptied, "--live", code=1)
+    eventually(lambda: not view(survivor)["leader"], 60)
+    assert "revision" in recover(survivor, "--live", "--dry-run")
+    assert not list(survivor.data.glob("before-recovery-*"))
+
+    with ThreadPoolExecutor() as pool:
+        recovery = pool.submit(recover, survivor, "--live")
+        while wait([recovery], timeout=0.05).not_done:
+            assert survivor.query("db.default").addresses == ["10.0.0.1"]
+    assert "is now a cluster of one" in recovery.result()
+    register_with_retries(survivor, "new", "10.0.0.3")
+    wait_for_name(survivor, "new", "10.0.0.3")
+    assert "needs no recovery" in recover(survivor, "--live", code=1)
+
+    stale.start()
+    wait_until_fenced(stale)
+    assert "is fenced off" in recover(stale, "--live", code=1)

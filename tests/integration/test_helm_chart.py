@@ -299,3 +299,9 @@ def test_chart_without_the_sync_has_no_token_or_role_for_it() -> None:
 def test_mistake_is_rejected(value: str, message: str) -> None:
     with pytest.raises(ValueError, match=message):
         render(value)
+
+
+def test_restore_changes_only_the_settings_of_setup() -> None:
+    usual, restoring = render(), render("restore=true")
+    [changed] = [each for name, each in restoring.items() if each != usual[name]]
+    assert json.loads(changed["data"]["settings"])["restore"] is True

@@ -16,7 +16,7 @@ import click
 from discovery.cli.common import output
 from discovery.cli.common.command import Command
 from discovery.config.loader import load
-from discovery.errors import ConfigError, CorruptData, DiskFull
+from discovery.errors import ConfigError, CorruptData, DiskFull, RegistryError
 
 if TYPE_CHECKING:
     from discovery.raft.recovery import Survivor
@@ -25,6 +25,7 @@ EPILOG: Final = """\b
 Stop the survivor with the highest revision, then run on its host:
   discovery recover --data-dir /var/lib/discovery
 Start it with its usual options and add the other nodes again with `discovery members add`.
+In a pod, where the node cannot be stopped, follow docs/deploy/kubernetes-recovery.md.
 
 \b
 Exit codes: 0 recovered, 1 refused or failed, 2 usage or configuration."""
@@ -35,8 +36,9 @@ If a majority can be started with their data directories, do that instead."""
 UNFENCE_WARNING: Final = """\
 This node returns to the cluster it belonged to before the recovery, without the writes made in the recovered cluster.
 Stop every node of the recovered cluster first. Otherwise both clusters accept writes until this one is fenced again."""
+KUBERNETES_HINT: Final = "in Kubernetes, follow docs/deploy/kubernetes-recovery.md, Recover from a lost majority"
 NEXT_STEPS: Final = """\
-Start it with its usual options. Then reset each other node, and run there the command that this prints:
+reset each other node, and run there the command that this prints:
   discovery tokens join
 If the cluster is not from `discovery init`, start each other node on an empty data directory instead, and run:
   discovery members add ID --raft HOST:PORT"""
@@ -52,12 +54,16 @@ If the cluster is not from `discovery init`, start each other node on an empty d
     help="New directory for the copy of the data directory  [default: DIR/before-recovery-TIME]",
 )  # fmt: skip
 @click.option("--unfence", is_flag=True, help="Return a node that was fenced off by mistake to its old cluster")
+@click.option("--live", is_flag=True, help="Recover a running node that has no leader. It keeps answering DNS")
+@click.option("--dry-run", is_flag=True, help="Only check the node and describe its data")
 @click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation")
-def recover(config: Path | None, data_dir: str | None, copy_to: Path | None, unfence: bool, yes: bool) -> None:
+def recover(
+    config: Path | None, data_dir: str | None, copy_to: Path | None, unfence: bool, live: bool, dry_run: bool, yes: bool
+) -> None:
     """Rebuild a cluster from one node after losing the quorum.
 
-    Turns a stopped node into a cluster of one. Every log entry on the node is kept, and the data directory is copied
-    first. If the command is interrupted, run it again.
+    Turns a stopped node, or with --live a running one, into a cluster of one. Every log entry on the node is kept, and
+    the data directory is copied first. If the command is interrupted, run it again.
     """
     from discovery.raft.recovery import open_survivor
     from discovery.raft.storage.data_dir import (
@@ -66,19 +72,26 @@ def recover(config: Path | None, data_dir: str | None, copy_to: Path | None, unf
 
     if unfence and copy_to:
         raise click.UsageError("--unfence makes no copy; omit --copy-to")
+    if unfence and (live or dry_run):
+        raise click.UsageError("--unfence cannot be combined with --live or --dry-run")
     try:
         path = Path(load(config, os.environ, {}).data_dir if data_dir is None else data_dir).absolute()
+        if live:
+            _recover_live(path, _copy_path(path, copy_to), dry_run, yes)
+            return
         with open_survivor(path) as survivor:
             if unfence:
                 _unfence(survivor, yes)
                 return
             copy = Path(survivor.identity.recovering or _copy_path(path, copy_to))
             _describe(survivor, path, copy)
+            if dry_run:
+                return
             if not yes:
                 _confirm(WARNING, "Recover?")
             survivor.recover(copy)
     except DirectoryInUse:
-        output.fail(f"{path} is in use by a running node or another recovery; stop it first")
+        output.fail(f"{path} is in use by a running node or another recovery; stop it first", hint=KUBERNETES_HINT)
     except ConfigError as error:
         click.echo(f"discovery recover: {error.detail}", err=True)
         sys.exit(2)
@@ -86,7 +99,28 @@ def recover(config: Path | None, data_dir: str | None, copy_to: Path | None, unf
         output.fail(f"cannot recover from damaged data; use another survivor or a backup. {error.detail}")
     except (DiskFull, OSError) as error:
         output.fail(f"recovery failed: {error.__cause__ or error}. No data was lost; fix the cause and run it again")
-    click.echo(f"{survivor.identity.node} is now a cluster of one.\n{NEXT_STEPS}")
+    click.echo(f"{survivor.identity.node} is now a cluster of one.\nStart it with its usual options. Then {NEXT_STEPS}")
+
+
+def _recover_live(path: Path, copy: Path, dry_run: bool, yes: bool) -> None:
+    from discovery.cli.admin.recover_live import RunningSurvivor  # imported late to keep --help and completion quick
+    from discovery.client.http import Unreachable
+
+    try:
+        survivor = RunningSurvivor(path)
+        view = survivor.check()
+        members = ", ".join(member["id"] for member in view["members"])
+        click.echo(output.fields([("node", view["node"]), ("members", members), ("revision", view["revision"])]))
+        if dry_run:
+            return
+        if not yes:
+            _confirm(WARNING, "Recover?")
+            survivor.check()  # the quorum may have returned during the question
+        survivor.recover(copy)
+    except (RegistryError, Unreachable) as error:
+        output.fail(str(error))
+    click.echo(f"{view['node']} is now a cluster of one. Its previous data is in {copy}.")
+    click.echo(f"Empty pods of the Helm chart rejoin by themselves.\nOn hosts, {NEXT_STEPS}")
 
 
 def _unfence(survivor: Survivor, yes: bool) -> None:

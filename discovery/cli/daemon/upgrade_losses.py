@@ -78,10 +78,10 @@ class Baseline:
 
     def __init__(self, daemon: Daemon, data_dir: Path) -> None:
         self._daemon = daemon
-        self._token_file = data_dir / LOCAL_TOKEN_FILE
+        self._data_dir = data_dir
         self._failure = ""
         try:
-            with self._connect() as client:
+            with local_client(self._daemon, self._data_dir) as client:
                 self._read(client)
         except _FAILURES as error:
             self._failure = str(error)
@@ -91,7 +91,7 @@ class Baseline:
         if self._failure:
             return Losses(unchecked=self._failure)
         try:
-            with self._connect() as client:
+            with local_client(self._daemon, self._data_dir) as client:
                 return self._compare(client)
         except _FAILURES as error:
             return Losses(unchecked=str(error))
@@ -123,15 +123,17 @@ class Baseline:
     def _read_sessions(self, client: Client) -> set[str]:
         return {session["ID"] for session in _get(client, f"/v1/session/node/{quote(self._name, safe='')}")}
 
-    def _connect(self) -> Client:
-        """Return a client with the token of the current node process."""
-        url = self._daemon.http
-        token = self._token_file.read_text("ascii").strip() if self._token_file.exists() else ""
-        # The daemon holds this port of this host, and its certificate need not cover the listen address.
-        skips_verification = host.has_address(urlsplit(url).hostname or "") and not self._daemon.requires_client_cert
-        if skips_verification:
-            return Client([url], token, TIMEOUT_S, tls_context=client_tls.unverified_context)
-        return Client([url], token, TIMEOUT_S)
+
+def local_client(daemon: Daemon, data_dir: Path) -> Client:
+    """Return a client with the token of the current node process."""
+    url = daemon.http
+    token_file = data_dir / LOCAL_TOKEN_FILE
+    token = token_file.read_text("ascii").strip() if token_file.exists() else ""
+    # The daemon holds this port of this host, and its certificate need not cover the listen address.
+    skips_verification = host.has_address(urlsplit(url).hostname or "") and not daemon.requires_client_cert
+    if skips_verification:
+        return Client([url], token, TIMEOUT_S, tls_context=client_tls.unverified_context)
+    return Client([url], token, TIMEOUT_S)
 
 
 def _get(client: Client, path: str, result: Any = Any) -> Any:

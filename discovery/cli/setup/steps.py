@@ -216,7 +216,7 @@ def _first_setup(
             write_certificates(files, layout, host, cluster)
             text = configuration.for_node(host, cluster, layout)
         if options.restore is not None and header is not None:
-            _stage_restore(layout, options.restore, header)
+            stage_restore(layout, options.restore, header)
         files.write(layout.config, text, PUBLIC)
         if options.engines:
             containers.configure(layout, options.engines, host.address, runner)
@@ -404,12 +404,12 @@ def choose_cluster(layout: Layout, id: str, given: Cluster, paths: Sequence[Path
 
 
 def _restore_files(layout: Layout) -> tuple[Path, Path, Path, Path]:
-    """Return the files that :func:`_stage_restore` writes."""
+    """Return the files that :func:`stage_restore` writes."""
     directory, backup = layout.data_dir, layout.backup
     return backup.with_suffix(".part"), backup, directory / bootstrap.PENDING_FILE, directory / bootstrap.REBUILT_FILE
 
 
-def _stage_restore(layout: Layout, backup: Path, header: Header) -> None:
+def stage_restore(layout: Layout, backup: Path, header: Header) -> None:
     """Make the node restore a backup when it first starts."""
     temporary, copy, pending, rebuilt = _restore_files(layout)
     atomic_file.write(copy, user_files.read_blocks(backup), temporary=temporary)

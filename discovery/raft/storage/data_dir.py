@@ -75,7 +75,7 @@ class DataDirectory:
 
     def stored_identity(self) -> Identity:
         """Read the identity without checking it against a node's options. Raises ConfigError or CorruptData."""
-        return _decode_identity(self.path)
+        return stored_identity(self.path)
 
     def store(self, identity: Identity) -> None:
         """Replace the identity atomically and durably (blocking)."""
@@ -135,7 +135,7 @@ def _oldest_format(identity: Identity) -> int:
 
 def _read_identity(path: Path, node: str, zone: str) -> Identity:
     """Read the identity and check it against the node's options."""
-    identity = _decode_identity(path)
+    identity = stored_identity(path)
     if identity.recovering:
         raise ConfigError(f"data_dir {path}: a recovery was interrupted; run `discovery recover` again to finish it")
     for option, configured, stored in (("--id", node, identity.node), ("--zone", zone, identity.zone)):
@@ -147,7 +147,8 @@ def _read_identity(path: Path, node: str, zone: str) -> Identity:
     return identity
 
 
-def _decode_identity(path: Path) -> Identity:
+def stored_identity(path: Path) -> Identity:
+    """Read the identity without locking the directory. Raises ConfigError, CorruptData or OSError."""
     try:
         content = msgspec.json.decode((path / IDENTITY_FILE).read_bytes())
         version = content.get("format") if isinstance(content, dict) else None

@@ -20,6 +20,9 @@
 {{- if and (not .Values.tls.enabled) (or .Values.login.enabled .Values.serviceMonitor.enabled .Values.clientNamespaces) }}
 {{- fail "login, serviceMonitor and clientNamespaces need tls.enabled: turn TLS on, or set login.enabled=false and leave out the others" }}
 {{- end }}
+{{- if and .Values.restore (or (not .Values.tls.enabled) (include "discovery.syncOnly" .)) }}
+{{- fail "restore needs nodes with tls.enabled: leave it out, and run `discovery snapshot restore` once the cluster is ready" }}
+{{- end }}
 {{- if and .Values.sync.export (not .Values.sync.enabled) }}
 {{- fail "sync.export needs sync.enabled" }}
 {{- end }}

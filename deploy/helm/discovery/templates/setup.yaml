@@ -98,5 +98,5 @@ data:
   {{- $pods = append $pods (dict "id" $id "raft" (printf "%s:8300" $host) "http" (printf "https://%s:8500" $host) "is_added" (ge . $initial)) }}
   {{- end }}
   settings: |
-    {{- dict "ca" $ca "pods" $pods "bundles" $bundles "tokens" $tokens "revoked" $revoked "login" .Values.login | toPrettyJson | nindent 4 }}
+    {{- dict "ca" $ca "pods" $pods "bundles" $bundles "tokens" $tokens "revoked" $revoked "login" .Values.login "restore" (.Values.restore | default false) | toPrettyJson | nindent 4 }}
 {{- end }}

@@ -17,6 +17,7 @@ from typing import Any
 import msgspec
 
 from discovery import limits
+from discovery.access import trust
 from discovery.cli.setup.chart import members
 from discovery.cli.setup.chart.apis import Field, registry, updating
 from discovery.cli.setup.chart.credentials import CA_FIELD, LAYOUT, publish, write_certificates
@@ -30,6 +31,7 @@ def _report(node: Client, errors: list[str]) -> None:
     """Keep an instance that is ready unless there are errors, so that `discovery status` and the alerts show them."""
     target = path("namespaces", "system", "services", "chart-setup", "instances", "setup")
     meta = {"error": printable(errors[0])[: limits.META_VALUE_CHARS_MAX]} if errors else {}
+    meta["ca"] = trust.digest(LAYOUT.ca.read_text())  # for a restore, which checks its CA file against the backup
     state = {"status": "not_ready" if errors else "ready", "meta": meta}
     if not state.items() <= node.get(target).json().items():
         registry(node, "PUT", target, state | {"address": LOOPBACK, "host": "", "ttl": None})
@@ -66,8 +68,9 @@ def main(settings_path: str, id: str, *names: str) -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())  # PID 1 has no default action
     while not LAYOUT.cert.exists():
         with updating(str(LAYOUT.tls_dir), []):
-            secret = Field(json.loads(Field(settings_path, "settings").text)["ca"], CA_FIELD)
-            write_certificates(secret, Host(id, LOOPBACK, 0, 0, 0, names))
+            settings = json.loads(Field(settings_path, "settings").text)
+            secret = Field(settings["ca"], CA_FIELD)
+            write_certificates(secret, Host(id, LOOPBACK, 0, 0, 0, names), settings.get("restore", False))
         time.sleep(1)
     node = Client([os.environ["DISCOVERY_SERVER"]], token_file=Path(os.environ["DISCOVERY_TOKEN_FILE"]))
     while True:

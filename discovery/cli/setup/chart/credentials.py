@@ -8,8 +8,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from discovery.cli.setup import saved_ca, steps
+from discovery.cli.setup.chart import restore
 from discovery.cli.setup.chart.apis import Field, kubernetes, registry, updating
-from discovery.cli.setup.configuration import Cluster, Host
+from discovery.cli.setup.configuration import Host
 from discovery.cli.setup.layout import SYSTEM_DATA_DIR, Layout, NewFiles
 from discovery.client.http import Client, path
 from discovery.config.loader import load
@@ -19,9 +20,10 @@ LAYOUT: Final = Layout(Path(), SYSTEM_DATA_DIR)
 CA_FIELD: Final = "cluster-ca.pem"
 
 
-def write_certificates(secret: Field, host: Host) -> None:
+def write_certificates(secret: Field, host: Host, is_restore: bool) -> None:
     if not secret.text:  # of pods that race here, one succeeds and the others try again
-        secret.write(saved_ca.encode(steps.choose_cluster(LAYOUT, host.id, Cluster("", "", ""), (), None)))
+        secret.write(restore.first_ca(LAYOUT, host.id, is_restore))
+    (LAYOUT.data_dir / restore.CA_FILE).unlink(missing_ok=True)
     steps.write_certificates(NewFiles(LAYOUT), LAYOUT, host, saved_ca.decode(secret.text))
 
 

@@ -15,8 +15,9 @@ from click.testing import CliRunner, Result
 from discovery import feature_levels
 from discovery.cli.root import group
 from discovery.errors import ConfigError
+from discovery.node import live_recovery
 from discovery.raft.recovery import open_survivor
-from discovery.raft.storage.data_dir import DataDirectory, check_directory
+from discovery.raft.storage.data_dir import DataDirectory, check_directory, stored_identity
 from discovery.raft.storage.disk import RealDisk
 
 ORIGINAL = Path(__file__).parents[3] / "data/before-members/node"
@@ -139,3 +140,52 @@ def test_recover_can_be_repeated_after_an_interruption_at_any_disk_operation(dat
         assert (outcome(path), contents(path)) == ("recovered", expected)
         assert files(min(path.glob("before-recovery-*"))) == files(ORIGINAL)
     assert [name for name, _ in itertools.groupby(outcomes)] == ["unchanged", "refused", "recovered"]
+
+
+def test_dry_run_describes_the_node_and_changes_nothing(data):
+    assert "revision" in recover(data, "--dry-run", "--yes").output
+    assert outcome(data) == "unchanged"
+
+
+def test_live_recovery_needs_a_running_node(data):
+    assert "no node is running" in recover(data, "--live", "--yes").output
+    assert not (data / live_recovery.FILE).exists()
+
+
+def request_live_recovery(data: Path) -> None:
+    pending = live_recovery.PendingRecovery(stored_identity(ORIGINAL).cluster, str(data / "copy"), requested_at=0)
+    live_recovery.request(data, pending)
+
+
+def test_live_recovery_happens_once_even_if_its_request_survives_a_crash(data):
+    request_live_recovery(data)
+    live_recovery.run_pending(data, now=1)
+    assert outcome(data) == "recovered"
+    recovered = files(data)
+    shutil.rmtree(data / "copy")
+    request_live_recovery(data)
+    live_recovery.run_pending(data, now=2)
+    assert files(data) == recovered
+
+
+def test_late_start_drops_the_request_for_a_live_recovery(data):
+    request_live_recovery(data)
+    live_recovery.run_pending(data, now=3600)
+    assert outcome(data) == "unchanged"
+    assert not (data / live_recovery.FILE).exists()
+
+
+def test_node_can_start_after_a_live_recovery_fails_at_any_disk_operation(data, tmp_path):
+    expected, outcomes = contents(data), set()
+    for first in itertools.count():
+        path = shutil.copytree(ORIGINAL, tmp_path / str(first))
+        request_live_recovery(path)
+        with pytest.MonkeyPatch.context() as patch, contextlib.suppress(OSError, ConfigError):
+            fail_from(patch, first)
+            live_recovery.run_pending(path, now=1)
+        if outcome(path) == "recovered":
+            break
+        live_recovery.run_pending(path, now=3600)
+        outcomes.add(outcome(path))
+        assert contents(path) == expected
+    assert outcomes == {"unchanged", "recovered"}

@@ -1,0 +1,96 @@
+"""The upload of a backup and its CA to a new release of the Helm chart."""
+
+from __future__ import annotations
+
+import io
+import time
+from pathlib import Path
+
+import pytest
+
+from discovery.access import trust
+from discovery.cli.setup import saved_ca
+from discovery.cli.setup.chart import restore
+from discovery.cli.setup.configuration import Cluster
+from discovery.cli.setup.errors import SetupError
+from discovery.cli.setup.layout import Layout
+from discovery.command import Meta, Register, encode
+from discovery.model import Instance
+from discovery.node import bootstrap
+from discovery.security import ca
+from discovery.store import Store
+from discovery.store.snapshot import backup
+
+ZONE = "discovery.internal"
+OLD, NEW = (ca.new_authority(name, ca.CA_DAYS, time.time()) for name in ("old", "new"))
+
+
+def ca_file(authority: ca.Pair, former: bytes = b"") -> bytes:
+    cluster = Cluster(authority.cert.decode(), ZONE, "dc1", ca_key=authority.key.decode(), former=former.decode())
+    return saved_ca.encode(cluster).encode()
+
+
+def snapshot(trusted: bytes, zone: str = ZONE) -> bytes:
+    meta = (("ca", trust.digest(trusted.decode())),)
+    setup = Instance(namespace="system", service="chart-setup", id="setup", addresses=("127.0.0.1",), meta=meta)
+    store = Store()
+    store.apply(
+        encode(Register(setup, status_given=True, ttl_ms=None, ttl_given=True, join=0, holder=0, new_lease=1)),
+        Meta(1, 1, 1),
+    )
+    state = store.snapshot()
+    return b"".join(backup.write(state, backup.header(state, version="0", node="n1", zone=zone, time_ms=0)))
+
+
+@pytest.fixture
+def layout(tmp_path: Path) -> Layout:
+    return Layout(Path(), tmp_path)
+
+
+def upload(layout: Layout, data: bytes, force: bool = False) -> bytes:
+    """Return the CA certificate that the release then gets."""
+    restore.stage(layout, io.BytesIO(data), ZONE, force)
+    return saved_ca.decode(restore.first_ca(layout, "n1", is_restore=True)).ca.encode()
+
+
+def test_release_creates_a_ca_unless_it_waits_for_a_backup(layout):
+    assert saved_ca.decode(restore.first_ca(layout, "n1", is_restore=False)).ca_key
+    with pytest.raises(SetupError, match="waiting for a backup"):
+        restore.first_ca(layout, "n1", is_restore=True)
+
+
+@pytest.mark.parametrize("trusted", [OLD.cert, OLD.cert + NEW.cert, NEW.cert], ids=["before", "during", "after"])
+def test_latest_ca_restores_a_backup_from_any_phase_of_a_rotation(layout, trusted):
+    assert upload(layout, ca_file(NEW, former=OLD.cert) + snapshot(trusted)) == NEW.cert
+    pending = Path((layout.data_dir / bootstrap.PENDING_FILE).read_text())
+    assert pending.read_bytes() == snapshot(trusted)
+
+
+BAD_INPUTS = {
+    "holds no backup": ca_file(NEW),
+    "no CA certificate": snapshot(NEW.cert) + ca_file(NEW),
+    "no private key": ca_file(NEW)[:-60] + snapshot(NEW.cert),
+    "key does not match": NEW.cert + OLD.key + snapshot(NEW.cert),
+    "cannot use the backup": ca_file(NEW) + snapshot(NEW.cert)[:-1],
+    "another cluster, or from before a rotation": ca_file(OLD) + snapshot(NEW.cert),
+    "is of the zone": ca_file(NEW) + snapshot(NEW.cert, "corp.test"),
+    "expired": ca_file(ca.new_authority("past", 1, time.time() - 2 * ca.DAY_S)) + snapshot(b""),
+}
+
+
+@pytest.mark.parametrize("message", BAD_INPUTS)
+def test_bad_input_is_refused_and_leaves_the_volume_empty(layout, message):
+    with pytest.raises(SetupError, match=message):
+        upload(layout, BAD_INPUTS[message])
+    assert not list(layout.data_dir.iterdir())
+
+
+def test_force_accepts_another_ca_and_zone(layout):
+    assert upload(layout, ca_file(OLD) + snapshot(NEW.cert, "corp.test"), force=True) == OLD.cert
+
+
+def test_pod_that_has_started_refuses_a_backup(layout):
+    layout.tls_dir.mkdir()
+    layout.cert.touch()
+    with pytest.raises(SetupError, match="does not wait for a backup"):
+        upload(layout, ca_file(NEW) + snapshot(NEW.cert))
