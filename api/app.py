@@ -107,6 +107,7 @@ class ApiSettings(msgspec.Struct, frozen=True):
         dns_addresses: the addresses on which this host serves DNS, ``IP:PORT``.
         is_unit: whether this daemon runs as ``discovery.service``.
         external_url: the URL of the load balancer in front of the nodes, or empty.
+        balancers: that URL and the earlier ones.
     """
 
     zone: str = "cluster.local"
@@ -127,6 +128,7 @@ class ApiSettings(msgspec.Struct, frozen=True):
     definition_errors: Callable[[], int] = int
     is_unit: bool = False
     external_url: str = ""
+    balancers: tuple[str, ...] = ()
 
 
 class App:
@@ -190,7 +192,7 @@ class App:
             for anonymous in ("none", "read", "register")
             if acl.LEVEL.get(anonymous, 0) < acl.LEVEL.get(settings.anonymous, 0)
         }
-        self._callers: Final = callers.Callers(now, settings.external_url)
+        self._callers: Final = callers.Callers(now, settings.balancers)
         self._rate_limiter: Final = RateLimiter(settings.rate_limit) if settings.rate_limit else None
         routes: Iterable[Route] = (*ROUTES, *consul.ROUTES, *eureka.ROUTES, *consul_login.ROUTES)
         node_routes = routes

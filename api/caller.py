@@ -7,7 +7,7 @@ own token may speak for the edge that they name. See ``docs/edge.md``.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from ipaddress import ip_address
 from typing import Final, get_args
 
@@ -47,20 +47,18 @@ class Callers:
 
     Args:
         now: returns monotonic seconds.
-        external_url: the URL of the load balancer in front of the nodes, or empty.
+        balancers: the current and the earlier external URLs.
     """
 
-    def __init__(self, now: Callable[[], float], external_url: str = "") -> None:
-        scheme, _, authority = external_url.partition("://")
-        default_port = ":443" if scheme == "https" else ":80"
-        self._external_hosts: Final = {authority, authority.removesuffix(default_port)} - {""}
+    def __init__(self, now: Callable[[], float], balancers: Iterable[str] = ()) -> None:
+        self._external_hosts: Final = {host for url in balancers for host in _host_headers(url)}
         self._now: Final = now
         self._networks = HostNetworks((), (), "")
         self._read_at = float("-inf")
         self._warned = False
 
     def uses_balancer(self, request: web.BaseRequest) -> bool:
-        """Return whether a request was sent to the external URL."""
+        """Return whether a request was sent to an external URL."""
         return request.headers.get(hdrs.HOST, "").lower() in self._external_hosts
 
     def direct(self, call: Call, agent: AgentInfo) -> Caller:
@@ -86,6 +84,12 @@ class Callers:
                     )
                 self._warned = True
         return self._networks
+
+
+def _host_headers(url: str) -> tuple[str, str]:
+    """Return the values of the Host header for a URL with a port. Clients may omit the default port."""
+    scheme, _, authority = url.partition("://")
+    return authority, authority.removesuffix(":443" if scheme == "https" else ":80")
 
 
 def peer_address(call: Call) -> str:

@@ -31,6 +31,7 @@ from discovery.model import OWN_SERVICE, STATUSES, is_instance_id, is_name
 from discovery.naming import sites
 from discovery.naming.zones import CONSUL_ZONE
 from discovery.reserved_keys import consul_names
+from discovery.retry import server_list
 from discovery.syntax import inputs, resolv_conf
 from discovery.system import dns_probe, user_files
 from discovery.traffic import reach
@@ -509,9 +510,13 @@ def inspect_host(facts: Facts, resolver: Resolver, timeout_s: float = LOOKUP_TIM
     control_lookup = lookups.get(names["control"])
     has_failed = control_lookup is not None and not control_lookup.addresses
     nodes = {node["id"] for node in facts.nodes}
+    known = dns_probe.name_servers(facts.agents)
+    external = server_list.external_urls(server_list.entries_of_json((facts.cluster or {}).get("members", ())))
+    own_edge = tuple(server for server in known if external and server.is_local and server.host not in nodes)
+    may_use_nodes = not own_edge and facts.server not in external  # a load balancer passes on only the API
     servers = []
-    for server in dns_probe.name_servers(facts.agents):
-        may_be_behind_stub = server.is_local or server.host in nodes
+    for server in known:
+        may_be_behind_stub = server.is_local or (may_use_nodes and server.host in nodes)
         if server.ip in conf.nameservers or (has_failed and may_be_behind_stub):
             servers.append(server)
     return Host(
@@ -520,6 +525,7 @@ def inspect_host(facts: Facts, resolver: Resolver, timeout_s: float = LOOKUP_TIM
         short=lookups.get(names["short"]),
         control=control_lookup,
         dns_failures=tuple(dns_probe.failures(servers, timeout_s).items()),
+        own_edge=own_edge,
     )
 
 

@@ -59,6 +59,7 @@ class Host:
         name, short: the lookups of the full name, and of the name as typed if that is shorter.
         control: the lookup of a name in the same zone that always resolves, that of the cluster's nodes.
         dns_failures: the cluster's name servers that it may use and that do not answer, each with the reason.
+        own_edge: the name servers of this host's edge, if it should use those because it may not reach the nodes.
     """
 
     nameservers: tuple[str, ...] = ()
@@ -68,6 +69,7 @@ class Host:
     short: Lookup | None = None
     control: Lookup | None = None
     dns_failures: tuple[tuple[NameServer, str], ...] = ()
+    own_edge: tuple[NameServer, ...] = ()
 
 
 @dataclass

@@ -146,7 +146,7 @@ def _endpoints(facts: Facts) -> list[tuple[str, int]]:
 
 
 def _not_connected(facts: Facts, host: Host, control: Lookup, zone: str) -> Finding:
-    endpoints = _endpoints(facts)
+    endpoints = [(server.ip, server.port) for server in host.own_edge] or _endpoints(facts)
     servers = " ".join(inputs.join_host_port(*endpoint) for endpoint in endpoints[:3]) or "NODE_IP:PORT"
     result = f"returns {brief(control.addresses)}" if control.addresses else f"fails ({control.error})"
     problem = f"Programs on this host cannot resolve names in {zone}: the lookup of {control.name[:-1]} {result}."

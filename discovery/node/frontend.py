@@ -35,6 +35,7 @@ from discovery.dns.zone.settings import DnsSettings
 from discovery.feed.server import FeedHub
 from discovery.lease.leadership import BackgroundTasks
 from discovery.model import Token
+from discovery.node import external_urls
 from discovery.node.control import Control
 from discovery.node.own_addresses import AddressWatch
 from discovery.node.own_network import NetworkWatch
@@ -178,6 +179,7 @@ class Frontend:
     ) -> None:
         """Serve HTTP and xDS on the sockets from the supervisor. The arguments go to :mod:`discovery.api.app`."""
         config = self._settings.config
+        balancers = external_urls.remember(Path(config.data_dir), config.http.external_url)
         api_settings = app.ApiSettings(
             zone=config.zone,
             hosts=frozenset(filter(None, [urlsplit(self._settings.http_url).hostname])),
@@ -196,6 +198,7 @@ class Frontend:
             dns_addresses=_dns_addresses(self._settings),
             is_unit=host.runs_in_unit("discovery.service"),
             external_url=config.http.external_url,
+            balancers=tuple(url for url in balancers if url != self._settings.http_url),
         )
         resources.report_low_limit()
         self._server = app.make_app(self._registry, resolver=self._resolver, settings=api_settings, streams=self.xds)

@@ -149,7 +149,9 @@ class Rotator:
         notes = [result for result in results.values() if isinstance(result, str) and result]
         assert step.action != "distrust"
         if step.action == "done" and any(report.bundle for report in reports.values()):
-            notes += _left_behind(agents)
+            # A pod of the Helm chart has no separate CA file for clients.
+            pods = {member.id for member in self._raft.status().members if join_token.is_pod_url(member.http)}
+            notes += _left_behind({name: ca for name, ca in agents.items() if name not in pods})
         return Progress(request.replace, step.action, step.waiting or self._blockers(failed), tuple(notes))
 
     async def _distrust(self, request: StepRequest, term: int, reports: Mapping[str, Report]) -> Progress:

@@ -121,7 +121,7 @@ def entries(members: Sequence[Member]) -> list[str]:
 
 def entries_of_json(members: Sequence[Mapping[str, Any]]) -> list[str]:
     """Return the :func:`entries` for the members in ``GET /api/v1/cluster``."""
-    own = [str(member["http"] or "") for member in members]
+    own = [str(member.get("http") or "") for member in members]
     return _entries(own, [str(member.get("external_url") or "") for member in members])
 
 

@@ -115,7 +115,7 @@ def test_url_that_is_added_and_changed_later_reaches_edges_and_profiles(tmp_path
 
         set_external_url(node, new)
         eventually(lambda: new in vm.output("cat /var/lib/discovery/members.json"), WAIT_S, "the new URL")
-        wait_for_write(laptop)
+        assert laptop.address in laptop.output(f"discovery register db --port 80 --server {old}")
         front.output("kill $(cat 9000.pid)")
         restart(vm, join_edge)
 

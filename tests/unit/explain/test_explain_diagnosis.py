@@ -363,3 +363,21 @@ def test_failed_lookup_names_the_silent_name_server(monkeypatch):
         facts.agents = [{"name": "e1", "status": "alive", "network": network}]
         facts.host = collect.inspect_host(facts, lambda name: [], timeout_s=0.05)
     assert "resolver_unanswered" in [finding.code for finding in diagnose(facts).findings]
+
+
+def test_host_behind_a_load_balancer_is_told_to_use_its_edge(monkeypatch, tmp_path):
+    (tmp_path / "resolv.conf").write_text("nameserver 127.0.0.53\n")
+    monkeypatch.setattr(collect, "RESOLV_CONF", tmp_path / "resolv.conf")
+    monkeypatch.setattr(netlink, "addresses", list)
+    monkeypatch.setattr(collect.dns_probe, "failures", lambda servers, _: dict.fromkeys(servers, "no response"))
+    facts = facts_of(instance("i1"), cluster={"leader": "n1", "members": [{"external_url": "https://lb.example:443"}]})
+    facts.nodes = [instance("n1")]
+    facts.agents = [
+        {"name": "e1", "status": "alive", "network": {"name_servers": ["127.0.0.1:8600"]}},
+        {"name": "n1", "status": "alive", "network": {"addresses": ["192.0.2.1"], "name_servers": ["192.0.2.1:53"]}},
+    ]
+
+    facts.host = collect.inspect_host(facts, lambda name: [])
+
+    assert [server.host for server, _ in facts.host.dns_failures] == ["e1"]
+    assert any('"DNS=127.0.0.1:8600"' in finding.remedy for finding in diagnose(facts).findings)

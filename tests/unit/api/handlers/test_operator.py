@@ -98,6 +98,7 @@ async def test_cluster_status_is_this_nodes_view(client: Any) -> None:
                 "id": "n1",
                 "raft": "127.0.0.1:8300",
                 "raft_mismatch": None,
+                "external_url": None,
                 "http": "http://127.0.0.1:8500",
                 "role": "leader",
                 "alive": True,
