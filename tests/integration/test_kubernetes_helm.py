@@ -107,7 +107,7 @@ def test_upgrade_with_the_values_of_release_0_9_0_changes_no_object(api, old_cha
 
 def test_usual_values_can_be_added_to_release_0_9_0(api, old_chart, tmp_path):
     values = tmp_path / "values.yaml"
-    values.write_text(USUAL_VALUES + code_blocks("deploy/kubernetes.md", "Back up and uninstall", "yaml")[0])
+    values.write_text(USUAL_VALUES + code_blocks("deploy/kubernetes-recovery.md", "Schedule backups", "yaml")[0])
     release = Release(api, old_chart)
     release.upgrade(f"--values={values}")
 

@@ -36,6 +36,7 @@ If a majority can be started with their data directories, do that instead."""
 UNFENCE_WARNING: Final = """\
 This node returns to the cluster it belonged to before the recovery, without the writes made in the recovered cluster.
 Stop every node of the recovered cluster first. Otherwise both clusters accept writes until this one is fenced again."""
+NOT_A_VOTER: Final = "warning: this node was not a voting member, so its data may be out of date"
 KUBERNETES_HINT: Final = "in Kubernetes, follow docs/deploy/kubernetes-recovery.md, Recover from a lost majority"
 NEXT_STEPS: Final = """\
 reset each other node, and run there the command that this prints:
@@ -111,6 +112,8 @@ def _recover_live(path: Path, copy: Path, dry_run: bool, yes: bool) -> None:
         view = survivor.check()
         members = ", ".join(member["id"] for member in view["members"])
         click.echo(output.fields([("node", view["node"]), ("members", members), ("revision", view["revision"])]))
+        if any(member["id"] == view["node"] and member["role"] == "learner" for member in view["members"]):
+            click.echo(NOT_A_VOTER, err=True)
         if dry_run:
             return
         if not yes:
@@ -158,7 +161,7 @@ def _describe(survivor: Survivor, path: Path, copy: Path) -> None:
     if identity.recovering:
         click.echo("Resuming an interrupted recovery; the data directory was already copied.")
     if not survivor.is_voter:
-        click.echo("warning: this node was not a voting member, so its data may be out of date", err=True)
+        click.echo(NOT_A_VOTER, err=True)
 
 
 def _confirm(warning: str, question: str) -> None:

@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 from typing import Any, Final
 
-from discovery.cli.daemon.upgrade_losses import local_client
+from discovery.cli.common.local_client import local_client
 from discovery.client.http import API, Unreachable
 from discovery.client.problem import format_problem
 from discovery.errors import Conflict, Unavailable

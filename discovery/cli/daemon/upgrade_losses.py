@@ -5,18 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
-from urllib.parse import quote, urlsplit
+from urllib.parse import quote
 
 import msgspec
 
+from discovery.cli.common.local_client import local_client
 from discovery.client.http import API, Client, Unreachable
 from discovery.errors import RegistryError, Unavailable
 from discovery.reserved_keys.agents import liveness_key
-from discovery.security import LOCAL_TOKEN_FILE, client_tls
 from discovery.supervisor.upgrade_status import Daemon
-from discovery.system import host
 
-TIMEOUT_S: Final = 10.0
 NAMES_MAX: Final = 10
 _FAILURES: Final = (OSError, ValueError, KeyError, Unreachable, RegistryError, msgspec.MsgspecError)
 
@@ -122,18 +120,6 @@ class Baseline:
 
     def _read_sessions(self, client: Client) -> set[str]:
         return {session["ID"] for session in _get(client, f"/v1/session/node/{quote(self._name, safe='')}")}
-
-
-def local_client(daemon: Daemon, data_dir: Path) -> Client:
-    """Return a client with the token of the current node process."""
-    url = daemon.http
-    token_file = data_dir / LOCAL_TOKEN_FILE
-    token = token_file.read_text("ascii").strip() if token_file.exists() else ""
-    # The daemon holds this port of this host, and its certificate need not cover the listen address.
-    skips_verification = host.has_address(urlsplit(url).hostname or "") and not daemon.requires_client_cert
-    if skips_verification:
-        return Client([url], token, TIMEOUT_S, tls_context=client_tls.unverified_context)
-    return Client([url], token, TIMEOUT_S)
 
 
 def _get(client: Client, path: str, result: Any = Any) -> Any:
