@@ -33,6 +33,7 @@ from harness.waiting import eventually, throughout
 pytestmark = [pytest.mark.system, pytest.mark.long]
 
 HTTP = [{"name": "http", "port": 8080}]
+TWO_PORTS = [*HTTP, {"name": "metrics", "port": 9100}]
 KEYS = "register:key:sync/kubernetes-export/*"
 QUIET_S = 2.0
 
@@ -281,15 +282,20 @@ def test_family_that_the_cluster_lacks_is_reported(
         assert export.objects("services")["web"]["spec"]["clusterIPs"] == before["spec"]["clusterIPs"]
 
 
+def export_with(export: Export, release: str) -> None:
+    """Run an earlier release once, which leaves no replica key."""
+    old = export.start("--once", env={"PYTHONPATH": str(source_of(release))})
+    assert old.process.wait(WAIT_S) == 0
+
+
 def test_services_of_release_0_8_are_corrected(export: Export) -> None:
     ports = [{"name": "grpc", "port": 1}, {"name": "https", "port": 2}, {"port": 3}]
     export.register("four", "10.1.0.1", ports=ports)
     export.register("six", "fd00::1", ports=ports)
-    old = export.start(env={"PYTHONPATH": str(source_of("0.8.0"))})
+    export_with(export, "0.8.0")
     export.wait_for("four", "10.1.0.1")
     export.wait_for("six", "fd00::1")
     four, six = (export.wait_for_families(name, "IPv4", "IPv6") for name in ("four", "six"))
-    old.kill()
 
     result = export.once("--export-grace", "0")
 
@@ -323,11 +329,8 @@ def replay_once(export: Export) -> Iterator[Consumer]:
 
 def test_endpoints_survive_the_upgrade_from_0_9_and_changes_of_other_ports(export: Export) -> None:
     export.register("plain", "10.1.0.2")
-    export.register("web", "10.1.0.1", ports=[*HTTP, {"name": "metrics", "port": 9100}])
-    old = export.start(env={"PYTHONPATH": str(source_of("0.9.0"))})
-    export.wait_for("plain", "10.1.0.2")
-    export.wait_for("web", "10.1.0.1")
-    old.kill()
+    export.register("web", "10.1.0.1", ports=TWO_PORTS)
+    export_with(export, "0.9.0")
     name, plain = min(export.objects("endpointslices").items())
     http = {("plain", "10.1.0.2", "http", 8080), ("web", "10.1.0.1", "http", 8080)}
     everything = {*http, ("web", "10.1.0.1", "metrics", 9100)}
@@ -343,6 +346,67 @@ def test_endpoints_survive_the_upgrade_from_0_9_and_changes_of_other_ports(expor
         export.register("web", "10.1.0.1", ports=[*HTTP, *others])
         for consumer in replay_once(export):
             assert http <= consumer.merged
+
+
+def ports_per_slice(export: Export) -> set[int]:
+    return {len(body["ports"]) for body in export.objects("endpointslices").values()}
+
+
+def test_replica_writes_the_slices_of_0_9_until_the_last_such_replica_has_gone(export: Export) -> None:
+    export.register("web", "10.1.0.1", ports=TWO_PORTS)
+    export.register("twins", "10.1.0.3")
+    twin = {"addresses": ["10.1.0.3"], "ports": [{"name": "http", "port": 81}], "status": "draining", "ttl": None}
+    export.call("PUT", "twins/instances/unready", twin)
+    old = export.start("--ttl=1h", env={"PYTHONPATH": str(source_of("0.9.0"))})
+    eventually(lambda: len(export.objects("endpointslices")) == 3, WAIT_S, "the slices of 0.9.0")
+    export.wait_for_status(lambda view: view["connected"] == 1)
+    [key] = export.node.request("GET", f"kv/sync/kubernetes-export/{export.ns}/replica/?prefix=true").json()["items"]
+    before = export.versions()
+
+    export.start()
+    export.start()
+    export.wait_for_status(lambda view: view["connected"] == 3)
+    export.assert_quiet()
+    assert export.versions() == before
+
+    old.process.send_signal(signal.SIGSTOP)  # the new replicas must not rely on it
+    export.register("web", "10.1.0.2", ports=TWO_PORTS)
+    export.call("DELETE", "web/instances/10.1.0.1")
+    export.wait_for("web", "10.1.0.2")
+    before = export.versions()
+    old.process.send_signal(signal.SIGCONT)
+    export.assert_quiet()
+    assert export.versions() == before
+
+    old.kill()
+    assert export.node.request("DELETE", f"leases/{key['lease']}").status < 300  # instead of waiting for --ttl
+    eventually(lambda: ports_per_slice(export) == {1}, WAIT_S, "one port per slice")
+    export.wait_for("web", "10.1.0.2", "10.1.0.2")
+
+    export.start(env={"PYTHONPATH": str(source_of("0.9.0"))})  # a rollback
+    export.wait_for("web", "10.1.0.2")
+    eventually(lambda: "Planned writes: 0." in export.once("--dry-run").stderr, WAIT_S, "the end of the rollback")
+    export.assert_quiet()
+
+
+def test_slice_of_0_9_stays_current_while_a_quota_refuses_its_successors(export: Export) -> None:
+    export.register("web", "10.1.0.1", ports=TWO_PORTS)
+    export.register("web", "10.1.0.2", ports=TWO_PORTS)
+    export_with(export, "0.9.0")
+    quotas, one = f"/api/v1/namespaces/{export.ns}/resourcequotas", {"count/endpointslices.discovery.k8s.io": "1"}
+    quota = export.api.request("POST", quotas, {"metadata": {"name": "slices"}, "spec": {"hard": one}}).json()
+    quota["status"] = {"hard": one, "used": one}  # no controller runs
+    assert export.api.request("PUT", f"{quotas}/slices/status", quota).status == 200
+    export.start()
+    export.wait_for_status(lambda view: "exceeded quota: slices" in (view["reason"] or ""))
+
+    export.call("DELETE", "web/instances/10.1.0.1")
+    export.register("web", "10.1.0.3", ports=TWO_PORTS)
+    export.wait_for("web", "10.1.0.2", "10.1.0.3")
+
+    assert export.api.request("DELETE", f"{quotas}/slices").status == 200
+    eventually(lambda: ports_per_slice(export) == {1}, WAIT_S, "one port per slice")
+    export.wait_for_status(lambda view: view["connected"] and not view["reason"])
 
 
 def test_status_names_a_service_that_cannot_be_exported(export: Export) -> None:

@@ -36,12 +36,16 @@ class Follower(Generic[T]):
     Args:
         convert: converts an instance from the API to an entry of the receiver.
         convert_settings: converts the name and the settings of a service to an entry. Without it, they are ignored.
+
+    Attributes:
+        url: the server that was selected last, or empty.
     """
 
     def __init__(
         self, remote: Remote, namespace: str, convert: Callable[[View], T],
         convert_settings: Callable[[str, View], T] | None = None,
     ) -> None:  # fmt: skip
+        self.url = ""
         self._remote = remote
         self._namespace = namespace
         self._changes = Changes(namespace, convert, convert_settings)
@@ -61,6 +65,7 @@ class Follower(Generic[T]):
         while not stopped.is_set():
             started = time.monotonic()
             server = self._select(failures)
+            self.url = server.url
             self._stream = stream = _Stream(self._remote, server, self._namespace, self._changes, receiver)
             resumed = self._changes.cursor.since is not None
             try:

@@ -224,10 +224,14 @@ class Owner(msgspec.Struct, frozen=True):
 
 
 class Coverage(msgspec.Struct, frozen=True):
-    """The namespaces that a replica mirrors: ``namespaces``, or all if that is ``None``, except ``excluded``."""
+    """The namespaces that a replica mirrors: ``namespaces``, or all if that is ``None``, except ``excluded``.
+
+    ``layout`` is the newest version of its output that the replica can write. Only the Kubernetes export has several.
+    """
 
     namespaces: tuple[str, ...] | None = None
     excluded: tuple[str, ...] = ()
+    layout: int = 0
 
     def includes(self, namespace: str) -> bool:
         """Return whether the namespace is mirrored."""

@@ -202,14 +202,24 @@ def choose_ports(instances: Sequence[Instance], chosen: Sequence[Port]) -> tuple
 
 
 def objects(
-    name: str, settings: ExportedSettings, instances: Sequence[Instance], ports: Sequence[Port], routes: Resource | None
+    name: str,
+    settings: ExportedSettings,
+    instances: Sequence[Instance],
+    ports: Sequence[Port],
+    routes: Resource | None,
+    is_legacy: bool,
 ) -> Iterator[Wanted]:
-    """Yield the objects of a service, with slices of any size. ``routes`` is the cluster's resource for a split."""
-    yield from _service(name, instances, ports)
+    """Yield the objects of a service.
+
+    Args:
+        routes: the cluster's resource for a split.
+        is_legacy: yield the slices of 0.9.0, instead of one of any size for each port.
+    """
+    yield from _service(name, instances, ports, is_legacy)
     weights = {}
     for tag, share in settings.split:
         tagged = [instance for instance in instances if tag in instance.tags]
-        yield from _service(derived_name(name, tag), tagged, ports)
+        yield from _service(derived_name(name, tag), tagged, ports, is_legacy)
         if share and any(instance.status == "ready" for instance in tagged):
             weights[derived_name(name, tag)] = share, {p.name for i in tagged if i.status == "ready" for p in i.ports}
     if routes == "trafficsplits" and weights:
@@ -232,7 +242,7 @@ def _http_route(name: str, port: Port, shares: Mapping[str, int]) -> Wanted:
     return Wanted("httproutes", derived_name(name, port.name), {"spec": spec}, (name, *shares))
 
 
-def _service(name: str, instances: Sequence[Instance], ports: Sequence[Port]) -> Iterator[Wanted]:
+def _service(name: str, instances: Sequence[Instance], ports: Sequence[Port], is_legacy: bool) -> Iterator[Wanted]:
     spec: Body = {
         "type": "ClusterIP",
         "ports": [{**_port(port), "targetPort": port.number} for port in ports],
@@ -245,12 +255,43 @@ def _service(name: str, instances: Sequence[Instance], ports: Sequence[Port]) ->
     elif families:
         spec["ipFamilyPolicy"] = DUAL_STACK
     yield Wanted("services", name, {"spec": spec})
-    for (address_type, port), statuses in sorted(_statuses(instances, ports).items()):
-        endpoints = [_endpoint(address, status) for address, status in sorted(statuses.items())]
-        content = {"addressType": address_type, "ports": [_port(port)], "endpoints": endpoints}
-        # With the empty string, a slice of 0.9.0 that has one port keeps its name.
-        digest = _digest(name, address_type, "", tuple(port))[: 2 * _DIGEST_CHARS]
-        yield Wanted("endpointslices", f"{name}-{digest}", content, (name,))
+    if is_legacy:
+        yield from _legacy_slices(name, instances)
+    else:
+        for (address_type, port), statuses in sorted(_statuses(instances, ports).items()):
+            yield _slice(name, address_type, [port], statuses)
+
+
+def _slice(name: str, address_type: str, ports: Sequence[Port], statuses: Mapping[str, str], part: str = "") -> Wanted:
+    endpoints = [_endpoint(address, status) for address, status in sorted(statuses.items())]
+    content = {"addressType": address_type, "ports": list(map(_port, ports)), "endpoints": endpoints}
+    digest = _digest(name, address_type, part, *map(tuple, ports))[: 2 * _DIGEST_CHARS]
+    return Wanted("endpointslices", f"{name}-{digest}", content, (name,))
+
+
+def _legacy_slices(name: str, instances: Sequence[Instance]) -> Iterator[Wanted]:
+    """Yield slices that have all ports of their instances. A replica of 0.9.0 reverts any difference from its own."""
+    groups: dict[tuple[str, tuple[Port, ...]], dict[str, str]] = {}
+    for instance in _best_first(instances):
+        for address in instance.addresses:
+            groups.setdefault((family(address), instance.ports), {}).setdefault(address, instance.status)
+    for (address_type, ports), statuses in sorted(groups.items()):
+        for part, addresses in _halve(list(statuses)):
+            yield _slice(name, address_type, ports, {address: statuses[address] for address in addresses}, part)
+
+
+def _halve(addresses: Sequence[str], part: str = "") -> Iterator[tuple[str, Sequence[str]]]:
+    """Halve a list by the bits of a digest until each part fits a slice."""
+    if len(addresses) > limits.KUBERNETES_SLICE_ENDPOINTS_MAX:
+        bits = {address: int(_digest(address), 16) >> len(part) & 1 for address in addresses}
+        for bit in (0, 1):
+            yield from _halve([address for address in addresses if bits[address] == bit], f"{part}{bit}")
+    elif addresses:
+        yield part, addresses
+
+
+def _best_first(instances: Sequence[Instance]) -> list[Instance]:
+    return sorted(instances, key=lambda instance: _STATUS_ORDER.index(instance.status))
 
 
 def _statuses(instances: Sequence[Instance], ports: Sequence[Port]) -> dict[tuple[str, Port], dict[str, str]]:
@@ -262,7 +303,7 @@ def _statuses(instances: Sequence[Instance], ports: Sequence[Port]) -> dict[tupl
     exported = {port.name for port in ports}
     ready: set[tuple[str, str]] = set()
     groups: dict[tuple[str, Port], dict[str, str]] = {}
-    for instance in sorted(instances, key=lambda instance: _STATUS_ORDER.index(instance.status)):
+    for instance in _best_first(instances):
         for address, port in itertools.product(instance.addresses, instance.ports):
             if instance.status == "ready":
                 ready.add((address, port.name))

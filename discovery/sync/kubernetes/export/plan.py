@@ -66,6 +66,7 @@ class Target(NamedTuple):
         unknown: the resources that cannot be listed now. Their objects are left alone.
         grace_s: how long a Service, or its cluster IP of one family, outlives its last instance.
         now: the Unix time.
+        is_legacy: a replica of 0.9.0 may be running, so the slices must be those that it would write.
     """
 
     namespace: str
@@ -74,6 +75,7 @@ class Target(NamedTuple):
     unknown: tuple[Resource, ...]
     grace_s: float
     now: float
+    is_legacy: bool = False
 
 
 @dataclass
@@ -81,7 +83,7 @@ class Plan:
     """The writes for one service, in the order that keeps it reachable.
 
     Attributes:
-        deferred: the creations that wait until a Service exists, and the deletions that wait for a new slice.
+        deferred: the creations that wait until a Service exists, and the deletions that wait for a replacement.
         problems: why objects cannot be written.
         warnings: what Kubernetes cannot represent.
         notices: what is as intended, but may surprise.
@@ -134,11 +136,16 @@ def plan(
     usable = convert.defer_renames(usable, chosen)
     ports, remembered = convert.choose_ports(usable, chosen)
     annotations = {PORTS_ANNOTATION: msgspec.json.encode(remembered).decode(), EMPTY_ANNOTATION: None}
+    stored_slices = {ref[1]: body for ref, body in owned.items() if ref[0] == "endpointslices"}
     wanted: list[Wanted] = []
+    legacy: dict[str, Wanted] = {}
     if other and names_itself(other) and (handover := _handover(other)):
         result.notices.append(f"its Service {handover}, so it is now the user's and gets no exported endpoints")
     elif usable or (ports and target.now < empty_since + target.grace_s):
-        wanted = list(convert.objects(name, settings, usable, ports, target.routes))
+        wanted = list(convert.objects(name, settings, usable, ports, target.routes, target.is_legacy))
+        if unmatched := stored_slices.keys() - {item.name for item in wanted}:
+            earlier = convert.objects(name, settings, usable, ports, None, is_legacy=True)
+            legacy = {item.name: item for item in earlier if item.name in unmatched}
         for spelling in sorted({i.spelling for i in usable if i.spelling.lower() not in ("", name)}):
             result.notices.append(f"the Consul service {spelling} has this name in the registry and in Kubernetes")
         result.warnings += convert.warnings(settings, usable, ports, target.routes)
@@ -147,19 +154,32 @@ def plan(
             result.warnings.append("its split has no route; install the CRD HTTPRoute of the Gateway API")
         if not usable:
             annotations[EMPTY_ANNOTATION], result.expires_at = str(empty_since), empty_since + target.grace_s
-    stored_slices = {ref[1]: body for ref, body in owned.items() if ref[0] == "endpointslices"}
-    wanted = list(slices.divide(wanted, stored_slices))
+    if not target.is_legacy:
+        wanted = list(slices.divide(wanted, stored_slices))
     wanted = list(_unobstructed(wanted, owned, find, target.registry, result))
-    migration = slices.migration(wanted, stored_slices)
+    migration = slices.Migration({}, set()) if target.is_legacy else slices.migration(wanted, stored_slices, legacy)
     marks: dict[Ref, Body] = {("services", name): annotations}
-    for successor in migration.successors:
-        marks["endpointslices", successor] = {slices.MIGRATING_ANNOTATION: "true"}
-    kept = _write(name, wanted, marks, owned, target, result)
-    unwanted = (ref for ref in owned if ref not in kept and ref[0] not in target.unknown)
+    for successor, mark in migration.successors.items():
+        marks["endpointslices", successor] = {slices.MIGRATING_ANNOTATION: mark}
+    unwanted = owned.keys() - _write(name, wanted, marks, owned, target, result)
+    in_use: set[Ref] = {("endpointslices", needed) for needed in migration.needed}
+    if any(write.resource in CUSTOM_RESOURCES for write in result.deferred):
+        in_use |= _used_by_old_routes(unwanted, owned)
+    # A quota can refuse their replacements for any time, so the slices must still follow the registry.
+    lingering = [owned[ref] for ref in sorted(in_use) if ref[0] == "endpointslices"]
+    kept = _write(name, slices.refresh(lingering, wanted, legacy), {}, owned, target, result)
+    kept.update(ref for ref in in_use if ref[0] != "endpointslices")
     for ref in sorted(unwanted, key=lambda ref: (ref[0] not in CUSTOM_RESOURCES, ref)):  # routes, slices, Services
-        writes = result.deferred if ref[1] in migration.needed else result.writes
-        writes.extend(_deletion(ref, owned[ref]))
+        if ref[0] not in target.unknown:
+            writes = result.deferred if ref in kept else result.writes
+            writes.extend(_deletion(ref, owned[ref]))
     return result
+
+
+def _used_by_old_routes(unwanted: set[Ref], owned: Mapping[Ref, Body]) -> set[Ref]:
+    """Return what must stay until the new routes are stored: the unwanted routes, Services, and slices of those."""
+    kept: set[Ref] = {ref for ref in unwanted if ref[0] != "endpointslices"}
+    return kept | {ref for ref in unwanted - kept if ("services", slices.service_of(owned[ref])) in kept}
 
 
 def _deletion(ref: Ref, obj: Body) -> list[Write]:
@@ -258,8 +278,6 @@ def _write(
             is_revert = ref in owned and stored["metadata"]["annotations"].get(DIGEST_ANNOTATION) == digest
             write = Write("update" if ref in owned else "create", *ref, body, is_revert)
             (result.writes if is_ready else result.deferred).append(write)
-    if any(write.resource in CUSTOM_RESOURCES for write in result.deferred):  # the old route may still use them
-        kept.update(owned)
     return kept
 
 

@@ -1,13 +1,14 @@
 """Assign endpoints to EndpointSlices, so that none moves from one slice to another. No I/O.
 
 Linkerd drops an endpoint that leaves a slice, even if another slice has it, until that other slice is updated. A slice
-therefore has one port, and keeps its endpoints. Only the slices of 0.9.0 and earlier must pass theirs on.
+therefore has one port, and keeps its endpoints. Only *legacy* slices, those of 0.9.0 and earlier, must pass theirs on.
 """
 
 from __future__ import annotations
 
+import hashlib
 import itertools
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from discovery import limits
@@ -16,18 +17,21 @@ from discovery.sync.kubernetes.export.convert import Wanted
 from discovery.sync.kubernetes.objects import SERVICE_NAME_LABEL
 
 MIGRATING_ANNOTATION: Final = "discovery/migrating"
-"""The annotation of a slice that shares endpoints with an obsolete one. Its removal is the update for Linkerd."""
+"""The annotation of a slice that shares endpoints with an obsolete one.
+
+Its value follows the versions of the obsolete slices, so each change or deletion there causes the update for Linkerd.
+"""
 
 
 class Migration(NamedTuple):
     """The names of the slices between which endpoints are moving.
 
     Args:
-        successors: the wanted slices that share an endpoint with an obsolete one.
+        successors: the wanted slices that share an endpoint with an obsolete one, each with its annotation.
         needed: the obsolete slices that must stay until their successors have the endpoints and the annotation.
     """
 
-    successors: set[str]
+    successors: dict[str, str]
     needed: set[str]
 
 
@@ -66,14 +70,20 @@ def _fill(whole: Wanted, stored: Mapping[str, Body]) -> Iterator[Wanted]:
             yield whole._replace(name=name, content=content)
 
 
-def migration(wanted: Sequence[Wanted], stored: Mapping[str, Body]) -> Migration:
-    """Find the wanted endpoints of obsolete slices. The stored slices hold all progress, so it survives a restart."""
-    result = Migration(set(), set())
+def migration(wanted: Sequence[Wanted], stored: Mapping[str, Body], legacy: Mapping[str, Wanted]) -> Migration:
+    """Find the wanted endpoints that obsolete slices have, or would get as ``legacy`` slices.
+
+    The stored slices hold all progress, so it survives a restart.
+    """
+    result = Migration({}, set())
     current = {item.name: item for item in wanted if item.resource == "endpointslices"}
     obsolete: dict[tuple[object, ...], list[str]] = {}
     for name in stored.keys() - current.keys():
-        service = stored[name]["metadata"]["labels"].get(SERVICE_NAME_LABEL, "")
-        for endpoint in _endpoints(service, stored[name]):
+        service = service_of(stored[name])
+        endpoints = _endpoints(service, stored[name])
+        if name in legacy:
+            endpoints |= _endpoints(service, legacy[name].content)
+        for endpoint in endpoints:
             obsolete.setdefault(endpoint, []).append(name)
     if not obsolete:
         return result
@@ -81,12 +91,44 @@ def migration(wanted: Sequence[Wanted], stored: Mapping[str, Body]) -> Migration
         service = item.services[0]
         moving = _endpoints(service, item.content) & obsolete.keys()
         if moving:
-            result.successors.add(name)
+            versions = {stored[old]["metadata"]["resourceVersion"] for endpoint in moving for old in obsolete[endpoint]}
+            result.successors[name] = hashlib.sha256(" ".join(sorted(versions)).encode()).hexdigest()[:16]
         if name in stored and MIGRATING_ANNOTATION in stored[name]["metadata"]["annotations"]:
             moving -= _endpoints(service, stored[name])
         for endpoint in moving:
             result.needed.update(obsolete[endpoint])
     return result
+
+
+def refresh(obsolete: Iterable[Body], wanted: Sequence[Wanted], legacy: Mapping[str, Wanted]) -> Iterator[Wanted]:
+    """Yield the present content of obsolete slices that must stay for now. Omit those that have become empty."""
+    for body in obsolete:
+        name = body["metadata"]["name"]
+        if name in legacy:
+            yield legacy[name]
+        elif endpoints := _survivors(body, wanted):
+            yield Wanted("endpointslices", name, {"endpoints": endpoints}, (service_of(body),))
+
+
+def _survivors(body: Body, wanted: Sequence[Wanted]) -> list[Body]:
+    """Return the endpoints of a slice that the main Service has on all its ports, each in its worst condition."""
+    ports = {(port.get("name"), port.get("port")) for port in body.get("ports") or ()}
+    found: dict[str, dict[tuple[str, int], Body]] = {}
+    for item in wanted:
+        if item.resource == "endpointslices" and item.services[0] == wanted[0].name:
+            for endpoint, port in itertools.product(item.content["endpoints"], item.content["ports"]):
+                if (key := (port["name"], port["port"])) in ports:
+                    found.setdefault(endpoint["addresses"][0], {})[key] = endpoint
+    return [
+        min(found[address].values(), key=lambda endpoint: endpoint["conditions"]["ready"])
+        for address in sorted(_addresses(body) & found.keys())
+        if found[address].keys() == ports
+    ]
+
+
+def service_of(body: Body) -> str:
+    """Return the Service of a stored slice, or an empty string if somebody has removed its label."""
+    return str(body["metadata"]["labels"].get(SERVICE_NAME_LABEL, ""))
 
 
 def _addresses(body: Body) -> set[str]:

@@ -7,6 +7,7 @@ what it overwrites. A replica that cannot read the registry writes nothing.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import logging
 import math
@@ -34,6 +35,7 @@ from discovery.sync.engine.source_status import Staleness
 from discovery.sync.engine.tasks import TaskContext, start_loop
 from discovery.sync.engine.work_queue import WorkQueue
 from discovery.sync.kubernetes import client
+from discovery.sync.kubernetes.export import replicas
 from discovery.sync.kubernetes.export.copies import Objects, Services, Stored
 from discovery.sync.kubernetes.export.plan import FAMILY_REMEDY, Plan, Ref, Target, Write, plan
 from discovery.sync.kubernetes.objects import CUSTOM_RESOURCES, KINDS, Resource
@@ -47,6 +49,7 @@ ECHO_S_MAX: Final = 1.0  # how long a step waits to see its writes, so that the 
 RETRY_S_MAX: Final = 10.0
 ATTEMPTS_MAX: Final = 5  # steps in which --once may write a service
 STATUS_INTERVAL_S: Final = 0.5
+LAYOUT_INTERVAL_S: Final = 1.0  # time between checks whether the last replica of 0.9.0 has gone
 
 T = TypeVar("T")
 
@@ -73,6 +76,8 @@ class Exporter:
         self.problems: dict[str, list[str]] = {}
         self.exported: dict[str, int] = {}
         self._config, self._owner = config, owner
+        self._remote = remote
+        self._layout_due_at = 0.0
         self._queue = WorkQueue()
         self._services, self._objects = Services(remote, self._add), Objects(self._add)
         self._follower = Follower(remote, namespace, Services.instance, Services.settings)
@@ -162,6 +167,9 @@ class Exporter:
     def _step(self, context: TaskContext) -> bool:
         """Reconcile the next service. Return whether none is left to try."""
         self._retarget(context)
+        if self._target.is_legacy and time.monotonic() >= self._layout_due_at:
+            with contextlib.suppress(SourceUnavailable):  # the follower finds another server, or reports the outage
+                self._choose_layout()
         self._add((name for name, due in self._retry_at.items() if due <= time.monotonic()), background=True)
         if (key := self._queue.pop(TICK_S)) is None:
             return all(name in self.problems for name in self._attempts)
@@ -169,6 +177,9 @@ class Exporter:
         owned = self._objects.owned(self._target.registry, name)
         if (result := self._plan(name, owned)).writes:
             is_current = self._follower.catch_up()
+            if is_current:
+                self._retry_at[name] = time.monotonic()  # the service must not be forgotten if the read fails
+                self._choose_layout()
             result = self._plan(name, owned)
             if not is_current or self._services.history != self._history:
                 self._add([name], background=True)
@@ -189,10 +200,23 @@ class Exporter:
         unknown = tuple(resource for resource in present if not self._reflectors[resource].status.connected)
         routes = present[0] if present and present[0] not in unknown else None
         unknown = unknown if routes else tuple(present)
-        target = self._target._replace(registry=registry, routes=routes, unknown=unknown)
+        self._set_target(self._target._replace(registry=registry, routes=routes, unknown=unknown))
+        self._history = history
+
+    def _choose_layout(self) -> None:
+        """Select the slices that every replica accepts. Raises SourceUnavailable."""
+        self._layout_due_at = time.monotonic() + LAYOUT_INTERVAL_S
+        is_legacy = replicas.has_legacy_replica(self._remote, self._follower.url, self._owner, self.namespace)
+        if is_legacy and not self._target.is_legacy:
+            logger.info("%s keeps the EndpointSlices of 0.9.0 until all its replicas are upgraded", self.name)
+        elif self._target.is_legacy and not is_legacy:
+            logger.info("%s now writes one EndpointSlice per port", self.name)
+        self._set_target(self._target._replace(is_legacy=is_legacy))
+
+    def _set_target(self, target: Target) -> None:
         if target != self._target:
-            self._add(sorted({*self._services.names(), *self._objects.names(registry)}), background=True)
-        self._target, self._history = target, history
+            self._add(sorted({*self._services.names(), *self._objects.names(target.registry)}), background=True)
+        self._target = target
 
     def _plan(self, name: str, owned: dict[Ref, Body]) -> Plan:
         settings, instances = self._services.get(name)
@@ -324,11 +348,12 @@ class ExportStatus:
             leases = Leases(registry, observer, settings.ttl_s, time.monotonic, lambda lease: None)
             self._state = observer, leases, Staleness(registry, observer, leases, settings, time.monotonic, time.time)
         observer, leases, staleness = self._state
+        namespaces = tuple(sorted(exporter.namespace for exporter in self._exporters))
         while not context.stopped.is_set():
             observer.refresh_keys()
             leases.adopt()
             leases.renew_if_due()
-            leases.announce(Coverage(tuple(sorted(exporter.namespace for exporter in self._exporters))))
+            leases.announce(Coverage(namespaces, layout=replicas.LAYOUT))
             staleness.renew_if_due()
             outage = next(filter(None, (exporter.outage for exporter in self._exporters)), "")
             is_loaded = all(exporter.is_loaded for exporter in self._exporters)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import itertools
+import math
 import random
 import re
 from collections.abc import Iterator
@@ -526,6 +527,58 @@ def test_slices_with_several_ports_are_replaced_without_a_gap(k8s: Kubernetes, s
 
     assert consumer.merged == _ready(views)
     assert [len(body["ports"]) for body in k8s.of("endpointslices").values()] == [1, 1, 1]
+
+
+def _export_within_quota(k8s: Kubernetes, consumer: Consumer, views: list[Json], slices_max: float) -> None:
+    for _ in range(100):  # each deleted slice makes room for another
+        k8s.writes = []
+        for write in k8s.plan("web", views, SPLIT).writes:
+            if write.resource != "endpointslices":
+                k8s.apply(write)
+            elif write.verb != "create" or len(consumer.slices) < slices_max:
+                k8s.apply(write)
+                consumer.observe(write.name, k8s.stored.get((write.resource, write.name)))
+        if not k8s.writes:
+            return
+    raise AssertionError("no steady state")
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_migration_that_a_quota_stops_leaves_no_dead_endpoint(
+    k8s: Kubernetes, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    rng, consumer = random.Random(seed), Consumer()
+    monkeypatch.setattr(limits, "KUBERNETES_SLICE_ENDPOINTS_MAX", rng.choice([2, 1000]))
+    views = [{**_random_instance(rng), "addresses": [f"10.0.0.{number}"]} for number in range(1, 9)]
+    k8s.target = k8s.target._replace(is_legacy=True)
+    _export_within_quota(k8s, consumer, views, math.inf)
+    k8s.target = k8s.target._replace(is_legacy=False)
+    slices_max = len(consumer.slices) + rng.randrange(3)
+
+    for _ in range(4):
+        _export_within_quota(k8s, consumer, views, slices_max)
+        assert consumer.union == _ready(views)
+        assert consumer.merged == _ready(views)
+        views.pop()
+        rng.choice(views)["status"] = "not_ready"
+
+    _export_within_quota(k8s, consumer, views, math.inf)
+    assert consumer.merged == _ready(views)
+    assert all(len(body["ports"]) == 1 for body in k8s.of("endpointslices").values())
+
+
+def test_dead_addresses_leave_while_a_quota_refuses_the_service_of_a_new_tag(k8s: Kubernetes) -> None:
+    staying = [view("10.0.0.1", tags=["v1"]), view("10.0.0.2", tags=["v3"])]
+    dying = [view("10.0.0.3", tags=["v1"]), view("10.0.0.4", ports="http=81", tags=["v1"])]
+    k8s.export("web", [*staying, *dying, view("10.0.0.5", tags=["v1"])], SPLIT)
+    staying.append(view("10.0.0.5", tags=["v1"], status="not_ready"))
+
+    for write in k8s.plan("web", staying, ExportedSettings(split=(("v3", 10000),))).writes:
+        if write.verb != "create":
+            k8s.apply(write)
+
+    assert k8s.endpoints() == [("10.0.0.1", True), ("10.0.0.2", True), ("10.0.0.5", False)]
+    assert k8s.endpoints(derived_name("web", "v1")) == [("10.0.0.1", True), ("10.0.0.5", False)]
 
 
 def test_endpoint_that_racing_replicas_put_in_two_slices_stays_in_both(k8s: Kubernetes) -> None:
