@@ -14,7 +14,7 @@ SLOW_FILES := $(call files,drills,rolling_upgrade containers_secured containers)
 ORDERED_FILES := $(SLOW_FILES) $(filter-out $(SLOW_FILES),$(PROCESS_FILES))
 
 # Split a part that takes more than 30 minutes on two cores. A file that no part names belongs to `features`.
-LONG_PARTS := properties fleet hosts live_hosts maintenance year faults load containers container_calls engines names overlay systemd packages kubernetes kubelets helm consul eureka migration grpc mesh calls guides browser python fresh upgrades features
+LONG_PARTS := properties fleet hosts live_hosts maintenance year faults load containers container_calls engines names overlay systemd packages kubernetes kubelets helm helm_hosts consul eureka migration grpc mesh calls guides browser python fresh upgrades features
 LONG_fleet := $(call files,drills,fleet)
 LONG_hosts := $(call files,drills,agents checks closed_ports dead_hosts edge_hosts partitioned_hosts restore sites drill*)
 LONG_live_hosts := $(call files,drills,live_hosts)
@@ -33,6 +33,7 @@ LONG_packages := $(call files,drills,packages)
 LONG_kubernetes := $(call files,drills,kubernetes_export kubernetes_pods) $(call files,integration,kube*)
 LONG_kubelets := $(call files,drills,kubelets)
 LONG_helm := $(call files,drills,helm)
+LONG_helm_hosts := $(call files,drills,helm_hosts)
 LONG_consul := $(call files,drills,consul* patroni) $(call files,integration,consul*)
 LONG_eureka := $(call files,drills,eureka_*)
 LONG_grpc := $(call files,integration,grpc_clients)

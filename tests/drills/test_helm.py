@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import json
 from collections.abc import Iterator
 
@@ -16,7 +15,12 @@ from harness.kubernetes.manual import (
     PAGE,
     ZONE,
     edit_corefile,
+    follow,
     no_failed_request,
+    published_ca,
+    read,
+    run,
+    secret,
     start_client,
     wait_for_name,
     wait_until_healthy,
@@ -52,27 +56,6 @@ def k1(hosts: list[Host]) -> Host:
     k1.output("kubectl apply --filename -", manifest)
     k1.output(f"kubectl -n shop wait --for condition=Ready pod/web --timeout {TIMEOUT_S}s")
     return k1
-
-
-def run(k1: Host, script: str) -> str:
-    script = script.replace("REGISTRY/discovery", IMAGE.partition(":")[0])
-    return k1.output(f"set -o pipefail; cd {k1.checkout()}\n{script}", timeout_s=3 * TIMEOUT_S)
-
-
-def follow(k1: Host, title: str) -> None:
-    run(k1, code_blocks(PAGE, title)[0])
-
-
-def read(k1: Host, kind: str, name: str, namespace: str = "discovery") -> dict:
-    return json.loads(k1.output(f"kubectl -n {namespace} get {kind} {name} -o json"))
-
-
-def secret(k1: Host, name: str, key: str = "token") -> str:
-    return base64.b64decode(read(k1, "secret", name)["data"][key]).decode()
-
-
-def published_ca(k1: Host, namespace: str = "discovery") -> str:
-    return read(k1, "configmap", "discovery-ca", namespace)["data"]["ca.pem"]
 
 
 def node_ca(k1: Host, number: int = 0) -> str:
@@ -280,7 +263,6 @@ def test_new_installation_continues_on_the_kept_volumes(k1: Host) -> None:
     run(k1, install)
     assert published_ca(k1) == ca
     assert api(k1, "whoami", secret(k1, "discovery-operator"))["name"] == "chart-operator"
-    k1.output("KUBE_EDITOR='sed -i /internal:53.{$/,/}/d' kubectl -n kube-system edit configmap coredns")
     edit_corefile(k1)  # the DNS Service has a new address
     check_service(k1)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import json
 import shlex
@@ -11,7 +12,7 @@ from typing import Final
 
 from harness.cluster.debian_hosts import TIMEOUT_S, Host, code_blocks
 from harness.dev.tree import ROOT
-from harness.kubernetes.kubelets import IMAGE
+from harness.kubernetes.kubelets import IMAGE, REPOSITORY
 from harness.waiting import eventually
 
 PAGE: Final = "deploy/kubernetes.md"
@@ -20,18 +21,42 @@ IN_NODE: Final = "kubectl -n discovery exec discovery-0 -- discovery"
 _STEADY_REQUESTS: Final = ROOT / "tests/drills/programs/steady_requests.py"
 
 
+def run(host: Host, script: str) -> str:
+    """Run commands of the manual in a checkout, with the name of the tests' image."""
+    script = script.replace("REGISTRY/discovery", REPOSITORY)
+    return host.output(f"set -o pipefail; cd {host.checkout()}\n{script}", timeout_s=3 * TIMEOUT_S)
+
+
+def follow(k1: Host, title: str, page: str = PAGE) -> None:
+    """Run the first block of commands of a section."""
+    run(k1, code_blocks(page, title)[0])
+
+
+def read(k1: Host, kind: str, name: str, namespace: str = "discovery") -> dict:
+    return json.loads(k1.output(f"kubectl -n {namespace} get {kind} {name} -o json"))
+
+
+def secret(k1: Host, name: str, key: str = "token") -> str:
+    return base64.b64decode(read(k1, "secret", name)["data"][key]).decode()
+
+
+def published_ca(k1: Host, namespace: str = "discovery") -> str:
+    return read(k1, "configmap", "discovery-ca", namespace)["data"]["ca.pem"]
+
+
 def start_client(k1: Host) -> None:
     """Start the pod in which :func:`wait_for_name` resolves."""
     k1.output(f"kubectl run client --image {IMAGE} --command -- python3 -c 'import signal; signal.pause()'")
 
 
 def edit_corefile(k1: Host) -> None:
-    """Run the commands of the section "Resolve names from pods", with an editor that adds the section's block."""
+    """Run the commands of the section "Resolve names from pods", with an editor that adds or replaces its block."""
     title = "Resolve names from pods"
     print_address, edit = code_blocks(PAGE, title)[0].splitlines()
     block = code_blocks(PAGE, title, "text")[0].replace("DNS_SERVICE_IP", k1.output(print_address))
     k1.write("/root/block", textwrap.indent(block, "    "))
-    k1.write("/root/editor", "#!/bin/sh\nsed -i '/^  Corefile: |/r /root/block' \"$1\"\n", 0o755)
+    edits = "-e '/internal:53 {$/,/}/d' -e '/^  Corefile: |/r /root/block'"
+    k1.write("/root/editor", f'#!/bin/sh\nsed -i {edits} "$1"\n', 0o755)
     k1.output(f"KUBE_EDITOR=/root/editor {edit}")
 
 
