@@ -44,9 +44,9 @@ SUMMARY_PARTITIONED: Final = "BROKEN as seen from this host, which cannot reach 
 SUMMARY_CUT_OFF: Final = "BROKEN as seen from this host, whose edge is cut off"
 RECOVER_REMEDY: Final = (
     "If a majority is lost permanently, stop all survivors, run `discovery recover --data-dir DIR` on the one with the "
-    "highest revision only, start it, and add the others again with empty data directories "
-    "(docs/recovery.md, A majority is lost). In Kubernetes, keep the survivors running, and follow "
-    "docs/deploy/kubernetes-recovery.md, Recover from a lost majority"
+    "highest revision only, start it, and add the others again with empty data directories. In Kubernetes, keep that "
+    "pod running, delete the other pods with their claims, and run `discovery recover --live` in it "
+    "(docs/recovery.md, A majority is lost; docs/deploy/kubernetes-recovery.md, Recover from a lost majority)"
 )
 REPLACE_REMEDY: Final = (
     "run `discovery members remove {id}`, then `discovery join` on its host, or start it with an empty data directory "
@@ -379,7 +379,7 @@ REMEDIES: Final = {
     "dns_workers": conditions.SILENT_WORKER.remedy,
     "member": (
         "stop it. To use it again, run `discovery join` on its host, or move its data directory aside, start it and "
-        "run `discovery members add`. "
+        "run `discovery members add`. In Kubernetes, delete a fenced pod with its claim. "
         "If a mistaken recovery fenced it off, stop the recovered cluster and run `discovery recover --unfence` "
         "instead (docs/recovery.md, Undo a recovery)"
     ),

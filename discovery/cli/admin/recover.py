@@ -37,7 +37,7 @@ UNFENCE_WARNING: Final = """\
 This node returns to the cluster it belonged to before the recovery, without the writes made in the recovered cluster.
 Stop every node of the recovered cluster first. Otherwise both clusters accept writes until this one is fenced again."""
 NOT_A_VOTER: Final = "warning: this node was not a voting member, so its data may be out of date"
-KUBERNETES_HINT: Final = "in Kubernetes, follow docs/deploy/kubernetes-recovery.md, Recover from a lost majority"
+KUBERNETES_HINT: Final = "in a pod, use --live (docs/deploy/kubernetes-recovery.md, Recover from a lost majority)"
 NEXT_STEPS: Final = """\
 reset each other node, and run there the command that this prints:
   discovery tokens join
