@@ -112,7 +112,7 @@ async def test_daemon_acknowledges_only_what_it_has_written(tmp_path: Path, monk
     (file := tmp_path / "ca.pem").write_text(OLD)
     files, seen = client_files.ClientFiles(file), []
     cluster = SimpleNamespace(
-        leader="n1", members=[SimpleNamespace(http=url(1, external_url=""))], bundle=Bundle(OLD + NEW)
+        leader="n1", members=[SimpleNamespace(http=url(1), external_url="")], bundle=Bundle(OLD + NEW)
     )
 
     async def bundle() -> Bundle:
@@ -126,7 +126,7 @@ async def test_daemon_acknowledges_only_what_it_has_written(tmp_path: Path, monk
         cluster.bundle = Bundle(NEW, OLD)
         await until(lambda: len(seen) == 2)
         file.write_text(OLD + NEW)
-        cluster.members = [SimpleNamespace(http=url(2, external_url=""))]
+        cluster.members = [SimpleNamespace(http=url(2), external_url="")]
         await until(lambda: len(seen) == 3)
     finally:
         task.cancel()
