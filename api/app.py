@@ -106,8 +106,7 @@ class ApiSettings(msgspec.Struct, frozen=True):
         host: the agent's record of what the clients on its host have registered.
         dns_addresses: the addresses on which this host serves DNS, ``IP:PORT``.
         is_unit: whether this daemon runs as ``discovery.service``.
-        external_url: the URL of the load balancer in front of the nodes, or empty.
-        balancers: that URL and the earlier ones.
+        balancers: the current and the earlier external URLs.
     """
 
     zone: str = "cluster.local"
@@ -127,7 +126,6 @@ class ApiSettings(msgspec.Struct, frozen=True):
     dns_addresses: tuple[str, ...] = ()
     definition_errors: Callable[[], int] = int
     is_unit: bool = False
-    external_url: str = ""
     balancers: tuple[str, ...] = ()
 
 
@@ -142,7 +140,6 @@ class App:
         self.zone: Final = settings.zone
         self.dns_addresses: Final = settings.dns_addresses
         self.is_unit: Final = settings.is_unit
-        self.external_url: Final = settings.external_url
         self.agent = settings.agent or AgentInfo(registry.node_id, "127.0.0.1")
         self.agents: Final = AgentDirectory.of(registry)
         self.link: Final = _link(settings)

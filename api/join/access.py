@@ -22,7 +22,6 @@ class JoinApp(Protocol):
     authority: Authority | None
     authorizer: Authorizer | None
     anonymous: str
-    external_url: str
     link: object
 
 

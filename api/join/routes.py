@@ -105,7 +105,8 @@ async def join_node(call: Call) -> web.StreamResponse:
     await audit.note(call.registry, call.actor, "cluster", "exported", "ca", f"the CA key, to the node {id} at {raft}")
     anonymous = access.app_of(call).anonymous
     settings = _settings(call, id, public.trusted)
-    external_url = access.app_of(call).external_url
+    status = call.registry.status()
+    external_url = next((member.external_url for member in status.members if member.id == status.node), "")
     grant = NodeGrant(*settings, key, authority.lifetime_s, anonymous, secret, links, public.former, external_url)
     return _respond(call, grant)
 

@@ -197,7 +197,6 @@ class Frontend:
             certificate_names=self._certificate_names,
             dns_addresses=_dns_addresses(self._settings),
             is_unit=host.runs_in_unit("discovery.service"),
-            external_url=config.http.external_url,
             balancers=tuple(url for url in balancers if url != self._settings.http_url),
         )
         resources.report_low_limit()
