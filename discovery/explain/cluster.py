@@ -9,6 +9,7 @@ terms (eviction brake, feature level) are defined in docs/concepts.md.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any, Final, Literal
@@ -52,7 +53,12 @@ REPLACE_REMEDY: Final = (
     "run `discovery members remove {id}`, then `discovery join` on its host, or start it with an empty data directory "
     "and run `discovery members add {id} --raft HOST:PORT`"
 )
-EMPTY: Final = "has an empty data directory, so it neither votes nor serves"
+_POD_ADDRESS: Final = re.compile(r"([a-z0-9-]+)-\d\.\1-peers\.[a-z0-9-]+\.svc\.")  # as the Helm chart names its nodes
+_POD_REMEDY: Final = (
+    "check its pod. If a rollback or scaling has deleted it, undo that, for example with `helm upgrade` and nodes=5. "
+    "If its volume is lost, delete its claim and the pod (docs/deploy/kubernetes.md, Replace a lost volume)"
+)
+_EMPTY: Final = "has an empty data directory, so it neither votes nor serves"
 TOKEN_URGENT_S: Final = 24 * 3600.0
 TOKEN_EARLY_S_MAX: Final = 3600.0
 OVERLAP_URGENT_S: Final = 15 * 60.0
@@ -156,6 +162,8 @@ class ClusterView(msgspec.Struct, frozen=True):
         """The members that run with an empty data directory, according to any node. Before 0.10.0, none says so."""
         views = (self.cluster, *(node.cluster for node in self.reachable))
         ids = {member["id"] for view in views for member in view.get("members", ()) if member.get("empty")}
+        if self.cluster.get("history"):  # then a member is alive only with its data, whoever else uses its id
+            ids -= {member["id"] for member in self.members if member["alive"]}
         return [member for member in self.members if member["id"] in ids]
 
     @property
@@ -233,17 +241,21 @@ def _no_reports(node: NodeReport) -> Finding:
     return Finding("problem", "", what, remedy)
 
 
+def _is_pod(member: Mapping[str, Any]) -> bool:
+    return _POD_ADDRESS.match(member.get("raft", "")) is not None
+
+
+def _rejoin_remedy(member: Mapping[str, Any]) -> str:
+    id, raft = member["id"], member["raft"]
+    commands = f"on another node, run `discovery members remove {id}`, then `discovery members add {id} --raft {raft}`"
+    if _is_pod(member):
+        return f"with TLS, it rejoins by itself, or the log of its container setup says why. Without TLS, {commands}"
+    return f"{commands}. If its host was set up by `init` or `join`, run `discovery join` there as the second step"
+
+
 def _empty_member(member: Mapping[str, Any], view: ClusterView) -> Finding:
-    id = member["id"]
-    if view.has_leader:
-        remedy = (
-            f"on another node, run `discovery members remove {id}`, then `discovery members add {id} --raft "
-            f"{member['raft']}`, or else `discovery join` on its host. A pod of the Helm chart with TLS rejoins by "
-            "itself; if it does not, the log of its container setup says why"
-        )
-    else:
-        remedy = "it can be added again only when the cluster has a leader"
-    return Finding("problem", id, EMPTY, remedy)
+    remedy = _rejoin_remedy(member) if view.has_leader else "it can be added again only when the cluster has a leader"
+    return Finding("problem", member["id"], _EMPTY, remedy)
 
 
 def _peers_with_data(view: ClusterView) -> list[str]:
@@ -257,8 +269,9 @@ def _peers_with_data(view: ClusterView) -> list[str]:
 def _not_bootstrapped(view: ClusterView) -> Finding:
     """Explain why no node that this client may read belongs to a cluster."""
     if peers := _peers_with_data(view):
-        remedy = f"the cluster exists, so run `discovery status` on {peers[0]} for the next step"
-        return Finding("problem", view.cluster["node"], EMPTY, remedy)
+        [own] = [member for member in view.members if member["id"] == view.cluster["node"]]
+        remedy = f"{_rejoin_remedy(own)}. That needs a leader, so check `discovery status` on {peers[0]}"
+        return Finding("problem", own["id"], _EMPTY, remedy)
     if reason := next(
         (text for node in view.reachable for name, text in node.readiness_failures if name == "bootstrap"), ""
     ):
@@ -325,6 +338,7 @@ def _silent_members(view: ClusterView) -> set[str]:
 
 def _check_reachability(view: ClusterView) -> Iterator[Finding]:
     alive = {member["id"] for member in view.members if member["alive"]} - _silent_members(view)
+    pods = {member["id"] for member in view.members if _is_pod(member)}
     for node in view.nodes:
         if not node.error or (node.is_missed and node.id in alive):
             continue
@@ -347,6 +361,8 @@ def _check_reachability(view: ClusterView) -> Iterator[Finding]:
                     f"own certificates, `discovery certs renew {node.id} --address IP`"
                 )
             yield Finding("advice", node.id, what, remedy)
+        elif node.id in pods:
+            yield Finding("problem", node.id, f"is down: {node.error}", _POD_REMEDY)
         else:
             remedy = (
                 "start it with its data directory. If it runs but its address has changed, run `discovery set-address "

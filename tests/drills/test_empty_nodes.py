@@ -133,3 +133,7 @@ def test_cluster_of_release_0_9_0_grows_before_its_nodes_are_upgraded(tmp_path):
             node.start()
         join(grown.nodes)
         assert_filled(grown["n5"])
+
+        discovery("members", "remove", "n5", server=old["n1"].url)
+        with pytest.raises(SetupError, match="an operator has removed n5"):
+            ask_to_join("n5", pods(grown), "")

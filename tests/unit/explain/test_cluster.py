@@ -346,3 +346,37 @@ def test_suspect_host_is_advice():
     [finding] = diagnose_with(agents=[edge("e1", suspect=True), edge("e2", suspect=False)])
     assert finding.kind == "advice"
     assert finding.node == "e1"
+
+
+POD_RAFT = "blue-3.blue-peers.infra.svc.cluster.local:8300"
+NOT_JOINED = (("leader", "no leader is known"), ("history", "this node has not joined"))
+
+
+@pytest.mark.parametrize(
+    ("raft", "remedy"), [("10.0.0.3:8300", "members add n3 --raft 10.0.0.3:8300"), (POD_RAFT, "rejoins by itself")]
+)
+def test_empty_node_that_refuses_the_token_is_one_problem(raft, remedy):
+    report = NodeReport("n3", readiness_failures=NOT_JOINED, error_status=401)
+    [finding] = diagnose(view_with(member("n3", alive=False, empty=True, raft=raft), n3=report))
+    assert finding.node == "n3"
+    assert remedy in finding.remedy
+
+
+def test_empty_node_that_cannot_read_its_peers_knows_that_the_cluster_exists():
+    own = {"node": "n3", "leader": None, "history": ""}
+    peers = {id: NodeReport(id, error_status=401) for id in ("n1", "n2")}
+    view = view_with(member("n3", empty=True, raft="10.0.0.3:8300"), cluster=own, n3=node("n3", own), **peers)
+    [finding] = diagnose(view)
+    assert "members add n3 --raft 10.0.0.3:8300" in finding.remedy
+    assert summarize(view, [finding]) == "this node is not a member yet"
+
+
+def test_working_member_is_not_reported_because_of_an_empty_node_with_its_id():
+    assert diagnose(view_with(n2=node("n2", {"members": [member("n3", empty=True)]}))) == []
+
+
+def test_pod_that_is_down_gets_the_remedy_for_kubernetes():
+    findings = diagnose(view_with(member("n3", alive=False, raft=POD_RAFT), n3=GONE))
+    [remedy] = [finding.remedy for finding in findings if finding.node == "n3"]
+    assert "nodes=5" in remedy
+    assert "discovery join" not in remedy

@@ -49,11 +49,13 @@ def ask_to_join(id: str, pods: Sequence[Pod], token: str) -> None:
         raise SetupError(f"the chart does not expect {id}: set the value nodes, and do not use `kubectl scale`")
     leader, members = _find_leader([pod for pod in pods if pod != own], token)
     request: dict[str, object] = {"id": id, "raft": own.raft, "http": own.http}
-    if "empty" in members[0]:
-        request["if_empty"] = True
-    else:
-        _check_plain_add(own, pods, members)
+    leader_decides = "empty" in members[0]  # release 0.9.0 knows neither that field nor if_empty
     with Client([leader.http], token, limits.MEMBERSHIP_TIMEOUT_S + _STATUS_TIMEOUT_S) as client:
+        if leader_decides:
+            request["if_empty"] = True
+        else:
+            trail = registry(client, "GET", path("audit") + f"?kind=member&name={id}")["records"]
+            _check_plain_add(own, pods, members, trail)
         registry(client, "POST", path("cluster", "members"), request)
     logger.info("the leader has added this node, and must now connect to it")
 
@@ -74,12 +76,20 @@ def _find_leader(pods: Sequence[Pod], token: str) -> tuple[Pod, list[dict[str, A
     raise SetupError(f"found no leader ({'; '.join(reasons)})")
 
 
-def _check_plain_add(own: Pod, pods: Sequence[Pod], members: Sequence[dict[str, Any]]) -> None:
-    """Allow only a growth, in the order of the pods. A leader of release 0.9.0 adds any node that it is asked to."""
+def _check_plain_add(
+    own: Pod, pods: Sequence[Pod], members: Sequence[dict[str, Any]], trail: Sequence[dict[str, Any]]
+) -> None:
+    """Allow only a growth, in the order of the pods. A leader of release 0.9.0 adds any node that it is asked to.
+
+    ``trail`` has the audit records of this member, newest first.
+    """
+    add = f"`discovery members add {own.id} --raft {own.raft}`"
+    if trail and trail[0]["action"] == "removed":
+        raise SetupError(f"an operator has removed {own.id}: to add it again, run {add}")
     if not own.is_added:
         raise SetupError(
             f"the leader runs release 0.9.0, which does not replace members by itself: run `discovery members remove "
-            f"{own.id}`, then `discovery members add {own.id} --raft {own.raft}`"
+            f"{own.id}`, then {add}"
         )
     voters = {member["id"] for member in members if member["role"] != "learner"}
     for earlier in pods[: pods.index(own)]:
