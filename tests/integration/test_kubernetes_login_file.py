@@ -8,10 +8,10 @@ import shlex
 
 import pytest
 import yaml
-from integration.test_join_command import Host, succeeded
 
 from discovery.access import trust
 from discovery.node.keyrings import LINKS_MAX
+from harness.cluster.loopback_hosts import Host, succeeded
 from harness.dev.manifests import CHART, helm
 from harness.kubernetes.apiserver import pod, running_api_server
 from harness.kubernetes.sync import WAIT_S, SyncProcess

@@ -281,6 +281,11 @@ def kubernetes(
     exports = _namespaces(exports, "--export")
     image_values = {} if image is None else helm_command.image_values(image)
     invitation = join_tokens.invitation(client)
+    if invitation.is_for_kubernetes and not invitation.external:
+        output.warn(
+            "the nodes run in Kubernetes, so another cluster cannot reach them. Set their chart's values "
+            f"`service.type` and `externalURL`, and then run `discovery tokens rotate {name} --login`"
+        )
 
     allow = sync_tokens.rules(cluster, imports, exports)
     response = _post(client, {"name": name, "allow": allow, "ttl": ttl}, NOT_APPLIED)

@@ -60,6 +60,7 @@ resources: { requests: { cpu: 250m, memory: 512Mi } }
 setup.resources: { requests: { cpu: 10m, memory: 96Mi } }
 service.type: ClusterIP
 service.annotations: {}
+service.externalTrafficPolicy: ""
 affinity: {}
 topologySpreadConstraints: []
 extraVolumes: []
