@@ -304,7 +304,8 @@ def kubernetes(
     if image is None:
         output.hint("add your image to this command: --set image.repository=REGISTRY/discovery --set image.tag=TAG")
     if not exports:
-        output.hint("to let pods find the registry's services, add their namespaces: --set 'sync.export={default}'")
+        readable = ",".join(imports) or "default"
+        output.hint(f"to let pods find the registry's services, add --set-string 'sync.export={{{readable}}}'")
     output.warn_if_token_is_public()
 
 
