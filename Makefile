@@ -37,6 +37,8 @@ install = requirements/install $(1) --quiet
 SEEDS ?= 1..200
 PARTS ?= $(LONG_PARTS)
 BUILD ?= package
+# Empty means that of this machine.
+ARCHITECTURES ?=
 BENCHMARKS ?= consul http install xds overlay mesh calls slow_disk eureka dns scale agents sync
 SOAK_MINUTES ?= 120
 PROCFILE ?= Procfile
@@ -52,7 +54,7 @@ export PYTHONSAFEPATH := 1
 # The tests start hundreds of processes. Without cached bytecode, each would take twice as long to start.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run test test-setup test-system test-long check lint types coverage simulate bench soak docs fmt man manifests dist-chart protos pictures packages clients programs slow-programs layers wheels dist dist-python previous-package unpacked-package lock clean
+.PHONY: help run test test-setup test-system test-long check lint types coverage simulate bench soak docs fmt man manifests dist-chart protos pictures packages arm64-tools lintian-tools clients programs slow-programs layers wheels dist dist-python previous-package unpacked-package lock clean
 
 help:
 	@echo 'make run          Run three nodes and a sample service. Ctrl-C stops them. Data is in .run/.'
@@ -66,7 +68,7 @@ help:
 	@echo 'make simulate     Run the simulator. SEEDS=1..1000 sets a range, SEEDS=17 replays one seed.'
 	@echo 'make bench        Run the benchmarks on the packaged build. BENCHMARKS=dns selects some, BUILD=pip uses .venv.'
 	@echo 'make soak         Check that memory, descriptors and disk use level off under churn. SOAK_MINUTES is $(SOAK_MINUTES).'
-	@echo 'make dist         Build the Debian package, the archive, the Python packages and the chart in dist/.'
+	@echo 'make dist         Build the Debian package, the archive, the Python packages and the chart in dist/. ARCHITECTURES can name amd64 and arm64.'
 	@echo 'make dist-python  Build the sdist, and the wheels of the server and of the client, in dist/.'
 	@echo 'make docs         Build the manual as a searchable site in site/. A broken link is an error.'
 	@echo 'make fmt          Format the code and sort imports.'
@@ -101,9 +103,16 @@ test-setup: packages clients programs $(STAMP).compiled
 test-system: test-setup
 	@$(PYTEST) -q -m "system and not long" -n $(SYSTEM_WORKERS) $(BY_FILE) $(or $(T),$(ORDERED_FILES) $(CPU_BOUND_SYSTEM))
 
+# Only the part arm64 pays for the second architecture.
+ifneq ($(and $(filter test-long,$(MAKECMDGOALS)),$(findstring arm64,$(or $(T),$(PARTS)))),)
+ARCHITECTURES := amd64 arm64
+test-long: dist
+dist: | arm64-tools
+endif
+
 # The parts run one after another, because some measure speed. A failed part does not stop the others.
 test-long: export TESTS_FULL := 1
-test-long: $(if $(findstring packages,$(or $(T),$(PARTS))),previous-package)
+test-long: $(if $(findstring packages,$(or $(T),$(PARTS))),previous-package lintian-tools)
 test-long: $(if $(findstring fresh,$(or $(T),$(PARTS))),$(CLIENTS)/pythons/done)
 test-long: $(if $(findstring container_calls,$(or $(T),$(PARTS))),dist)
 test-long: $(STAMP) packages clients programs slow-programs layers wheels
@@ -153,7 +162,7 @@ soak: $(STAMP)
 dist: $(PACKAGES_STAMP)
 	@rm -rf dist
 	@$(MAKE) --no-print-directory dist-python dist-chart
-	$(BIN)/python packaging/bundle.py build dist
+	$(BIN)/python packaging/bundle.py build dist --architectures $(ARCHITECTURES)
 
 dist-python: $(PACKAGES_STAMP)
 	@packaging/build-python $(BIN)/python dist
@@ -194,8 +203,9 @@ lock:
 	uv pip compile $(COMPILE) --group pyproject.toml:uv -o $(UV_LOCK)
 	uv pip compile $(COMPILE) --group pyproject.toml:oldest --no-deps -o $(OLDEST_LOCK)
 	uv pip compile $(COMPILE) --group pyproject.toml:released --no-deps -o $(RELEASED_LOCK)
-	locked=$$($(PYTHON) packaging/bundle.py lock 3.14) && echo "$$locked" >requirements/conda-python.txt
-	locked=$$($(PYTHON) packaging/bundle.py lock 3.13) && echo "$$locked" >requirements/conda-python-previous.txt
+	locked=$$($(PYTHON) packaging/bundle.py lock 3.14 amd64) && echo "$$locked" >requirements/conda-python-amd64.txt
+	locked=$$($(PYTHON) packaging/bundle.py lock 3.14 arm64) && echo "$$locked" >requirements/conda-python-arm64.txt
+	locked=$$($(PYTHON) packaging/bundle.py lock 3.13 amd64) && echo "$$locked" >requirements/conda-python-previous.txt
 	npm install --prefix requirements/npm --package-lock-only --ignore-scripts --omit-lockfile-registry-resolved --no-audit --no-fund
 	$(PYTHON) -c 'import json, pathlib; file = pathlib.Path("$(NPM_LOCK)"); lock = json.loads(file.read_text()); \
 		[package.pop("funding", None) for package in lock["packages"].values()]; file.write_text(json.dumps(lock, indent=2) + "\n")'
@@ -249,6 +259,9 @@ $(DOCS_STAMP): | $(UV_STAMP)
 
 packages:
 	@tests/install-packages
+
+arm64-tools lintian-tools: packages
+	@tests/install-packages $(@:-tools=)
 
 # Third-party clients (Envoy, Caddy, gRPC, Patroni and others), and the oldest supported aiohttp.
 clients: $(CLIENTS_STAMP)
@@ -306,7 +319,7 @@ previous-package: dist
 # The archive that the benchmarks run.
 unpacked-package: dist
 	@rm -rf $(CLIENTS)/package && mkdir -p $(CLIENTS)/package
-	@tar -xzf dist/discovery-*-linux-*.tar.gz --strip-components=1 -C $(CLIENTS)/package
+	@tar -xzf dist/discovery-*-linux-$$(uname -m).tar.gz --strip-components=1 -C $(CLIENTS)/package
 
 # A virtual environment of the newest Python with the runtime packages.
 $(CLIENTS)/newest: $(RUN_LOCK) $(CLIENTS)/bin/consul | $(UV_STAMP)

@@ -1,19 +1,21 @@
 """Build the Debian package and the archive, which carry their own Python (docs/decisions/046-bundle.md).
 
     bundle.py build DIRECTORY    build both from the server's wheel in DIRECTORY, and describe all its artifacts
-    bundle.py lock 3.14          print a lock file for the newest release of a Python
+    bundle.py lock 3.14 arm64    print a lock file for the newest release of a Python
 
-It needs micromamba, a C compiler, binutils and dpkg-deb, on x86-64 Linux.
+It needs micromamba, gcc, binutils and dpkg-deb. A build for another architecture needs that
+architecture's compiler and binutils. It runs none of the programs that it packs, so it needs no emulator.
 """
 
 from __future__ import annotations
 
 import argparse
-import getpass
+import email.utils
 import gzip
 import hashlib
 import json
 import os
+import platform
 import re
 import shutil
 import subprocess
@@ -29,10 +31,11 @@ HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 GLIBC = "2.34"  # that of the launcher and of the wheel of cryptography
-HOST_LIBRARIES = re.compile(r"(lib(c|m|dl|rt|util|pthread|gcc_s|stdc\+\+)|ld-linux-x86-64)\.so\.\d+")
+HOST_LIBRARIES = re.compile(r"(lib(c|m|dl|rt|util|pthread|gcc_s|stdc\+\+)|ld-linux-(x86-64|aarch64))\.so\.\d+")
 # OpenSSL loads its configuration and its modules from the prefix that is compiled in. Only root can create this one.
 COMPILED_PREFIX = "/opt/discovery/versions/none"
 MICROMAMBA = ("micromamba", "create", "--yes", "--quiet", "--override-channels", "--channel", "conda-forge")
+COMPILER_OPTIONS = ("-O2", "-Wall", "-D_FORTIFY_SOURCE=2", "-fstack-protector-strong", "-Wl,-z,relro,-z,now")
 UNUSED = shutil.ignore_patterns(
     *("__pycache__", "site-packages", "config-3*", "test", "idlelib", "ensurepip", "venv", "pydoc_data", "_pyrepl"),
     *("tkinter", "turtle*", "curses", "sqlite3", "dbm", "*.orig"),
@@ -45,6 +48,80 @@ COMPLETIONS = {
     "zsh": "zsh/vendor-completions/_discovery",
     "fish": "fish/vendor_completions.d/discovery.fish",
 }
+UNKNOWN_NAME = "Unknown builder"
+UNKNOWN_ADDRESS = "unknown@builder.invalid"  # RFC 2606 reserves this domain, so it can be nobody's
+
+
+@dataclass(frozen=True)
+class Architecture:
+    """A processor architecture, as Debian, the kernel and conda name it."""
+
+    debian: str
+    machine: str
+    conda: str
+
+    @property
+    def is_native(self) -> bool:
+        """Whether the build runs on this architecture."""
+        return self.machine == platform.machine()
+
+    @property
+    def python_lock(self) -> Path:
+        """The lock file of the conda packages."""
+        return ROOT / f"requirements/conda-python-{self.debian}.txt"
+
+    def tool(self, name: str) -> str:
+        """Return the command of the gcc or strip that handles this architecture."""
+        return name if self.is_native else f"{self.machine}-linux-gnu-{name}"
+
+    def wheel_platforms(self) -> list[str]:
+        """Return the tags of the wheels that run with GLIBC, best first (PEP 600)."""
+        minors = range(int(GLIBC.split(".")[1]), 16, -1)
+        return [*(f"manylinux_2_{minor}_{self.machine}" for minor in minors), f"manylinux2014_{self.machine}"]
+
+
+ARCHITECTURES = {
+    "amd64": Architecture("amd64", "x86_64", "linux-64"),
+    "arm64": Architecture("arm64", "aarch64", "linux-aarch64"),
+}
+
+
+@dataclass(frozen=True)
+class Python:
+    """An installed conda environment, with the records of its packages."""
+
+    architecture: Architecture
+    prefix: Path
+    records: list[dict]
+
+    @property
+    def program(self) -> Path:
+        """The interpreter. Its name has the minor version, as does the directory of its library."""
+        return (self.prefix / "bin/python3").resolve()
+
+    def pip_install(self, *arguments: str | Path) -> None:
+        """Install Python packages without their dependencies."""
+        options = ("--quiet", "--no-deps", "--no-compile", "--root-user-action=ignore")
+        run(self.program, "-I", "-m", "pip", "install", *options, *arguments)
+
+
+@dataclass(frozen=True)
+class Release:
+    """What the artifacts of all architectures have in common."""
+
+    wheel: Path
+    revision: str
+    maintainer: str
+
+    @property
+    def version(self) -> str:
+        """The version of the program."""
+        return self.wheel.name.split("-")[1]
+
+    @property
+    def debian_version(self) -> str:
+        """The version of the package."""
+        return f"{self.version}-{self.revision}"
 
 
 @dataclass(frozen=True)
@@ -61,7 +138,8 @@ class Component:
 def run(*command: str | Path) -> str:
     """Run a command and return its output. Exit if it fails."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}
-    result = subprocess.run(command, env=environment | {"LC_ALL": "C.UTF-8"}, stdout=subprocess.PIPE, text=True)  # noqa: S603
+    environment |= {"LC_ALL": "C.UTF-8", "CONDA_OVERRIDE_GLIBC": GLIBC}
+    result = subprocess.run(command, env=environment, stdout=subprocess.PIPE, text=True)  # noqa: S603
     if result.returncode:
         sys.exit(f"{result.stdout}error: {command[0]} failed with exit code {result.returncode}")
     return result.stdout
@@ -84,36 +162,43 @@ def files(directory: Path) -> list[Path]:
     return sorted(path for path in directory.rglob("*") if path.is_file())
 
 
+def checksums(algorithm: str, directory: Path, paths: list[Path]) -> bytes:
+    """Return what md5sum or sha256sum prints for files, when it runs in ``directory``."""
+    digests = {path.relative_to(directory): hashlib.new(algorithm, path.read_bytes()) for path in paths}
+    return "".join(f"{digest.hexdigest()}  {name}\n" for name, digest in digests.items()).encode()
+
+
 def lock_lines(records: list[dict]) -> list[str]:
     """Return the lines of a lock file for conda packages."""
     return sorted(f"{each['name']}={each['version']}={each['build']} sha256:{each['sha256']}" for each in records)
 
 
-def create_python(prefix: Path, lock: Path) -> list[dict]:
-    """Install the locked conda packages and return their records. Nothing of them runs before its hash is checked."""
+def create_python(prefix: Path, architecture: Architecture, lock: Path) -> Python:
+    """Install the locked conda packages. Nothing of them runs before its hash is checked."""
     locked = lock.read_text().splitlines()
     options = ("--no-deps", "--no-pyc", "--always-copy", "--relocate-prefix", COMPILED_PREFIX, "--prefix", prefix)
-    run(*MICROMAMBA, *options, *(line.split()[0] for line in locked))
+    run(*MICROMAMBA, *options, "--platform", architecture.conda, *(line.split()[0] for line in locked))
     records = [json.loads(path.read_text()) for path in sorted(prefix.glob("conda-meta/*.json"))]
     if different := set(lock_lines(records)) ^ set(locked):
         sys.exit(f"error: the packages from conda-forge differ from {lock}: {', '.join(sorted(different))}")
-    return records
+    return Python(architecture, prefix, records)
 
 
-def copy_python(prefix: Path, wheel: Path, target: Path) -> Path:
+def copy_python(python: Python, builder: Python, wheel: Path, target: Path) -> Path:
     """Copy the interpreter, the used part of its library and the locked packages. Return the packages' directory."""
-    python = (prefix / "bin/python3").resolve()
-    library = f"lib/{python.name}"
-    pip = (python, "-I", "-m", "pip", "install", "--quiet", "--no-deps", "--no-compile", "--root-user-action=ignore")
-    run(*pip, "--require-hashes", "-r", ROOT / "requirements/image.txt")  # PySyncObj has no wheel
-    pip += ("--no-build-isolation", "--target")
-    run(*pip, prefix / "packages", "--require-hashes", "-r", ROOT / "requirements/run.txt")
-    run(*pip, prefix / "packages", "--upgrade", wheel)
+    prefix, library = python.prefix, f"lib/{python.program.name}"
+    options = [f"--target={prefix}/packages", "--no-build-isolation"]
+    options += [f"--platform={tag}" for tag in python.architecture.wheel_platforms()]
+    # pip would compile a source distribution for this machine. That of PySyncObj has only Python files.
+    options += ["--only-binary=:all:", "--no-binary=pysyncobj"]
+    builder.pip_install(*options, "--require-hashes", "-r", ROOT / "requirements/run.txt")
+    builder.pip_install(*options, "--upgrade", wheel)
     shutil.copytree(prefix / library, target / library, ignore=UNUSED)
     shutil.copytree(prefix / "packages", target / "packages", ignore=SOURCES)
     for record in target.glob("packages/*.dist-info/RECORD"):  # it has hashes of scripts that name the build directory
         record.unlink()
-    put(target / "bin/python", python.read_bytes(), 0o755)
+    run("find", target, "-type", "d", "-empty", "-delete")
+    put(target / "bin/python", python.program.read_bytes(), 0o755)
     # With this file, the interpreter ignores PYTHONPATH, PYTHONHOME and the user's packages, also in child processes.
     put(target / "bin/python._pth", f"../{library}\n../{library}/lib-dynload\n../packages\n".encode())
     with (target / library / "ssl.py").open("ab") as module:
@@ -121,15 +206,21 @@ def copy_python(prefix: Path, wheel: Path, target: Path) -> Path:
     return target / "packages"
 
 
-def copy_libraries(prefix: Path, target: Path) -> set[str]:
+def strip(program: Path, architecture: Architecture) -> None:
+    """Remove the debugging data from a program or a library."""
+    run(architecture.tool("strip"), "--strip-unneeded", "--remove-section=.comment", program)
+
+
+def copy_libraries(python: Python, target: Path) -> set[str]:
     """Copy the C libraries that the programs need, remove debugging data, and return the libraries' paths in conda."""
     pending, copied = [target / "bin/python", *target.rglob("*.so")], set()
     while pending:
-        run("strip", "--strip-unneeded", program := pending.pop())
+        program = pending.pop()
+        strip(program, python.architecture)
         for name in needed_libraries(program):
             if not HOST_LIBRARIES.fullmatch(name) and (path := f"lib/{name}") not in copied:
                 copied.add(path)
-                pending.append(shutil.copy(prefix / path, target / path))
+                pending.append(shutil.copy(python.prefix / path, target / path))
     return copied
 
 
@@ -194,12 +285,14 @@ def license_list(components: list[Component]) -> bytes:
     return "".join(f"{'=' * 80}\n{each.name} {each.version}\n\n{each.text}\n" for each in components).encode()
 
 
-def add_launchers(tree: Path, build: str) -> None:
+def add_launchers(tree: Path, build: str, architecture: Architecture) -> None:
     """Add the commands in bin/, which run the version ``build``."""
     (tree / "bin").mkdir()
     for name, entry_point in PROJECT["scripts"].items():
         program = tree / "bin" / name
-        run("cc", "-O2", "-s", "-Wall", f'-DNAME="{name}"', f'-DVERSION="{build}"', "-o", program, HERE / "launcher.c")
+        macros = (f'-DNAME="{name}"', f'-DVERSION="{build}"')
+        run(architecture.tool("gcc"), *COMPILER_OPTIONS, *macros, "-o", program, HERE / "launcher.c")
+        strip(program, architecture)
         needed_libraries(program)
         script = fill("launcher.py", NAME=name, VERSION=build, MODULE=entry_point.removesuffix(":main"))
         with zipfile.ZipFile(program, "a") as archive:
@@ -207,13 +300,26 @@ def add_launchers(tree: Path, build: str) -> None:
     put(tree / "libexec/prune", fill("prune", VERSION=build), 0o755)
 
 
-def build_tree(tree: Path, wheel: Path, lock: Path, version: str) -> tuple[str, list[Component]]:
-    """Assemble the files of the archive. Return the name of the directory in versions/, and the components."""
-    prefix, runtime = tree.with_name("conda"), tree / "versions/new"
-    records = create_python(prefix, lock)
-    packages = copy_python(prefix, wheel, runtime)
-    used = {"bin/python3", *copy_libraries(prefix, runtime)}
-    components = own_components(version) + [conda_component(each) for each in records if used & set(each["files"])]
+def completion_script(wheel: Path, shell: str) -> bytes:
+    """Return the output of ``discovery completion``, from this Python, because the packed one may not run here."""
+    script = f"import sys; sys.path.insert(0, {str(wheel)!r}); from discovery.cli import main; sys.exit(main())"
+    return run(sys.executable, "-I", "-c", script, "completion", shell).encode()
+
+
+def build_tree(tree: Path, release: Release, python: Python, builder: Python) -> tuple[str, list[Component]]:
+    """Assemble the files of the archive. Return the name of the directory in versions/, and the components.
+
+    The archive gets ``python``. ``builder`` runs on this machine, and selects the wheels and compiles the bytecode.
+    """
+    if python.program.name != builder.program.name:
+        sys.exit(f"error: {builder.program.name} cannot build for {python.program.name}; lock the same minor version")
+    runtime = tree / "versions/new"
+    packages = copy_python(python, builder, release.wheel, runtime)
+    used = {"bin/python3", *copy_libraries(python, runtime)}
+    for path in files(runtime):  # many libraries and modules come with the mode of a program
+        path.chmod(0o755 if path == runtime / "bin/python" else 0o644)
+    components = own_components(release.version)
+    components += [conda_component(each) for each in python.records if used & set(each["files"])]
     components += [
         each for each in map(python_component, sorted(packages.glob("*.dist-info"))) if each.origin == "PyPI"
     ]
@@ -221,14 +327,15 @@ def build_tree(tree: Path, wheel: Path, lock: Path, version: str) -> tuple[str, 
     digest = hashlib.sha256()
     for path in files(runtime):
         digest.update(bytes(path.relative_to(runtime)) + path.read_bytes())
-    build = f"{version}-{digest.hexdigest()[:8]}"
+    build = f"{release.version}-{digest.hexdigest()[:8]}"
     runtime = runtime.rename(runtime.with_name(build))
-    run(prefix / "bin/python3", "-I", "-B", HERE / "bytecode.py", runtime)
-    add_launchers(tree, build)
+    run(builder.program, "-I", "-B", HERE / "bytecode.py", runtime)
+    add_launchers(tree, build, python.architecture)
 
     for shell, path in COMPLETIONS.items():
-        put(tree / "share" / path, run(tree / "bin/discovery", "completion", shell).encode())
+        put(tree / "share" / path, completion_script(release.wheel, shell))
     put(tree / "share/man/man1/discovery.1.gz", gzip.compress((ROOT / "docs/discovery.1").read_bytes(), mtime=0))
+    put(tree / "share/doc/discovery/changelog.gz", gzip.compress((ROOT / "CHANGELOG.md").read_bytes(), mtime=0))
     put(tree / "share/doc/discovery/components", component_list(components).encode())
     put(tree / "share/doc/discovery/copyright", license_list(components))
     shutil.copytree(ROOT / "deploy/systemd", tree / "deploy/systemd")
@@ -236,11 +343,27 @@ def build_tree(tree: Path, wheel: Path, lock: Path, version: str) -> tuple[str, 
     return build, components
 
 
-def build_package(tree: Path, build: str, version: str, target: Path) -> None:
+def maintainer() -> str:
+    """Return the package's maintainer, from the variables that dch(1) reads. DEBEMAIL can include the name."""
+    given = os.environ.get("DEBEMAIL") or UNKNOWN_ADDRESS
+    name, address = email.utils.parseaddr(given)
+    if not re.fullmatch(r"[^\s@]+@[^\s@]+", address):
+        sys.exit(f"error: DEBEMAIL must be an email address, not {given!r}")
+    if address == UNKNOWN_ADDRESS:
+        print("warning: the package names no contact; set DEBFULLNAME and DEBEMAIL to publish it", file=sys.stderr)
+    name = os.environ.get("DEBFULLNAME") or name or UNKNOWN_NAME
+    if not re.fullmatch(r"[^<>\n]+", name):
+        sys.exit(f"error: DEBFULLNAME must be a name on one line, without an address, not {name!r}")
+    return f"{name} <{address}>"
+
+
+def build_package(tree: Path, build: str, release: Release, architecture: Architecture, target: Path) -> None:
     """Move the files of the archive into a Debian package."""
-    root, user = tree.with_name("package"), getpass.getuser()
+    root = tree.with_name("package")
     for unit in tree.glob("deploy/systemd/*.service"):
-        put(root / "usr/lib/systemd/system" / unit.name, unit.read_bytes())
+        # Only the package puts the man page where man finds it.
+        documented = unit.read_bytes().replace(b"[Unit]\n", b"[Unit]\nDocumentation=man:discovery(1)\n", 1)
+        put(root / "usr/lib/systemd/system" / unit.name, documented)
     put(root / "usr/lib/systemd/system-preset/90-discovery.preset", fill("debian/discovery.preset"))
     put(root / "usr/lib/sysusers.d/discovery.conf", (tree / "deploy/systemd/discovery.sysusers").read_bytes())
     shutil.rmtree(tree / "deploy")
@@ -250,60 +373,103 @@ def build_package(tree: Path, build: str, version: str, target: Path) -> None:
     (root / "usr/bin").mkdir()
     (root / "usr/bin/discovery").symlink_to("/opt/discovery/bin/discovery")
 
-    maintainer = f"{os.environ.get('DEBFULLNAME') or user} <{os.environ.get('DEBEMAIL') or f'{user}@localhost'}>"
+    fields = {"DEB_VERSION": release.debian_version, "MAINTAINER": release.maintainer}
+    changelog = fill("debian/changelog", **fields, DATE=email.utils.formatdate(localtime=True))
+    put(root / "usr/share/doc/discovery/changelog.Debian.gz", gzip.compress(changelog, mtime=0))
+    put(root / "usr/share/lintian/overrides/discovery", fill("debian/lintian-overrides"))
+
     size_kib = str(sum(path.lstat().st_size for path in root.rglob("*")) // 1024)
-    control = fill("debian/control", DEB_VERSION=version, MAINTAINER=maintainer, SIZE_KIB=size_kib, GLIBC=GLIBC)
+    put(root / "DEBIAN/md5sums", checksums("md5", root, [path for path in files(root) if not path.is_symlink()]))
+    control = fill("debian/control", **fields, ARCHITECTURE=architecture.debian, SIZE_KIB=size_kib, GLIBC=GLIBC)
     put(root / "DEBIAN/control", control)
+    functions = fill("debian/functions").decode().rstrip()
     for script in ("postinst", "prerm", "postrm"):
-        put(root / "DEBIAN" / script, fill(f"debian/{script}", VERSION=build), 0o755)
+        put(root / "DEBIAN" / script, fill(f"debian/{script}", VERSION=build, FUNCTIONS=functions), 0o755)
     run("dpkg-deb", "--root-owner-group", "-Zgzip", "-z6", "--build", root, target)
 
 
-def build_all(directory: Path, lock: Path, revision: str) -> None:
-    """Build the archive and the package, and write COMPONENTS, LICENSES and SHA256SUMS for the whole directory."""
-    if missing := [tool for tool in ("micromamba", "cc", "readelf", "strip", "dpkg-deb") if not shutil.which(tool)]:
-        sys.exit(f"error: cannot build the package without {', '.join(missing)}; see CONTRIBUTING.md")
-    os.umask(0o022)
-    [wheel] = directory.glob(f"{PROJECT['name']}-*.whl")
-    version = wheel.name.split("-")[1]
-    archive = directory / f"discovery-{version}-linux-x86_64.tar.gz"
-    package = directory / f"discovery_{version}-{revision}_amd64.deb"
+def build_bundles(release: Release, python: Python, builder: Python) -> dict[Path, list[Component]]:
+    """Build the archive and the package of one architecture beside the wheel. Return the components of each."""
+    architecture = python.architecture
+    archive = release.wheel.with_name(f"discovery-{release.version}-linux-{architecture.machine}.tar.gz")
+    package = release.wheel.with_name(f"discovery_{release.debian_version}_{architecture.debian}.deb")
     with tempfile.TemporaryDirectory() as temporary:
-        tree = Path(temporary, f"discovery-{version}")
-        build, components = build_tree(tree, wheel, lock, version)
+        tree = Path(temporary, f"discovery-{release.version}")
+        build, components = build_tree(tree, release, python, builder)
         # bin/ comes last, so that unpacking over an installation switches to a version that is complete.
         members = (f"{tree.name}/{name}" for name in ("versions", "share", "deploy", "libexec", "bin"))
         run("tar", "--owner=0", "--group=0", "--sort=name", "-czf", archive, "-C", temporary, *members)
-        build_package(tree, build, f"{version}-{revision}", package)
+        build_package(tree, build, release, architecture, package)
+    return {archive: components, package: components}
 
-    contents = dict.fromkeys(directory.glob(f"{PROJECT['name']}*-*"), components[:1])
-    contents |= dict.fromkeys((wheel, directory / f"{PROJECT['name']}-{version}.tar.gz"), components[:2])
-    contents |= dict.fromkeys((archive, package), components)
+
+def describe_artifacts(release: Release, bundles: dict[Path, list[Component]]) -> None:
+    """Write COMPONENTS, LICENSES and SHA256SUMS for the directory of the wheel."""
+    directory, own = release.wheel.parent, own_components(release.version)
+    contents = dict.fromkeys(directory.glob(f"{PROJECT['name']}*-*"), own[:1])
+    contents |= dict.fromkeys((release.wheel, directory / f"{PROJECT['name']}-{release.version}.tar.gz"), own)
+    contents |= bundles
     sections = [f"{path.name}\n{component_list(parts)}" for path, parts in sorted(contents.items()) if path.exists()]
     put(directory / "COMPONENTS", "\n".join(sections).encode())
-    put(directory / "LICENSES", license_list(components))
+    distinct = dict.fromkeys(component for components in bundles.values() for component in components)
+    put(directory / "LICENSES", license_list(list(distinct)))
     summed = [path for path in files(directory) if path.name != "SHA256SUMS" and not path.name.startswith(".")]
-    sums = (f"{hashlib.sha256(path.read_bytes()).hexdigest()}  {path.name}\n" for path in summed)
-    put(directory / "SHA256SUMS", "".join(sums).encode())
+    put(directory / "SHA256SUMS", checksums("sha256", directory, summed))
+
+
+def build_all(directory: Path, architectures: list[Architecture], native_lock: Path | None, revision: str) -> None:
+    """Build the archive and the package of each architecture, or else of this machine's, and describe them."""
+    native = next((each for each in ARCHITECTURES.values() if each.is_native), None)
+    if native is None:
+        sys.exit(f"error: cannot build the package on {platform.machine()}; build on {' or '.join(ARCHITECTURES)}")
+    architectures = architectures or [native]
+    tools = ["micromamba", "readelf", "dpkg-deb"]
+    tools += [architecture.tool(name) for architecture in architectures for name in ("gcc", "strip")]
+    if missing := [tool for tool in tools if not shutil.which(tool)]:
+        sys.exit(f"error: cannot build the package without {', '.join(missing)}; see CONTRIBUTING.md")
+    os.umask(0o022)
+    [wheel] = directory.glob(f"{PROJECT['name']}-*.whl")
+    release = Release(wheel, revision, maintainer())
+
+    bundles: dict[Path, list[Component]] = {}
+    with tempfile.TemporaryDirectory() as temporary:
+        builder = create_python(Path(temporary, native.debian), native, native_lock or native.python_lock)
+        builder.pip_install("--require-hashes", "-r", ROOT / "requirements/image.txt")  # PySyncObj has no wheel
+        for architecture in architectures:
+            python = builder
+            if not architecture.is_native:
+                python = create_python(Path(temporary, architecture.debian), architecture, architecture.python_lock)
+            bundles |= build_bundles(release, python, builder)
+    describe_artifacts(release, bundles)
+
+
+def print_lock(version: str, architecture: Architecture) -> None:
+    """Print the lock file for the newest release of a minor version of Python."""
+    wanted = f"python={version}.*=*_cp{version.replace('.', '')}"  # not the free-threaded build
+    with tempfile.TemporaryDirectory() as temporary:
+        options = ("--dry-run", "--json", "--platform", architecture.conda, "--prefix", f"{temporary}/conda")
+        plan = json.loads(run(*MICROMAMBA, *options, wanted, "pip"))
+    print("\n".join(lock_lines(plan["actions"]["LINK"])))
 
 
 def main() -> None:
     """Run the command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     commands = parser.add_subparsers(dest="command", required=True)
-    commands.add_parser("lock").add_argument("python")
+    lock = commands.add_parser("lock")
+    lock.add_argument("python")
+    lock.add_argument("architecture", choices=ARCHITECTURES)
     build = commands.add_parser("build")
     build.add_argument("directory", type=Path)
-    build.add_argument("--python-lock", type=Path, default=ROOT / "requirements/conda-python.txt")
+    build.add_argument("--architectures", nargs="*", choices=ARCHITECTURES, default=[], help="default: this machine's")
+    build.add_argument("--python-lock", type=Path, help="another lock file for this machine's architecture")
     build.add_argument("--revision", default=os.environ.get("DEB_REVISION", "1"), help="of the Debian package")
     options = parser.parse_args()
-    if options.command == "build":
-        build_all(options.directory.resolve(), options.python_lock, options.revision)
+    if options.command == "lock":
+        print_lock(options.python, ARCHITECTURES[options.architecture])
         return
-    with tempfile.TemporaryDirectory() as temporary:
-        wanted = f"python={options.python}.*=*_cp{options.python.replace('.', '')}"  # not the free-threaded build
-        plan = json.loads(run(*MICROMAMBA, "--dry-run", "--json", "--prefix", f"{temporary}/conda", wanted, "pip"))
-    print("\n".join(lock_lines(plan["actions"]["LINK"])))
+    architectures = [each for name, each in ARCHITECTURES.items() if name in options.architectures]
+    build_all(options.directory.resolve(), architectures, options.python_lock, options.revision)
 
 
 if __name__ == "__main__":

@@ -32,7 +32,7 @@ from harness.cluster.debian_hosts import (
 )
 from harness.cluster.dns_query import query_dns
 from harness.cluster.nodes import request, running_node
-from harness.cluster.requirements import CLIENTS, require
+from harness.cluster.requirements import CLIENTS, require, require_tool
 from harness.dev.tree import ROOT
 from harness.waiting import eventually
 
@@ -137,16 +137,35 @@ def test_every_artifact_has_a_checksum_and_components_with_licenses() -> None:
     sections = [section.splitlines() for section in (DIST / "COMPONENTS").read_text().split("\n\n")]
     components = {name: {tuple(row.split()[:2]) for row in rows} for name, *rows in sections}
     assert set(components) == set(sums) - {"COMPONENTS", "LICENSES"}
-    assert sorted(Path(name).suffix for name in components) == [".deb", ".gz", ".gz", ".tgz", ".whl", ".whl"]
-    [bundled] = [parts for name, parts in components.items() if name.endswith(".deb")]
-    assert {"python", "openssl", "libffi", "aiohttp", "pysyncobj", "kazoo"} <= {name for name, _ in bundled}
-    assert set(re.findall(r"^={80}\n(\S+) (\S+)\n\n\s*\S", (DIST / "LICENSES").read_text(), re.M)) >= bundled
+    packages = [name for name in components if name.endswith(".deb")]
+    archives = [name for name in components if "-linux-" in name]
+    others = set(components) - {*packages, *archives}
+    assert len(packages) == len(archives) > 0
+    assert sorted(Path(name).suffix for name in others) == [".gz", ".tgz", ".whl", ".whl"]
+
+    licensed = set(re.findall(r"^={80}\n(\S+) (\S+)\n\n\s*\S", (DIST / "LICENSES").read_text(), re.M))
+    for bundle in packages + archives:
+        names = {name for name, _ in components[bundle]}
+        assert names >= {"python", "openssl", "libffi", "aiohttp", "pysyncobj", "kazoo"}
+        assert components[bundle] <= licensed
+
+
+def test_lintian_finds_no_error_or_warning() -> None:
+    """packaging/debian/lintian-overrides has the exceptions, with their reasons."""
+    packages = sorted(DIST.glob("*.deb"))
+    require(bool(packages), "packages: make dist")
+    lintian = [require_tool("lintian", "lintian"), "--no-cfg", "--display-info", "--fail-on", "error,warning"]
+
+    result = subprocess.run([*lintian, *packages], capture_output=True, text=True, check=False)
+
+    print(result.stdout)
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 def test_archive_describes_its_commands_and_routes_as_the_source_does(tmp_path: Path) -> None:
     """Its bytecode lacks most docstrings and annotations."""
     require((DIST / "SHA256SUMS").exists(), "packages: make dist")
-    [archive] = DIST.glob("discovery-*-linux-*.tar.gz")
+    [archive] = DIST.glob("discovery-*-linux-x86_64.tar.gz")
     subprocess.run(["tar", "-xzf", archive, "--strip-components=1", "-C", tmp_path], check=True)
     program = tmp_path / "bin/discovery"
     [python] = tmp_path.glob("versions/*/bin/python")
@@ -259,7 +278,7 @@ def test_refused_upgrade_leaves_every_process_its_files(tmp_path: Path) -> None:
         host.output(REGISTER)
         host.output("systemd-run --unit app --property KillMode=mixed discovery run app --port 80 -- sleep 100000")
         host.output("cd '/etc/my discovery'; cp discovery.toml /root; echo '[invalid' >>discovery.toml")
-        refused = host.shell("apt install --yes /dist/*.deb")
+        refused = host.shell("apt install --yes /dist/*_amd64.deb")
         assert refused.returncode != 0
         assert "dpkg --configure discovery" in refused.stdout + refused.stderr
 
@@ -284,13 +303,71 @@ def test_package_restarts_the_overlay_and_removes_its_rules(tmp_path: Path) -> N
         process, link = "systemctl show --property=MainPID discovery-overlay", "cat /sys/class/net/discovery0/ifindex"
         old_process, old_link = host.output(process), host.output(link)
 
-        host.output("dpkg --install /dist/*.deb")
+        host.output("dpkg --install /dist/*_amd64.deb")
         host.output("systemctl is-active discovery-overlay")
         assert host.output(process) != old_process
         assert host.output(link) == old_link
 
         host.output("apt remove --yes discovery")
         assert "discovery" not in host.output("ip link; nft list tables")
+
+
+class TestPolicyRcD:
+    """An administrator's /usr/sbin/policy-rc.d forbids actions with exit code 101. These tests share a host."""
+
+    @pytest.fixture(scope="class")
+    @staticmethod
+    def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Host]:
+        with booted(tmp_path_factory.mktemp("hosts"), ["n1"], PLAIN) as (host,):
+            follow(host, "install.md", "Install the package", "/previous")
+            host.output("discovery init --systemd --containers --overlay")
+            host.output(REGISTER)
+            # Only the names of these units matter here, so they need no registry to synchronize.
+            idle = "[Service]\nEnvironmentFile=\nExecStart=\nExecStart=sleep 100000\n"
+            host.write("/etc/systemd/system/discovery-sync@.service.d/idle.conf", idle)
+            host.output("systemctl daemon-reload; systemctl start discovery-sync@a discovery-sync@b")
+            yield host
+
+    @staticmethod
+    def processes(host: Host) -> dict[str, str]:
+        """Return what changes when the daemon is upgraded, or when another unit restarts or stops."""
+        pids = {name: host.show("MainPID", f"discovery-{name}") for name in ("overlay", "sync@a", "sync@b")}
+        return pids | {"node": host.output("cat /var/lib/discovery/lock")}
+
+    def test_forbidden_upgrade_leaves_the_processes_and_says_what_to_do(self, host: Host) -> None:
+        host.write("/usr/sbin/policy-rc.d", "#!/bin/sh\nexit 101\n", 0o755)
+        before = self.processes(host)
+
+        printed = host.output("dpkg --install /dist/*_amd64.deb")
+
+        assert self.processes(host) == before
+        assert running_pythons(host) == {"3.13"}
+        assert "Run `discovery upgrade`" in printed
+
+        host.output("discovery upgrade")
+        assert running_pythons(host) == {"3.14"}
+
+    def test_policy_decides_for_each_unit(self, host: Host) -> None:
+        policy = '#!/bin/sh\n[ "$*" != "discovery-sync@a.service restart" ] || exit 101\n'
+        host.write("/usr/sbin/policy-rc.d", policy, 0o755)
+        before = self.processes(host)
+
+        host.output("dpkg-reconfigure discovery")
+
+        replaced = {name for name, pid in self.processes(host).items() if pid != before[name]}
+        assert replaced == {"node", "overlay", "sync@b"}
+
+    def test_forbidden_stop_leaves_the_processes_and_the_overlay(self, host: Host) -> None:
+        host.write("/usr/sbin/policy-rc.d", "#!/bin/sh\nexit 101\n", 0o755)
+        before = self.processes(host)
+
+        printed = host.output("dpkg --purge discovery")
+
+        assert self.processes(host) == before
+        assert "These processes still run" in printed
+        assert "discovery0" in host.output("ip link")
+        assert host.output("find /etc/systemd/system -type l -name 'discovery*'") == ""
+        wait_for([host], "web", [ADDRESS])
 
 
 class TestInstalledPackage:
