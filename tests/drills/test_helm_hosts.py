@@ -82,19 +82,19 @@ class Site:
         assert eventually(self.call_billing, TIMEOUT_S, "a call from the pod") == self.vm.name
 
     def check_kills(self):
-        """Kill each provider and start it again. This shows that changes pass in both directions."""
+        """Kill each provider and call its replacement. This shows that changes pass in both directions."""
         self.check_calls()
         assert self.exported_addresses() == [self.vm.address]
+        assert self.answers("billing") == [self.vm.address]
+        [pod_address] = self.answers("web")
 
         self.vm.output("systemctl kill --signal KILL billing")
-        self.k1.output("kubectl scale deployment web --replicas 0")
         self.k1.output("kubectl delete pod -l app=web --now")
         eventually(lambda: not self.exported_addresses(), TIMEOUT_S, "the endpoint's removal")
         eventually(lambda: not self.answers("billing"), TIMEOUT_S, "the host's removal from DNS")
-        eventually(lambda: not self.answers("web"), TIMEOUT_S, "the pod's removal from DNS")
+        eventually(lambda: pod_address not in self.answers("web"), TIMEOUT_S, "the pod's removal from DNS")
 
         self.start_billing()
-        self.k1.output("kubectl scale deployment web --replicas 1")
         self.check_calls()
 
     def wait_for_status(self):
