@@ -8,7 +8,7 @@ import json
 import shlex
 import textwrap
 from collections.abc import Iterator
-from typing import Final
+from typing import Any, Final
 
 from harness.cluster.debian_hosts import TIMEOUT_S, Host, code_blocks
 from harness.dev.tree import ROOT
@@ -32,7 +32,7 @@ def follow(k1: Host, title: str, page: str = PAGE) -> None:
     run(k1, code_blocks(page, title)[0])
 
 
-def read(k1: Host, kind: str, name: str, namespace: str = "discovery") -> dict:
+def read(k1: Host, kind: str, name: str, namespace: str = "discovery") -> Any:
     return json.loads(k1.output(f"kubectl -n {namespace} get {kind} {name} -o json"))
 
 
@@ -41,7 +41,7 @@ def secret(k1: Host, name: str, key: str = "token") -> str:
 
 
 def published_ca(k1: Host, namespace: str = "discovery") -> str:
-    return read(k1, "configmap", "discovery-ca", namespace)["data"]["ca.pem"]
+    return str(read(k1, "configmap", "discovery-ca", namespace)["data"]["ca.pem"])
 
 
 def start_client(k1: Host) -> None:
