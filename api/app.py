@@ -350,7 +350,7 @@ class App:
             raise NotApplied("the edge has the state of another cluster, or one from before a restore; see its log")
         if call.request.method not in ("GET", "HEAD") and route.name != identity.ROUTE.name and self._is_cut_off():
             raise NotApplied("this node has no leader, and nothing was changed; retry")
-        call.forwarded = await callers.forwarded_caller(call, trusted)
+        call.forwarded = await callers.forwarded_caller(call, trusted, self._callers.uses_balancer(call.request))
         return self._stricter_authorizers.get(headers.get(callers.ANONYMOUS, ""), self.authorizer)
 
     def _is_cut_off(self) -> bool:

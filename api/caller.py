@@ -124,7 +124,7 @@ async def is_from_edge(call: Call, authorizer: Authorizer | None) -> bool:
     return speaks_for(access, call.request.headers.get(AGENT))
 
 
-async def forwarded_caller(call: Call, trusted: bool) -> Caller:
+async def forwarded_caller(call: Call, trusted: bool, uses_balancer: bool) -> Caller:
     """Return the caller of a request that has the :data:`CLIENT` header, on a node.
 
     The client of an edge that is no agent is a remote client of this node, even if that edge runs on this host. If the
@@ -137,8 +137,10 @@ async def forwarded_caller(call: Call, trusted: bool) -> Caller:
     """
     own, name = call.app.agent, call.request.headers.get(AGENT)
     address, place = described_client(call)
+    if name is None and trusted:
+        return Caller(own.name, own.address, address, "remote")
     if name is None:
-        return Caller(own.name, own.address, address if trusted else peer_address(call), "remote")
+        return Caller(own.name, own.address, peer_address(call), "remote", uses_balancer=uses_balancer)
     if not trusted:
         raise missing_permission()
     if not is_label(name):

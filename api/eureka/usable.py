@@ -74,6 +74,8 @@ def _address(stated: Stated, caller: Callable[[], Caller]) -> str | None:
     if stated.is_copy and host_name:
         return host_name
     client = caller()
+    if client.uses_balancer:  # the connection says nothing about the client's host
+        return None
     is_loopback_ip = is_loopback(stated.ip_addr) and not validation.address_rule(stated.ip_addr)
     if is_loopback_ip and is_loopback(client.origin):  # the whole cluster is on one host
         return stated.ip_addr

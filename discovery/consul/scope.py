@@ -36,6 +36,8 @@ from discovery.traffic import placement
 CLUSTER: Final = consul_names.CLUSTER_NODE
 NOWHERE: Final = ""
 """The result of a lookup if the agent has the ID, but the client must not use that entry. No node has this name."""
+EXTERNAL_ORIGIN: Final = "external"
+"""The origin of all clients of the external URL. Their source address may vary, and may be that of another host."""
 
 
 class AgentScope:
@@ -55,7 +57,8 @@ class AgentScope:
         self._own: Final = own
         self._level: Final = level
         self._has_agents: Final = level >= feature_levels.AGENTS
-        self._client: Final = Client(caller.agent, caller.origin, caller.is_local)
+        origin = EXTERNAL_ORIGIN if caller.uses_balancer else caller.origin
+        self._client: Final = Client(caller.agent, origin, caller.is_local)
 
     @property
     def nodes(self) -> tuple[str, ...]:
@@ -64,7 +67,7 @@ class AgentScope:
 
     def of_host(self) -> AgentScope:
         """Return the scope of a client on the agent's own host."""
-        caller = replace(self.caller, address=self.caller.agent_address, place="host")
+        caller = replace(self.caller, address=self.caller.agent_address, place="host", uses_balancer=False)
         return AgentScope(caller, self._own, per_agent=self.node != CLUSTER, level=self._level)
 
     # Lookups
