@@ -739,7 +739,11 @@ def _check_syncs(view: ClusterView) -> Iterator[Finding]:
 def _check_sync_tokens(view: ClusterView) -> Iterator[Finding]:
     """Report the Kubernetes syncs that have stopped. Once their leases have ended, only their tokens remain."""
     listed = {sync["sync"] for sync in view.syncs}
+    kinds = {name.partition("/")[0] for name in listed}
     for token in view.tokens:
+        if token["name"] == sync_tokens.CHART_NAME and kinds.isdisjoint((sync_keys.KUBERNETES, sync_keys.EXPORT)):
+            what = "has a token for the Helm chart's sync, which is not running or cannot connect"
+            yield Finding("advice", "", what, "read the log of its pods; to remove it, upgrade with sync.enabled=false")
         for cluster in sync_tokens.clusters(token["allow"]):
             importer, exporter = f"{sync_keys.KUBERNETES}/{cluster}", f"{sync_keys.EXPORT}/{cluster}"
             if listed.isdisjoint((importer, exporter)):

@@ -62,6 +62,16 @@ def with_quota(used: int, token_used: int = 0) -> ClusterView:
     return view_with(n1=node("n1", quotas=[quota]), n2=node("n2", quotas=[quota]))
 
 
+def test_stopped_sync_of_the_chart_is_reported():
+    token = {"name": "chart-sync", "allow": ["operate:*", "register:key:sync/kubernetes/*"], "expires": None}
+    stopped = msgspec.structs.replace(view_with(), tokens=[token])
+    [finding] = diagnose(stopped)
+    assert "sync.enabled=false" in finding.remedy
+
+    sync = {"sync": "kubernetes/blue", "stale": False, "reason": "", "connected": True}
+    assert diagnose(msgspec.structs.replace(stopped, syncs=[sync])) == []
+
+
 def test_different_external_urls_are_reported():
     [finding] = diagnose(view_with(member("n2", external_url="https://lb.example.com:443")))
     assert "n1 none, n2 https://lb.example.com:443, n3 none" in finding.what
