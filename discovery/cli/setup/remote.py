@@ -88,7 +88,9 @@ def _candidates(token: JoinToken) -> Sequence[str]:
         thread.start()
     for thread in threads:
         thread.join(max(deadline - time.monotonic(), 0))
-    return [*(server for server in members if server in reachable), token.external]
+    preferred = [server for server in members if server in reachable]
+    others = [server for server in members if server not in preferred]  # they may only have been slow
+    return [*preferred, token.external, *others]
 
 
 def to_follow(token: JoinToken, server: str, cluster: Cluster) -> list[str]:

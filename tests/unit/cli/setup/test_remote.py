@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import socket
 import ssl
 import threading
 import time
@@ -12,6 +13,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from discovery.access import join_token
 from discovery.cli.setup import remote
@@ -86,3 +88,17 @@ def test_unverified_server_never_receives_the_secret(
     with server(tmp_path, issuer, address, body) as (token, received), pytest.raises(SetupError, match=message):
         join(token)
     assert received == []
+
+
+def test_slow_member_is_tried_if_the_external_url_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    connect = socket.create_connection
+
+    def time_out_once(*arguments):
+        monkeypatch.setattr(socket, "create_connection", connect)
+        raise TimeoutError
+
+    monkeypatch.setattr(socket, "create_connection", time_out_once)
+    with server(tmp_path, OURS, "127.0.0.1", response(OURS.cert)) as (token, _), socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        external = f"https://127.0.0.1:{closed.getsockname()[1]}"
+        assert join(replace(token, servers=(external, *token.servers), external=external)) == "voter"
