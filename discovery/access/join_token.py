@@ -32,7 +32,7 @@ SOURCES: Final = {
 }
 CHARS_MAX: Final = 8192
 _FORM: Final = re.compile(r"discovery-(node|edge|login)-([A-Za-z0-9_-]*)")
-_POD_URL: Final = re.compile(r"https://[\w-]+-\d+\.[\w-]+\.[\w-]+\.svc[.:]")
+_POD_ADDRESS: Final = re.compile(r"(?:https://)?[\w-]+-\d+\.[\w-]+\.[\w-]+\.svc[.:]")
 _CHECKSUM_BYTES: Final = 4
 _CREATE: Final = "`discovery tokens join` on a node prints one"
 
@@ -68,7 +68,7 @@ class JoinToken(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
     @property
     def is_for_kubernetes(self) -> bool:
         """Whether the nodes run in Kubernetes."""
-        return any(map(is_pod_url, self.servers))
+        return any(map(is_pod_address, self.servers))
 
     @property
     def source(self) -> str:
@@ -81,9 +81,9 @@ class JoinToken(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
         return re.split(r"[~.]", self.secret)[0]
 
 
-def is_pod_url(url: str) -> bool:
-    """Return whether a member's URL has the name of a StatefulSet's pod, which resolves only inside Kubernetes."""
-    return bool(_POD_URL.match(url))
+def is_pod_address(address: str) -> bool:
+    """Return whether a URL or a Raft address names a StatefulSet's pod, and so works only inside Kubernetes."""
+    return bool(_POD_ADDRESS.match(address))
 
 
 def encode(token: JoinToken) -> str:

@@ -9,7 +9,6 @@ terms (eviction brake, feature level) are defined in docs/concepts.md.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any, Final, Literal
@@ -17,7 +16,7 @@ from typing import Any, Final, Literal
 import msgspec
 
 from discovery import conditions
-from discovery.access import host_tokens, trust
+from discovery.access import host_tokens, join_token, trust
 from discovery.client.instance import Instance
 from discovery.conditions import DISK_REMEDY, RENEW_REMEDY, Condition
 from discovery.explain import obstacles
@@ -53,7 +52,6 @@ REPLACE_REMEDY: Final = (
     "run `discovery members remove {id}`, then `discovery join` on its host, or start it with an empty data directory "
     "and run `discovery members add {id} --raft HOST:PORT`"
 )
-_POD_ADDRESS: Final = re.compile(r"([a-z0-9-]+)-\d\.\1-peers\.[a-z0-9-]+\.svc\.")  # as the Helm chart names its nodes
 _POD_REMEDY: Final = (
     "check its pod. If a rollback or scaling has deleted it, undo that, for example with `helm upgrade` and nodes=5. "
     "If its volume is lost, delete its claim and the pod (docs/deploy/kubernetes.md, Replace a lost volume)"
@@ -242,7 +240,7 @@ def _no_reports(node: NodeReport) -> Finding:
 
 
 def _is_pod(member: Mapping[str, Any]) -> bool:
-    return _POD_ADDRESS.match(member.get("raft", "")) is not None
+    return join_token.is_pod_address(member.get("raft", ""))
 
 
 def _rejoin_remedy(member: Mapping[str, Any]) -> str:

@@ -150,7 +150,7 @@ class Rotator:
         assert step.action != "distrust"
         if step.action == "done" and any(report.bundle for report in reports.values()):
             # A pod of the Helm chart has no separate CA file for clients.
-            pods = {member.id for member in self._raft.status().members if join_token.is_pod_url(member.http)}
+            pods = {member.id for member in self._raft.status().members if join_token.is_pod_address(member.http)}
             notes += _left_behind({name: ca for name, ca in agents.items() if name not in pods})
         return Progress(request.replace, step.action, step.waiting or self._blockers(failed), tuple(notes))
 
