@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
 
 import pytest
@@ -96,13 +97,22 @@ def admit(api, resource, namespace):
     return response.json()["spec"]
 
 
-def test_upgrade_with_the_values_of_release_0_9_0_changes_no_object(api, old_chart):
+def without_new_settings(objects):
+    """Drop the settings of the container setup that release 0.9.0 lacks. They restart no pod."""
+    for each in objects:
+        if "settings" in each.get("data", {}):
+            settings = json.loads(each["data"]["settings"])
+            each["data"]["settings"] = {key: settings[key] for key in settings.keys() - {"pods", "restore"}}
+    return objects
+
+
+def test_upgrade_with_the_values_of_release_0_9_0_only_adds_settings(api, old_chart):
     release = Release(api, old_chart, f"--set=clientNamespaces={{{api.namespace()}}}")
-    before = release.objects()
+    before = without_new_settings(release.objects())
     release.upgrade()
-    assert release.objects() == before
+    assert without_new_settings(release.objects()) == before
     release.upgrade(reuse="--reset-then-reuse-values")
-    assert release.objects() == before
+    assert without_new_settings(release.objects()) == before
 
 
 def test_usual_values_can_be_added_to_release_0_9_0(api, old_chart, tmp_path):
@@ -187,3 +197,23 @@ def test_forgotten_token_starts_no_nodes(api):
     admit(api, "deployments", release.namespace)
     with pytest.raises(ValueError, match="would start a new, empty registry"):
         release.upgrade(IMAGE, reuse="--reset-values")
+
+
+def test_restore_is_refused_if_only_the_ca_was_kept(api):
+    namespace = api.namespace()
+    target = (f"--kubeconfig={api.kubeconfig()}", f"--namespace={namespace}")
+    install = ("install", "discovery", str(CHART), IMAGE, QUICK, "--set=restore=true", *target)
+    helm(*install)
+    filled = '--patch={"stringData": {"cluster-ca.pem": "a CA"}}'
+    api.kubectl("patch", "secret/discovery-ca", filled, f"--namespace={namespace}").check_returncode()
+    helm("uninstall", "discovery", *target)
+    with pytest.raises(ValueError, match="would start an empty registry"):
+        helm(*install)
+
+    layout = {"discovery/layout": "nodes=3,tls.enabled=true,clusterDomain=cluster.local"}
+    claim = {
+        "metadata": {"name": "data-discovery-1", "annotations": layout},
+        "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}},
+    }
+    assert api.request("POST", f"/api/v1/namespaces/{namespace}/persistentvolumeclaims", claim).status == 201
+    helm(*install)  # a release with its volumes continues, whatever the value

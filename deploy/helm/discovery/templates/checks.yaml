@@ -90,8 +90,10 @@
 
 {{- /* Without access to the cluster, lookup finds nothing. The API server then refuses to change the StatefulSet. */}}
 {{- $hasNodes := not (include "discovery.syncOnly" .) }}
+{{- $hasVolumes := false }}
 {{- range $ordinal := until 5 }}
 {{- with and $hasNodes (lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (printf "data-%s-%d" $name .)) }}
+{{- $hasVolumes = or $hasVolumes (not .metadata.deletionTimestamp) }}
 {{- $stored := dig "metadata" "annotations" "discovery/layout" (include "discovery.plainLayout" $) . }}
 {{- $fixed := regexReplaceAll "^nodes=[0-9]+," $stored "" }}
 {{- if not (hasSuffix $fixed (include "discovery.layout" $)) }}
@@ -101,5 +103,12 @@
 {{- if and $mayHoldMember (ge $ordinal (int $.Values.nodes)) }}
 {{- fail (printf "nodes=%v would leave the member %s-%d without a pod: set nodes=5, or first remove that member and delete the claim %s (docs/deploy/kubernetes.md, Change the number of nodes)" $.Values.nodes $name $ordinal .metadata.name) }}
 {{- end }}
+{{- end }}
+{{- end }}
+
+{{- /* The nodes wait for a backup only while they lack a CA, and helm uninstall keeps the CA. */}}
+{{- if and .Values.restore .Release.IsInstall (not $hasVolumes) }}
+{{- if (lookup "v1" "Secret" .Release.Namespace (printf "%s-ca" $name)).data }}
+{{- fail (printf "the Secret %s-ca remains from an earlier release, so the nodes would start an empty registry and not wait for the backup: save its cluster-ca.pem, and delete it (docs/deploy/kubernetes-recovery.md)" $name) }}
 {{- end }}
 {{- end }}
