@@ -30,13 +30,17 @@ _KEY: Final = re.compile(r"-----BEGIN ((?:[A-Z]+ )?PRIVATE KEY)-----(?:-?[^-]++)
 _FIELD: Final = re.compile(r"^(zone|datacenter|cert-lifetime|secret|links|former): (\S+)$", re.M)
 
 
+class RotationInProgress(SetupError):
+    """A node has old and new credentials, and neither are sufficient to rebuild the cluster."""
+
+
 def of_node(layout: Layout, config: Config) -> Cluster:
     """Read what a node shares with its cluster. Raises SetupError, InvalidFile, InvalidInput."""
     if not config.tls.ca_key:
         raise SetupError("this host does not have the CA key", "run this on a node")
     for subject, command in (("ca", "certs"), ("secret", "secret")):
         if (layout.tls_dir / f"rotation-{subject}.json").exists():
-            raise SetupError("a rotation is in progress", f"finish it with `discovery {command} rotate` first")
+            raise RotationInProgress("a rotation is in progress", f"finish it with `discovery {command} rotate` first")
     bundle, key, chain = map(user_files.read_pem, (config.tls.ca, config.tls.ca_key, config.tls.cert))
     authority = ca.find_authority(bundle.encode(), key.encode())
     return Cluster(

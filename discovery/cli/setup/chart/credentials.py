@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 from pathlib import Path
@@ -53,7 +54,8 @@ def _revoke(node: Client, names: list[str]) -> None:
 
 
 def publish(node: Client, settings: dict[str, Any], errors: list[str]) -> None:
-    with updating(settings["ca"], errors):
+    # A rotation is routine, and `discovery status` reports one that is unfinished.
+    with updating(settings["ca"], errors), contextlib.suppress(saved_ca.RotationInProgress):
         Field(settings["ca"], CA_FIELD).write(saved_ca.encode(saved_ca.of_node(LAYOUT, load(None, os.environ, {}))))
     for target in settings["bundles"]:
         with updating(target, errors):
