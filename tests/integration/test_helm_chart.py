@@ -286,6 +286,9 @@ def test_chart_without_the_sync_has_no_token_or_role_for_it() -> None:
         ("externalURL=https://lb", "externalURL must be"),
         ("externalURL=http://lb.example.com", "externalURL must be"),
         ("externalURL=https://lb.example.com:70000", "externalURL must be"),
+        ("externalURL=https://192.0.2.300:30850", "externalURL has an invalid address"),
+        ("externalURL=https://192.0.2:30850", "externalURL has an invalid address"),
+        ("externalURL=https://0.0.0.0:30850", "externalURL has an invalid address"),
         ("service.externalTrafficPolicy=Local", "service.externalTrafficPolicy needs"),
         ("service.nodePort=30850", "service.nodePort needs"),
         ("service.type=NodePort,service.loadBalancerSourceRanges={192.0.2.0/24}", "needs service.type=LoadBalancer"),
@@ -299,6 +302,21 @@ def test_chart_without_the_sync_has_no_token_or_role_for_it() -> None:
 def test_mistake_is_rejected(value: str, message: str) -> None:
     with pytest.raises(ValueError, match=message):
         render(value)
+
+
+@pytest.mark.parametrize(
+    ("values", "warns"),
+    [
+        ("service.type=NodePort,service.nodePort=30850,externalURL=https://192.0.2.1:30850/", False),
+        ("service.type=NodePort,service.nodePort=30850,externalURL=https://192.0.2.1:8500", True),
+        ("service.type=LoadBalancer,externalURL=https://lb.example.com:8500", False),
+        ("service.type=LoadBalancer,externalURL=https://lb.example.com", True),
+        ("externalURL=https://192.0.2.1:8500", True),
+    ],
+)
+def test_notes_warn_if_the_service_lacks_the_external_port(values: str, warns: bool) -> None:
+    notes = helm("install", "discovery", str(CHART), "--dry-run=client", f"--set=image.repository=example/a,{values}")
+    assert ("WARNING: externalURL" in notes) == warns
 
 
 def test_restore_changes_only_the_settings_of_setup() -> None:

@@ -55,6 +55,13 @@
 {{- if or (not (regexMatch $form (lower .))) (gt $port 65535) }}
 {{- fail (printf "externalURL must be %s://HOST:PORT without a path, where HOST is an IP address or a name with a dot" $scheme) }}
 {{- end }}
+{{- $host := (urlParse .).hostname }}
+{{- $octet := "(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])" }}
+{{- $isIPv4 := regexMatch (printf "^%s(\\.%s){3}$" $octet $octet) $host }}
+{{- $isMistyped := and (regexMatch "^[0-9.]+$" $host) (not $isIPv4) }}
+{{- if or $isMistyped (has $host (list "0.0.0.0" "::")) }}
+{{- fail (printf "externalURL has an invalid address, %s; use that of a worker or a load balancer" $host) }}
+{{- end }}
 {{- end }}
 {{- if and $service.loadBalancerSourceRanges (ne (toString $service.type) "LoadBalancer") }}
 {{- fail "service.loadBalancerSourceRanges needs service.type=LoadBalancer, because it restricts no other type" }}
