@@ -41,6 +41,10 @@ def test_existing_secret_is_mounted():
     assert "Secret/discovery-sync-login" not in objects
 
 
+def test_token_may_be_emptied_in_favor_of_a_secret():
+    assert render("sync.token=", "sync.tokenSecret=mine") == render("sync.tokenSecret=mine")
+
+
 def test_service_monitor_scrapes_only_the_sync():
     objects = render(TOKEN, "serviceMonitor.enabled=true")
     assert [each["port"] for each in objects["ServiceMonitor/discovery"]["spec"]["endpoints"]] == ["sync"]
@@ -50,6 +54,8 @@ def test_service_monitor_scrapes_only_the_sync():
 @pytest.mark.parametrize(
     ("values", "message"),
     [
+        ("sync.token=", "sync.token is empty"),
+        ("sync.tokenSecret=", "sync.tokenSecret is empty"),
         ("sync.token=discovery-edge-hidden", "not a login token"),
         ("sync.tokenSecret=discovery-login-Whidden", "must be the name of a Secret"),
         (f"{TOKEN},sync.tokenSecret=mine", "exclude each other"),

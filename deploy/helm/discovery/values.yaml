@@ -76,8 +76,8 @@ sync:
   enabled: true
   cluster: kubernetes # must be unique among the clusters that share a registry
   # With one of these two, the release runs only the sync, for nodes outside this cluster.
-  token: "" # from `discovery tokens kubernetes` on a node
-  tokenSecret: "" # the name of your own Secret, with that token in the key "token"
+  token: null # from `discovery tokens kubernetes` on a node
+  tokenSecret: null # the name of your own Secret, with that token in the key "token"
   export: [] # existing namespaces to which it also writes the registry's services
   args: [] # further options, such as --namespace=shop
   resources:

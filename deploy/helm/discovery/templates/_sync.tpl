@@ -41,6 +41,14 @@
 
 {{- else if lookup "v1" "Secret" .Release.Namespace (printf "%s-sync-state" $name) }}
 {{- fail "this release runs only the sync, and would start a new, empty registry without sync.token or sync.tokenSecret: pass --reset-then-reuse-values, or uninstall it first" }}
+
+{{- else }}
+{{- /* Both are null by default. An empty string usually comes from an empty file or an unset variable. */}}
+{{- range list "token" "tokenSecret" }}
+{{- if kindIs "string" (index $sync .) }}
+{{- fail (printf "sync.%s is empty: check the file or variable that it comes from. To run the nodes in Kubernetes, leave it out or set it to null" .) }}
+{{- end }}
+{{- end }}
 {{- end }}
 {{- end }}
 
