@@ -729,9 +729,13 @@ def _check_calls(view: ClusterView) -> Iterator[Finding]:
 def _check_syncs(view: ClusterView) -> Iterator[Finding]:
     """Report failing syncs as advice, because the cluster itself works."""
     for sync in view.syncs:
-        if sync["stale"] or sync["reason"] or not sync["connected"]:
+        if sync["stale"] or sync["reason"]:
             what = f"has a failing sync, {sync['sync']}: {sync['reason'] or 'it does not reach its source'}"
             yield Finding("advice", "", what, "run `discovery sync status`")
+        elif not sync["connected"]:
+            what = f"has a sync, {sync['sync']}, that is starting, has stopped or cannot connect"
+            remedy = "start it. If it runs, its log names the cause, such as a missing route or a revoked token"
+            yield Finding("advice", "", what, remedy)
 
 
 def _check_sync_tokens(view: ClusterView) -> Iterator[Finding]:

@@ -351,7 +351,8 @@ def _no_instances(facts: Facts, guess: str) -> Finding:
         "expired": (
             "expired without a heartbeat",
             "Keep it registered with discovery run or discovery heartbeat. "
-            "If it cannot send heartbeats, register it with --ttl none --check-tcp PORT.",
+            "If it cannot send heartbeats, register it with --ttl none --check-tcp PORT. "
+            "If a sync mirrored it, start that sync or read its log.",
         ),
         "check_failed": ("was removed by a failing check", "Fix the service and register it again."),
         "container_died": ("was removed when its container stopped", "Start the container."),

@@ -266,6 +266,7 @@ def test_selected_instance_beyond_the_first_page_is_listed(server: Node, monkeyp
 def test_eviction_is_explained(server: Node) -> None:
     server.register("brief", "b", "10.0.2.7", ttl=1)
     eventually(lambda: errors(explain(server, "brief")) == ["all_removed"], what="the eviction")
+    assert "If a sync mirrored it" in str(explain(server, "brief"))
     assert [(event["id"], event["kind"]) for event in explain(server, "brief")["removals"]] == [("b", "expired")]
 
 

@@ -184,7 +184,8 @@ def _log_in(token: JoinToken, cluster: str, path: Path) -> None:
         login.log_in(token, path)
     except SetupError as error:
         hint = (
-            "check that the sync can reach the nodes' HTTP port. For a new token, run `discovery tokens rotate "
+            "check that the sync can reach the nodes' HTTP port, and that the nodes have a route back to it. "
+            "For a new token, run `discovery tokens rotate "
             f"{token.name} --login` on a node, or `discovery tokens kubernetes {cluster}` if it was revoked or expired"
         )
         raise SetupError(str(error), hint) from error

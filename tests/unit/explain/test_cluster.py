@@ -72,6 +72,16 @@ def test_stopped_sync_of_the_chart_is_reported():
     assert diagnose(msgspec.structs.replace(stopped, syncs=[sync])) == []
 
 
+def test_disconnected_sync_is_not_blamed_on_its_source():
+    sync = {"sync": "kubernetes/blue", "stale": False, "reason": "", "connected": 0}
+    [finding] = diagnose(msgspec.structs.replace(view_with(), syncs=[sync]))
+    assert "source" not in finding.what
+    assert "token" in finding.remedy
+
+    [finding] = diagnose(msgspec.structs.replace(view_with(), syncs=[sync | {"stale": True}]))
+    assert "does not reach its source" in finding.what
+
+
 def test_different_external_urls_are_reported():
     [finding] = diagnose(view_with(member("n2", external_url="https://lb.example.com:443")))
     assert "n1 none, n2 https://lb.example.com:443, n3 none" in finding.what
