@@ -163,8 +163,8 @@ def test_status_reports_a_sync_that_does_not_run(node, sync):
 def test_printed_command_renders_the_sync(node):
     options = ("--export=shop,2024", "--namespace=shop,web", "--image=example:5000/discovery:1")
     words = shlex.split(node.output("tokens", "kubernetes", "7", *options))
-    assert words[:4] == ["helm", "install", "discovery", "deploy/helm/discovery"]
-    objects = yaml.safe_load_all(helm("template", "discovery", str(CHART), *words[4:]))
+    assert words[:5] == ["helm", "upgrade", "--install", "discovery", "deploy/helm/discovery"]
+    objects = yaml.safe_load_all(helm("template", "discovery", str(CHART), *words[5:]))
     [deployment] = [each for each in objects if each["kind"] == "Deployment"]
     [container] = deployment["spec"]["template"]["spec"]["containers"]
     assert container["image"] == "example:5000/discovery:1"

@@ -1,4 +1,4 @@
-"""The ``helm install`` command that runs only the sync. No I/O."""
+"""The Helm command that runs only the sync. No I/O."""
 
 from __future__ import annotations
 
@@ -9,7 +9,10 @@ from typing import Final
 
 import click
 
-_INSTALL: Final = "helm install discovery deploy/helm/discovery --namespace discovery --create-namespace --wait"
+# A failed `helm install` keeps the name of its release, so it cannot be repeated.
+_INSTALL: Final = (
+    "helm upgrade --install discovery deploy/helm/discovery --namespace discovery --create-namespace --wait"
+)
 _IMAGE: Final = re.compile(r"(?P<repository>(?:[\w.:-]+/)*[\w.-]+)(?::(?P<tag>[\w.-]+(?:@\w+:\w+)?))?", re.ASCII)
 
 
