@@ -42,6 +42,7 @@ VOTERS_RECOMMENDED_MAX: Final = 5
 SUMMARY_NO_LEADER: Final = "BROKEN: writes fail, leases do not expire, and DNS serves the last known state"
 SUMMARY_PARTITIONED: Final = "BROKEN as seen from this host, which cannot reach most nodes"
 SUMMARY_CUT_OFF: Final = "BROKEN as seen from this host, whose edge is cut off"
+SUMMARY_LEADERLESS_NODES: Final = "BROKEN as seen from this host, which reaches only nodes without a leader"
 RECOVER_REMEDY: Final = (
     "If a majority is lost permanently, stop all survivors, run `discovery recover --data-dir DIR` on the one with the "
     "highest revision only, start it, and add the others again with empty data directories. In Kubernetes, keep that "
@@ -190,6 +191,15 @@ class ClusterView(msgspec.Struct, frozen=True):
         return None
 
     @property
+    def leaderless_members(self) -> list[str]:
+        """The members that respond and have data, if no node knows a leader."""
+        if self.has_leader:
+            return []
+        members = {member["id"] for member in self.members}
+        current = (node for node in self.reachable if node.id in members and not node.removed)
+        return [node.id for node in current if node.cluster.get("history")]
+
+    @property
     def half_reachable(self) -> bool:
         """Whether at least half of the nodes responded, so that the others cannot form a quorum."""
         return len(self.reachable) * 2 >= len(self.nodes)
@@ -223,7 +233,7 @@ def summarize(view: ClusterView, findings: Sequence[Finding]) -> str:
     if view.has_leader:
         state = "running, but needs attention"
     elif view.cut_off_edge:
-        state = SUMMARY_CUT_OFF
+        state = SUMMARY_LEADERLESS_NODES if view.leaderless_members else SUMMARY_CUT_OFF
     else:
         state = SUMMARY_NO_LEADER if view.half_reachable else SUMMARY_PARTITIONED
     return f"{state}: {_plural(len(problems), 'problem')}"
@@ -285,6 +295,12 @@ def _not_bootstrapped(view: ClusterView) -> Finding:
 
 def _cut_off(edge: NodeReport, view: ClusterView) -> Finding:
     what = f"has had {dict(edge.readiness_failures).get('leader', 'a slow link')}, and serves its last known state"
+    if leaderless := view.leaderless_members:
+        remedy = (
+            f"run `discovery status` on {leaderless[0]}, which responds but has no leader. "
+            "The edge reconnects by itself when the nodes have one"
+        )
+        return Finding("problem", edge.id, what, remedy)
     if refusing := [node.id for node in view.reachable if node.error_status == 401]:
         what += f"; {', '.join(refusing)} refuse{'s' * (len(refusing) == 1)} this host's token"
     remedy = (
@@ -523,10 +539,13 @@ def _expiry_text(remaining_s: float) -> str:
 
 
 def _check_access(view: ClusterView) -> Iterator[Finding]:
+    pods = {member["id"] for member in view.members if _is_pod(member)}
     for node in view.reachable:
         if node.error_status:
             what = f"denied access (HTTP {node.error_status}), so its certificates, disk and DNS were not checked"
             remedy = "pass --token-file with a cluster token that may read; operator-token works only on its own node"
+            if node.id in pods:
+                remedy += ". The chart keeps one in a Secret (docs/deploy/kubernetes.md, Connect as the operator)"
             yield Finding("advice", node.id, what, remedy)
 
 
@@ -538,7 +557,11 @@ def _check_conditions(view: ClusterView) -> Iterator[Finding]:
         if "conditions" in node.cluster:  # only the nodes know that a host has a duplicate
             known = [condition for condition in known if condition.name == "duplicate_id"]
         by_host[node.id] = known + _conditions_of(node)
-    return (_finding(host, condition) for host, raised in by_host.items() for condition in raised)
+    is_silence_explained = bool(view.empty_members) and not view.has_leader  # the lost hosts are the silent ones
+    for host, raised in by_host.items():
+        for condition in raised:
+            if not (condition.name == "silent_hosts" and is_silence_explained):
+                yield _finding(host, condition)
 
 
 def _conditions_of_agent(agent: Mapping[str, Any]) -> list[Condition]:

@@ -400,3 +400,28 @@ def test_pod_that_is_down_gets_the_remedy_for_kubernetes():
     [remedy] = [finding.remedy for finding in findings if finding.node == "n3"]
     assert "nodes=5" in remedy
     assert "discovery join" not in remedy
+
+
+def test_edge_that_reaches_a_node_without_a_leader_is_not_told_to_join_again():
+    edge = node("w1", {"leader": None}, readiness_failures=(("leader", "no contact with a node for 9 s"),))
+    members = [member("n1"), member("n2", alive=False), member("n3", alive=False)]
+    nodes = [node("n1", {"leader": None}), NodeReport("n2", error="timed out"), GONE, edge]
+    view = ClusterView({**edge.cluster, "members": members}, nodes)
+    [finding] = diagnose(view)
+    assert "`discovery status` on n1" in finding.remedy
+    assert "tokens join" not in finding.remedy
+    assert "cut off" not in summarize(view, [finding])
+
+
+def test_pod_that_denies_access_names_the_secret_with_a_token():
+    [finding] = diagnose(view_with(member("n3", raft=POD_RAFT), n3=NodeReport("n3", error_status=401)))
+    assert "Secret" in finding.remedy
+
+
+def test_network_is_not_blamed_for_a_majority_that_has_lost_its_data():
+    silent = {"name": "silent_hosts", "what": "doubts its own network", "remedy": "check its network"}
+    survivor = node("n1", {"leader": None, "conditions": [silent]})
+    lost = [member(id, alive=False, empty=True) for id in ("n2", "n3")]
+    reports = {id: NodeReport(id, error_status=401) for id in ("n2", "n3")}
+    findings = diagnose(view_with(*lost, cluster={"leader": None}, n1=survivor, **reports))
+    assert [finding.node for finding in findings] == ["", "n2", "n3"]
