@@ -276,6 +276,12 @@ def decide(
     return Decision(groups, tuple(steps))
 
 
+def can_hide(suspects: int, others: int, min_healthy_ppm: int) -> bool:
+    """Return whether a group hides its suspects, for a consumer that knows neither weights nor priorities."""
+    counts = {Profile((), 0, 0, is_suspect=True): suspects, Profile((), 0, 0): others}
+    return not _obstacle(counts, min_healthy_ppm)
+
+
 def _has_tag(profiles: Iterable[Profile], tag: str, priority: int) -> bool:
     return any(key.priority == priority and tag in key.tags for key in profiles)
 

@@ -22,11 +22,12 @@ from harness.cluster.hosts import NETWORK, Hosts, hosts, in_namespace
 from harness.cluster.nodes import HOST, running_cluster
 from harness.cluster.requirements import require_root, require_tool
 from harness.cluster.secured import secured_cluster
+from harness.cluster.setup_hosts import join_commands, machines
 from harness.kubernetes.apiserver import ApiServer, running_api_server
 from harness.kubernetes.export import account_kubeconfig, allow_export, running_kube_proxy, running_traefik
 from harness.kubernetes.pki import ClusterCa
 from harness.kubernetes.sync import WAIT_S, SyncProcess
-from harness.waiting import eventually
+from harness.waiting import eventually, throughout
 
 pytestmark = [pytest.mark.system, pytest.mark.long]
 
@@ -44,8 +45,11 @@ def backend(network: Hosts, number: int) -> Iterator[dict[str, object]]:
         def handle(self) -> None:
             self.request.sendall(str(number).encode())
 
+    class Server(socketserver.TCPServer):
+        allow_reuse_address = True
+
     with in_namespace(network.names[number]):
-        server = socketserver.TCPServer((network.address(number), 8080 + number), Handler)
+        server = Server((network.address(number), 8080 + number), Handler)
     with server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         try:
@@ -117,6 +121,50 @@ def test_traffic_follows_registrations_drains_and_expiry(tmp_path: Path, print_r
     for event, values in latencies.items():
         print_result(f"{event} to traffic: median {statistics.median(values):.2f} s, maximum {max(values):.2f} s")
     assert max(map(max, latencies.values())) < LATENCY_S_MAX
+
+
+@pytest.mark.timeout(600)
+def test_traffic_avoids_a_suspect_instance_unless_min_healthy_needs_it(tmp_path):
+    """The instances are permanent, so only a mark can take one out."""
+    require_tool("nft", "nftables")
+    with contextlib.ExitStack() as stack:
+        worker, node, edge = stack.enter_context(machines(tmp_path, ["worker", "n1", "w1"]))
+        network = worker.network
+        edge.output(join_commands(node.output("discovery init"))[1])
+        stack.enter_context(network.inside())
+        api = stack.enter_context(running_api_server(tmp_path / "kubernetes", host=f"{NETWORK}.254"))
+        stack.enter_context(running_kube_proxy(api, network, worker.number))
+        allow_export(api, api.namespace("shop"))
+        login = tmp_path / "login"
+        login.write_text(node.output("discovery tokens kubernetes --namespace shop --export shop"))
+        options = ("--kubeconfig", str(account_kubeconfig(api)), "--login-file", str(login))
+        sync = SyncProcess(tmp_path / "sync.log", *options, "--export", "shop", "--no-import")
+        stack.callback(sync.kill)
+
+        token = node.output("discovery tokens create web --allow register:shop/web").strip()
+        stack.enter_context(backend(network, node.number))
+        for host in (node, edge):
+            port = 8080 + host.number
+            host.output(f"DISCOVERY_TOKEN={token} discovery register shop/web --port http={port} --ttl none")
+        [service] = eventually(lambda: api.items("services", "shop"), WAIT_S, "the Service")
+        address = service["spec"]["clusterIP"], service["spec"]["ports"][0]["port"]
+
+        def wait_for(*numbers):
+            eventually(lambda: served_by(network, address) == set(numbers), WAIT_S, f"traffic to {numbers}")
+
+        def readiness():
+            return [item["endpoints"][0]["conditions"]["ready"] for item in api.items("endpointslices", "shop")]
+
+        with backend(network, edge.number):
+            wait_for(node.number, edge.number)
+            throughout(lambda: readiness() == [True, True], 2, "the open ports")
+        wait_for(node.number)
+
+        with backend(network, edge.number):
+            wait_for(node.number, edge.number)
+            node.output("discovery service set system/defaults --min-healthy 0.75")
+        eventually(lambda: "suspect" in node.output("discovery instances shop/web"), WAIT_S, "the mark")
+        throughout(lambda: readiness() == [True, True], 3, "both endpoints")
 
 
 @contextlib.contextmanager

@@ -20,6 +20,7 @@ from discovery.client.login import Login
 from discovery.client.problem import format_problem
 from discovery.client.protocol import Response, Unreachable, path, with_query
 from discovery.client.servers import to_list
+from discovery.client.service_state import parse_default_min_healthy
 from discovery.retry.server_list import ServerList
 from discovery.security import client_tls
 from discovery.sync.engine.model import SourceUnavailable
@@ -163,6 +164,13 @@ class Remote:
         response = self._strong_read(client, server, path("namespaces", namespace, "services"), {"limit": 1})
         with parsing(server.url):
             return int(response.headers["x-registry-index"])
+
+    def default_min_healthy_ppm(self, url: str, namespace: str, service: str) -> int:
+        """Return the cluster's default, which comes with any list that has suspects. Raises SourceUnavailable."""
+        target = path("namespaces", namespace, "services", service, "instances")
+        with self.client(url) as client:
+            response = self._get(client, with_query(target, {"limit": 1, "consistency": "strong"}))
+        return parse_default_min_healthy(response.headers)
 
     def _strong_read(self, client: Client, server: Server, target: str, query: Mapping[str, object]) -> Response:
         response = self._get(client, with_query(target, {**query, "consistency": "strong"}))

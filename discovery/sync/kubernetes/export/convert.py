@@ -10,8 +10,8 @@ import hashlib
 import ipaddress
 import itertools
 import re
-from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from discovery import limits, model
@@ -19,6 +19,7 @@ from discovery.access import mesh
 from discovery.reserved_keys import consul_names
 from discovery.sync.engine.model import CLUSTER_META_KEY, Body
 from discovery.sync.kubernetes.objects import Resource
+from discovery.traffic import selection
 
 DUAL_STACK: Final = "PreferDualStack"
 """The policy that gives a Service a cluster IP of each family that the cluster has."""
@@ -56,6 +57,7 @@ class Instance(NamedTuple):
     tags: frozenset[str] = frozenset()
     notes: tuple[str, ...] = ()
     spelling: str = ""
+    is_suspect: bool = False
 
 
 class ExportedSettings(NamedTuple):
@@ -63,6 +65,15 @@ class ExportedSettings(NamedTuple):
 
     type: str = "headless"
     split: tuple[tuple[str, int], ...] = ()
+    min_healthy_ppm: int | None = None  # None stands for the cluster's default
+
+
+class _Offer(NamedTuple):
+    """One port at one address of an instance."""
+
+    address: str
+    port: Port
+    status: str
 
 
 class Wanted(NamedTuple):
@@ -76,9 +87,10 @@ class Wanted(NamedTuple):
 
 def settings(view: Mapping[str, Any]) -> ExportedSettings:
     """Convert the settings of a service from the API."""
-    return ExportedSettings(
-        view["type"], tuple((tag, round(share * 100)) for tag, share in view.get("split", {}).items())
-    )
+    split = tuple((tag, round(share * 100)) for tag, share in view.get("split", {}).items())
+    min_healthy = view.get("min_healthy")
+    min_healthy_ppm = None if min_healthy is None else round(min_healthy * selection.KEEP_ALL_PPM)
+    return ExportedSettings(view["type"], split, min_healthy_ppm)
 
 
 def instance(view: Mapping[str, Any]) -> Instance | None:
@@ -99,7 +111,7 @@ def instance(view: Mapping[str, Any]) -> Instance | None:
     usable = tuple(addresses.values()) if ports else ()
     origin = view.get("mirror") or view.get("consul") or {}
     spelling = origin.get("name") or view["meta"].get(consul_names.SPELLING_META, "")
-    return Instance(usable, ports, view["status"], frozenset(view["tags"]), tuple(notes), spelling)
+    return Instance(usable, ports, view["status"], frozenset(view["tags"]), tuple(notes), spelling, "suspect" in view)
 
 
 def _with_protocol(ports: Sequence[Mapping[str, Any]], protocol: str) -> Sequence[Mapping[str, Any]]:
@@ -215,11 +227,11 @@ def objects(
         routes: the cluster's resource for a split.
         is_legacy: yield the slices of 0.9.0, instead of one of any size for each port.
     """
-    yield from _service(name, instances, ports, is_legacy)
+    yield from _service(name, settings, instances, ports, is_legacy)
     weights = {}
     for tag, share in settings.split:
         tagged = [instance for instance in instances if tag in instance.tags]
-        yield from _service(derived_name(name, tag), tagged, ports, is_legacy)
+        yield from _service(derived_name(name, tag), settings, tagged, ports, is_legacy)
         if share and any(instance.status == "ready" for instance in tagged):
             weights[derived_name(name, tag)] = share, {p.name for i in tagged if i.status == "ready" for p in i.ports}
     if routes == "trafficsplits" and weights:
@@ -242,7 +254,9 @@ def _http_route(name: str, port: Port, shares: Mapping[str, int]) -> Wanted:
     return Wanted("httproutes", derived_name(name, port.name), {"spec": spec}, (name, *shares))
 
 
-def _service(name: str, instances: Sequence[Instance], ports: Sequence[Port], is_legacy: bool) -> Iterator[Wanted]:
+def _service(
+    name: str, settings: ExportedSettings, instances: Sequence[Instance], ports: Sequence[Port], is_legacy: bool
+) -> Iterator[Wanted]:
     spec: Body = {
         "type": "ClusterIP",
         "ports": [{**_port(port), "targetPort": port.number} for port in ports],
@@ -258,7 +272,8 @@ def _service(name: str, instances: Sequence[Instance], ports: Sequence[Port], is
     if is_legacy:
         yield from _legacy_slices(name, instances)
     else:
-        for (address_type, port), statuses in sorted(_statuses(instances, ports).items()):
+        offers = _offers(instances, ports, settings.min_healthy_ppm or 0)
+        for (address_type, port), statuses in sorted(_statuses(offers).items()):
             yield _slice(name, address_type, [port], statuses)
 
 
@@ -272,7 +287,7 @@ def _slice(name: str, address_type: str, ports: Sequence[Port], statuses: Mappin
 def _legacy_slices(name: str, instances: Sequence[Instance]) -> Iterator[Wanted]:
     """Yield slices that have all ports of their instances. A replica of 0.9.0 reverts any difference from its own."""
     groups: dict[tuple[str, tuple[Port, ...]], dict[str, str]] = {}
-    for instance in _best_first(instances):
+    for instance in sorted(instances, key=_status_rank):
         for address in instance.addresses:
             groups.setdefault((family(address), instance.ports), {}).setdefault(address, instance.status)
     for (address_type, ports), statuses in sorted(groups.items()):
@@ -290,27 +305,45 @@ def _halve(addresses: Sequence[str], part: str = "") -> Iterator[tuple[str, Sequ
         yield part, addresses
 
 
-def _best_first(instances: Sequence[Instance]) -> list[Instance]:
-    return sorted(instances, key=lambda instance: _STATUS_ORDER.index(instance.status))
+def _status_rank(item: Instance | _Offer) -> int:
+    return _STATUS_ORDER.index(item.status)
 
 
-def _statuses(instances: Sequence[Instance], ports: Sequence[Port]) -> dict[tuple[str, Port], dict[str, str]]:
-    """Return the best status of each address, by family and port. Only the names in ``ports`` count.
+def _offers(instances: Sequence[Instance], ports: Sequence[Port], min_healthy_ppm: int) -> Iterator[_Offer]:
+    """Yield the ports with a name in ``ports``. A suspect is not ready where the selection rule would hide it."""
+    exported = {port.name for port in ports}
+    # kube-proxy chooses among the endpoints with one family and port name, so only those can replace each other.
+    pools: dict[tuple[str, str], list[tuple[_Offer, bool]]] = defaultdict(list)
+    for instance in instances:
+        for address, port in itertools.product(instance.addresses, instance.ports):
+            if port.name in exported:
+                offer = _Offer(address, port, instance.status)
+                pools[family(address), port.name].append((offer, instance.is_suspect))
+
+    for pool in pools.values():
+        ready = Counter(is_suspect for offer, is_suspect in pool if offer.status == "ready")
+        hides_suspects = selection.can_hide(ready[True], ready[False], min_healthy_ppm)
+        for offer, is_suspect in pool:
+            if hides_suspects and is_suspect and offer.status == "ready":
+                yield offer._replace(status="not_ready")
+            else:
+                yield offer
+
+
+def _statuses(offers: Iterable[_Offer]) -> dict[tuple[str, Port], dict[str, str]]:
+    """Return the best status of each address, by family and port.
 
     Istio keeps one endpoint per address and port name, whatever its health. An unready one is therefore left out if
     there is a ready one.
     """
-    exported = {port.name for port in ports}
     ready: set[tuple[str, str]] = set()
     groups: dict[tuple[str, Port], dict[str, str]] = {}
-    for instance in _best_first(instances):
-        for address, port in itertools.product(instance.addresses, instance.ports):
-            if instance.status == "ready":
-                ready.add((address, port.name))
-            elif (address, port.name) in ready:
-                continue
-            if port.name in exported:
-                groups.setdefault((family(address), port), {}).setdefault(address, instance.status)
+    for address, port, status in sorted(offers, key=_status_rank):
+        if status == "ready":
+            ready.add((address, port.name))
+        elif (address, port.name) in ready:
+            continue
+        groups.setdefault((family(address), port), {}).setdefault(address, status)
     return groups
 
 

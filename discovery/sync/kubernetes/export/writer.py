@@ -41,6 +41,7 @@ from discovery.sync.kubernetes.export.plan import FAMILY_REMEDY, Plan, Ref, Targ
 from discovery.sync.kubernetes.objects import CUSTOM_RESOURCES, KINDS, Resource
 from discovery.sync.kubernetes.reflector import Reflector
 from discovery.sync.kubernetes.transport import ApiConfig, ApiServerError
+from discovery.traffic import selection
 
 logger: Final = logging.getLogger(__name__)
 
@@ -220,11 +221,20 @@ class Exporter:
 
     def _plan(self, name: str, owned: dict[Ref, Body]) -> Plan:
         settings, instances = self._services.get(name)
+        if settings.min_healthy_ppm is None and any(instance.is_suspect for instance in instances):
+            settings = settings._replace(min_healthy_ppm=self._default_min_healthy_ppm(name))
         result = plan(name, settings, instances, owned, self._objects.find, self._target._replace(now=time.time()))
         if settings.split and instances and self._target.routes is None and self._target.unknown:
             result.problems += filter(None, [self._list_error(self._target.unknown[0])])
         _assign(self.exported, name, sum(bool(i.addresses) for i in instances), ("services", name) in owned)
         return result
+
+    def _default_min_healthy_ppm(self, name: str) -> int:
+        """Read the default each time. No watch reports it, and replicas that disagreed would undo each other."""
+        try:
+            return self._remote.default_min_healthy_ppm(self._follower.url, self.namespace, name)
+        except SourceUnavailable:
+            return selection.KEEP_ALL_PPM  # as on a stale server, marks then have no effect
 
     def _apply(self, name: str, result: Plan, owned: dict[Ref, Body], context: TaskContext) -> None:
         """Send the writes of a plan, and add their failures to its problems."""

@@ -123,6 +123,38 @@ def k8s() -> Kubernetes:
     return Kubernetes()
 
 
+def test_suspect_is_unready_while_another_instance_can_take_its_calls(k8s):
+    k8s.export("web", [view("10.0.0.1", suspect="host"), view("10.0.0.2", ports="http=9090")])
+    assert k8s.endpoints() == [("10.0.0.1", False), ("10.0.0.2", True)]
+
+
+@pytest.mark.parametrize(
+    "other",
+    [
+        view("10.0.0.2", suspect="port"),
+        view("10.0.0.2", status="draining"),
+        view("10.0.0.2", ports="admin=9090"),
+        view("fd00::2"),
+    ],
+)
+def test_suspect_stays_ready_if_no_instance_can_take_its_calls(k8s, other):
+    k8s.export("web", [view("10.0.0.1", suspect="host"), other])
+    assert ("10.0.0.1", True) in k8s.endpoints()
+
+
+def test_suspect_stays_ready_if_min_healthy_needs_it(k8s):
+    settings = convert.settings({"type": "headless", "min_healthy": 0.75})
+    k8s.export("web", [view("10.0.0.1", suspect="host"), view("10.0.0.2")], settings)
+    assert k8s.endpoints() == [("10.0.0.1", True), ("10.0.0.2", True)]
+
+
+def test_suspect_does_not_hide_its_replacement_on_the_same_address(k8s):
+    k8s.export("web", [view("10.0.0.1", suspect="port"), view("10.0.0.1", ports="http=9090")])
+    [found] = k8s.of("endpointslices").values()
+    assert found["ports"][0]["port"] == 9090
+    assert k8s.endpoints() == [("10.0.0.1", True)]
+
+
 def test_statuses_become_conditions(k8s: Kubernetes) -> None:
     statuses = ("ready", "draining", "not_ready", "maintenance")
     k8s.export("web", [view(f"10.0.0.{n}", status=status) for n, status in enumerate(statuses, 1)])
