@@ -52,10 +52,11 @@ class Site:
         self.connect(self.k1.output(create_token.replace("discovery", IN_NODE, 1)))
 
     def connect(self, token):
-        """Set up the host's resolver, and start its service."""
+        """Set up the host's resolver, start its service, and wait until calls arrive."""
         self.vm.output("".join(self.blocks("Resolve names on the hosts")))
         self.vm.write("/root/billing.token", token, 0o600)
         self.start_billing()
+        self.check_calls()
 
     def start_billing(self):
         self.vm.output(self.blocks("Call a host from a pod")[1])
