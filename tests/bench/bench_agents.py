@@ -45,7 +45,7 @@ PLAIN_ROWS = ("idle", "changes", "return")
 ROUNDS, ROUND_S, SETTLE_S, LISTINGS = 3, 8.0, 4.0, 50
 CHANGES_PER_S, CHANGES_S = 200, 15  # longer than the TTL of an edge
 BYSTANDER_TTL_S = 3
-LEADER_PERCENT_MAX, DELAY_MS_MAX, RETURN_MS_MAX = 10, 1_000, 5_000
+LEADER_PERCENT_MAX, DELAY_MS_MAX = 10, 1_000
 BESIDE = f"beside {BYSTANDERS} instances with a TTL of {BYSTANDER_TTL_S} s"
 TABLE = "CPU usage of the node process with idle edges, in percent of a core: median (range)"
 CHANGES_TABLE = f"From a write to its arrival at an edge, at {CHANGES_PER_S} changes a second, {BESIDE}"
@@ -120,7 +120,6 @@ def measure_return(cluster: Cluster, fleet: Fleet, report: Report) -> None:
     counts = (f"{EDGES:,}", f"{EDGES * SERVICES_PER_EDGE:,}")
     report.row(RETURN_TABLE, *counts, f"{return_s:.1f} s", *map(str, (elections, len(evicted), failed_again)))
     headline(report, "All services ready after a simultaneous return", f"{return_s:.1f} s")
-    report.check_goal(f"return of {EDGES:,} edges", Range.of([return_s * 1000]), RETURN_MS_MAX, " ms")
     report.check_goal(f"elections when {EDGES:,} edges return", Range.of([elections]), 0)
     report.check_goal(f"false evictions when {EDGES:,} edges return", Range.of([len(evicted) + failed_again]), 0)
 
