@@ -73,23 +73,25 @@ class Report:
         self._headlines.setdefault(tuple(cells), []).append(tuple(cells.values()))
 
     def compare(
-        self, name: str, peer: str, figures: Sequence[str], advantage: Range, *, headline: bool = False
+        self, name: str, peer: str, figures: Sequence[str], advantage: Range | None, *, headline: bool = False
     ) -> None:
         """Add a row to the table of comparisons. It is also a headline if discovery is worse than the peer.
 
         Args:
             peer: the other server. Each of :attr:`programs` that it names gets its version.
             figures: our result and the peer's.
-            advantage: our rate divided by its rate, or its cost divided by our cost. NaN adds no row.
+            advantage: our rate divided by its rate, or its cost divided by our cost. NaN adds no row. ``None``
+                publishes the figures without a ratio, for those whose ratio would mislead.
             headline: publish the row even if discovery is better.
         """
-        if math.isnan(advantage.median):
+        if advantage and math.isnan(advantage.median):
             return
         ours, theirs = figures
-        cells = name, ours, f"{self._with_versions(peer)}: {theirs}", str(advantage)
+        ratio = str(advantage) if advantage else EN_DASH
+        cells = name, ours, f"{self._with_versions(peer)}: {theirs}", ratio
         self.table(COMPARISONS, *COMPARISON_COLUMNS)
         self.row(COMPARISONS, *cells)
-        if headline or advantage.median < 1:
+        if headline or advantage is None or advantage.median < 1:
             self.headline(dict(zip(COMPARISON_COLUMNS, cells, strict=True)))
 
     def _with_versions(self, peer: str) -> str:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.bench.plot import PLOT
+from harness.bench.plot import PLOT, read_comparisons
 from harness.bench.report import Range, Report, insert_results
 from harness.bench.runner import describe_commit, publishing
 from harness.dev.tree import ROOT
@@ -49,6 +49,13 @@ def test_tables_keep_their_order_and_empty_ones_are_omitted() -> None:
     report.note("Where.")
     report.row("Second", "1", "2")
     assert report.text() == "Where.\n\n**Second**\n\n| a | b |\n| --- | --- |\n| 1 | 2 |\n"
+
+
+def test_comparison_without_a_ratio_is_published_but_not_plotted():
+    report = Report()
+    report.compare("removal", "etcd", ("30 ms", "270 ms"), None)
+    assert "| removal | 30 ms | etcd: 270 ms |" in report.headlines()
+    assert read_comparisons(report.headlines()) == []
 
 
 def test_comparison_is_a_headline_if_chosen_or_if_discovery_is_worse() -> None:
