@@ -9,7 +9,7 @@ reports only successes. Every other request is forwarded on its own, and its cli
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Hashable, Mapping, Sequence
 from typing import Final, Generic, TypedDict, TypeVar
 
 from aiohttp import web
@@ -22,7 +22,7 @@ from discovery.errors import ClientError, RegistryError
 
 PATH: Final = "/api/v1/renewals"
 BATCH_ITEMS_MAX: Final = 1_000
-BATCH_INTERVAL_S: Final = 0.05
+BATCH_WAIT_S_MAX: Final = 0.05  # for the previous batch, which a slow link or a dead node can delay for seconds
 
 # At the node
 
@@ -82,8 +82,9 @@ _Waiters = list[tuple[Item, "asyncio.Future[Result | None]"]]
 
 
 class Batcher(Generic[Item, Result]):
-    """Sends at most one batch per token and :data:`BATCH_INTERVAL_S`. The first item after a pause leaves at once.
+    """A queue for each token, in which the items that arrive while a batch is under way form the next batch.
 
+    Batches thus grow as the node gets busier. A fixed pause would limit a client that renews its instances in turn.
     The queues are bounded by the number of client connections, because each waits for one item.
 
     Args:
@@ -97,25 +98,26 @@ class Batcher(Generic[Item, Result]):
 
     async def submit(self, credentials: Credentials, item: Item) -> Result | None:
         """Return the item's result, or ``None`` if it must be sent on its own. Raises the errors of ``send``."""
-        loop = asyncio.get_running_loop()
-        future: asyncio.Future[Result | None] = loop.create_future()
+        future: asyncio.Future[Result | None] = asyncio.get_running_loop().create_future()
         if credentials not in self._queues:
             self._queues[credentials] = []
-            loop.call_soon(self._flush, credentials)
+            self._start(self._drain(credentials))
         self._queues[credentials].append((item, future))
         return await future
 
-    def _flush(self, credentials: Credentials) -> None:
-        waiters = self._queues.pop(credentials)
-        if not waiters:
-            return
-        loop = asyncio.get_running_loop()
-        self._queues[credentials] = []
-        loop.call_later(BATCH_INTERVAL_S, self._flush, credentials)
-        for start in range(0, len(waiters), BATCH_ITEMS_MAX):
-            task = loop.create_task(self._deliver(credentials, waiters[start : start + BATCH_ITEMS_MAX]))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+    def _start(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    async def _drain(self, credentials: Credentials) -> None:
+        """Send batches until the token's queue is empty, and then remove the queue."""
+        while waiters := self._queues.pop(credentials):
+            self._queues[credentials] = []
+            batches = [waiters[start : start + BATCH_ITEMS_MAX] for start in range(0, len(waiters), BATCH_ITEMS_MAX)]
+            deliveries = [self._start(self._deliver(credentials, batch)) for batch in batches]
+            await asyncio.wait(deliveries, timeout=BATCH_WAIT_S_MAX)
 
     async def _deliver(self, credentials: Credentials, waiters: _Waiters[Item, Result]) -> None:
         results: Mapping[Item, Result] = {}

@@ -6,7 +6,6 @@ of its local clients then treat it like a native request.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator
@@ -39,7 +38,6 @@ log: Final = logging.getLogger(__name__)
 PREFIX: Final = "/eureka/"
 _BASES: Final = (PREFIX, PREFIX + "v2/", PREFIX + "namespaces/{namespace}/")
 _LOST_LEASE: Final = 1  # below feature level 14, a drain outlasts a lease only for a registration that names one
-_HEARTBEAT_TICK_S: Final = 0.25  # heartbeats wait for the next tick, so that they share one request to the leader
 _METADATA_ATTEMPTS: Final = 5
 _refusals: Final[WeakKeyDictionary[Application, LogLimit]] = WeakKeyDictionary()
 
@@ -100,7 +98,6 @@ async def heartbeat(call: Call) -> web.StreamResponse:
     """Renew the lease of an instance. A 404 makes the client register again."""
     query = _query(call)
     dirty_ms = mapping.timestamp_ms(query.get("lastDirtyTimestamp"))
-    await asyncio.sleep(_HEARTBEAT_TICK_S - asyncio.get_running_loop().time() % _HEARTBEAT_TICK_S)
     if (await call.registry.heartbeat([(*_location(call), 0)])).missing:
         await _expect_return(call, dirty_ms)
         raise NotFound("no such instance")

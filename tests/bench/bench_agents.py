@@ -1,7 +1,8 @@
 """Measure what 1,000 edges cost a cluster of three nodes: idle, under changes, and when they all return after a cut.
 
 Each simulated edge has three services with checks, sends real heartbeats and holds a feed connection
-(:mod:`harness.bench.agent_load`). Run by ``make bench``; it takes about four minutes.
+(:mod:`harness.bench.agent_load`). The last row measures what a real edge adds to a renewal.
+Run by ``make bench``; it takes about four minutes.
 
     bench_agents.py                              print the tables
     bench_agents.py changes tls                  measure only these rows
@@ -15,8 +16,11 @@ import os
 import resource
 import tempfile
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
+from statistics import median
 
 from discovery.reserved_keys.agents import TTL_MS
 from harness.bench.agent_fleet import (
@@ -35,7 +39,7 @@ from harness.bench.cpu import CpuUsage
 from harness.bench.report import Range, Report
 from harness.bench.runner import Options, parse_options, publishing
 from harness.cluster.edges import running_edge
-from harness.cluster.installations import Deployment
+from harness.cluster.installations import Deployment, Host
 from harness.cluster.nodes import Cluster, Node, running_cluster
 from harness.dev.tree import ROOT
 from harness.waiting import eventually
@@ -50,6 +54,10 @@ BESIDE = f"beside {BYSTANDERS} instances with a TTL of {BYSTANDER_TTL_S} s"
 TABLE = "CPU usage of the node process with idle edges, in percent of a core: median (range)"
 CHANGES_TABLE = f"From a write to its arrival at an edge, at {CHANGES_PER_S} changes a second, {BESIDE}"
 RETURN_TABLE = f"Simultaneous return of failed edges, {BESIDE}"
+RENEWED, RENEWAL_RATIO_MAX = 400, 3
+DEFAULT_TTL_MS = 15_000  # a longer pass would let such instances expire
+RENEWAL_TABLE = "Time per renewal, with TLS and tokens"
+RENEWAL_COLUMNS = (f"One client renews {RENEWED} instances in turn", "At a node", "At an edge", "Edge / node")
 
 
 def headline(report: Report, measurement: str, result: str) -> None:
@@ -138,6 +146,65 @@ def measure_plain(folder: Path, options: Options, report: Report) -> None:
                 measure_return(cluster, fleet, report)
 
 
+def register_for_renewal(host: Host, api: str, name: str) -> str:
+    """Register an instance whose lease outlasts the set-up, and return the path that renews it."""
+    if api == "Consul":
+        check = {"TTL": "600s", "Status": "passing"}
+        response = host.request("PUT", "/v1/agent/service/register", {"Name": name, "Check": check})
+        path = f"/v1/agent/check/pass/service:{name}"
+    elif api == "Eureka":
+        lease = {"durationInSecs": 600}
+        instance = {"instanceId": "i", "hostName": host.host, "ipAddr": host.host, "leaseInfo": lease}
+        response = host.request("POST", f"/eureka/apps/{name}", {"instance": instance})
+        path = f"/eureka/apps/{name}/i"
+    else:
+        instance = {"address": host.host, "ttl": 600}
+        response = host.request("PUT", f"namespaces/default/services/{name}/instances/i", instance)
+        path = f"namespaces/default/services/{name}/instances/i/heartbeat"
+    assert response.status < 300, response.body
+    return path
+
+
+def renew_in_turn_ms(host: Host, paths: list[str]) -> float:
+    """Renew the instances on one connection, and return the mean time of a renewal."""
+    with host.connect() as connection:
+        started = time.monotonic()
+        for path in paths:
+            response = host.request("PUT", path, connection=connection)
+            assert response.status == 200, (path, response.body)
+        return (time.monotonic() - started) * 1000 / len(paths)
+
+
+def measure_renewals(site: Deployment, api: str, report: Report) -> None:
+    """Let a client at the edge and one at a follower take turns."""
+    leader = site.cluster.leader()
+    node = next(node for node in site.nodes if node is not leader)
+    paths = {}
+    with ThreadPoolExecutor(16) as pool:
+        for host in (site.edge, node):
+            names = [f"{api.lower()}-{host.id}-{number}" for number in range(RENEWED)]
+            paths[host.id] = list(pool.map(partial(register_for_renewal, host, api), names))
+    edge_ms, node_ms = [], []
+    for _ in range(ROUNDS):
+        edge_ms.append(renew_in_turn_ms(site.edge, paths[site.edge.id]))
+        node_ms.append(renew_in_turn_ms(node, paths[node.id]))
+    ratio = Range.of_ratios(edge_ms, node_ms)
+    cells = (api, f"{median(node_ms):.1f} ms", f"{median(edge_ms):.1f} ms", str(ratio))
+    report.row(RENEWAL_TABLE, *cells)
+    report.headline(dict(zip(RENEWAL_COLUMNS, cells, strict=True)))
+    report.check_goal(f"{api} renewals in turn, edge / node", ratio, RENEWAL_RATIO_MAX)
+    slowest_pass = Range.of([max(edge_ms) * RENEWED])
+    report.check_goal(f"{api} renewals in turn, slowest pass at the edge", slowest_pass, DEFAULT_TTL_MS, " ms")
+
+
+def measure_all_renewals(folder: Path, report: Report) -> None:
+    with ExitStack() as stack:
+        site = Deployment(folder, ROOT, stack)
+        site.start_with_init()
+        for api in ("Native", "Consul", "Eureka"):
+            measure_renewals(site, api, report)
+
+
 def measure_tls(folder: Path, report: Report) -> None:
     """Measure the changes on a cluster that ``init`` and ``join`` made."""
     with ExitStack() as stack:
@@ -148,7 +215,7 @@ def measure_tls(folder: Path, report: Report) -> None:
 
 
 def main() -> None:
-    options, report = parse_options("The agent benchmark.", (*PLAIN_ROWS, "tls")), Report()
+    options, report = parse_options("The agent benchmark.", (*PLAIN_ROWS, "tls", "renewals")), Report()
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     report.table(TABLE, "edges", "leader", "follower", "CPU per `GET /api/v1/agents`")
@@ -156,11 +223,14 @@ def main() -> None:
     report.table(CHANGES_TABLE, "edges", "transport", *delays, cpu, "elections", "evictions")
     columns = ("edges", "services", "all ready after", "elections", "instances evicted", "edges failed again")
     report.table(RETURN_TABLE, *columns)
+    report.table(RENEWAL_TABLE, *RENEWAL_COLUMNS)
     with publishing("agents", report, options.page), tempfile.TemporaryDirectory() as folder, fleet_network():
         if any(map(options.selects, PLAIN_ROWS)):
             measure_plain(Path(folder, "plain"), options, report)
         if options.selects("tls"):
             measure_tls(Path(folder, "tls"), report)
+        if options.selects("renewals"):
+            measure_all_renewals(Path(folder, "renewals"), report)
 
 
 if __name__ == "__main__":

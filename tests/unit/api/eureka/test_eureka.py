@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import copy
 import logging
@@ -10,6 +11,7 @@ import time
 from collections import Counter
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 from xml.etree import ElementTree
 
 import pytest
@@ -191,6 +193,15 @@ async def test_overtaken_registration_is_ignored(client):
 async def test_heartbeat_asks_for_a_lost_change_of_status(client):
     await register(client, status="STARTING")
     assert await status_of(client, "PUT", f"{ONE}?status=UP&lastDirtyTimestamp=2000") == 404
+
+
+async def test_heartbeat_waits_for_no_timer(client, monkeypatch):
+    """A registrar that renews its instances in turn would wait once for each."""
+    await register(client)
+    sleep = mock.Mock(wraps=asyncio.sleep)
+    monkeypatch.setattr(asyncio, "sleep", sleep)
+    assert await status_of(client, "PUT", ONE) == 200
+    assert [call for call in sleep.call_args_list if call != mock.call(0)] == []
 
 
 async def test_heartbeat_of_unknown_instance_gets_404_without_a_body(client):
