@@ -153,8 +153,14 @@ def register_for_renewal(host: Host, api: str, name: str) -> str:
         response = host.request("PUT", "/v1/agent/service/register", {"Name": name, "Check": check})
         path = f"/v1/agent/check/pass/service:{name}"
     elif api == "Eureka":
-        lease = {"durationInSecs": 600}
-        instance = {"instanceId": "i", "hostName": host.host, "ipAddr": host.host, "leaseInfo": lease}
+        instance = {
+            "instanceId": "i",
+            "hostName": host.host,
+            "ipAddr": host.host,
+            "app": name,
+            "dataCenterInfo": {"name": "MyOwn"},
+            "leaseInfo": {"durationInSecs": 600},
+        }
         response = host.request("POST", f"/eureka/apps/{name}", {"instance": instance})
         path = f"/eureka/apps/{name}/i"
     else:
