@@ -1,6 +1,7 @@
 """Compare our DNS with NSD, Knot, BIND, Unbound, dnsmasq and CoreDNS on the same zone. Run by ``make bench``.
 
 The main figure is the server's CPU time per response, which unlike the rate hardly depends on the load generator.
+Unless a row says "lone", many queries are outstanding, so that a server can handle them in batches.
 docs/internals/benchmarks.md describes the method. ``make bench`` installs the other servers; one that is not installed
 is skipped. Forwarded queries go to a loopback server in this process.
 
@@ -46,8 +47,8 @@ from harness.fakes.dns_upstream import upstream
 from harness.fakes.dns_worker import FeedNode
 
 MANY_SERVICES = 20_000  # 100,000 instances
-ROUND_S, ROUNDS, WARM_S = 0.4, 7, 1.0
-REGISTRY_ROUNDS = 3
+ROUND_S, ROUNDS, WARM_S = 0.3, 7, 1.0
+REGISTRY_ROUND_S, REGISTRY_ROUNDS = 0.5, 3
 CLOSE_ROUNDS = 11  # for two configurations of our worker, where the differences are small
 CPUS = sorted(os.sched_getaffinity(0))
 SERVER_CPU, GENERATOR_CPU = CPUS[0], CPUS[-1]
@@ -77,7 +78,8 @@ GOALS = {  # row: (label, the highest acceptable ratio of CPU time to that of ea
     "random case": ("A, random letter case", {"NSD": 1.0}),
     "NXDOMAIN flood": ("NXDOMAIN, random names", {"NSD": 1.0}),
 }
-COMPARED = {"A": "A query", "NXDOMAIN flood": "NXDOMAIN flood"}  # row: its name in the table of comparisons
+LONE_A, BATCHED_A, BATCHED_NXDOMAIN = "lone A query", "A query, batched", "NXDOMAIN flood, batched"
+COMPARED = {"A": BATCHED_A, "NXDOMAIN flood": BATCHED_NXDOMAIN}  # row: its name in the table of comparisons
 WORKERS_MAX, CHANGES_MAX, HTTP_MAX, TCP_MAX = 1.1, 1.3, 2.0, 3.0
 MEMORY_MAX_MIB, WARM_MEMORY_MAX_MIB = 60, 110
 PLAIN_HIT_MAX = 2.0  # the cost of a forwarded name or a cookie, relative to a plain cache hit
@@ -119,6 +121,7 @@ class Flow(NamedTuple):
 DEFAULT_FLOW = Flow()
 ONE_CLIENT = Flow(source=dns_containers.CLIENT)
 PATIENT = Flow(lost_after_s=5.0)  # for servers that may need milliseconds per query
+LONE = PATIENT._replace(sockets=1, outstanding=1)
 MANY_OPEN = Flow(32, 16)  # enough sockets for the kernel to spread over two workers and fill their batches
 
 
@@ -238,6 +241,27 @@ class Bench:
                     f"CPU time relative to {peer}: {label}", ours.relative_to(results[peer]), goal, invalid=dropped
                 )
 
+    def lone(self, title: str) -> None:
+        """Compare with all other servers when each query arrives alone, as on a host with little traffic.
+
+        The worker has its default rate limit, which exempts local clients. Otherwise the one client would exceed it.
+        """
+        exchanges = dns_containers.service_queries()
+        with (
+            running_workers(self.folder, forwarding(self.upstream)) as (worker, _),
+            self._resolvers(SERVICES) as resolvers,
+        ):
+            pin(worker.pids, SERVER_CPU)
+            contenders = [Contender(worker.name, worker), *self.peers]
+            contenders += [Contender(server.name, server) for server in resolvers]
+            for contender in contenders:
+                check_responses(contender.server, exchanges)
+            results = compare(title, _packets(exchanges), contenders, LONE, rounds=5)
+        ours = results.pop(worker.name)
+        self._row(LONE_A, ours, results)
+        for peer, theirs in results.items():
+            self._compare_cpu(LONE_A, peer, ours, theirs, headline=True)
+
     def _compare_cpu(self, name: str, peer: str, ours: Result, theirs: Result, *, headline: bool) -> None:
         figures = f"{ours.median_us:.1f} us", f"{theirs.median_us:.1f} us"
         self.report.compare(name, peer, figures, theirs.relative_to(ours), headline=headline)
@@ -260,7 +284,8 @@ class Bench:
         with ExitStack() as stack:
             servers = []
             for peer in RESOLVERS:
-                folder, data = self.folder / f"{peer.name}-{services}", dns_containers.local_data(peer.name, services)
+                folder = Path(tempfile.mkdtemp(dir=self.folder), peer.name)
+                data = dns_containers.local_data(peer.name, services)
                 server = stack.enter_context(running(forwarding_to(peer, self.upstream), folder, data, check))
                 if server is not None:
                     pin(server.pids, SERVER_CPU)
@@ -272,8 +297,10 @@ class Bench:
         cells = [str(ratios.get(peer.name, NONE)) for peer in RESOLVERS]
         relative = NONE if plain is None else str(ours.relative_to(plain))
         self.report.row(RESOLVING, label, f"{ours.median_us:.2f} us", relative, *cells)
+        if label == SERVER_COOKIE:  # the resolvers ignore the cookie, so they do another job
+            return
         for name, result in others.items():
-            self._compare_cpu(label, name, ours, result, headline=label == CONTAINER_MIX)
+            self._compare_cpu(f"{label}, batched", name, ours, result, headline=label == CONTAINER_MIX)
 
     def forwarded_and_cookies(self, title: str) -> None:
         """Compare cached forwarded names and cookies with a plain cache hit, and with the resolvers."""
@@ -343,12 +370,16 @@ class Bench:
             cells = f"{memory_mib[name]:.0f} MiB", f"{delay_ms[name]:,.1f} ms", f"{delays_ms[-1]:,.1f} ms"
             self.report.row(REGISTRY_COSTS, name, *cells)
             progress(title, f"{name}: {', '.join(cells)}")
-        self._compare_costs("delay of a change", delay_ms, "{:,.1f} ms", headline=True)
+        for peer in (dns_coredns.UNCACHED, dns_coredns.CACHED):
+            # A ratio would measure the cache's TTL, or else this script's polling and etcd's JSON gateway.
+            figures = f"{delay_ms[dns_coredns.OURS]:,.1f} ms", f"{delay_ms[peer]:,.1f} ms"
+            self.report.compare("delay of a change", peer, figures, None)
         self._compare_costs("memory, 5,000 instances", memory_mib, "{:.0f} MiB")
         with ExitStack() as stack:
             servers = [stack.enter_context(self._registry(name)).server for name in dns_coredns.REGISTRIES]
-            for load in COMPARED:
-                self._registry_rows(title, load, servers)
+            self._registry_rows(LONE_A, "A", LONE, servers)
+            for load, label in COMPARED.items():
+                self._registry_rows(label, load, PATIENT, servers)
 
     @contextmanager
     def _registry(self, name: str) -> Iterator[dns_coredns.DnsRegistry]:
@@ -357,44 +388,43 @@ class Bench:
             pin(registry.server.pids, SERVER_CPU)
             yield registry
 
-    def _registry_rows(self, title: str, load: str, servers: Sequence[Server]) -> None:
+    def _registry_rows(self, label: str, load: str, flow: Flow, servers: Sequence[Server]) -> None:
         """Compare the registries under one load, and check their responses before and afterwards.
 
         With a cache, a round of existing names lasts one TTL. Each name then misses once, as under constant load.
         """
-        contenders = [
-            Contender(s.name, s, round_s=dns_coredns.TTL_S if (s.name, load) == (dns_coredns.CACHED, "A") else 1.0)
-            for s in servers
-        ]
+        contenders = []
+        for server in servers:
+            is_cached = server.name == dns_coredns.CACHED and load == "A"
+            round_s = dns_coredns.TTL_S if is_cached else REGISTRY_ROUND_S
+            contenders.append(Contender(server.name, server, round_s=round_s))
         missing = [Exchange(packet, codes.NXDOMAIN) for packet in self.loads["NXDOMAIN flood"][:SERVICES]]
         expected = dns_containers.service_queries() if load == "A" else missing
         for server in servers:
             check_responses(server, expected)
-        results = compare(title, self.loads[load], contenders, PATIENT, REGISTRY_ROUNDS)
+        results = compare(label, self.loads[load], contenders, flow, REGISTRY_ROUNDS)
         for server in servers:
             check_responses(server, expected)
         for name, result in results.items():
             ratio = result.relative_to(results[dns_coredns.OURS])
             cells = f"{result.median_us:.1f} us", f"{statistics.median(result.rates[1:]):,.0f}/s"
-            self.report.row(
-                REGISTRY_CPU, GOALS[load][0], name, *cells, NONE if name == dns_coredns.OURS else str(ratio)
-            )
+            self.report.row(REGISTRY_CPU, label, name, *cells, NONE if name == dns_coredns.OURS else str(ratio))
             if name != dns_coredns.OURS:
-                self._compare_cpu(COMPARED[load], name, results[dns_coredns.OURS], result, headline=load == "A")
+                self._compare_cpu(label, name, results[dns_coredns.OURS], result, headline=load == "A")
 
-    def _compare_costs(self, name: str, costs: dict[str, float], form: str, *, headline: bool = False) -> None:
+    def _compare_costs(self, name: str, costs: dict[str, float], form: str) -> None:
         """Compare our cost with that of each other server. ``form`` formats a cost."""
         ours = costs["discovery"]
         for peer, cost in costs.items():
             if peer != "discovery":
                 figures = form.format(ours), form.format(cost)
-                self.report.compare(name, peer, figures, Range.of([cost / ours]), headline=headline)
+                self.report.compare(name, peer, figures, Range.of([cost / ours]))
 
     def _memory_rows(self, title: str, state: str, memory_mib: dict[str, float], goal_mib: int) -> None:
         for name, mib in memory_mib.items():
             self.report.row(MEMORY, f"{name}, {state}", f"{mib:.0f}")
         progress(title, " | ".join(f"{name} {mib:.0f} MiB" for name, mib in memory_mib.items()))
-        self._compare_costs(f"memory {state}", memory_mib, "{:.0f} MiB")
+        self._compare_costs(f"worker memory {state}", memory_mib, "{:.0f} MiB")
         label = f"worker memory with 100,000 instances, {state}"
         self.report.check_goal(label, Range.of([memory_mib["discovery"]]), goal_mib, " MiB")
 
@@ -577,6 +607,7 @@ def _connections(port: int, count: int) -> Iterator[None]:
 
 
 ROWS: dict[str, Callable[[Bench, str], None]] = {
+    "lone": Bench.lone,
     "A": Bench.queries,
     "mixed": Bench.queries,
     "random case": Bench.queries,
