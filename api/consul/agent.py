@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import itertools
 from collections.abc import Iterator
 from typing import Any, Final, NoReturn
 
@@ -16,7 +17,15 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from discovery import feature_levels, validation
-from discovery.api.consul.catalog_access import mirror_refusal, reader_for, scope_for, service_topics, writer_for
+from discovery.api.consul.catalog_access import (
+    mirror_refusal,
+    nodes_for,
+    reader_for,
+    scope_for,
+    service_topics,
+    writer_for,
+)
+from discovery.api.consul.catalog_scans import node_entries
 from discovery.api.consul.protocol.filter import parse
 from discovery.api.consul.protocol.filter_fields import CHECK, SERVICE
 from discovery.api.consul.protocol.formats import check_json, service_json
@@ -53,10 +62,11 @@ from discovery.traffic.health import worst
 _CATALOG_FIELDS: Final = frozenset({"CreateIndex", "ModifyIndex", "Proxy", "Connect"})
 
 
-def _agent_entries(request: ConsulRequest, reader: CatalogReader) -> Iterator[ServiceEntry | None]:
-    """Yield the services of the agent. An entry of its own comes last, and so hides a cluster-wide one with its ID."""
-    for node in scope_for(request).nodes:
-        yield from (entry if entry and entry.record else None for entry in reader.node_entries(node))
+async def _agent_entries(request: ConsulRequest) -> Iterator[ServiceEntry | None]:
+    """Return the services of the agent. An entry of its own comes last, and so hides a cluster-wide one with its ID."""
+    catalog = await nodes_for(request)
+    by_node = [await node_entries(request, catalog, node, only_registered=True) for node in scope_for(request).nodes]
+    return itertools.chain.from_iterable(by_node)
 
 
 def _agent_service_json(entry: ServiceEntry, datacenter: str) -> dict[str, Any]:
@@ -111,12 +121,13 @@ def _reject_unknown(request: ConsulRequest, kind: IdKind, id: str) -> NoReturn:
 async def services(request: ConsulRequest) -> web.Response:
     """Handle ``GET /v1/agent/services``: the agent's services by ID."""
     await request.wait(ALL_SERVICES)
+    index = request.index(ALL_SERVICES)
     predicate = parse(request.param("filter"), SERVICE)
     items = (
         (entry.id, fields) if entry and predicate(fields := _agent_service_json(entry, request.datacenter)) else None
-        for entry in _agent_entries(request, reader_for(request))
+        for entry in await _agent_entries(request)
     )
-    return await request.respond_map(items, ALL_SERVICES)
+    return await request.respond_map(items, index=index)
 
 
 async def service(request: ConsulRequest) -> web.Response:
@@ -253,16 +264,18 @@ async def maintenance(request: ConsulRequest) -> web.StreamResponse:
 async def checks(request: ConsulRequest) -> web.Response:
     """Handle ``GET /v1/agent/checks``: the agent's checks by ID."""
     await request.wait(ALL_CHECKS)
+    index = request.index(ALL_CHECKS)
     predicate = parse(request.param("filter"), CHECK)
-    items = ((check["CheckID"], check) if check and predicate(check) else None for check in _checks(request))
-    return await request.respond_map(items, ALL_CHECKS)
+    found = _checks(request, await _agent_entries(request))
+    items = ((check["CheckID"], check) if check and predicate(check) else None for check in found)
+    return await request.respond_map(items, index=index)
 
 
-def _checks(request: ConsulRequest) -> Iterator[dict[str, Any] | None]:
+def _checks(request: ConsulRequest, entries: Iterator[ServiceEntry | None]) -> Iterator[dict[str, Any] | None]:
     reader = reader_for(request)
     for node in filter(None, map(reader.node, scope_for(request).nodes)):
         yield from (check_json(check) for check in reader.checks_of_node(node) if check.id != LIVENESS_CHECK)
-    for entry in _agent_entries(request, reader):
+    for entry in entries:
         yield None
         if entry is not None:
             yield from (check_json(check, entry.tags) for check in reader.checks_of(entry))

@@ -28,10 +28,11 @@ from discovery.api.consul.catalog_access import (
     writer_for,
 )
 from discovery.api.consul.catalog_lists import CatalogLists, Format, cache_response, cached_response, listed
+from discovery.api.consul.catalog_scans import ScanQuery, node_entries, scan_json
 from discovery.api.consul.protocol.filter import Fields, parse
 from discovery.api.consul.protocol.filter_fields import CATALOG, NODE, SERVICE
 from discovery.api.consul.protocol.formats import catalog_json, node_json, service_json
-from discovery.api.consul.protocol.request import ConsulRequest, filter_items
+from discovery.api.consul.protocol.request import ConsulRequest, filter_items, local_address
 from discovery.api.http import read_budget
 from discovery.api.request import suspects
 from discovery.api.request.pagination import SCAN_STEP, in_slices
@@ -49,7 +50,6 @@ from discovery.consul.planner import CatalogPlan
 from discovery.consul.reader import (
     SERVER_PORT,
     SERVER_SERVICE,
-    CatalogNodes,
     CatalogReader,
     ServiceEntry,
     stored_label,
@@ -125,13 +125,22 @@ async def _all_tags(request: ConsulRequest) -> Mapping[str, Sequence[str]]:
 
 async def _filtered_tags(request: ConsulRequest) -> Mapping[str, Sequence[str]]:
     predicate = parse(request.param("filter"), CATALOG)
+
+    def name_and_tags(reader: CatalogReader, entry: ServiceEntry) -> bytes | None:
+        if not node_matches(request, entry.node.meta):
+            return None
+        if request.has("filter") and not predicate(catalog_json(reader, entry)):
+            return None
+        return msgspec.json.encode((entry.name, entry.tags))
+
+    parameters = (local_address(request), request.datacenter, request.param("filter"), *request.params("node-meta"))
+    found = await scan_json(request, ScanQuery("tags", name_and_tags, parameters=parameters))
     reader = reader_for(request)
+    servers = [name_and_tags(reader, entry) for entry in server_entries(reader)]
     tags: dict[str, set[str]] = {}
-    async for entry in in_slices(itertools.chain(server_entries(reader), reader.all_entries())):
-        if node_matches(request, entry.node.meta) and (
-            not request.has("filter") or predicate(catalog_json(reader, entry))
-        ):
-            tags.setdefault(entry.name, set()).update(entry.tags)
+    async for json in in_slices({*filter(None, servers), *found}):
+        name, own = msgspec.json.decode(json)
+        tags.setdefault(name, set()).update(own)
     return {name: sorted(own) async for name, own in in_slices(tags.items())}
 
 
@@ -170,7 +179,7 @@ async def list_service(
         counts = Counter([item.profile for item in selected])
         hidden = suspects.hidden(counts, suspects.min_healthy_ppm(call, request.namespace, label))
         selected = [item for item in selected if item.profile not in hidden]
-    body = _json_array([item.json for item in selected])
+    body = json_array([item.json for item in selected])
     # A cached response would outlast a change to the members, to staleness, or to the default for min_healthy.
     is_cacheable = label != SERVER_SERVICE and not has_suspects
     is_current = call.store is store and store.revision == revision and lists.viewpoint == call.viewpoint
@@ -199,7 +208,7 @@ async def _instances(request: ConsulRequest, lists: CatalogLists, label: str, fo
     return servers + await lists.instances(label, format, lambda entry: _matches(request, entry.tags, entry.node.meta))
 
 
-def _json_array(parts: list[bytes]) -> bytes:
+def json_array(parts: list[bytes]) -> bytes:
     """Join encoded values. The brackets are added to ``parts``, so that a large body is copied only once."""
     if not parts:
         return b"[]"
@@ -218,11 +227,6 @@ async def nodes(request: ConsulRequest) -> web.Response:
         for node in nearness.nearest_first(catalog.nodes(), origin, nearness.node_position)
     )
     return await request.respond_list(filter_items(predicate, items), index=index)
-
-
-def _node_entries(catalog: CatalogNodes, name: str) -> Iterator[ServiceEntry | None]:
-    servers = (entry for entry in server_entries(catalog.reader) if entry.node.name == name)
-    return itertools.chain(servers, catalog.entries(name))
 
 
 async def node(request: ConsulRequest) -> web.Response:
@@ -244,7 +248,9 @@ async def _node_response(request: ConsulRequest, by_id: bool) -> web.Response:
     if record is None:
         empty = {"Node": None, "Services": None} if catalog.reader.agent_scoped and not by_id else None
         return request.respond(empty, index=index)
-    items = filter_items(predicate, (service_json(entry) if entry else None for entry in _node_entries(catalog, name)))
+    servers = (entry for entry in server_entries(catalog.reader) if entry.node.name == name)
+    entries = itertools.chain(servers, await node_entries(request, catalog, name))
+    items = filter_items(predicate, (service_json(entry) if entry else None for entry in entries))
     head = {"Node": node_json(record, request.datacenter)}
     if by_id:
         pairs = (None if item is None else (item["ID"], item) for item in items)

@@ -9,11 +9,13 @@ import functools
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
+import msgspec
 from aiohttp import web
 
 from discovery.api.consul import nearness
-from discovery.api.consul.catalog import list_service, node_matches, service_entries, wait_for_index
+from discovery.api.consul.catalog import json_array, list_service, node_matches, service_entries, wait_for_index
 from discovery.api.consul.catalog_access import list_topics, nodes_for, reader_for, service_topics
+from discovery.api.consul.catalog_scans import ScanQuery, node_entries, scan_json
 from discovery.api.consul.protocol.filter import parse
 from discovery.api.consul.protocol.filter_fields import CHECK, HEALTH
 from discovery.api.consul.protocol.formats import check_json, node_json, service_json
@@ -85,36 +87,47 @@ async def node(request: ConsulRequest) -> web.Response:
     record = catalog.node(name)
     if record is None:
         return request.respond([], index=index)
-    return await _checks_response(request, _node_checks(catalog, record), index)
+    entries = await node_entries(request, catalog, name)
+    return await _checks_response(request, _node_checks(catalog, record, entries), index)
 
 
-def _node_checks(catalog: CatalogNodes, node: NodeRecord) -> Iterator[dict[str, Any] | None]:
+def _node_checks(
+    catalog: CatalogNodes, node: NodeRecord, entries: Iterable[ServiceEntry | None]
+) -> Iterator[dict[str, Any] | None]:
     yield from map(check_json, catalog.checks(node))
-    for entry in catalog.entries(node.name):
+    for entry in entries:
         yield None
         if entry is not None:
             yield from (check_json(check, entry.tags) for check in catalog.reader.checks_of(entry))
 
 
-async def state(request: ConsulRequest) -> web.Response:
+async def state(request: ConsulRequest) -> web.StreamResponse:
     """Handle ``GET /v1/health/state/{state}``: all checks with that status."""
     state = request.call.parameters["state"].lower()
     if state not in (ANY, *STATUSES):
         reject(f"Invalid state {state[:40]!r}: must be any, passing, warning or critical")
     index = await wait_for_index(request, *list_topics(request, ALL_CHECKS))
-    found = _all_checks(request, await nodes_for(request))
-    items = (check_json(*item) if item and state in (ANY, item[0].status) else None for item in found)
-    return await _checks_response(request, items, index)
+    parse(request.param("filter"), CHECK)  # rejects an invalid filter before the scan
+    parts = await scan_json(request, _checks_in_state(request, state))
+    if request.param("filter") or request.has("near"):
+        items = (check for part in parts for check in msgspec.json.decode(b"[%b]" % part))
+        return await _checks_response(request, items, index)
+    return request.respond_encoded(json_array(parts), index)
 
 
-def _all_checks(request: ConsulRequest, catalog: CatalogNodes) -> Iterator[tuple[CheckRecord, list[str]] | None]:
-    """Yield every check with its service's tags, node checks first. ``None`` marks where the scan may pause."""
-    reader = catalog.reader
-    for node in catalog.nodes():
-        yield None
-        if node_matches(request, node.meta):
-            yield from ((check, []) for check in catalog.checks(node))
-    for entry in reader.all_entries():
-        yield None
-        if node_matches(request, entry.node.meta):
-            yield from ((check, entry.tags) for check in reader.checks_of(entry))
+def _checks_in_state(request: ConsulRequest, state: str) -> ScanQuery:
+    """Return the query for the matching checks of each node and instance, which are separated by commas."""
+    node_meta = tuple(request.params("node-meta"))
+
+    def encode(node: NodeRecord, checks: list[CheckRecord], tags: list[str]) -> bytes | None:
+        if node_meta and not node_matches(request, node.meta):
+            return None
+        items = [check_json(check, tags) for check in checks if state in (ANY, check.status)]
+        return msgspec.json.encode(items)[1:-1] if items else None
+
+    return ScanQuery(
+        f"{state} checks",
+        of_instance=lambda reader, entry: encode(entry.node, reader.checks_of(entry), entry.tags),
+        of_node=lambda catalog, node: encode(node, catalog.checks(node), []),
+        parameters=node_meta,
+    )

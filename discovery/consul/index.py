@@ -2,7 +2,7 @@
 
 The store's own indexes are too coarse for these queries. It does not know which nodes a service runs on, and the index
 of a key prefix follows the compaction floor, because a deletion may have left the change log. :class:`CatalogIndex`
-therefore reads every revision and notes what it affects. The same notes invalidate :mod:`.cache`.
+therefore reads every revision and notes what it affects. The same notes invalidate :mod:`.cache` and :mod:`.scans`.
 
 The notes are kept in memory, and rebuilt from the change log when the state is loaded. Anything that has not changed
 since the start of that log has that revision as its index. A *label* is a service's name in the registry.
@@ -20,6 +20,7 @@ from typing import Final
 
 from discovery import limits
 from discovery.consul.cache import CatalogCache, cache_key
+from discovery.consul.scans import NODE, Scans, Subject
 from discovery.model import Change, Group, Instance, InstanceRecord, KeyRecord
 from discovery.naming import sites
 from discovery.registry import topics
@@ -198,6 +199,7 @@ class CatalogIndex:
         self._store: Final = store
         self._notifier: Final = notifier
         self._cache: Final = CatalogCache()
+        self._scans: Final = Scans()
         self._revision = 0  # the last one that was read
         self._nodes_due: Final[dict[str, int]] = {}  # the index that their services still need; 0 for a new output
         self._records_due: Final[dict[str, int]] = {}  # the same for mirrored instances, which ignore local checks
@@ -225,6 +227,16 @@ class CatalogIndex:
         self._catch_up()
         return self._cache
 
+    @property
+    def scans(self) -> Scans:
+        """The saved scans, in which all changes up to the current state are marked."""
+        self._catch_up()
+        return self._scans
+
+    def subjects_on(self, node: str) -> list[Subject]:
+        """Return a node, the instances that show its checks, and possibly some of similar nodes."""
+        return [(NODE, node), *_instances_on(self._store(), node), *self._unindexed.get(node, ())]
+
     def mirrors(self, namespace: str) -> MirrorIndex:
         """Return the mirrored instances of this datacenter or of another site. The caller must load the latter."""
         self._catch_up()
@@ -234,6 +246,7 @@ class CatalogIndex:
         for unused in [name for name, index in self._mirrors.items() if index.is_loaded and not index]:
             if unused != consul_names.NAMESPACE:
                 del self._mirrors[unused]
+                self._scans.drop_namespace(unused)
         return self._mirrors.setdefault(namespace, MirrorIndex())
 
     def index(self, topic: Topic) -> int:
@@ -298,6 +311,7 @@ class CatalogIndex:
         self._unplaced_until = store.revision if local or store.keys(sync_keys.ALL, None, 1) else 0
         self._unplaced = 0
         self._cache.clear()
+        self._scans.clear()
 
     # What a change affects. The store may be ahead of the change. A service that has moved or vanished since then
     # has a later change, so the resulting indexes are the same.
@@ -332,6 +346,7 @@ class CatalogIndex:
             return
         nodes, is_changed = mirrors.update((change.service, change.name), spec)
         for node in nodes:
+            self._scans.mark(consul_names.NAMESPACE, (NODE, node))
             self._mark_node(node, revision)
         if nodes:
             self._mark_lists(revision, ALL_CHECKS, *([ALL_NODES] if is_changed else []))
@@ -342,7 +357,10 @@ class CatalogIndex:
         self._cache.drop_tag_lists(key)
         if (mirrors := self._mirrors.get(change.namespace)) is not None:
             spec = change.record.spec if isinstance(change.record, InstanceRecord) else None
-            mirrors.update((change.service, change.name), spec)
+            nodes, _ = mirrors.update((change.service, change.name), spec)
+            self._scans.mark(change.namespace, (change.service, change.name))
+            for node in nodes:
+                self._scans.mark(change.namespace, (NODE, node))
 
     def _key_changed(self, store: Store, change: Change, revision: int, instances: set[tuple[str, str]]) -> None:
         """Note what a key affects. Add the label and ID of its instance, if it has one, to ``instances``."""
@@ -365,6 +383,8 @@ class CatalogIndex:
             case consul_names.SERVICES, [label, id]:
                 instances.add((label, id))
                 self._mark_lists(revision, ALL_SERVICES)
+                for scan in self._scans.values():
+                    scan.mark_mirrors(label)
             case consul_names.CHECKS, ["", node, _]:
                 self._node_changed(node, node_named(node, _stored_node(store, node)), revision)
                 self._mark_lists(revision, ALL_CHECKS)
@@ -374,14 +394,20 @@ class CatalogIndex:
             case consul_names.OUTPUTS, ["", node, _]:  # a new output is visible at once, but changes no index
                 self._nodes_due.setdefault(node, 0)
             case consul_names.OUTPUTS, [label, id, _]:
-                self._cache.drop_instance(label, id)
+                self._invalidate(label, id)
             case consul_names.ALIVE, [label, id, agents.LIVENESS_CHECK] if label:  # the brake hides its agent's failure
                 instances.add((label, id))
             case consul_names.NODES, [node]:
                 self._node_record_changed(node, change, revision)
 
+    def _invalidate(self, label: str, id: str) -> None:
+        if label in self._cache.services.entries:  # these tests save two calls in most registrations
+            self._cache.drop_instance(label, id)
+        if self._scans:
+            self._scans.mark(consul_names.NAMESPACE, (label, id))
+
     def _instance_changed(self, store: Store, label: str, id: str, revision: int) -> None:
-        self._cache.drop_instance(label, id)
+        self._invalidate(label, id)
         stored = store.key(consul_names.key(consul_names.SERVICES, label, id))
         record = None if stored is None else decode(stored.value, ServiceRecord)
         if stored is not None and record is not None:
@@ -413,12 +439,13 @@ class CatalogIndex:
             self._mark_service(consul_names.SERVER_SERVICE, revision)  # it may be a member, or have been one
 
     def _mark_services_on(self, store: Store, node: str, revision: int) -> None:
+        self._invalidate(NODE, node)
         for label, id in itertools.chain(_instances_on(store, node), self._unindexed.get(node, ())):
-            self._cache.drop_instance(label, id)
+            self._invalidate(label, id)
             if revision and revision > self._services.index(label) and _is_on(store, label, id, node):
                 self._mark_service(label, revision)
         for label, id in self._mirrors[consul_names.NAMESPACE].instances(node) if node in self._records_due else ():
-            self._cache.drop_instance(label, id)
+            self._invalidate(label, id)
             self._mark_service(label, max(self._records_due[node], self._services.index(label)))
         self._records_due.pop(node, None)
         if node in self._unindexed and _stored_node(store, node) is None:

@@ -325,9 +325,7 @@ class CatalogReader:
         return self._entries([instance for label in labels for instance in self._instances(label)])
 
     def node_entries(self, name: str) -> Iterator[ServiceEntry | None]:
-        """Yield the current services of a node, and ``None`` for instances skipped, so that a long scan can pause."""
-        if name == consul_names.CLUSTER_NODE:
-            return (entry if entry.node.name == name else None for entry in self.all_entries())
+        """Yield the services of a node other than the cluster node, and ``None`` where a long scan may pause."""
         keys = [key for key, _ in self._store.keys(consul_names.service_ids_prefix(name))]
         records = (service_by_id(self._store.key, key) for key in keys)
         return (self.entry(record) if record is not None and record.node == name else None for record in records)
@@ -445,6 +443,12 @@ class CatalogNodes:
         """Find a node by name."""
         return self.reader.node(name) or self._mirrored(name)
 
+    def listed_node(self, name: str) -> NodeRecord | None:
+        """Find one of :meth:`nodes` by name."""
+        if name == consul_names.CLUSTER_NODE and self.reader.agent_scoped:
+            return self._mirrored(name)
+        return self.node(name)
+
     def _mirrored(self, name: str) -> NodeRecord | None:
         node = self._mirrors.node(name)
         return None if node is None else node.record()
@@ -467,12 +471,11 @@ class CatalogNodes:
         return [*own, *(check for check in other.check_records() if check.id not in ids)]
 
     def entries(self, name: str) -> Iterator[ServiceEntry | None]:
-        """Yield the services of a node, and ``None`` for instances skipped, so that a long scan can pause."""
+        """Yield the result of :meth:`CatalogReader.node_entries`, and then the node's mirrored instances."""
         others = itertools.starmap(self.reader.entry_at, sorted(self._mirrors.instances(name)))
         if self.reader.site:
             return others
-        own = self.reader.node_entries(name)
-        return own if name == consul_names.CLUSTER_NODE else itertools.chain(own, others)
+        return itertools.chain(self.reader.node_entries(name), others)
 
 
 def stored_label(store: Store, name: str, namespace: str = consul_names.NAMESPACE) -> str:

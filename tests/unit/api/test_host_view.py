@@ -108,6 +108,7 @@ async def test_consul_service_that_fails_or_leaves_does_so_only_for_its_host(age
 
     await expect(agent.client)
     assert "service:web" not in (await agent.client.request("GET", "/v1/health/state/passing")).body.decode()
+    assert b"service:web" in (await agent.client.remote("10.0.0.9").request("GET", "/v1/health/state/passing")).body
     await expect(agent.client.remote("10.0.0.9"), OWN)
     await expect(agent.client)
     assert agent.registry.store.digest() == digest

@@ -15,7 +15,7 @@ from discovery.api.consul import catalog_lists
 from discovery.api.consul.health import health_json
 from discovery.api.consul.protocol import request
 from discovery.api.consul.protocol.formats import catalog_json
-from discovery.command import Put, Revoke
+from discovery.command import Put
 from discovery.consul.cache import CatalogCache
 from discovery.consul.index import ABSENT_SERVICE, CatalogIndex
 from discovery.consul.reader import CatalogReader
@@ -23,10 +23,9 @@ from discovery.security import tokens
 from discovery.store import Store
 from harness.api.registry import MemoryRegistry
 from harness.api.server import serving
+from harness.consul.random_writes import SERVICES, random_write
 from harness.scale import scaled
 
-SERVICES = ["web", "my_db"]
-NODES = ["h1", "h1.example", "h 2"]
 PATHS = [
     *(f"{route}/{name}" for route in ("health/service", "catalog/service", "health/checks") for name in SERVICES),
     *(f"{route}/{name}" for route in ("health/node", "catalog/node") for name in ("h1", "h%202", "e1", "discovery")),
@@ -52,36 +51,6 @@ def uncached(registry: Any) -> dict[str, Any]:
         bodies[f"catalog/service/{name}"] = [catalog_json(reader, entry) for entry in reader.entries(name)]
         bodies[f"health/service/{name}"] = [health_json(reader, entry) for entry in reader.entries(name)]
     return json.loads(json.dumps(bodies))
-
-
-async def random_write(rng: random.Random, client: Any, agents: list[Any], registry: Any) -> None:
-    """Send a write. It may be refused, for example because it names a check that does not exist."""
-    pick = rng.choice
-    id, name, node, agent = pick("ab"), pick(SERVICES), pick(NODES), pick(agents)
-    status, tags, text = pick(["passing", "warning", "critical"]), [pick("xyz")], pick(["one", "two", "three"])
-    host = {"Node": node, "Address": pick(["192.0.2.1", "192.0.2.2"]), "SkipNodeUpdate": rng.random() < 0.8}
-    check = {"CheckID": pick("cd"), "Name": "c", "Status": status, "ServiceID": pick(["", id])}
-    ttl = {"TTL": "10s", "Status": "passing"}
-    native = f"/api/v1/namespaces/default/services/{name}/instances/{id}"
-    writes = [
-        *[("PUT", "/v1/catalog/register", host | {"Service": {"ID": id, "Service": name, "Tags": tags}})] * 3,
-        *[("PUT", "/v1/catalog/register", host | {"Check": check})] * 3,
-        ("PUT", "/v1/catalog/register", host | {"NodeMeta": {"rack": text}, "SkipNodeUpdate": False}),
-        *[("PUT", "/v1/catalog/deregister", {"Node": node, "CheckID": check["CheckID"]})] * 2,
-        ("PUT", "/v1/catalog/deregister", {"Node": node, "ServiceID": pick([id, id, ""])}),
-        *[("PUT", "/v1/agent/service/register", {"ID": id, "Name": name, "Tags": tags, "Check": ttl})] * 2,
-        ("PUT", f"/v1/agent/service/deregister/{id}", None),
-        ("PUT", "/v1/agent/check/register", {"Name": "disk", **ttl}),
-        *[("PUT", f"/v1/agent/check/pass/{pick(['disk', f'service:{id}'])}?note={text}", None)] * 5,
-        ("PUT", f"/v1/agent/check/{pick(['warn', 'fail', 'deregister'])}/{pick(['disk', f'service:{id}'])}", None),
-        ("PUT", f"/v1/agent/maintenance?enable={pick(['true', 'false'])}", None),
-        ("PUT", native, {"address": "10.0.0.7", "tags": tags, "status": pick(["ready", "draining"])}),
-        ("DELETE", native, None),
-    ]
-    if rng.random() < 0.03 and (leases := sorted(registry.store.lease_terms())):
-        await registry.write(Revoke(pick(leases)))
-    method, path, body = pick(writes)
-    assert (await (agent if "/agent/" in path else client).request(method, path, body)).status < 500
 
 
 @pytest.mark.parametrize(

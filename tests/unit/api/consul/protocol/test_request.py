@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from discovery import errors, limits
-from discovery.api.consul import catalog, catalog_lists
+from discovery.api.consul import catalog, catalog_lists, catalog_scans
 from discovery.api.consul.protocol import request
 from discovery.api.consul.routes import ROUTES
 from discovery.command import Put
@@ -148,9 +148,12 @@ async def test_long_lists_are_scanned_in_slices_even_when_filtered(
     monkeypatch.setattr(request, "in_slices", counted)
     monkeypatch.setattr(catalog, "in_slices", counted)
     monkeypatch.setattr(catalog_lists, "read_budget", SimpleNamespace(checkpoint=checkpoint))
+    monkeypatch.setattr(catalog_scans, "read_budget", SimpleNamespace(checkpoint=checkpoint))
+    monkeypatch.setattr(catalog_scans, "CHECKPOINT_ITEMS", 1)
     for query in ("", "?tag=none", "?node-meta=a:b", f"?filter={SELECTORS.get(path, '')}", "?passing"):
         examined.clear()
         CatalogIndex.of(client.server.app.registry.waiting).cache.clear()
+        CatalogIndex.of(client.server.app.registry.waiting).scans.clear()
         response = await client.request("GET", f"/v1/{path}{query}")
         assert response.status == 200
         assert len(examined) >= 20
@@ -160,13 +163,13 @@ async def test_long_lists_are_scanned_in_slices_even_when_filtered(
 async def test_identical_blocking_queries_share_one_response(
     client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    join, calls = catalog._json_array, []
+    join, calls = catalog.json_array, []
 
     def counted(*arguments: Any) -> Any:
         calls.append(arguments)
         return join(*arguments)
 
-    monkeypatch.setattr(catalog, "_json_array", counted)
+    monkeypatch.setattr(catalog, "json_array", counted)
     await client.request("PUT", "/api/v1/namespaces/default/services/web/instances/0", {"address": "10.0.0.7"})
     head = {"index": "0"}
     for number in range(3):
