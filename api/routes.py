@@ -45,8 +45,6 @@ _IF_REVISION: Final = frozenset({"if_revision"})
 _SERVICE: Final = "/api/v1/namespaces/{namespace}/services/{service}"
 _INSTANCE: Final = _SERVICE + "/instances/{id}"
 
-_PAGE: Final = instances.PAGED_QUERY
-
 _API_ROUTES: Final = (
     Route.of(
         "namespaces",
@@ -113,7 +111,7 @@ _API_ROUTES: Final = (
         GET=Endpoint(
             instances.list_of_service,
             "read",
-            _PAGE,
+            instances.PAGED_QUERY,
             topic=topics.instances,
             etag=True,
             is_cheap=instances.has_short_cached_list,
@@ -269,7 +267,7 @@ _API_ROUTES: Final = (
         GET=Endpoint(
             instances.list_all,
             "read",
-            _PAGE,
+            instances.ALL_QUERY,
             topic=topics.all_instances,
             etag=True,
             responses={200: responses.Instances},

@@ -29,6 +29,8 @@ ServiceType = Literal["headless", "virtual", "external"]
 CheckType = Literal["http", "tcp", "grpc", "https", "alias"]
 OnFailure = Literal["not_ready", "deregister"]
 
+CONTAINER_HOST: Final = "container.host"
+"""The key of the metadata that names the host of a container's tracker."""
 CONTAINER_ID: Final = "container.id"
 """The key of the metadata that marks an instance as a container."""
 EUREKA_TIMESTAMP: Final = "eureka.lastDirtyTimestamp"
@@ -246,6 +248,11 @@ class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
     def has_position(self) -> bool:
         """Whether a field of feature level 10 is set."""
         return bool(self.host or self.locality or self.inherits_locality or self.inherits_host)
+
+    @property
+    def is_impaired(self) -> bool:
+        """Whether it is not ready, has a warning or is suspect."""
+        return self.status != "ready" or bool(self.warning or self.marks)
 
     @property
     def is_mirrored(self) -> bool:

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from discovery import feature_levels
 from discovery.api.handlers import instances
+from discovery.api.handlers.instance_search import can_read_agents
 from discovery.api.request.context import Call
 from discovery.api.request.pagination import in_slices
 from discovery.api.schema import codec, views
@@ -22,7 +23,6 @@ from discovery.consul.writer import CatalogWriter
 from discovery.errors import NotFound
 from discovery.model import HoldKind, Instance, InstanceRecord
 from discovery.reserved_keys import consul_names
-from discovery.reserved_keys.agents import PERMISSION_TARGET
 from discovery.traffic import holds
 
 _STARTED_HERE: Final[tuple[HoldKind, ...]] = ("drain", "host_drain", "maintenance")
@@ -59,10 +59,10 @@ class Holds(msgspec.Struct):
 
 async def list_all(call: Call) -> web.StreamResponse:
     """List the hosts in maintenance and the instances with holds, also those that are not registered."""
-    store, access = call.store, call.access
+    store = call.store
     revision = store.revision
     body = Holds([], [], call.registry.level >= feature_levels.HOLDS)
-    if access.allows_any_in("read", consul_names.NAMESPACE) or access.allows("read", PERMISSION_TARGET):
+    if can_read_agents(call):
         body.hosts = [HeldHost(name, views.timestamp(each.since_ms)) for name, each in sorted(store.held_hosts.items())]
     async for names in in_slices(store.held_instances()):
         intent = store.intent(*names)
@@ -153,7 +153,7 @@ async def _host(call: Call) -> tuple[str, str, list[Instance]]:
     await call.registry.barrier()
     agent = agent_membership.find(call.store, name)
     address = agent.address if agent else ""
-    records = in_slices(list(call.store.all_instances()))
+    records = in_slices(call.store.instance(*names) for names in call.store.names_at(name, address))
     return name, address, [record.spec async for record in records if holds.is_on_host(record.spec, name, address)]
 
 

@@ -12,6 +12,7 @@ from typing import Final, Literal
 import msgspec
 from aiohttp import web
 
+from discovery.api.handlers import instance_search
 from discovery.api.request.context import Call
 from discovery.api.request.pagination import PAGE_QUERY, SCAN_STEP, Page, names_after, page_of, take_page
 from discovery.api.schema import requests, views
@@ -84,8 +85,7 @@ class _Selection(msgspec.Struct):
 
 def _selection(call: Call) -> _Selection:
     namespace, service = call.service_in_path()
-    text, status = call.option("id"), call.option("status")
-    ids = None if text is None else sorted({requests.names(namespace, service, id)[2] for id in text.split(",")})
+    ids, status = instance_search.requested_ids(call), call.option("status")
     return _Selection(namespace, service, ids, None if status is None else requests.status(status), page_of(call))
 
 
@@ -118,7 +118,7 @@ def _results(call: Call, selection: _Selection) -> Iterator[InstanceResults | No
     store, owner = call.store, (selection.namespace, selection.service)
     reader = CatalogReader(store, call.registry.status().members)
     changes = _last_changes(store.events(None, *owner))
-    ids = list(store.instance_ids(*owner)) if selection.ids is None else selection.ids
+    ids = selection.ids or instance_search.candidate_ids(store, instance_search.common_filters(call), *owner)
     for number, id in enumerate(names_after(ids, selection.page.after), 1):
         record = store.instance(*owner, id)
         if record is not None and selection.status in (None, record.spec.status):

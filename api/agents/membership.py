@@ -13,6 +13,7 @@ from aiohttp import web
 from discovery import limits, validation
 from discovery.access import trust
 from discovery.api.agents.admission import admitted
+from discovery.api.handlers.instance_search import can_read_agents
 from discovery.api.handlers.operator import readable_conditions
 from discovery.api.request.context import AGENT_HELD, AGENT_LOCK, ALREADY_VISIBLE, JSON, Call
 from discovery.api.request.pagination import in_slices
@@ -28,7 +29,6 @@ from discovery.reserved_keys import consul_names
 from discovery.reserved_keys.agents import (
     LOCALITY_RULE,
     NAME_TAKEN,
-    PERMISSION_TARGET,
     AgentInfo,
     Registration,
     is_locality,
@@ -106,9 +106,7 @@ def _name(call: Call) -> str:
 async def list_all(call: Call) -> web.StreamResponse:
     """List the nodes and edges that have registered as agents, with their status and lag."""
     registry = call.registry
-    readable = call.access.allows_any_in("read", consul_names.NAMESPACE) or call.access.allows(
-        "read", PERMISSION_TARGET
-    )
+    readable = can_read_agents(call)
     lags = await registry.agents.lags() if readable and isinstance(registry, NodeRegistry) else {}
     revision = call.store.revision
     agents = agent_membership.all_agents(call.store) if readable else ()

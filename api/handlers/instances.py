@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from bisect import bisect_left
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Annotated, Final, get_args
 
 import msgspec
@@ -13,11 +12,12 @@ from aiohttp import web
 from discovery import feature_levels, limits, validation
 from discovery.access import acl
 from discovery.access.acl import AccessTarget
+from discovery.api.handlers import instance_search
 from discovery.api.http import read_budget
 from discovery.api.request import containers, loopback, suspects
 from discovery.api.request.context import JSON, Call
 from discovery.api.request.list_cache import CachedList, build_list, list_body
-from discovery.api.request.pagination import PAGE_QUERY, SCAN_STEP, SLICE, in_slices, names_after, page_of, take_page
+from discovery.api.request.pagination import PAGE_QUERY, SLICE, in_slices, names_after, page_of, take_page
 from discovery.api.request.token_access import EdgeAccess
 from discovery.api.schema import checks, codec, requests, resubmission, views
 from discovery.api.schema.requests import Registration
@@ -38,7 +38,9 @@ from discovery.traffic import placement
 LIST_QUERY: Final = frozenset({"status", "tag", "meta"})
 REASONS: Final[tuple[DeregisterReason, ...]] = get_args(DeregisterReason)
 DELETE_QUERY: Final = frozenset({"lease", "if_revision", "reason", "detail", "planned"})
-PAGED_QUERY: Final = LIST_QUERY | PAGE_QUERY | {"consul"}  # with any of these, a list is not cached
+_SEARCH_QUERY: Final = LIST_QUERY | PAGE_QUERY | {"consul", "host", "impaired"}
+ALL_QUERY: Final = _SEARCH_QUERY | {"namespace", "site"}
+PAGED_QUERY: Final = _SEARCH_QUERY | {"id"}  # with any of these, a list is not cached
 OTHER_NAMES_META: Final = frozenset({"eureka.vipAddress", "eureka.secureVipAddress"})
 _BATCH_ITEM_SCHEMA: Final = {"type": "array", "items": {"type": "string"}, "minItems": 3, "maxItems": 4}
 BATCH: Final = Body(
@@ -329,11 +331,12 @@ async def list_of_service(call: Call) -> web.StreamResponse:
     if unfiltered and cached is not None and cached.state == state:
         return await _cached_list_response(call, cached)
     page = page_of(call)
-    ids = names_after(store.instance_ids(*names), page.after)
+    filters = instance_search.list_filters(call)
+    ids = instance_search.requested_ids(call) or instance_search.candidate_ids(store, filters, *names)
     by_id = store.instances(*names)
     revision = store.revision
     settings = _selection_settings(call, *names)
-    matches = apply_filters(call, map(by_id.get, ids))
+    matches = filters.apply(map(by_id.get, names_after(ids, page.after)))
     records, next_after = await take_page(matches, page.limit, lambda record: record.spec.id, json_size)
     if not unfiltered or next_after is not None or len(records) > SLICE:
         return await _page_response(call, records, next_after, state[1], revision, settings)
@@ -381,7 +384,8 @@ async def list_all(call: Call) -> web.StreamResponse:
     store = call.store
     page = page_of(call)
     index, revision = store.index_of_catalog(), store.revision
-    matches = apply_filters(call, _all_after(call, store, page.after))
+    namespaces = instance_search.requested_namespaces(call)
+    matches = instance_search.in_namespaces(call, instance_search.list_filters(call), namespaces, page.after)
     records, next_after = await take_page(matches, page.limit, _full_name, json_size)
     return await _page_response(call, records, next_after, index, revision)
 
@@ -396,57 +400,6 @@ def json_size(record: InstanceRecord) -> int:
 
 def _full_name(record: InstanceRecord) -> str:
     return f"{record.spec.namespace}/{record.spec.service}/{record.spec.id}"
-
-
-def _all_after(call: Call, store: Store, after: str | None) -> Iterator[InstanceRecord | None]:
-    """Yield the instances after ``namespace/service/id`` in order.
-
-    Each service and each removed instance yields ``None``, which counts as a scanned item.
-    """
-    parts = [*(after or "").split("/", 2), "", ""]
-    start = (parts[0], parts[1], parts[2])
-    for namespace in store.namespaces():
-        if namespace < start[0]:
-            continue
-        services = store.services(namespace)
-        first = bisect_left(services, start[1]) if namespace == start[0] else 0
-        for position in range(first, len(services)):
-            service = services[position]
-            yield None  # a skipped service also counts as scanned
-            if not call.can_read(namespace, service):
-                continue
-            same = (namespace, service) == start[:2]
-            ids = names_after(store.instance_ids(namespace, service), start[2] if same else None)
-            yield from map(store.instances(namespace, service).get, ids)
-
-
-def apply_filters(call: Call, records: Iterable[InstanceRecord | None]) -> Iterator[InstanceRecord | None]:
-    """Yield the records that match ``?status=``, every ``?tag=`` and ``?meta=KEY=VALUE``.
-
-    Yield ``None`` after every :data:`SCAN_STEP` records, so that the caller can pause.
-    """
-    status = call.option("status")
-    if status is not None:
-        requests.status(status)
-    tags = frozenset(call.query.get("tag") or ())
-    pair = _meta_filter(call)
-    for number, record in enumerate(records, 1):
-        if number % SCAN_STEP == 0:
-            yield None
-        if record is None or (status is not None and record.spec.status != status):
-            continue
-        if tags.issubset(record.spec.tags) and (pair is None or pair in record.spec.meta):
-            yield record
-
-
-def _meta_filter(call: Call) -> tuple[str, str] | None:
-    text = call.option("meta")
-    if text is None:
-        return None
-    key, equals, value = text.partition("=")
-    if not equals or not key:
-        codec.reject("meta", "must be KEY=VALUE", text)
-    return key, value
 
 
 async def _page_response(

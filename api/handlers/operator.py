@@ -30,7 +30,7 @@ from discovery.raft.protocol.types import MemberStatus
 from discovery.registry.metrics import conditions_of
 from discovery.registry.topics import index_of
 
-EVENTS_QUERY: Final = frozenset({"namespace", "service", "site", "since", "limit"})
+EVENTS_QUERY: Final = frozenset({"namespace", "service", "id", "site", "since", "limit"})
 RESOLVE_QUERY: Final = frozenset({"name", "type", "client"})
 READY_FOR: Final = ("dns", "reads", "writes")
 SUSPECTS_LISTED_MAX: Final = 20
@@ -55,6 +55,9 @@ async def events(call: Call) -> web.StreamResponse:
         codec.reject_all(validation.site(site := codec.ascii_lower(site)))
         suffix = sites.mirror_namespace("", site)
         candidates = [event for event in candidates if event.namespace.endswith(suffix)]
+    if (text := call.option("id")) is not None:
+        ids = set(text.split(","))
+        candidates = [event for event in candidates if event.id in ids]
     items = await _last_events(call, candidates, limit)
     return call.read_response({"events": items}, index, revision)
 

@@ -8,14 +8,15 @@ from typing import Literal
 import msgspec
 from aiohttp import web
 
-from discovery.access.acl import EVERYTHING
+from discovery.access.acl import EVERYTHING, AccessTarget
 from discovery.api.http import read_budget
 from discovery.api.request.context import Call
 from discovery.api.request.pagination import SLICE, in_slices
 from discovery.api.schema import views
 from discovery.command import Dismiss
-from discovery.model import STATUSES
+from discovery.model import OWN_SERVICE, STATUSES
 from discovery.registry.outages import STATES, ServiceHealth, Survey, is_surveyed
+from discovery.store import Store
 
 
 class Outage(msgspec.Struct):
@@ -52,21 +53,36 @@ class Outages(msgspec.Struct):
     is_partial: bool
 
 
-async def _survey(call: Call) -> Survey:
-    """Examine the services that the client may read, pausing between slices."""
-    survey = Survey(time.time_ns() // 1_000_000)
-    for number, (service, loss) in enumerate(call.store.services_with_losses(), 1):
+async def _survey(call: Call, store: Store) -> Survey:
+    """Examine the services that can have an outage and that the client may read, pausing between slices."""
+    survey = Survey(time.time_ns() // 1_000_000, store.impaired)
+    for number, (service, loss) in enumerate(store.services_with_losses(), 1):
         if is_surveyed(service.namespace, service.name) and call.can_read(service.namespace, service.name):
-            survey.add(service, loss, call.store.crashes(service.namespace, service.name))
+            survey.add(service, loss, store.crashes(service.namespace, service.name))
         if number % SLICE == 0 or len(service.instances) > SLICE:
             await read_budget.checkpoint()
     return survey
 
 
+async def _add_healthy(call: Call, store: Store, survey: Survey, namespace: str) -> None:
+    """Add the other services of a namespace. If they all count, those beyond the limit are not visited."""
+    if not (is_surveyed(namespace, "") and call.access.allows_any_in("read", namespace)):
+        return
+    all_count = namespace != OWN_SERVICE[0] and call.access.allows("read", AccessTarget(namespace))
+    for number, service in enumerate(store.service_states(namespace), 1):
+        if all_count and survey.is_full:
+            survey.add_rest(namespace, store.populated_services(namespace))
+            return
+        if all_count or (is_surveyed(namespace, service.name) and call.can_read(namespace, service.name)):
+            survey.add(service, None)
+        if number % SLICE == 0:
+            await read_budget.checkpoint()
+
+
 async def list_all(call: Call) -> web.Response:
     """List the services that are down, degraded or drained."""
     await read_budget.wait_in_lane("outages")
-    survey = await _survey(call)
+    survey = await _survey(call, call.store)
     services = [_view(health) async for health in in_slices(survey.worst()) if health.state != "ok"]
     services.sort(key=lambda outage: (STATES.index(outage.state), outage.namespace, outage.service))
     totals, is_partial = survey.totals, not call.access.allows("read", EVERYTHING)
@@ -92,7 +108,10 @@ async def metrics(call: Call) -> bytes:
     """Return the metrics of the services that the client may read. An edge has none, because it lacks the losses."""
     if call.registry.status().role == "edge":
         return b""
-    survey = await _survey(call)
+    store = call.store
+    survey = await _survey(call, store)
+    async for namespace in in_slices(store.namespaces()):
+        await _add_healthy(call, store, survey, namespace)
     return "".join([line async for line in in_slices(survey.metric_lines())]).encode()
 
 

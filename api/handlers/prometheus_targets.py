@@ -14,7 +14,7 @@ from typing import Final, cast
 
 from aiohttp import web
 
-from discovery.api.handlers import instances, topics
+from discovery.api.handlers import instance_search, instances, topics
 from discovery.api.request.context import JSON, Call
 from discovery.api.request.pagination import in_slices
 from discovery.api.schema import codec
@@ -57,24 +57,28 @@ async def targets(call: Call) -> web.StreamResponse:
     if not store.history:  # empty until the node has the cluster's state
         raise Unavailable("this node has no cluster state yet; keep the current targets and retry")
     revision, index = store.revision, index_of(store, topics.events(call))
-    matches = instances.apply_filters(call, _records(call, store, namespace, service))
+    matches = _matches(call, store, namespace, service)
     if (viewpoint := call.viewpoint) is not None:
         matches = (record_seen_from(viewpoint, record) for record in matches)
     groups = await _groups(matches, port, family)
     return call.bytes_response(b"[" + b",".join(groups) + b"]", index, revision, JSON, {})
 
 
-def _records(call: Call, store: Store, namespace: str | None, service: str | None) -> Iterator[InstanceRecord | None]:
-    """Yield the instances of a namespace and service in ID order. ``None`` selects all services or local namespaces.
+def _matches(call: Call, store: Store, namespace: str | None, service: str | None) -> Iterator[InstanceRecord | None]:
+    """Yield the instances that pass the filters, in order. ``None`` selects all services or local namespaces.
 
-    The state may change during the scan, as in :func:`.instances.list_all`. Each service and each removed instance
-    yields ``None``.
+    As in :mod:`.instance_search`, it also yields ``None`` where the caller may pause.
     """
-    for ns in filterfalse(sites.is_mirror, store.namespaces()) if namespace is None else [namespace]:
-        for name in store.services(ns) if service is None else [service]:
-            yield None
-            if call.can_read(ns, name):
-                yield from map(store.instances(ns, name).get, store.instance_ids(ns, name))
+    filters = instance_search.common_filters(call)
+    namespaces = list(filterfalse(sites.is_mirror, store.namespaces())) if namespace is None else [namespace]
+    if service is None:
+        yield from instance_search.in_namespaces(call, filters, namespaces)
+        return
+    for each in namespaces:
+        yield None
+        if call.can_read(each, service):
+            ids = instance_search.candidate_ids(store, filters, each, service)
+            yield from filters.apply(map(store.instances(each, service).get, ids))
 
 
 async def _groups(matches: Iterable[InstanceRecord | None], selector: str | None, family: Family) -> list[bytes]:

@@ -13,7 +13,7 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from discovery import validation
-from discovery.api.handlers import instances, topics
+from discovery.api.handlers import instance_search, instances, topics
 from discovery.api.http import read_budget
 from discovery.api.request import candidate_cache, suspects
 from discovery.api.request.candidate_cache import Candidates
@@ -55,7 +55,7 @@ def topic(call: Call) -> Topic:
     _position(call)
     _ids(call)
     _weight(call)
-    topics.instances(call)
+    topics.service_page(call)
     return _topic_of(call, _service(call))
 
 
@@ -183,8 +183,7 @@ def _viewpoint(call: Call) -> Viewpoint | None:
 
 def _ids(call: Call) -> list[str]:
     """Return the instance IDs in ``?id=``. Raises InvalidInput."""
-    text, namespace, service = call.option("id"), call.parameters["namespace"], call.parameters["service"]
-    return [] if text is None else sorted({requests.names(namespace, service, id)[2] for id in text.split(",")})
+    return instance_search.requested_ids(call) or []
 
 
 async def _candidates(call: Call, service: Service, position: Position) -> Candidates:
@@ -236,7 +235,7 @@ def _filter(call: Call, service: Service, records: Iterable[InstanceRecord | Non
     port = call.option("port")
     if (viewpoint := _viewpoint(call)) is not None:
         records = (record_seen_from(viewpoint, record) for record in records)
-    for number, record in enumerate(instances.apply_filters(call, records), 1):
+    for number, record in enumerate(instance_search.common_filters(call).apply(records), 1):
         if record is None or number % SLICE == 0:
             yield None
         if record is None or not is_published(record.spec.status, service.publish_not_ready):

@@ -6,7 +6,7 @@ afterwards.
 
 from __future__ import annotations
 
-from discovery.api.handlers import kv
+from discovery.api.handlers import instance_search, kv
 from discovery.api.request.context import Call
 from discovery.api.request.pagination import page_of
 from discovery.api.schema import codec, requests
@@ -32,21 +32,28 @@ def namespaces(call: Call) -> Topic:
 
 def all_instances(call: Call) -> Topic:
     """Return the topic of a page of instances in all namespaces."""
-    _check_list(call)
+    page_of(call)
+    instance_search.list_filters(call)
+    instance_search.requested_namespaces(call)
     return topics.CATALOG
 
 
 def instances(call: Call) -> Topic:
     """Return the topic of a page of one service's instances."""
+    instance_search.list_filters(call)
+    return service_page(call)
+
+
+def service_page(call: Call) -> Topic:
+    """Return the topic of a service, and check the parameters that its list and its selection share."""
     _check_list(call)
+    instance_search.requested_ids(call)
     return service(call)
 
 
 def _check_list(call: Call) -> None:
     page_of(call)
-    status = call.option("status")
-    if status is not None:
-        requests.status(status)
+    instance_search.common_filters(call)
 
 
 def lease(call: Call) -> Topic:

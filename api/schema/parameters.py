@@ -46,8 +46,13 @@ QUERY: Final[dict[str, tuple[Schema, str]]] = {
         _TEXT,
         "The X-Registry-History of an earlier response. Fail with 410 if it changed, as after a restore",
     ),
-    "host": (_TEXT, "Select for a client on the host of this agent, instead of at this agent's position"),
+    "host": (
+        _TEXT,
+        "Only instances on the host with this name or address. "
+        "For a selection: select for a client on the host of this agent, instead of at this agent's position",
+    ),
     "if_revision": (_number(0), "Write only if the resource has this revision; 0: only if it does not exist"),
+    "impaired": (_FLAG, "Only instances that are not ready, have a warning or are suspect"),
     "index": (_number(0), "Block until the resource's X-Registry-Index exceeds this value, or `wait` ends"),
     "instances": (_TEXT, "Comma-separated list of SERVICE/ID"),
     "keep_drain": (_FLAG, "With `lease`: fail with 412 if the request would end the status draining or maintenance"),
@@ -70,7 +75,7 @@ QUERY: Final[dict[str, tuple[Schema, str]]] = {
     "service": (NAME_SCHEMA, "Only this service"),
     "services": (_TEXT, "Also return the permissions on these comma-separated services, each NAMESPACE/SERVICE"),
     "since": (_number(0), "Only changes after this revision"),
-    "site": (SITE_SCHEMA, "Select among the instances of this site only, without failover"),
+    "site": (SITE_SCHEMA, "Only the instances of this site. A selection then does not fail over"),
     "sites": (_FLAG, "Also watch the mirrors of the service at all sites, and which sites are stale"),
     "split": (_TEXT, "Preview this split, a JSON object of percentages by tag, in place of the stored one"),
     "status": (

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final, Literal
 
 import msgspec
@@ -12,6 +12,7 @@ from discovery import limits
 from discovery.model import DRILL_NAMESPACE, OWN_SERVICE, STATUSES
 from discovery.naming import sites
 from discovery.store.tables.catalog import ServiceState
+from discovery.store.tables.instance_index import Names
 from discovery.store.tables.losses import Crashes, Loss
 
 State = Literal["down", "degraded", "drained", "ok"]
@@ -36,22 +37,34 @@ def is_surveyed(namespace: str, service: str) -> bool:
 
 
 class Survey:
-    """The number of services in each state, and the health of the worst ``limits.SURVEY_SERVICES_MAX``."""
+    """The number of services in each state, and the health of the worst ``limits.SURVEY_SERVICES_MAX``.
 
-    def __init__(self, now_ms: int) -> None:
+    Args:
+        impaired: a live view that includes all instances that are not ready.
+    """
+
+    def __init__(self, now_ms: int, impaired: Collection[Names]) -> None:
+        self._impaired = impaired
+        self._added: set[tuple[str, str]] = set()
+        self._populated: Counter[str] = Counter()  # the added services with instances, by namespace
         self._now_ms = now_ms
         self.totals = dict.fromkeys(STATES, 0)
         self._kept: dict[State, list[ServiceHealth]] = {state: [] for state in STATES}
 
     def add(self, service: ServiceState, loss: Loss | None, crashes: Crashes | None = None) -> None:
-        """Count a service. Only one with instances that are not ready takes more than constant time."""
+        """Count a service once. Only one with instances that are not ready takes more than constant time."""
+        if (service.namespace, service.name) in self._added:
+            return
+        self._added.add((service.namespace, service.name))
+        if service.instances:
+            self._populated[service.namespace] += 1
         if loss is not None and loss.until_ms <= self._now_ms:
             loss = None
         if not (service.instances or loss):
             return
         counts = {"ready": service.ready}
         if service.ready < len(service.instances):
-            counts |= Counter([record.spec.status for record in service.instances.values()])
+            counts |= self._count_unready(service)
         state: State = "ok" if service.ready else "drained"
         if loss or "not_ready" in counts:
             serves_unready = service.record is not None and service.record.spec.publish_not_ready
@@ -62,6 +75,22 @@ class Survey:
         self.totals[state] += 1
         if len(self._kept[state]) < limits.SURVEY_SERVICES_MAX:
             self._kept[state].append(ServiceHealth(service.namespace, service.name, state, counts, loss, loop))
+
+    def _count_unready(self, service: ServiceState) -> dict[str, int]:
+        ids: Iterable[str] = service.instances
+        if len(self._impaired) < len(service.instances):
+            ids = [names[2] for names in self._impaired if names[:2] == (service.namespace, service.name)]
+        statuses = [service.instances[id].spec.status for id in ids]
+        return Counter([status for status in statuses if status != "ready"])
+
+    @property
+    def is_full(self) -> bool:
+        """Whether more healthy services would change only the totals."""
+        return self.totals["ok"] >= limits.SURVEY_SERVICES_MAX
+
+    def add_rest(self, namespace: str, populated: int) -> None:
+        """Count the rest of a namespace as healthy. It has ``populated`` services with instances in all."""
+        self.totals["ok"] += max(0, populated - self._populated[namespace])
 
     def worst(self) -> list[ServiceHealth]:
         """Return the services that fit within the limit, worst first."""

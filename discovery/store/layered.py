@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from discovery.model import Change, InstanceRecord, KeyRecord
 from discovery.store.tables.catalog import Catalog
 from discovery.store.tables.changelog import ChangeLog
+from discovery.store.tables.instance_index import InstanceIndex
 from discovery.store.tables.leases import LeaseRecord
 from discovery.store.tables.state import Tables
 from discovery.traffic.marks import host_of
@@ -84,6 +85,8 @@ def _unshared(original: Catalog, services: set[tuple[str, str]]) -> Catalog:
     catalog.tombstones = {}
     catalog.local = {agent: names.copy() for agent, names in original.local.items()}
     catalog.suspects = original.suspects.copy()
+    catalog.impaired = original.impaired.copy()
+    catalog.by_term = InstanceIndex(original.by_term)
     catalog.mirrored_nodes = {node: specs.copy() for node, specs in original.mirrored_nodes.items()}
     catalog.namespaces = original.namespaces.copy()
     for namespace in {namespace for namespace, _ in services}:

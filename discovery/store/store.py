@@ -50,6 +50,7 @@ from discovery.store.tables.catalog import ServiceState
 from discovery.store.tables.departures import Cause
 from discovery.store.tables.drains import Drain
 from discovery.store.tables.idempotency import is_essential, is_read_only
+from discovery.store.tables.instance_index import Names
 from discovery.store.tables.leases import LeaseRecord
 from discovery.store.tables.losses import Crashes, Loss
 from discovery.store.tables.state import Tables
@@ -307,6 +308,26 @@ class Store:
         """Return the number of :meth:`host_instances` in O(1)."""
         return len(self._tables.catalog.hosted.get(host, ()))
 
+    def names_at(self, *places: str) -> set[Names]:
+        """Return the instances that have one of these addresses or lower-case host names.
+
+        A :meth:`layered` state also returns those that it has moved or removed, so check each record.
+        """
+        return self._tables.catalog.names_at(*places)
+
+    def instances_at(self, *places: str) -> list[InstanceRecord]:
+        """Return the records of :meth:`names_at`, sorted by namespace, service and ID."""
+        return self._tables.catalog.instances_at(*places)
+
+    def names_with_meta(self, pair: tuple[str, str]) -> set[Names]:
+        """Do what :meth:`names_at` does, for a metadata pair whose key is in ``instance_index.INDEXED_META``."""
+        return self._tables.catalog.by_term.find(pair)
+
+    @property
+    def impaired(self) -> Collection[Names]:
+        """A live view of the instances that are not ready, have a warning or are suspect."""
+        return self._tables.catalog.impaired
+
     @property
     def suspect_hosts(self) -> Mapping[str, int]:
         """A live view of the marked hosts, each with the Unix ms at which it was marked."""
@@ -411,19 +432,30 @@ class Store:
 
     def all_services(self) -> Iterator[ServiceRecord]:
         """Iterate over all service settings in no particular order."""
-        return (state.record for state in self._tables.catalog.all_services() if state.record is not None)
+        return (record for names in self._tables.catalog.configured if (record := self.service(*names)))
 
     def services_with_losses(self) -> Iterator[tuple[ServiceState, Loss | None]]:
-        """Yield every service, also one of which only a loss is left. Commands may be applied between two items.
+        """Yield the services with a loss, crashes or :attr:`impaired` instances, also if only a loss is left.
 
-        The states are live and must not be modified. Edges do not have the losses.
+        Commands may be applied between two items. The states are live and must not be modified. Edges do not have the
+        losses.
         """
-        losses = self._tables.losses.services.copy()
-        for namespace in list(self._tables.catalog.namespaces.values()):
-            for state in list(namespace.services.values()):
-                yield state, losses.pop((state.namespace, state.name), None)
-        for key, loss in losses.items():
-            yield ServiceState(*key, None, {}), loss
+        table, losses = self._tables.catalog, self._tables.losses
+        impaired = {names[:2] for names in table.impaired}
+        for key in sorted(impaired.union(losses.services, losses.crashes)):
+            state, loss = table.find(*key), losses.services.get(key)
+            if state is not None or loss is not None:
+                yield state or ServiceState(*key, None, {}), loss
+
+    def service_states(self, namespace: str) -> list[ServiceState]:
+        """Return the services of a namespace, oldest first. The states are live and must not be modified."""
+        state = self._tables.catalog.namespaces.get(namespace)
+        return [] if state is None else list(state.services.values())
+
+    def populated_services(self, namespace: str) -> int:
+        """Return the number of services with instances in a namespace, in O(1)."""
+        state = self._tables.catalog.namespaces.get(namespace)
+        return 0 if state is None else state.populated
 
     def crashes(self, namespace: str, service: str) -> Crashes | None:
         """Return the latest crashes of a service, which may no longer count. Edges do not have them."""

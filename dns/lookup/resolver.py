@@ -1,7 +1,7 @@
 """The resolver behind ``GET /api/v1/resolve``. No I/O.
 
 It runs the DNS lookup code directly on the node's store, without a second copy of the catalog. Each query indexes the
-services that it needs (:class:`ServiceView`), and a reverse query scans all instances (about 10 ms for 100,000).
+services that it needs (:class:`ServiceView`), and a query for a partial reverse name scans all instances.
 The cluster set scans a service at all sites, and indexes only one answer's worth of each.
 Nothing is cached, so nothing can become stale.
 """
@@ -89,6 +89,9 @@ class Source(Protocol):
 
     def keys(self, prefix: str) -> Sequence[tuple[str, KeyRecord]]:
         """Return the public keys that start with ``prefix``."""
+
+    def instances_at(self, address: str, /) -> Iterable[InstanceRecord]:
+        """Return at least the instances that have an address."""
 
     def all_instances(self) -> Iterator[InstanceRecord]:
         """Iterate over all instances."""
@@ -363,7 +366,7 @@ class StoreCatalog:
         """Return the PTR targets of an address."""
         canonical = str(ipaddress.ip_address(address))  # the store holds addresses in canonical form
         ptr_names = PtrNames()
-        for spec in self._published():
+        for spec in self._published(self._source.instances_at(canonical)):
             if canonical in spec.addresses:
                 ptr_names.add(relative_name(spec).encode(), spec.dns_ttl)
         for service in self._virtual_services():
@@ -374,13 +377,14 @@ class StoreCatalog:
     def has_address_below(self, prefix: Prefix) -> bool:
         """Return whether any address within ``prefix`` has a PTR record."""
         is_below = _prefix_matcher(prefix)
-        matches = (spec for spec in self._published() for address in spec.addresses if is_below(address))
+        published = self._published(self._source.all_instances())
+        matches = (spec for spec in published for address in spec.addresses if is_below(address))
         return any(host_name(spec) is None for spec in matches) or any(
             is_below(address) for service in self._virtual_services() for address in service.virtual_ips
         )
 
-    def _published(self) -> Iterator[Instance]:
-        for record in self._source.all_instances():
+    def _published(self, records: Iterable[InstanceRecord]) -> Iterator[Instance]:
+        for record in records:
             spec = record.spec
             if sites.SEPARATOR not in spec.namespace and (spec.status == "ready" or _is_published(self._source, spec)):
                 yield spec

@@ -144,19 +144,25 @@ def instances(
     query["consistency"] = consistency
     filters = [listing.UI_STATUSES[status]] if status and status not in STATUSES else []
     filters += [lambda each: all(each["meta"].get(key) == value for key, value in meta)] if meta else []
+    narrowing = {"host": host, "meta": "=".join(meta[0]) if meta else None}
+    if status in ("warning", "critical", "drained"):
+        narrowing["impaired"] = "true"
     target = None
     if service:
         target, instance_id = targets.instance_or_service(service, instance_id, namespace)
         target = target._replace(namespace=_at_site(client, target.namespace, site))
         filters += [lambda each: each["id"] == instance_id] if instance_id else []
+        narrowing["id"] = instance_id
     elif targets.has_namespace_flag():
         only = _at_site(client, namespace.lower(), site)
         filters.append(lambda each: each["namespace"] == only)
+        narrowing["namespace"] = only
     elif site:
         only = sites.split(_at_site(client, "default", site))[1]
         filters.append(lambda each: sites.split(each["namespace"])[1] == only)
+        narrowing["site"] = only or None
     filters += [] if host is None else [listing.on_host(client, host)]
-    body = _matching(client, target, query, filters)
+    body = _matching(client, target, query, narrowing, filters)
     if as_json:
         output.print_json(body)
         return
@@ -172,17 +178,22 @@ def instances(
 
 
 def _matching(
-    client: http.Client, service: Service | None, query: Mapping[str, Any], filters: Sequence[listing.Filter]
+    client: http.Client,
+    service: Service | None,
+    query: Mapping[str, Any],
+    narrowing: Mapping[str, object],
+    filters: Sequence[listing.Filter],
 ) -> Any:
     """Return a page of the instances that pass the filters, which may take many pages of the API to fill."""
     path = service.path("instances") if service else http.path("instances")
-    body, found = options.read(client, path, **query), []
+    body, found = listing.read_page(client, path, narrowing, **query), []
     limit = query["limit"] or limits.LIST_LIMIT_DEFAULT
     while True:
         found += [each for each in body["instances"] if all(passes(each) for passes in filters)]
         if not filters or len(found) >= limit or "next" not in body:
             break
-        body = options.read(client, path, **{**query, "after": body["next"], "limit": limits.LIST_LIMIT_MAX})
+        query = {**query, "after": body["next"], "limit": limits.LIST_LIMIT_MAX}
+        body = listing.read_page(client, path, narrowing, **query)
     if len(found) > limit:
         body["next"] = found[limit - 1]["id"] if service else output.instance_name(found[limit - 1])
     return body | {"instances": found[:limit]}

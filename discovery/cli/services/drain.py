@@ -342,11 +342,15 @@ def _select(
     An address selects the instances of another site only with its namespace, because sites may use the same addresses.
     ``absent`` are the holds without an instance, which are selected by their names and their last host.
     """
+    if isinstance(address, Mapping):
+        address = address["address"]
+    wanted = None if address is None else validation.canonical_host(address)
+    place = host or wanted
     if service is None:
         only = namespace.lower() if targets.has_namespace_flag() else None
         instances = [
             instance
-            for instance in (*_list(client, http.API + "instances"), *absent)
+            for instance in (*_list(client, http.path("instances"), place), *absent)
             if _service_of(instance) != OWN_SERVICE
             and (instance["namespace"] == only if only else not sites.is_mirror(instance["namespace"]))
         ]
@@ -360,19 +364,17 @@ def _select(
             if response.status == HTTPStatus.NOT_FOUND:
                 output.fail(f"no instance {target}/{instance_id}", hint=f"see `discovery instances {target}`")
             return [output.require_success(response).json()]
-        instances = [*_list(client, target.path("instances")), *absent]
+        instances = [*_list(client, target.path("instances"), place), *absent]
     if host is not None:
         return list(filter(listing.on_host(client, host), instances))
-    if isinstance(address, Mapping):
-        address = address["address"]
-    wanted = None if address is None else validation.canonical_host(address)
     return [instance for instance in instances if wanted is None or wanted in instance["addresses"]]
 
 
-def _list(client: http.Client, path: str) -> Iterator[Mapping[str, Any]]:
+def _list(client: http.Client, path: str, place: str | None) -> Iterator[Mapping[str, Any]]:
+    """Yield the instances of a list. The server may leave out those without ``place`` as their host or address."""
     after = None
     while True:
-        page = options.read(client, path, consistency="strong", after=after)
+        page = listing.read_page(client, path, {"host": place}, consistency="strong", after=after)
         yield from page["instances"]
         if not (after := page.get("next")):
             return

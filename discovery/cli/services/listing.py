@@ -6,6 +6,7 @@ The modules of ``explain`` are imported late, because a list of healthy instance
 from __future__ import annotations
 
 import contextlib
+import functools
 from collections.abc import Callable, Mapping, Sequence
 from http import HTTPStatus
 from typing import Any, Final
@@ -32,19 +33,37 @@ def _has_doubt(instance: Mapping[str, Any]) -> bool:
     return bool(instance.get("warning") or instance.get("suspect"))
 
 
+def read_page(client: http.Client, path: str, narrowing: Mapping[str, object], **query: object) -> Any:
+    """Return a page of instances, filtered by the parameters in ``narrowing`` if the server accepts them.
+
+    A server before 0.10.0 rejects them, and any page can come from one. The caller must therefore filter too.
+    """
+    response = client.get(http.with_query(path, {**query, **narrowing}))
+    is_narrowed = any(value is not None for value in narrowing.values())
+    if is_narrowed and response.status == HTTPStatus.BAD_REQUEST:
+        return options.read(client, path, **query)
+    return output.require_success(response).json()
+
+
 def on_host(client: http.Client, host: str) -> Filter:
     """Return a test for the instances of a host: those that name it, and those that name none and have its address."""
     host = host.strip().lower()
-    response = client.get(http.path("agents"))
-    if not response.ok:
-        output.hint("the agents cannot be listed, so instances that name no host are left out")
-    agents = response.json()["agents"] if response.ok else ()
-    addresses = {agent["address"] for agent in agents if agent["name"] == host}
+
+    @functools.cache  # most instances name their host, and the list of agents can be long
+    def agent_addresses() -> set[str]:
+        response = client.get(http.path("agents"))
+        if not response.ok:
+            output.hint("the agents cannot be listed, so instances that name no host are left out")
+            return set()
+        return {agent["address"] for agent in response.json()["agents"] if agent["name"] == host}
 
     def is_on_host(instance: Mapping[str, Any]) -> bool:
-        named = instance.get("host") or instance.get("node")
-        has_address = not addresses.isdisjoint(instance["addresses"])
-        return host in instance["addresses"] or (named.lower() == host if named else has_address)
+        if host in instance["addresses"]:
+            return True
+        named: str | None = instance.get("host") or instance.get("node")
+        if named:
+            return named.lower() == host
+        return not agent_addresses().isdisjoint(instance["addresses"])
 
     return is_on_host
 

@@ -18,13 +18,13 @@ from discovery.containers.model.container import Container
 from discovery.containers.model.labels import ServiceSpec
 from discovery.containers.model.selection import Sources, select_services
 from discovery.errors import FieldError
-from discovery.model import CONTAINER_ID, Check, Status, is_label
+from discovery.model import CONTAINER_HOST, CONTAINER_ID, Check, Status, is_label
 from discovery.traffic import reach
 
 Key = tuple[str, str, str]
 """Namespace, service and id of an instance."""
 
-META_ID, META_NAME, META_HOST, META_ENGINE = CONTAINER_ID, "container.name", "container.host", "container.engine"
+META_ID, META_NAME, META_HOST, META_ENGINE = CONTAINER_ID, "container.name", CONTAINER_HOST, "container.engine"
 
 MOVED = "the container no longer has this address or port"
 """The detail of the event for a registration that is removed for that reason."""

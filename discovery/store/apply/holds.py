@@ -187,6 +187,5 @@ def set_host_maintenance(ctx: ApplyContext, command: SetHostMaintenance) -> Resu
 
 
 def _instances_on(ctx: ApplyContext, host: str, addresses: set[str]) -> list[InstanceRecord]:
-    records = (record for service in ctx.tables.catalog.all_services() for record in service.instances.values())
-    covered = (record for record in records if any(holds.is_on_host(record.spec, host, each) for each in addresses))
-    return sorted(covered, key=lambda record: intents.names_of(record.spec))
+    records = ctx.tables.catalog.instances_at(host, *addresses)
+    return [record for record in records if any(holds.is_on_host(record.spec, host, each) for each in addresses)]

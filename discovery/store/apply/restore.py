@@ -362,7 +362,8 @@ def _drop_marks(fresh: Tables, level: int) -> None:
     """Drop all marks, because their evidence is as old as the backup."""
     for record in fresh.catalog.marked():
         spec = replace(record.spec, marks=())
-        fresh.catalog.suspects.remove((spec.namespace, spec.service, spec.id))
+        fresh.catalog.unindex_instance(record.spec)
+        fresh.catalog.index_instance(spec)
         fresh.catalog.namespaces[spec.namespace].services[spec.service].instances[spec.id] = replace(record, spec=spec)
         if record.lease:
             fresh.leases.attach(record.lease, spec)

@@ -175,7 +175,7 @@ class Loader:
             catalog.services += 1
             if record is not None:
                 catalog.bytes += settings_size(record.spec)
-                catalog.index_aliases(record.spec)
+                catalog.index_settings(record.spec)
 
     def _leases(self, rows: list[LeaseRow]) -> None:
         ttls = self.tables.interner.ttls
@@ -191,12 +191,13 @@ class Loader:
             spec = record.spec
             if spec.id in state.instances:
                 raise CorruptData(f"the snapshot holds instance {spec.id} of {state.name} twice; {_FROZEN_REMEDY}")
+            if not state.instances:
+                catalog.namespaces[spec.namespace].populated += 1
             state.instances[spec.id] = record
             state.ready += spec.status == "ready"
             catalog.instances += 1
             catalog.bytes += instance_size(spec)
-            if spec.host or spec.node or spec.local or spec.marks:
-                catalog.index_agent(spec)
+            catalog.index_instance(spec)
             if spec.mirror is not None:
                 catalog.index_mirrored(spec)
             if record.lease:

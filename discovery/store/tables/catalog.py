@@ -16,6 +16,7 @@ from discovery.model import Change, Instance, InstanceRecord, Mirror, Service, S
 from discovery.naming import sites
 from discovery.naming.zones import AliasIndex
 from discovery.reserved_keys import consul_names
+from discovery.store.tables.instance_index import InstanceIndex, Names, terms_of
 from discovery.traffic.marks import host_of
 
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -77,12 +78,16 @@ class ServiceState(msgspec.Struct, gc=False):
 
 
 class NamespaceState(msgspec.Struct, gc=False):
-    """A namespace that has services. ``order`` caches their sorted names."""
+    """A namespace that has services.
+
+    ``order`` caches their sorted names, and ``populated`` counts those with instances.
+    """
 
     name: str
     services: dict[str, ServiceState]
     changed: int = 0
     order: list[str] | None = None
+    populated: int = 0
 
 
 class Catalog:
@@ -92,14 +97,17 @@ class Catalog:
         local: for each agent, the namespace, service and ID of the instances that fail with it.
         hosted: the same for the instances that its marks apply to.
         suspects: the same for all instances that have a mark.
+        impaired: the same for those that are not ready, or have a warning or a mark.
+        by_term: the instances by address, by certain metadata, and by the host names that ``hosted`` lacks.
+        configured: the namespace and name of the services that have settings, as an ordered set.
         aliases: the service of each alias. It is derived from the settings, so snapshots do not contain it.
         mirrors: for each namespace that is mirrored, its mirror namespaces by site, in sorted order.
         mirrored_nodes: for each node in the source of a sync, its instances in Consul's namespace by service and ID.
     """
 
     __slots__ = (
-        "aliases", "bytes", "changed", "hosted", "instances", "local", "mirrored_nodes", "mirrors", "namespaces",
-        "services", "suspects", "tombstones",
+        "aliases", "by_term", "bytes", "changed", "configured", "hosted", "impaired", "instances", "local",
+        "mirrored_nodes", "mirrors", "namespaces", "services", "suspects", "tombstones",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -108,6 +116,9 @@ class Catalog:
         self.local: dict[str, set[tuple[str, str, str]]] = {}
         self.hosted: dict[str, set[tuple[str, str, str]]] = {}
         self.suspects: set[tuple[str, str, str]] = set()
+        self.impaired: set[Names] = set()
+        self.by_term = InstanceIndex()
+        self.configured: dict[tuple[str, str], None] = {}
         self.aliases = AliasIndex()
         self.mirrors: dict[str, dict[str, NamespaceState]] = {}
         self.mirrored_nodes: dict[str, dict[tuple[str, str], Instance]] = {}
@@ -153,14 +164,16 @@ class Catalog:
         old = state.instances.get(spec.id)
         if old is None:
             self.instances += 1
+            if not state.instances:
+                self.namespaces[spec.namespace].populated += 1
             state.order = None
         elif old.spec.status == "ready":
             state.ready -= 1
         if spec.status == "ready":
             state.ready += 1
         if old is not None:
-            self._unindex_agent(old.spec)
-        self.index_agent(spec)
+            self.unindex_instance(old.spec)
+        self.index_instance(spec)
         if old is not None and old.spec.mirror is not None:
             self._unindex_mirrored(old.spec)
         if spec.mirror is not None:
@@ -175,11 +188,13 @@ class Catalog:
         spec = record.spec
         state = self._touch(spec.namespace, spec.service, revision)
         del state.instances[spec.id]
-        self._unindex_agent(spec)
+        self.unindex_instance(spec)
         if spec.mirror is not None:
             self._unindex_mirrored(spec)
         state.order = None
         self.instances -= 1
+        if not state.instances:
+            self.namespaces[spec.namespace].populated -= 1
         if spec.status == "ready":
             state.ready -= 1
         self.tombstones[(state.namespace, state.name, spec.id)] = revision
@@ -191,8 +206,8 @@ class Catalog:
         self.bytes -= size
         return size
 
-    def index_agent(self, spec: Instance) -> None:
-        """Add an instance to ``local``, ``hosted`` and ``suspects``, where it belongs."""
+    def index_instance(self, spec: Instance) -> None:
+        """Add an instance to ``local``, ``hosted``, ``suspects``, ``impaired`` and ``by_term``, where it belongs."""
         names = (spec.namespace, spec.service, spec.id)
         if spec.local:
             self.local.setdefault(spec.node, set()).add(names)
@@ -200,8 +215,12 @@ class Catalog:
             self.hosted.setdefault(host, set()).add(names)
         if spec.marks:
             self.suspects.add(names)
+        if spec.is_impaired:
+            self.impaired.add(names)
+        self.by_term.add(terms_of(spec, host), names, spec)
 
-    def _unindex_agent(self, spec: Instance) -> None:
+    def unindex_instance(self, spec: Instance) -> None:
+        """Undo :meth:`index_instance`."""
         names = (spec.namespace, spec.service, spec.id)
         if spec.local:
             _remove(self.local, spec.node, names)
@@ -209,6 +228,19 @@ class Catalog:
             _remove(self.hosted, host, names)
         if spec.marks:
             self.suspects.remove(names)
+        self.impaired.discard(names)
+        self.by_term.discard(terms_of(spec, host), names)
+
+    def names_at(self, *places: str) -> set[Names]:
+        """Return the instances that have one of these addresses or lower-case host names."""
+        found: set[Names] = set()
+        for place in places:
+            found.update(self.hosted.get(place, ()), self.by_term.find(place))
+        return found
+
+    def instances_at(self, *places: str) -> list[InstanceRecord]:
+        """Return the records of :meth:`names_at`, sorted by namespace, service and ID."""
+        return [record for names in sorted(self.names_at(*places)) if (record := self.instance(*names))]
 
     def on_host(self, host: str) -> list[InstanceRecord]:
         """Return the instances that an agent's marks apply to, sorted by namespace, service and ID."""
@@ -235,12 +267,13 @@ class Catalog:
         self.bytes += settings_size(spec) - (self.service_size(spec.namespace, spec.name) or 0)
         state = self._touch(spec.namespace, spec.name, record.mod_revision)
         self._unindex_aliases(state)
-        self.index_aliases(spec)
+        self.index_settings(spec)
         state.record = record
 
-    def index_aliases(self, spec: Service) -> None:
-        """Record the service as the owner of its aliases."""
+    def index_settings(self, spec: Service) -> None:
+        """Record the service as configured, and as the owner of its aliases."""
         owner = (spec.namespace, spec.name)
+        self.configured[owner] = None
         for alias in spec.aliases:
             self.aliases.add(alias, owner)
 
@@ -258,6 +291,7 @@ class Catalog:
         state = self._touch(namespace, service, revision)
         self.bytes -= self.service_size(namespace, service) or 0
         self._unindex_aliases(state)
+        del self.configured[namespace, service]
         state.record = None
         if not state.instances:
             self._remove_empty_service(state, revision)

@@ -52,7 +52,7 @@ QUICK_S: Final = 0.05  # on a busy machine, a request can take so long that it a
 SAMPLES_MAX: Final = 120  # including those slower ones
 SETTLE_ITERATIONS: Final = 20  # of the event loop, for the work that follows a response
 
-_PACKAGE: Final = f"{Path(discovery.__file__).parent}/"
+PACKAGE: Final = f"{Path(discovery.__file__).parent}/"
 _INLINED: Final = ("<listcomp>", "<dictcomp>", "<setcomp>")
 _SERVICES: Final = "/api/v1/namespaces/default/services"
 
@@ -104,16 +104,16 @@ def counting() -> Iterator[Counter[str]]:
     finally:
         sys.setprofile(None)
     calls.update(
-        _name(code) for code in codes if code.co_filename.startswith(_PACKAGE) and code.co_name not in _INLINED
+        name_of(code) for code in codes if code.co_filename.startswith(PACKAGE) and code.co_name not in _INLINED
     )
 
 
-def _name(code: CodeType) -> str:
+def name_of(code: CodeType) -> str:
     function = ".".join(part for part in code.co_qualname.split(".") if part not in ("<locals>", *_INLINED))
-    return f"{code.co_filename.removeprefix(_PACKAGE)} {function}"
+    return f"{code.co_filename.removeprefix(PACKAGE)} {function}"
 
 
-def _lowest(samples: list[Counter[str]]) -> dict[str, int]:
+def lowest(samples: list[Counter[str]]) -> dict[str, int]:
     return dict(sorted(reduce(and_, samples).items()))
 
 
@@ -137,7 +137,7 @@ async def _acknowledge(feed: str, is_synced: asyncio.Event) -> None:
 
 
 @contextlib.asynccontextmanager
-async def _running_node(folder: str) -> AsyncIterator[int]:
+async def running_node(folder: str) -> AsyncIterator[int]:
     """Run a cluster of one node with default options, and yield its HTTP port."""
     http, raft = (socket.create_server(("127.0.0.1", 0)) for _ in range(2))
     port, raft_address = http.getsockname()[1], f"127.0.0.1:{raft.getsockname()[1]}"
@@ -179,7 +179,7 @@ async def _connection(port: int) -> AsyncIterator[Callable[[Request], Awaitable[
 
 async def _http_counts(folder: str) -> dict[str, dict[str, int]]:
     samples: dict[str, list[Counter[str]]] = {name: [] for name in _REQUESTS}
-    async with _running_node(folder) as port, _connection(port) as send:
+    async with running_node(folder) as port, _connection(port) as send:
         for request in _SETUP:
             await send(request)
         for name, make_request in _REQUESTS.items():
@@ -193,7 +193,7 @@ async def _http_counts(folder: str) -> dict[str, dict[str, int]]:
                     quick_samples += 1
                 if quick_samples == SAMPLES:
                     break
-    return {name: _lowest(counts[1:]) for name, counts in samples.items()}
+    return {name: lowest(counts[1:]) for name, counts in samples.items()}
 
 
 # DNS
@@ -213,7 +213,7 @@ def _dns_counts() -> dict[str, dict[str, int]]:
         return calls
 
     misses = [count(service) for service in services]
-    return {"DNS cache hit": _lowest([count(services[0]) for _ in range(SAMPLES)]), "DNS cache miss": _lowest(misses)}
+    return {"DNS cache hit": lowest([count(services[0]) for _ in range(SAMPLES)]), "DNS cache miss": lowest(misses)}
 
 
 def main() -> None:

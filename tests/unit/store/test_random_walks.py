@@ -259,8 +259,20 @@ def test_reloaded_node_with_agents_matches_replayed_one(new_log, seed):
         for agent in walker.AGENTS:
             assert original.store.local_instances(agent) == reloaded.store.local_instances(agent), (seed, command)
             assert original.store.host_instances(agent) == reloaded.store.host_instances(agent), (seed, command)
+        assert_indexes_match_instances(original.store)
+        assert_indexes_match_instances(reloaded.store)
         assert original.store.suspects == reloaded.store.suspects, (seed, command)
     assert original.store.digest() == reloaded.store.digest()
+
+
+def assert_indexes_match_instances(store):
+    specs = {(spec.namespace, spec.service, spec.id): spec for spec in (each.spec for each in store.all_instances())}
+    assert store.impaired == {names for names, spec in specs.items() if spec.is_impaired}
+    for place in ("10.0.0.1", "fd00::1", *AgentWalker.AGENTS):
+        expected = {names for names, spec in specs.items() if place in (*spec.addresses, spec.agent.lower())}
+        assert store.names_at(place) == expected
+    for namespace in store.namespaces():
+        assert store.populated_services(namespace) == len({names[1] for names in specs if names[0] == namespace})
 
 
 def apply_changes(state, outcome):
@@ -353,6 +365,7 @@ def test_edge_replica_matches_node(new_log, naive, seed):
                 reloaded = edge_frames.unpack(edge_frames.pack(edge.snapshot()))
                 assert readable_state(reloaded) == readable_state(edge), "an edge's saved state must always be loadable"
             assert readable_state(edge) == readable_state(node.store), seed
+            assert_indexes_match_instances(edge)
             assert naive.indexes(edge) == naive.indexes(node.store), seed
 
 

@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from discovery import limits
-from discovery.api.handlers import instances
+from discovery.api.handlers import instance_search
 from discovery.api.request import pagination
 from discovery.command import Deregister
 from discovery.errors import NotApplied, OutcomeUnknown
@@ -405,7 +405,7 @@ async def test_scan_of_all_instances_yields_to_the_event_loop(
     client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The response has the revision from the start of the scan, so a client that resumes there misses nothing."""
-    monkeypatch.setattr(instances, "SCAN_STEP", 10)
+    monkeypatch.setattr(instance_search, "SCAN_STEP", 10)
     for number in range(100):
         await client.request("PUT", f"{WEB}-{number // 10}/instances/w{number:02}", {**BODY, "hostname": None})
     steps = []

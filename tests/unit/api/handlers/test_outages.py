@@ -80,6 +80,18 @@ async def test_worst_services_come_first_within_the_limit(client, monkeypatch):
     assert await series(client, "services_omitted") == {"down": 0, "degraded": 1, "drained": 0, "ok": 1}
 
 
+async def test_healthy_services_beyond_the_limit_are_counted_once(client, monkeypatch):
+    monkeypatch.setattr(limits, "SURVEY_SERVICES_MAX", 2)
+    for name in ("default/a", "default/b", "default/c", "default/d", "shop/a", "shop/b", "drill/a"):
+        await add(client, name)
+    await add(client, "default/c", "draining", "b")
+    await add(client, "shop/b", "not_ready", "b")
+    await crash(client, "shop/lost")
+    assert (await client.request("PUT", "/api/v1/namespaces/shop/services/empty", {})).status == 201
+
+    assert await series(client, "services") == {"down": 1, "degraded": 1, "drained": 0, "ok": 5}
+
+
 async def test_limited_token_sees_only_its_services_and_cannot_dismiss(registry, client):
     await crash(client, "shop/cart")
     await crash(client, "bank/vault")

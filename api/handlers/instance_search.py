@@ -1,0 +1,174 @@
+"""Find the instances that pass the filters of a list, through an index of the store where one applies.
+
+The iterators yield ``None`` where the caller may pause. Changes during a pause may or may not be included.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from typing import Final
+
+import msgspec
+
+from discovery import validation
+from discovery.api.request.context import Call
+from discovery.api.request.pagination import SCAN_STEP, SLICE, names_after
+from discovery.api.schema import codec, requests
+from discovery.consul import agent_membership
+from discovery.model import Instance, InstanceRecord
+from discovery.naming import sites
+from discovery.reserved_keys import consul_names
+from discovery.reserved_keys.agents import PERMISSION_TARGET
+from discovery.store import Store
+from discovery.store.tables.instance_index import INDEXED_META, Names
+
+CANDIDATES_MAX: Final = 5_000  # sorting more would stall the event loop, and a scan soon fills a page with so many
+
+
+class Filters(msgspec.Struct, frozen=True):
+    """The conditions that a listed instance must meet.
+
+    Args:
+        host: the name or address of a host, in lower case.
+        host_address: the address of the agent with that name, if the client may know it.
+    """
+
+    status: str | None
+    tags: frozenset[str]
+    meta: tuple[str, str] | None
+    host: str = ""
+    host_address: str = ""
+    only_impaired: bool = False
+
+    def apply(self, records: Iterable[InstanceRecord | None]) -> Iterator[InstanceRecord | None]:
+        """Yield the records that pass, and ``None`` after every :data:`SCAN_STEP` items."""
+        status, tags, meta, host, only_impaired = self.status, self.tags, self.meta, self.host, self.only_impaired
+        for number, record in enumerate(records, 1):
+            if number % SCAN_STEP == 0:
+                yield None
+            if record is None:
+                continue
+            spec = record.spec
+            if (status and spec.status != status) or (only_impaired and not spec.is_impaired):
+                continue
+            if (meta and meta not in spec.meta) or (tags and not tags.issubset(spec.tags)):
+                continue
+            if not host or self._is_on_host(spec):
+                yield record
+
+    def _is_on_host(self, spec: Instance) -> bool:
+        if self.host in spec.addresses:
+            return True
+        if spec.agent:
+            return spec.agent.lower() == self.host
+        return self.host_address in spec.addresses
+
+    def candidates(self, store: Store) -> Collection[Names] | None:
+        """Return few instances that include all those that pass, or ``None`` if no index has such a set."""
+        sets: list[Collection[Names]] = []
+        if self.host:
+            sets.append(store.names_at(self.host, self.host_address))
+        if self.meta and self.meta[0] in INDEXED_META:
+            sets.append(store.names_with_meta(self.meta))
+        if self.only_impaired or self.status not in (None, "ready"):
+            sets.append(store.impaired)
+        return min((names for names in sets if len(names) <= CANDIDATES_MAX), key=len, default=None)
+
+
+def common_filters(call: Call) -> Filters:
+    """Return ``?status=``, every ``?tag=`` and ``?meta=KEY=VALUE``. Raises InvalidInput."""
+    status = call.option("status")
+    if status is not None:
+        requests.status(status)
+    return Filters(status, frozenset(call.query.get("tag") or ()), _meta(call))
+
+
+def list_filters(call: Call) -> Filters:
+    """Return the :func:`common_filters` with ``?host=`` and ``?impaired=``. Raises InvalidInput."""
+    filters = msgspec.structs.replace(common_filters(call), only_impaired=call.flag("impaired"))
+    text = call.option("host")
+    if text is None:
+        return filters
+    host = text.strip().lower()
+    if not host:
+        codec.reject("host", "must be the name or address of a host", text)
+    agent = agent_membership.find(call.store, host) if can_read_agents(call) else None
+    return msgspec.structs.replace(filters, host=host, host_address=agent.address if agent else "")
+
+
+def can_read_agents(call: Call) -> bool:
+    """Return whether the client may know the agents and their addresses."""
+    return call.access.allows_any_in("read", consul_names.NAMESPACE) or call.access.allows("read", PERMISSION_TARGET)
+
+
+def _meta(call: Call) -> tuple[str, str] | None:
+    text = call.option("meta")
+    if text is None:
+        return None
+    key, equals, value = text.partition("=")
+    if not equals or not key:
+        codec.reject("meta", "must be KEY=VALUE", text)
+    return key, value
+
+
+def requested_namespaces(call: Call) -> list[str]:
+    """Return the sorted namespaces that ``?namespace=`` and ``?site=`` allow. Raises InvalidInput."""
+    namespace, site = call.name_option("namespace"), call.option("site")
+    namespaces = call.store.namespaces() if namespace is None else [namespace]
+    if site is None:
+        return namespaces
+    site = codec.ascii_lower(site)
+    codec.reject_all(validation.site(site))
+    return [name for name in namespaces if sites.split(name)[1] == site]
+
+
+def requested_ids(call: Call) -> list[str] | None:
+    """Return the sorted IDs in ``?id=``, for the service in the path. Raises InvalidInput."""
+    text = call.option("id")
+    if text is None:
+        return None
+    namespace, service = call.service_in_path()
+    return sorted({requests.names(namespace, service, id)[2] for id in text.split(",")})
+
+
+def candidate_ids(store: Store, filters: Filters, namespace: str, service: str) -> Sequence[str]:
+    """Return the sorted IDs of a service's instances that may pass the filters."""
+    count = len(store.instances(namespace, service))
+    candidates = filters.candidates(store) if count > SLICE else None
+    if candidates is None or len(candidates) > count:
+        return store.instance_ids(namespace, service)
+    return sorted(names[2] for names in candidates if names[:2] == (namespace, service))
+
+
+def in_namespaces(
+    call: Call, filters: Filters, namespaces: Sequence[str], after: str | None = None
+) -> Iterator[InstanceRecord | None]:
+    """Yield in order the readable instances of sorted namespaces that pass, after ``namespace/service/id``."""
+    parts = [*(after or "").split("/", 2), "", ""]
+    start = (parts[0], parts[1], parts[2])
+    store = call.store
+    candidates = filters.candidates(store)
+    if candidates is None:
+        return filters.apply(_scan(call, store, namespaces, start))
+    wanted = set(namespaces)
+    ordered = sorted(names for names in candidates if names > start and names[0] in wanted)
+    return filters.apply(store.instance(*names) if call.can_read(*names[:2]) else None for names in ordered)
+
+
+def _scan(call: Call, store: Store, namespaces: Sequence[str], start: Names) -> Iterator[InstanceRecord | None]:
+    """Yield the readable instances after ``start``. Each service yields ``None``, which counts as a scanned item."""
+    for namespace in namespaces[bisect_left(namespaces, start[0]) :]:
+        if not call.access.allows_any_in("read", namespace):
+            yield None
+            continue
+        services = store.services(namespace)
+        first = bisect_left(services, start[1]) if namespace == start[0] else 0
+        for position in range(first, len(services)):
+            service = services[position]
+            yield None
+            if not call.can_read(namespace, service):
+                continue
+            ids = store.instance_ids(namespace, service)
+            is_first = (namespace, service) == start[:2]
+            yield from map(store.instances(namespace, service).get, names_after(ids, start[2]) if is_first else ids)
