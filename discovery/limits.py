@@ -259,6 +259,7 @@ CONSUL_FILTERED_SCANS_MAX: Final = 8  # such reads with different filters whose 
 CONSUL_SCAN_CHANGES_MAX: Final = 50_000  # instances and nodes that may change before an unread result is dropped
 CONSUL_REMOVED_NAMES_MAX: Final = 16_384  # removed services and nodes that keep their own X-Consul-Index
 SHARED_ANSWERS_BYTES_MAX: Final = 16 * 1024 * 1024  # responses cached for half a second for identical blocking queries
+EUREKA_WITHHELD_BYTES_MAX: Final = 16 * 1024 * 1024  # cached counts of a namespace's instances that hosts cannot reach
 EUREKA_NAMESPACES_MAX: Final = 1_024  # whose instances are kept encoded for the fetches of Eureka clients
 EUREKA_RESPONSES_BYTES_MAX: Final = 32 * 1024 * 1024  # cached responses to those fetches
 GZIP_BYTES_MIN: Final = 16 * 1024  # smallest response that is compressed

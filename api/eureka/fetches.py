@@ -157,22 +157,45 @@ async def everything(call: Call, listing: Listing, is_xml: bool) -> bytes:
 
 async def delta(call: Call, listing: Listing, is_xml: bool) -> bytes:
     """List the instances that changed recently, with the counts of all instances."""
-    namespace, counts = call.parameters["namespace"], Counter[str]()
-    async for (service, status), count in in_slices(listing.counts.items()):
-        if call.can_read(namespace, service):
-            counts[status] += count
+    namespace = call.parameters["namespace"]
+    with_suspects = {service for service, _ in listing.suspects}
+    counts = await _counts(call, listing, excluded=with_suspects)
     recent = in_slices(listing.recent.values())
     entries = [entry async for _, entry in recent if call.can_read(namespace, entry.record.spec.service)]
     viewpoint = call.viewpoint
     if viewpoint is not None or listing.suspects:
-        offered = await _readable(call, listing, listing.services)
-        counts = Counter([entry.status for entry in offered])
+        offered = await _readable(call, listing, with_suspects)
+        counts.update([entry.status for entry in offered])
         entries = [entry for entry in entries if entry.action == DELETED or not entry.record.spec.is_suspect]
         entries += _suspect_changes(call, listing, offered)
         entries = [entry.seen_from(viewpoint) async for entry in in_slices(entries)]
     # The Java client adopts a new application with all its instances, and removes only those that it visits later.
     entries.sort(key=lambda entry: entry.action == DELETED)
     return formats.applications(listing.revision, counts, await _applications(entries, is_xml), is_xml)
+
+
+async def _counts(call: Call, listing: Listing, excluded: set[str]) -> Counter[str]:
+    """Count the instances that the client gets by status, apart from those of the ``excluded`` services."""
+    namespace = call.parameters["namespace"]
+
+    def is_counted(service: str) -> bool:
+        return service not in excluded and call.can_read(namespace, service)
+
+    counts = Counter[str]()
+    if call.access.allows("read", AccessTarget(namespace)):
+        counts.update(listing.totals)
+        async for service in in_slices(excluded):
+            counts.subtract({status: listing.counts[service, status] for status in listing.totals})
+    else:
+        async for (service, status), count in in_slices(listing.counts.items()):
+            if is_counted(service):
+                counts[status] += count
+    if (viewpoint := call.viewpoint) is not None:
+        withheld = await listing.withheld(viewpoint)
+        async for service in in_slices(withheld):
+            if is_counted(service):
+                counts.subtract(withheld[service])
+    return counts
 
 
 def _suspect_changes(call: Call, listing: Listing, offered: list[Entry]) -> list[Entry]:
@@ -187,10 +210,11 @@ def _suspect_changes(call: Call, listing: Listing, offered: list[Entry]) -> list
 
 async def by_vip(field: str, call: Call, listing: Listing, is_xml: bool) -> bytes:
     """List the instances that have a virtual address in ``field``."""
+    vip = call.parameters["vip"]
     entries = [
         entry
-        async for entry in in_slices(await _readable(call, listing, listing.services))
-        if call.parameters["vip"] in mapping.vips(entry.app, entry.record)[field].split(",")
+        async for entry in in_slices(await _readable(call, listing, listing.services_with_vip(vip)))
+        if vip in mapping.vips(entry.app, entry.record)[field].split(",")
     ]
     return await _list(listing, entries, is_xml)
 
@@ -207,8 +231,10 @@ async def application(call: Call, listing: Listing, is_xml: bool) -> bytes:
 async def instance(call: Call, listing: Listing, is_xml: bool) -> bytes:
     """Get an instance by its ID, in the application in the path or else in any."""
     parameters = call.parameters
-    for service in consul_names.labels(parameters["app"]) if "app" in parameters else listing.services:
-        entry = listing.services.get(service, {}).get(parameters["id"])
+    id = parameters["id"]
+    services = consul_names.labels(parameters["app"]) if "app" in parameters else listing.services_with_id(id)
+    for service in services:
+        entry = listing.services.get(service, {}).get(id)
         if entry is not None and call.can_read(parameters["namespace"], service):
             return formats.as_root(b"instance", entry.encoded(is_xml), is_xml)
     raise NotFound("no such instance")

@@ -10,10 +10,12 @@ instance then counts as changed, and so does every removal in the store's change
 from __future__ import annotations
 
 import asyncio
+import math
 import weakref
 from collections import Counter, OrderedDict
 from collections.abc import Callable
-from typing import Final
+from itertools import takewhile
+from typing import Final, TypeVar
 
 import msgspec
 
@@ -22,12 +24,17 @@ from discovery.api.eureka import formats, mapping
 from discovery.api.request.context import Application
 from discovery.api.request.pagination import in_slices
 from discovery.model import Instance, InstanceRecord
+from discovery.registry.sized_cache import SizedCache
 from discovery.store import Store
 from discovery.traffic.hosts import record_seen_from
 from discovery.traffic.reach import Viewpoint
 
 DELTA_S: Final = 180.0  # as in Eureka
 DELETED: Final = "DELETED"
+_WITHHELD_BYTES: Final = 300  # a counter, with its place in a dictionary
+_Key = TypeVar("_Key")
+_Withheld = tuple[float, dict[str, Counter[str]]]
+"""The time of a refresh, and the result of :meth:`Listing.withheld` at that time."""
 
 
 class Entry(msgspec.Struct, gc=False):
@@ -73,6 +80,7 @@ class Listing:
     Attributes:
         services: the entries by service and instance ID.
         counts: the number of entries by service and status.
+        totals: the number of entries by status.
         suspects: the entries of suspect instances, by service and instance ID.
         recent: the entries of a delta by service, application and ID, each with the time of its change; oldest first.
         revision: the revision of the last change.
@@ -85,10 +93,15 @@ class Listing:
         self._namespace: Final = namespace
         self._source: tuple[weakref.ref[Store], str] | None = None
         self._seen = 0  # the store's revision at the last refresh
+        self._refreshed_s = 0.0
+        self._withheld: Final = SizedCache[Viewpoint, _Withheld](limits.EUREKA_WITHHELD_BYTES_MAX)
         self._viewpoints: Final[dict[str, Viewpoint | None]] = {}  # by host, at its last read
+        self._services_by_id: Final[dict[str, list[str]]] = {}
+        self._services_by_vip: Final[dict[str, dict[str, int]]] = {}  # with their numbers of entries that have it
         self.lock: Final = asyncio.Lock()
         self.services: Final[dict[str, dict[str, Entry]]] = {}
         self.counts: Final[Counter[tuple[str, str]]] = Counter()
+        self.totals: Final[Counter[str]] = Counter()
         self.suspects: Final[dict[tuple[str, str], Entry]] = {}
         self.recent: Final[OrderedDict[tuple[str, str, str], tuple[float, Entry]]] = OrderedDict()
         self.revision = 0
@@ -97,6 +110,32 @@ class Listing:
     @property
     def _store(self) -> Store:
         return self._app.view.store if self._follows_view else self._app.registry.store
+
+    def services_with_id(self, id: str) -> list[str]:
+        """Return the sorted services that have an instance with this ID."""
+        return sorted(self._services_by_id.get(id, ()))
+
+    def services_with_vip(self, vip: str) -> list[str]:
+        """Return the sorted services that have an instance with this plain or secure virtual address."""
+        return sorted(self._services_by_vip.get(vip, ()))
+
+    async def withheld(self, viewpoint: Viewpoint) -> dict[str, Counter[str]]:
+        """Count the entries that the callers of a host do not get, by service and status. Do not modify the result."""
+        counted_s, counts = self._withheld.get(viewpoint) or (-math.inf, {})
+        if counted_s >= self._refreshed_s - DELTA_S:
+            changes = takewhile(lambda change: change[0] >= counted_s, reversed(self.recent.values()))
+            services = {entry.record.spec.service async for _, entry in in_slices(changes)}
+        else:
+            services = {*self.services, *counts}
+        async for service in in_slices(services):
+            entries = in_slices(self.services.get(service, {}).values())
+            statuses = [entry.status async for entry in entries if record_seen_from(viewpoint, entry.record) is None]
+            if statuses:
+                counts[service] = Counter(statuses)
+            else:
+                counts.pop(service, None)
+        self._withheld.put(viewpoint, (self._refreshed_s, counts), _WITHHELD_BYTES * (1 + len(counts)))
+        return counts
 
     async def refresh(self, now_s: float) -> None:
         """Catch up with the store, at a cost that depends on what has changed."""
@@ -116,6 +155,7 @@ class Listing:
                 elif change.resource == "service" and self.suspects:  # min_healthy may have changed
                     self.stamp = object()
         self._source, self._seen = source, revision
+        self._refreshed_s = now_s
         while self.recent and next(iter(self.recent.values()))[0] < now_s - DELTA_S:
             self.recent.popitem(last=False)
             self.stamp = object()
@@ -148,14 +188,14 @@ class Listing:
         old = entries.pop(id, None)
         self.suspects.pop((service, id), None)
         if old is not None:
-            self._count(old, -1)
+            self._index(old, -1)
         elif record is None:  # it was registered before the change log begins, and only its names matter
             old = self._entry(InstanceRecord(Instance(self._namespace, service, id, ("127.0.0.1",)), 0, 0, 0, 0))
         if old is not None:  # a new entry with the same Eureka names replaces this
             self._note(old.deleted(), changed_s)
         if record is not None:
             new = entries[id] = self._entry(record)
-            self._count(new, 1)
+            self._index(new, 1)
             self._note(new, changed_s)
             if record.spec.is_suspect:
                 self.suspects[service, id] = new
@@ -171,14 +211,35 @@ class Listing:
         action = "ADDED" if record.version == 1 else "MODIFIED"
         return Entry(record, app, id, mapping.shown_status(spec, meta), lease.ttl_ms if lease else 0, action)
 
-    def _count(self, entry: Entry, step: int) -> None:
-        key = (entry.record.spec.service, entry.status)
-        self.counts[key] += step
-        if not self.counts[key]:
-            del self.counts[key]
+    def _index(self, entry: Entry, step: int) -> None:
+        """Add an entry to the counts and indexes if ``step`` is 1, or remove it if that is -1."""
+        spec = entry.record.spec
+        _add(self.counts, (spec.service, entry.status), step)
+        _add(self.totals, entry.status, step)
+
+        vips = ",".join(mapping.vips(entry.app, entry.record).values())
+        for vip in set(vips.split(",")):
+            _add(self._services_by_vip.setdefault(vip, {}), spec.service, step)
+            if not self._services_by_vip[vip]:
+                del self._services_by_vip[vip]
+
+        services = self._services_by_id.setdefault(spec.id, [])
+        if step > 0:
+            services.append(spec.service)
+        else:
+            services.remove(spec.service)
+        if not services:
+            del self._services_by_id[spec.id]
 
     def _note(self, entry: Entry, changed_s: float) -> None:
         key = (entry.record.spec.service, entry.app, entry.id)
         self.recent[key] = (changed_s, entry)
         self.recent.move_to_end(key)
         self.stamp = object()
+
+
+def _add(counts: dict[_Key, int], key: _Key, step: int) -> None:
+    """Change a count, and remove it when it reaches zero."""
+    counts[key] = counts.get(key, 0) + step
+    if not counts[key]:
+        del counts[key]

@@ -1,12 +1,13 @@
 """Every interface that chooses instances gives a caller the same addresses, and lists for operators stay complete."""
 
 import asyncio
+import random
 
 import msgspec
 import pytest
 
 from discovery.client import AsyncClient
-from discovery.command import Register
+from discovery.command import Deregister, Register
 from discovery.registry.agent_directory import AgentDirectory
 from discovery.traffic.hosts import SubnetRoute
 from harness.fakes.container_hosts import DOCKER, container, host
@@ -161,3 +162,22 @@ async def test_reported_summary_route_replaces_the_cluster_address(client, regis
     spec = container("a", "h1", "10.77.17.2", cluster_address="10.210.1.2")
     await registry.write(Register(spec, True, None, True, 0, 0, 0))
     assert "10.77.17.2" in await consul_health(client.remote("10.0.0.2"))
+
+
+@pytest.mark.parametrize("delta_s", [0, 180])
+async def test_eureka_delta_counts_what_the_full_list_has_after_random_writes(client, registry, monkeypatch, delta_s):
+    monkeypatch.setattr("discovery.api.eureka.listing.DELTA_S", delta_s)
+    rng = random.Random(1)
+    callers = [client.remote(address) for address in ("10.0.0.1", "10.0.0.2", "10.9.9.9")]
+    for _ in range(60):
+        service = rng.choice(["web", "db"])
+        spec = container(rng.choice("abc"), rng.choice(["h1", "h2"]), "172.17.0.2")
+        if rng.random() < 0.4:
+            registry.apply(Deregister("default", service, spec.id))
+        else:
+            spec = msgspec.structs.replace(spec, service=service, status=rng.choice(["ready", "not_ready"]))
+            await registry.write(Register(spec, True, None, True, 0, 0, 0))
+        caller = rng.choice(callers)
+        delta = (await get(caller, "/eureka/apps/delta"))["applications"]
+        everything = (await get(caller, "/eureka/apps"))["applications"]
+        assert delta["apps__hashcode"] == everything["apps__hashcode"]

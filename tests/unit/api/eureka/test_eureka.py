@@ -703,3 +703,20 @@ async def test_edge_explains_that_an_old_node_has_no_eureka_api(registry, monkey
         response = await own.request("PUT", ONE)
     assert response.status == 503
     assert "upgrade all nodes" in response.json["detail"]
+
+
+async def test_lookups_equal_the_full_list_after_random_writes(client: Client) -> None:
+    rng = random.Random(1)
+    for _ in range(40):
+        id = rng.choice(["one", "two"])
+        app = rng.choice(["ORDERS", "STOCK"])
+        if rng.random() < 0.4:
+            await client.request("DELETE", f"/eureka/apps/{app}/{id}")
+        else:
+            await register(client, id, app, vipAddress=rng.choice(["a", "b", "a,b"]), secureVipAddress=rng.choice("ab"))
+        _, everything = await fetch(client)
+        for route, field in (("vips", "vipAddress"), ("svips", "secureVipAddress")):
+            _, found = await fetch(client, f"{route}/a")
+            assert found == {key: item for key, item in everything.items() if "a" in item[field].split(",")}
+        exists = any(item["instanceId"] == id for item in everything.values())
+        assert await status_of(client, "GET", f"/eureka/instances/{id}") == (200 if exists else 404)
