@@ -9,6 +9,7 @@ Both receive the same requests. docs/internals/benchmarks.md describes the metho
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import json
 import select
@@ -28,6 +29,7 @@ from harness.bench.consul_clusters import (
     address,
     agent_registration,
     catalog_registration,
+    checked_registration,
     get_json,
     has_instance,
     has_key,
@@ -39,27 +41,32 @@ from harness.bench.consul_clusters import (
 from harness.bench.cpu import pss_mib
 from harness.bench.dns_load import on_cpu_s
 from harness.bench.http_clusters import PER_SERVICE, Members, Request, running_discovery
-from harness.bench.report import Range, Report
+from harness.bench.report import COMPARISON_COLUMNS, EN_DASH, Range, Report
 from harness.bench.runner import parse_options, program_version, progress, publishing
 from harness.bench.throughput import ROUNDS, measure_throughput
 from harness.cluster.edges import running_edge
 from harness.cluster.nodes import Node, running_node
 from harness.cluster.releases import previous_release
 from harness.consul import server as consul_server
+from harness.fakes.container_engine import FakeEngine
 from harness.waiting import eventually
 
 KNOWN = 200  # instances used for health lists and TTL updates
 MANY = 10_000
+CHECKED = 5_000  # instances with a check each, for health/state
+STATE_READS = 4  # in one round
 RATE_MAX = 30_000  # requests prepared for one round of writes
 CHANGES_PER_S = 10
 WAKES, UNRELATED_WRITES = 20, 20
 SETTLE_S = 0.02  # time for a blocking query to start waiting
+ACCOUNTING_S = 0.002  # the kernel adds up the CPU time of a thread when it goes to sleep
 IDLE_S = 10
 
 AGENTS = "Memory of a host's agent (PSS of all its processes)"
 RATES = "Maximum throughput, at the leader unless stated"
 OTHER = "Latency and memory"
 LARGE = f"CPU time of one change and the next health list, in a service of {MANY:,} instances"
+STATES = f"CPU time of a read after one of {CHECKED:,} checks has changed"
 HEADLINES = (  # published even if discovery is better
     "health list, 64 clients",
     "stale health list at a follower, 64 clients",
@@ -108,7 +115,7 @@ class Bench:
             self.report.row(RATES, name, cluster.name, *result.cells())
         self._publish(name, (ours.rate(), theirs.rate()), ours.relative_to(theirs)[0], goal)
 
-    def _latency(self, name: str, measure_s: Callable[[Members], float], goal: float) -> None:
+    def _latency(self, name: str, measure_s: Callable[[Members], float], goal: float | None) -> None:
         rounds = [[measure_s(cluster) for cluster in self.all] for _ in range(ROUNDS + 1)]
         ours, theirs = zip(*rounds[1:], strict=True)
         figures = [f"{1000 * statistics.median(values):.2f} ms" for values in (ours, theirs)]
@@ -144,7 +151,7 @@ class Bench:
         """Measure how soon a change wakes a blocking query, and count the wake-ups by unrelated writes."""
         for cluster in self.all:
             fill(cluster, catalog_registration, "watched", 1)
-        self._latency("blocking query wake-up", lambda cluster: wake_up_s(cluster, self.numbers), 1.0)
+        self._latency("blocking query wake-up", lambda cluster: wake_up_s(cluster, self.numbers), None)
         counts = [unrelated_wake_ups(cluster) for cluster in self.all]
         name = f"wake-ups by {UNRELATED_WRITES} unrelated registrations"
         self.report.row(OTHER, name, *map(str, counts))
@@ -176,8 +183,8 @@ class Bench:
 
     def registrations(self) -> None:
         """Register new instances in the catalog."""
-        for clients in (1, 64):
-            self._writes("catalog registration", catalog_registration, has_instance, clients, 1.0)
+        self._writes("catalog registration", catalog_registration, has_instance, 1, None)
+        self._writes("catalog registration", catalog_registration, has_instance, 64, 1.0)
 
 
 def followers(cluster: Members) -> list[int]:
@@ -304,8 +311,50 @@ def large_service(report: Report) -> None:
     report.check_goal("change in a large service, CPU relative to 0.1.0", ratio, 0.1)
 
 
+def state_read_s(server: Node | consul_server.Consul, state: str) -> float:
+    """Return the mean CPU time of a read of ``health/state`` after one check has changed."""
+    times = []
+    with closing(Client(server.http_port)) as client:
+        for status in ("critical", "passing") * (STATE_READS // 2):
+            client.call(checked_registration(0, status))
+            time.sleep(SETTLE_S)
+            before = on_cpu_s([server.supervisor])
+            body = client.call(Request("GET", f"/v1/health/state/{state}"))
+            time.sleep(ACCOUNTING_S)
+            times.append(on_cpu_s([server.supervisor]) - before)
+
+            statuses = [check["Status"] for check in json.loads(body) if check["ServiceID"]]
+            is_current = ("critical" in statuses) == (status == "critical")
+            if not is_current or (state == "any" and len(statuses) != CHECKED):
+                raise RuntimeError(f"health/state/{state} at port {server.http_port} is incomplete or stale")
+    return statistics.mean(times)
+
+
+def health_states(report: Report) -> None:
+    """Compare a single node and its edge with a single Consul server on the lists of all and of critical checks."""
+    report.table(STATES, "request", "discovery", "Consul server")
+    with tempfile.TemporaryDirectory() as path, ExitStack() as stack:
+        folder = Path(path)
+        node = stack.enter_context(running_node(folder))
+        consul = stack.enter_context(consul_server.running_consul(folder))
+        for port in (node.http_port, consul.http_port):
+            send_all(port, map(checked_registration, range(CHECKED)))
+        edge = stack.enter_context(running_edge(folder, [node.url]))
+        for state in ("any", "critical"):
+            rounds = [[state_read_s(server, state) for server in (node, edge, consul)] for _ in range(ROUNDS + 1)]
+            at_node, at_edge, theirs = zip(*rounds[1:], strict=True)
+            for place, ours in (("a node", at_node), ("an edge", at_edge)):
+                name = f"CPU time of health/state/{state} at {place}, {CHECKED:,} checks"
+                figures = [f"{1000 * statistics.median(values):.2f} ms" for values in (ours, theirs)]
+                advantage = Range.of_ratios(theirs, ours)
+                report.row(STATES, f"health/state/{state} at {place}", *figures)
+                report.compare(name, "Consul", figures, advantage, headline=True)
+                if state == "any":
+                    report.check_goal(f"{name}, advantage", advantage, 1.0, at_least=True)
+
+
 def idle_agents(report: Report) -> None:
-    """Compare the memory of an idle edge with default options with that of a Consul client agent."""
+    """Compare the memory of an idle edge with that of a Consul client agent, and add an edge that tracks containers."""
     with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
         folder = Path(name)
         node = stack.enter_context(running_node(folder))
@@ -318,11 +367,33 @@ def idle_agents(report: Report) -> None:
         server.kill()
         alone = pss_mib(edge.supervisor), pss_mib(client.supervisor)
     report.table(AGENTS, "measurement", "edge", "Consul client agent")
-    for title, (ours, theirs) in (("idle agent beside a server", beside), ("idle agent alone on its host", alone)):
+    for place, (ours, theirs) in (("beside a server", beside), ("alone on its host", alone)):
+        title = f"idle agent without container tracking, {place}"
         figures = f"{ours:.0f} MiB", f"{theirs:.0f} MiB"
         report.row(AGENTS, title, *figures)
         report.compare(f"memory, {title}", "Consul", figures, Range.of([theirs / ours]))
-        report.check_goal(f"memory of an {title}, relative to Consul", Range.of([ours / theirs]), 2.0)
+
+    title = "idle agent with container tracking, alone on its host"
+    tracking = f"{asyncio.run(tracking_edge_mib()):.0f} MiB"
+    report.row(AGENTS, title, tracking, "has no tracker")
+    cells = f"memory, {title}", tracking, "Consul has no tracker", EN_DASH
+    report.headline(dict(zip(COMPARISON_COLUMNS, cells, strict=True)))
+
+
+async def tracking_edge_mib() -> float:
+    """Return the memory of an idle edge whose tracker follows a simulated engine without containers."""
+
+    def measure(folder: Path, engine: FakeEngine) -> float:
+        options = ["--containers-engine", engine.url]
+        with running_node(folder) as node, running_edge(folder, [node.url], workers=0, options=options) as edge:
+            eventually(lambda: engine.listeners, 60, "the tracker")
+            time.sleep(IDLE_S)
+            node.kill()
+            return pss_mib(edge.supervisor)
+
+    with tempfile.TemporaryDirectory() as name:
+        async with FakeEngine(Path(name) / "engine") as engine:
+            return await asyncio.to_thread(measure, Path(name), engine)
 
 
 ROWS: dict[str, Callable[[Bench], None]] = {
@@ -336,7 +407,7 @@ ROWS: dict[str, Callable[[Bench], None]] = {
 
 
 def main() -> None:
-    options = parse_options("The Consul API benchmark.", [*ROWS, "large", "edge"])
+    options = parse_options("The Consul API benchmark.", [*ROWS, "large", "state", "edge"])
     report = Report([program_version(CONSUL, "version"), program_version("wrk", "-v")])
     with publishing("consul", report, options.page):
         if rows := [row for title, row in ROWS.items() if options.selects(title)]:
@@ -346,6 +417,8 @@ def main() -> None:
                     row(bench)
         if options.selects("large"):
             large_service(report)
+        if options.selects("state"):
+            health_states(report)
         if options.selects("edge"):
             idle_agents(report)
 

@@ -90,6 +90,13 @@ def catalog_registration(prefix: str, number: int, port: int = 8080) -> Request:
     return Request("PUT", "/v1/catalog/register", json.dumps(body).encode())
 
 
+def checked_registration(number: int, status: str = "passing") -> Request:
+    """Return a :func:`catalog_registration` of an instance that has one check."""
+    request = catalog_registration("checked", number)
+    check = {"CheckID": f"check-{number}", "Name": "check", "ServiceID": f"checked-{number}", "Status": status}
+    return request._replace(body=json.dumps({**json.loads(request.body), "Check": check}).encode())
+
+
 def key_write(prefix: str, number: int) -> Request:
     """Return a request that writes a value of 128 bytes."""
     return Request("PUT", f"/v1/kv/{prefix}/{number}", b"%0128d" % number)
