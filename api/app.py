@@ -49,6 +49,7 @@ from discovery.api.request.candidate_cache import CandidateCache
 from discovery.api.request.coalescing import Coalescer
 from discovery.api.request.context import CLIENT, HISTORY, JSON, REVISION, Call, Resolver, ServedRegistry
 from discovery.api.request.list_cache import ListCache
+from discovery.api.request.listing_cache import COPIES, ListingCache
 from discovery.api.request.quorum import QuorumMonitor
 from discovery.api.request.reads import ReadPipeline
 from discovery.api.request.router import QUERY_BY_KIND, Endpoint, Route, Router
@@ -170,6 +171,7 @@ class App:
         self._head_prefix = b""
         self.group_commit: Final = GroupCommit(registry)
         self.list_cache: Final = ListCache(limits.LISTS_BYTES_MAX)
+        self.listing_cache: Final = ListingCache(limits.LISTINGS_BYTES_MAX, COPIES)
         self.candidate_cache: Final = CandidateCache(limits.SELECTIONS_BYTES_MAX)
         CatalogIndex.attach(lambda: registry.store, registry.waiting)
         self.coalescer: Final = Coalescer(registry.waiting, lambda: registry.store.revision, now, self._raw)

@@ -195,6 +195,8 @@ JSON_CONTAINERS_MAX: Final = 100_000  # arrays and objects per body; more than a
 PROBLEM_ERRORS_MAX: Final = 32  # field errors listed in one response
 LIST_LIMIT_DEFAULT: Final = 1_000  # entries per page without ?limit=
 LIST_LIMIT_MAX: Final = 10_000  # the largest ?limit=
+SEARCH_WORDS_MAX: Final = 32  # in ?search=
+OVERVIEW_BYTES_MAX: Final = 512 * 1024  # of instances per page with ?overview=, roughly
 LIST_BYTES_MAX: Final = 8 * 1024 * 1024  # per page, roughly; a full page ends early, with "next"
 HEARTBEATS_PER_REQUEST_MAX: Final = 10_000  # instances per heartbeat batch
 REGISTRATIONS_PER_REQUEST_MAX: Final = 1_000  # instances per bulk registration
@@ -251,6 +253,7 @@ READ_BODIES_BYTES_MAX: Final = 128 * 1024 * 1024  # of large responses being sen
 READ_STALL_S_MAX: Final = 2.0  # without progress; then a client may be disconnected to free that space
 WOKEN_ANSWERS_MAX: Final = 32  # blocking queries woken in one turn; each builds its response in about 0.1 ms
 LISTS_BYTES_MAX: Final = 4 * 1024 * 1024  # cached, encoded service listings
+LISTINGS_BYTES_MAX: Final = 32 * 1024 * 1024  # cached counts and searches of the web UI, or four times the largest
 SELECTIONS_BYTES_MAX: Final = 32 * 1024 * 1024  # cached candidates of large services, for /selection
 CONSUL_LISTS_BYTES_MAX: Final = 32 * 1024 * 1024  # cached, encoded instances of Consul's health and catalog lists
 CONSUL_TAG_LISTS_BYTES_MAX: Final = 16 * 1024 * 1024  # cached names and tags of services, for catalog/services

@@ -86,7 +86,8 @@ def _has_name(record: AuditRecord, prefix: str) -> bool:
     return any(name.startswith(prefix) for name in own_names)
 
 
-def _time_ms(call: Call, parameter: str) -> int | None:
+def time_ms(call: Call, parameter: str) -> int | None:
+    """Return a parameter with an RFC 3339 time as Unix ms. Raises InvalidInput."""
     if (text := call.option(parameter)) is None:
         return None
     try:
@@ -118,7 +119,7 @@ def _matching(records: list[AuditRecord], wanted: _Filter) -> Iterator[AuditReco
 
 async def list_records(call: Call) -> web.StreamResponse:
     """List the changes of keys, tokens, members, settings and statuses, newest first."""
-    times = _time_ms(call, "from"), _time_ms(call, "to")
+    times = time_ms(call, "from"), time_ms(call, "to")
     wanted = _Filter(call.number("after"), *times, call.option("actor") or None, call.option("name") or None)
     trail, revision = call.store.audit, call.store.revision
     about = {"recording": call.registry.level >= feature_levels.AUDIT, "retention": _retention(trail)}

@@ -20,7 +20,7 @@ from discovery.errors import Compacted, Unavailable
 from discovery.registry import topics
 from discovery.registry.topics import Topic, index_of
 
-QUERY: Final = frozenset({"namespace", "service", "sites", "key_prefix", "since", "history", "consul"})
+QUERY: Final = frozenset({"namespace", "service", "sites", "key_prefix", "since", "history", "consul", "state"})
 EVENTS: Final = "text/event-stream"
 LINES: Final = "application/x-ndjson"
 _RESUME: Final = "Last-Event-ID"
@@ -54,6 +54,8 @@ async def stream_changes(
         raise Unavailable("this node is shutting down; use another node")
     _check_resumable(call, since)
     history = call.store.history
+    sends_state = codec.query_flag("state", call.option("state") or "true")
+    start = call.store.revision if since is None and not sends_state else since
 
     def on_new_edition() -> None:
         if call.registry.store.history != history:  # a restore changes the view too, but the client must know of it
@@ -63,7 +65,7 @@ async def stream_changes(
 
     with (
         call.app.long_polls.track(call, on_new_edition),
-        call.app.watches.watcher(topic, format, connection, since, history, request.remote or "") as watcher,
+        call.app.watches.watcher(topic, format, connection, start, history, request.remote or "") as watcher,
         call.app.on_token_invalid(call, lambda: watcher.terminate("token", "the token has expired or was revoked")),
         call.app.quorum.on_loss(lambda: watcher.terminate("quorum", quorum.LOST)) if call.strong else nullcontext(),
         _on_new_viewpoint(call, lambda: watcher.terminate("viewpoint", "the network of the client's host has changed")),

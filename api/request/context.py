@@ -25,6 +25,7 @@ from discovery.api.request import editions, member_news
 from discovery.api.request.candidate_cache import CandidateCache
 from discovery.api.request.coalescing import Coalescer
 from discovery.api.request.list_cache import ListCache
+from discovery.api.request.listing_cache import ListingCache
 from discovery.api.request.member_news import MemberNews
 from discovery.api.request.quorum import QuorumMonitor
 from discovery.api.schema import codec, requests, views
@@ -199,6 +200,10 @@ class Application(Protocol):
     @property
     def member_news(self) -> MemberNews:
         """The list of members that clients learn."""
+
+    @property
+    def listing_cache(self) -> ListingCache:
+        """The cached listings of the web UI."""
 
     @property
     def candidate_cache(self) -> CandidateCache:

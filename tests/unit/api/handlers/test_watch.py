@@ -25,6 +25,15 @@ async def put(client: Any, key: str, value: bytes = b"1") -> int:
     return int(response.json["revision"])
 
 
+async def test_watch_without_state_starts_with_the_next_change(client: Any) -> None:
+    await client.register("web-0")
+    async with client.watch(f"{WEB_QUERY}&state=false") as watch:
+        assert await watch.take(1) == [{"kind": "synced", "revision": 1}]
+        await client.register("web-1")
+        [put] = await watch.take(1)
+    assert put["id"] == "web-1"
+
+
 async def test_watch_sends_the_state_then_synced_then_changes(client: Any) -> None:
     await client.register("web-1")
     await client.register("web-0")

@@ -1,0 +1,80 @@
+"""Decide which instances and failures match the words of a search. No I/O."""
+
+from __future__ import annotations
+
+from typing import Final, Literal
+
+import msgspec
+
+from discovery.model import Event, InstanceRecord
+
+Row = InstanceRecord | Event
+"""A registered instance, or the event with which one has failed."""
+State = Literal["passing", "warning", "critical", "drained", "failed"]
+
+_STATUS: Final = "status:"
+_VALUE_CHARS: Final = 200  # searchable characters of a metadata value
+
+
+def state_of(row: Row) -> State:
+    """Return the state that the web UI shows. ``warning`` is for a ready instance that warns or is suspect."""
+    if isinstance(row, Event):
+        return "failed"
+    spec = row.spec
+    if spec.status == "ready":
+        return "warning" if spec.warning or spec.marks else "passing"
+    return "critical" if spec.status == "not_ready" else "drained"
+
+
+def text_of(row: Row) -> str:
+    """Return the searchable text of a row in lower case, without the names of its service."""
+    if isinstance(row, Event):
+        return f"{row.id} {row.detail}".lower()
+    spec = row.spec
+    parts = [spec.id, spec.status, spec.hostname or "", spec.node, spec.host, spec.locality]
+    parts += spec.addresses
+    parts += spec.tags
+    for port in spec.ports:
+        parts.append(f"{port.name or ''}:{port.port}")
+    for name, value in spec.meta:
+        parts.append(f"{name}={value[:_VALUE_CHARS]}")
+    if (state := state_of(row)) != "passing":
+        parts.append(state)
+    if spec.mirror is not None:
+        parts.append(spec.mirror.sync)
+    return " ".join(parts).lower()
+
+
+class Search(msgspec.Struct, frozen=True, gc=False):
+    """The conditions of a search, all of which must hold.
+
+    Args:
+        words: parts of the searchable text, in lower case.
+        states: each is the start of a state or a status.
+    """
+
+    words: tuple[str, ...] = ()
+    states: tuple[str, ...] = ()
+
+    @classmethod
+    def parse(cls, text: str) -> Search:
+        """Split a text into words and ``status:STATE`` terms."""
+        terms = sorted(set(text.lower().split()))
+        words = [term for term in terms if not term.startswith(_STATUS)]
+        states = [term.removeprefix(_STATUS) for term in terms if term.startswith(_STATUS)]
+        return cls(tuple(words), tuple(states))
+
+    def __bool__(self) -> bool:
+        return bool(self.words or self.states)
+
+    def without(self, text: str) -> Search:
+        """Return the conditions that are left once the words in ``text`` are found."""
+        return Search(tuple([word for word in self.words if word not in text]), self.states)
+
+    def matches(self, row: Row) -> bool:
+        """Return whether a row meets all conditions."""
+        for start in self.states:
+            has_status = isinstance(row, InstanceRecord) and row.spec.status.startswith(start)
+            if not (has_status or state_of(row).startswith(start)):
+                return False
+        return not self.words or all(map(text_of(row).__contains__, self.words))
