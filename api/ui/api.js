@@ -3,6 +3,8 @@
 const ROOT = new URL("../", import.meta.url); // also works behind a proxy that adds a path prefix
 const TOKEN = "discovery-token";
 const TIMEOUT_MS = 12_000;
+const BATCH_NAMES_MAX = 100;
+const BATCH_CHARS_MAX = 6000;
 
 /** An error response from the node. The message is the problem's `detail`. */
 export class ApiError extends Error {
@@ -71,6 +73,36 @@ export async function fetchAll(path, name, query = {}) {
     pages.push(await fetchJson(`${path}?${new URLSearchParams({ ...query, ...(after && { after }) })}`));
   }
   return pages.flatMap((page) => page[name]);
+}
+
+/** Yield the names in batches that fit in a URL. There is at least one batch. */
+export function* batchesOf(names) {
+  let [batch, chars] = [[], 0];
+  for (const name of names) {
+    const { length } = encodeURIComponent(`${name},`);
+    if (batch.length === BATCH_NAMES_MAX || chars + length > BATCH_CHARS_MAX) {
+      yield batch;
+      [batch, chars] = [[], 0];
+    }
+    batch.push(name);
+    chars += length;
+  }
+  yield batch;
+}
+
+/** Wrap `run` so that calls never overlap, and are `pauseMs` apart. Calls made meanwhile result in one more run. */
+export function serialized(run, pauseMs = 0) {
+  let running = false;
+  let again = false;
+  return async function next() {
+    again = running;
+    if (running) return;
+    running = true;
+    await run().catch(() => {});
+    if (pauseMs) await new Promise((resolve) => setTimeout(resolve, pauseMs));
+    running = false;
+    if (again) next();
+  };
 }
 
 export const servicePathOf = (namespace, service) =>

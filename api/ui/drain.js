@@ -4,6 +4,7 @@ import { whoami } from "./access.js";
 import { ApiError, fetchAll } from "./api.js";
 import { openChange } from "./change.js";
 import { changeHold, fetchHolds } from "./holds.js";
+import { fetchCounts, serviceKeyOf } from "./registry.js";
 import { isMirrored, siteOf } from "./syncs.js";
 import { count, many, printable } from "./text.js";
 
@@ -22,39 +23,39 @@ export const UNDRAIN = {
   help: "This ends the host's drain. An instance stays out of DNS if it has another hold, is stopping, or is not ready.",
 };
 
-const serviceOf = (instance) => `${instance.namespace}/${instance.service}`;
-const nameOf = (instance) => `${serviceOf(instance)}/${instance.id}`;
+const nameOf = (instance) => `${serviceKeyOf(instance)}/${instance.id}`;
 const readyOf = (instances) => instances.filter((instance) => instance.status === "ready").length;
 
 /** Return whether a drain can concern an instance. Other sites may use the same addresses. */
-export const isDrainable = (instance) => serviceOf(instance) !== "system/discovery" && !siteOf(instance.namespace);
+export const isDrainable = (instance) => serviceKeyOf(instance) !== "system/discovery" && !siteOf(instance.namespace);
 
-/** Return whether an instance names the host, or names none and has the address of the host's agent. */
-function isOn(host, instance) {
-  const named = instance.host || instance.node;
-  if (instance.addresses.includes(host.name.toLowerCase())) return true;
-  return named ? named.toLowerCase() === host.name.toLowerCase() : Boolean(host.status) && instance.addresses.includes(host.address);
-}
+/** Return the instances that a drain of a host name or an address can concern. */
+const fetchInstances = async (host) => (await fetchAll("api/v1/instances", "instances", { host, consistency: "strong" })).filter(isDrainable);
 
 /** Return the instances to change (`targets`), those on the host that are `left` as they are, and the effect on `services`. */
 async function loadPlan(host, action) {
   if (!(await fetchHolds()).is_supported) {
     throw new ApiError(409, { detail: `Until all nodes are upgraded, use discovery ${action.label.toLowerCase()} --host instead.` });
   }
-  const all = (await fetchAll("api/v1/instances", "instances", { consistency: "strong" })).filter(isDrainable);
-  const isTarget = (each) => isOn(host, each) && !isMirrored(each) && action.applies(each);
-  const byService = Map.groupBy(all, serviceOf);
-  const targets = all.filter(isTarget);
-  const services = [...Map.groupBy(targets, serviceOf)].map(([name, changed]) => {
-    const before = readyOf(byService.get(name));
+  const onHost = await fetchInstances(host.name);
+  const names = new Set(onHost.map(nameOf));
+  const atAddress = host.address ? await fetchInstances(host.address) : [];
+  const isTarget = (each) => !isMirrored(each) && action.applies(each);
+  const targets = onHost.filter(isTarget);
+  const byService = Map.groupBy(targets, serviceKeyOf);
+  const counts = await fetchCounts([...byService.keys()], { consistency: "strong" });
+  const services = [...byService].map(([name, changed]) => {
+    const before = Math.max(counts.get(name)?.ready ?? 0, readyOf(changed)); // the service may have changed between the reads
     return { name, changed, before, after: before + (action === DRAIN ? -readyOf(changed) : changed.length) };
   });
-  const left = all.filter((each) => !isTarget(each) && (isOn(host, each) || each.addresses.includes(host.address)));
+  const left = [
+    ...onHost.filter((each) => !isTarget(each)).map((each) => `${nameOf(each)} (${isMirrored(each) ? "mirrored" : each.status.replace("_", " ")})`),
+    ...atAddress.filter((each) => !names.has(nameOf(each))).map((each) => `${nameOf(each)} (only shares its address)`),
+  ];
   return { targets, left, services, down: services.filter(({ after }) => !after).map(({ name }) => name) };
 }
 
-async function previewPlan(host, action, { targets, left, services, down }) {
-  const reasonOf = (each) => (isMirrored(each) ? "mirrored" : isOn(host, each) ? each.status.replace("_", " ") : "only shares its address");
+async function previewPlan(action, { targets, left, services, down }) {
   const readsAll = (await whoami()).everywhere.includes("read");
   return {
     head: ["Service", "Instances", "Ready now", action === DRAIN ? "Afterward" : "Afterward, at most"],
@@ -62,7 +63,7 @@ async function previewPlan(host, action, { targets, left, services, down }) {
     warnings: down.length ? [`No ready instance is left in ${down.join(", ")}.`] : [],
     notes: [
       !targets.length && `There is no instance to ${action.label.toLowerCase()}.`,
-      left.length && `Not changed: ${left.map((each) => `${nameOf(each)} (${reasonOf(each)})`).join(", ")}.`,
+      left.length && `Not changed: ${left.join(", ")}.`,
       !readsAll && "Instances that your token may not read are neither listed nor changed.",
     ].filter(Boolean),
     isEmpty: !targets.length,
@@ -97,7 +98,7 @@ export function changeHost(host, action) {
     label: action.label,
     help: action.help,
     load: () => loadPlan(host, action),
-    preview: (plan) => previewPlan(host, action, plan),
+    preview: (plan) => previewPlan(action, plan),
     save: (plan, _, isCanceled) => applyPlan(host, action, plan, isCanceled),
   });
 }

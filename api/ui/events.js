@@ -1,11 +1,13 @@
 // The event log, newest first. Events of one revision, kind and service are merged into one line.
 
+import { open } from "./api.js";
 import { clock, element, many, setText, printable, span } from "./text.js";
-import { isFailure, isRemovedNode } from "./registry.js";
+import { queryOf } from "./registry.js";
 import { hashOf } from "./route.js";
 
-const EVENTS_MAX = 10_000; // as many as a node stores
+const EVENTS_MAX = 500;
 const LINES = 200;
+const FAILURES = new Set(["expired", "container_died", "check_failed"]);
 
 const LABELS = {
   registered: "registered",
@@ -19,6 +21,15 @@ const LABELS = {
   braked: "held by the brake",
 };
 
+/** The IDs of the cluster's nodes; `null` until they are known. */
+export const members = { ids: null };
+
+/** Return whether an event is the end of a node that an operator has removed. */
+const isRemovedNode = ({ kind, namespace, service, id }) =>
+  kind === "expired" && namespace === "system" && service === "discovery" && members.ids?.has(id) === false;
+
+const isFailure = (event) => FAILURES.has(event.kind) && !event.planned && !isRemovedNode(event);
+
 /** Describe why an instance failed, or what changed. */
 export function reasonOf(event) {
   if (isRemovedNode(event)) return "";
@@ -31,9 +42,10 @@ export function reasonOf(event) {
 
 export const labelOf = (event) => (isRemovedNode(event) ? "left the cluster" : LABELS[event.kind] ?? event.kind);
 
-/** The received events, oldest first, and the element that displays them. */
+/** The latest events, oldest first, and the element that displays them. */
 export class Events {
   all = [];
+  #position = null; // the scope of the events, and the revision up to which they are loaded
   #list;
   #lines = new Map();
 
@@ -41,19 +53,21 @@ export class Events {
     this.#list = list;
   }
 
-  add(events) {
-    this.all.push(...events);
-    if (this.all.length > EVENTS_MAX) this.all.splice(0, this.all.length - EVENTS_MAX);
+  /** Make the next load replace all events. */
+  reset() {
+    this.#position = null;
   }
 
-  /** Return the events of one instance, newest first. */
-  of(namespace, service, id, limit) {
-    const found = [];
-    for (let place = this.all.length; place-- && found.length < limit; ) {
-      const event = this.all[place];
-      if (event.id === id && event.service === service && event.namespace === namespace) found.push(event);
-    }
-    return found;
+  /** Load the new events of "", NAMESPACE or NAMESPACE/SERVICE, and return whether one of them is a failure. */
+  async load(scope) {
+    const since = this.#position?.scope === scope ? this.#position.revision : 0;
+    const position = (this.#position = { scope, revision: 0 }); // after an error, the next load starts again
+    const response = await open(`api/v1/events?${new URLSearchParams({ ...queryOf(scope), limit: EVENTS_MAX, ...(since && { since }) })}`);
+    const { events } = await response.json();
+    if (position !== this.#position) return false;
+    position.revision = Number(response.headers.get("X-Registry-Revision"));
+    this.all = [...(since ? this.all : []), ...events].slice(-EVENTS_MAX);
+    return events.some(isFailure);
   }
 
   /** Display the events of the selected service, or of all services. `services` has their Consul names. */

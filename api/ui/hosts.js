@@ -8,7 +8,7 @@ import { changeHost, DRAIN, isDrainable, UNDRAIN } from "./drain.js";
 import { drawHolds, fetchHolds } from "./holds.js";
 import { openInstance } from "./instance.js";
 import { nameOf } from "./list.js";
-import { ORDER, stateOf as healthOf } from "./registry.js";
+import { fetchOverview, serviceKeyOf, stateOf as healthOf } from "./registry.js";
 import { Table } from "./table.js";
 import { count, element, many, printable, setText, span } from "./text.js";
 
@@ -17,6 +17,7 @@ const INSTANCES_MAX = 100;
 const SERVICES_MAX = 50; // whose permissions are checked in advance, because the names go in the URL
 const COLUMNS = { name: "Host", role: "Role", address: "Address", locality: "Locality", state: "State", instances: "Instances", version: "Version", meta: "Metadata" };
 
+const ORDER = new Intl.Collator("en", { numeric: true });
 const CATALOG = "catalog"; // the role of a host without an agent
 
 /** Return a host's state (good, late, bad or none) and its label. */
@@ -35,11 +36,10 @@ function stateOf({ role, status, suspect, in_maintenance: isHeld, conditions = [
 }
 
 const metaOf = (agent) => Object.entries(agent.meta).map(([name, value]) => `${name}=${value}`).join(" · ");
-const criticalOf = (host) => host.instances.filter(({ instance }) => healthOf(instance) === "critical").length;
 const urgencyOf = (host) => (stateOf(host)[0] === "bad" ? 0 : host.role !== CATALOG ? 1 : host.critical ? 2 : 3);
 
 function cellsOf(host) {
-  const instances = `${count(host.instances.length)}${host.critical ? ` (${count(host.critical)} critical)` : ""}`;
+  const instances = `${count(host.size)}${host.critical ? ` (${count(host.critical)} critical)` : ""}`;
   return [host.name, host.role, host.address, host.locality ?? "", stateOf(host)[1], instances, host.version ?? "", metaOf(host)];
 }
 
@@ -67,19 +67,12 @@ async function fetchHosts() {
     ({ name, address, meta: meta ?? {}, role: CATALOG, locality: [where?.Region, where?.Zone].filter(Boolean).join("/") }))];
 }
 
-/** Give each host its `instances`. One that names no host is on every agent's host that has its address. */
-function assignInstances(hosts, services) {
-  for (const host of hosts) host.instances = [];
-  const byName = Map.groupBy(hosts, (host) => host.name);
-  const byAddress = Map.groupBy(hosts.filter((host) => host.role !== CATALOG), (host) => host.address);
-  for (const service of services.filter((each) => !each.site)) { // another site may use the same names and addresses
-    for (const instance of service.sorted) {
-      const name = service.key === "system/discovery" ? instance.id : instance.mirror?.node ?? instance.host ?? instance.consul?.node;
-      const found = byName.get(name) ?? (instance.host ? [] : instance.addresses.flatMap((address) => byAddress.get(address) ?? []));
-      for (const host of found) host.instances.push({ service, instance });
-    }
-  }
-  for (const host of hosts) host.critical = criticalOf(host);
+/** Give each host the number of its instances (`size`), and of the `critical` ones. */
+async function countInstances(hosts, namespace) {
+  const overview = await fetchOverview("hosts", { namespace });
+  const sizes = new Map(Object.entries(overview.hosts));
+  const critical = new Map(Object.entries(overview.critical_hosts));
+  for (const host of hosts) Object.assign(host, { size: sizes.get(host.name) ?? 0, critical: critical.get(host.name) ?? 0 });
 }
 
 export class Hosts {
@@ -90,11 +83,12 @@ export class Hosts {
     stateOf: (host) => `${stateOf(host)[0]}${host.critical ? " critical" : ""}`,
   });
   #agent = null;
-  #services;
+  #instances = null; // the first ones of the displayed host, once they are loaded
+  #namespace;
 
-  /** `services()` returns all services of the registry. */
-  constructor(services) {
-    this.#services = services;
+  /** `namespace()` returns the chosen namespace, if there is one. */
+  constructor(namespace) {
+    this.#namespace = namespace;
     $("host-remove").addEventListener("click", () => this.#confirmRemoval(this.#agent));
     $("host-drain").addEventListener("click", () => changeHost(this.#agent, DRAIN));
     $("host-undrain").addEventListener("click", () => changeHost(this.#agent, UNDRAIN));
@@ -105,6 +99,7 @@ export class Hosts {
     let hosts;
     try {
       hosts = await fetchHosts();
+      await countInstances(hosts, this.#namespace());
       drawHolds(await fetchHolds());
     } catch (error) {
       return this.table.fail(error);
@@ -113,22 +108,22 @@ export class Hosts {
     if (!agents.length && !(await whoami()).everywhere.includes("read")) {
       return this.table.fail(new ApiError(403, { detail: "This token may not list the hosts. That needs “read” on the namespace default." }));
     }
-    assignInstances(hosts, this.#services());
     const alive = `${count(agents.filter((agent) => agent.status === "alive").length)} of ${many(agents.length, "agent")} alive`;
     const others = hosts.length > agents.length ? `, and ${many(hosts.length - agents.length, "catalog node")} without an agent` : "";
     this.table.search(hosts.sort((first, second) => urgencyOf(first) - urgencyOf(second) || ORDER.compare(first.name, second.name)), "host", `${alive}${others}.`);
     if (!$("host-dialog").open) return;
     this.#draw(this.table.find(this.#agent.name));
-    await this.#loadChecks();
+    await Promise.all([this.#loadInstances(), this.#loadChecks()]);
   }
 
   fill(name) {
     const host = this.table.find(name);
     if (!host) return undefined;
+    this.#instances = null;
     this.#draw(host);
     drawChecks($("host-checks"), []);
     setText($("host-checks-note"), "Loading …");
-    this.#loadChecks().catch(() => {}); // the next poll tries again
+    Promise.all([this.#loadInstances(), this.#loadChecks()]).catch(() => {}); // the next poll tries again
     return $("host-dialog");
   }
 
@@ -142,7 +137,7 @@ export class Hosts {
     $("host-state").dataset.state = state;
     $("host-actions").hidden = !current;
     $("host-remove").hidden = agent.status === "alive" || agent.role !== "edge";
-    const names = new Set(agent.instances.filter(({ instance }) => isDrainable(instance)).map(({ service }) => service.key));
+    const names = new Set(this.#instances?.filter(isDrainable).map(serviceKeyOf));
     const services = names.size ? [...names].slice(0, SERVICES_MAX) : undefined;
     for (const id of ["host-drain", "host-undrain"]) guard($(id), { permission: "register", services });
     guard($("host-remove"), { permission: "operate" });
@@ -151,9 +146,8 @@ export class Hosts {
   }
 
   #drawInstances(agent) {
-    const all = agent.instances.toSorted((first, second) => (first.instance.status === "ready") - (second.instance.status === "ready"));
-    const listed = all.slice(0, INSTANCES_MAX).map(({ service, instance }) =>
-      ({ instance, name: service.consulName || service.key.replace(/^default\//, "") }));
+    const listed = (this.#instances ?? []).map((instance) =>
+      ({ instance, name: instance.consul?.name ?? serviceKeyOf(instance).replace(/^default\//, "") }));
     redraw($("host-instances"), listed.map(({ instance, name }) => [name, instance.id, instance.revision]), () => listed.map(({ instance, name }) => {
       const control = button(printable(name), () => openInstance(instance));
       control.append(" ", element("span", printable(instance.consul?.id ?? instance.id)));
@@ -161,7 +155,16 @@ export class Hosts {
       item.dataset.status = healthOf(instance);
       return item;
     }));
-    setText($("host-instances-note"), all.length > INSTANCES_MAX ? `And ${count(all.length - INSTANCES_MAX)} more.` : all.length ? "" : "None.");
+    const note = agent.size > listed.length ? `And ${count(agent.size - listed.length)} more.` : listed.length ? "" : "None.";
+    setText($("host-instances-note"), this.#instances ? note : "Loading …");
+  }
+
+  async #loadInstances() {
+    const { name } = this.#agent;
+    const { instances } = await fetchOverview("hosts", { namespace: this.#namespace(), host: name, limit: INSTANCES_MAX });
+    if (name !== this.#agent.name) return;
+    this.#instances = instances;
+    this.#draw(this.table.find(name));
   }
 
   async #loadChecks() {

@@ -7,7 +7,7 @@ import { $, button, confirmAction, drawFacts, redraw, showToast } from "./contro
 import { labelOf, reasonOf } from "./events.js";
 import { holdNameOf } from "./holds.js";
 import { remaining, titleOf } from "./list.js";
-import { stateOf } from "./registry.js";
+import { queryOf, stateOf } from "./registry.js";
 import { openDialog } from "./route.js";
 import { outcomeOf } from "./selection.js";
 import { isMirrored, originOf } from "./syncs.js";
@@ -70,12 +70,12 @@ export const openInstance = ({ namespace, service, id }) => openDialog("instance
 export class InstanceDialog {
   #dialog = $("instance-dialog");
   #item = null;
-  #events;
+  #events = []; // newest first
+  #name = "";
   #serviceOf;
 
   /** `serviceOf(item)` returns the service of an instance, if it exists. */
-  constructor(events, serviceOf) {
-    this.#events = events;
+  constructor(serviceOf) {
     this.#serviceOf = serviceOf;
   }
 
@@ -93,8 +93,19 @@ export class InstanceDialog {
   fill(name) {
     const [namespace, service = "", id = ""] = name.split("/");
     this.#item = { namespace, service, id };
+    this.#name = name;
+    this.#events = [];
     this.#draw(this.#find(this.#item));
     return this.#dialog;
+  }
+
+  /** Load the events of the displayed instance, which may be older than those of the event log. */
+  async loadEvents() {
+    const name = this.#name;
+    const query = queryOf(name);
+    if (!this.#dialog.open || !query.id) return;
+    const { events } = await fetchJson(`api/v1/events?${new URLSearchParams({ ...query, limit: EVENTS })}`);
+    if (name === this.#name) this.#events = events.reverse();
   }
 
   /** Redraw after a change. */
@@ -114,7 +125,7 @@ export class InstanceDialog {
     drawChecks($("instance-checks"), checks);
     setText($("instance-checks-note"), error && `Cannot read the check results: ${printable(error, 600)}`);
     drawFacts($("instance-facts"), factsOf(item, gone ? "" : outcomeOf(this.#serviceOf(item), item).text));
-    const events = this.#events.of(item.namespace, item.service, item.id, EVENTS)
+    const events = this.#events
       .map((event) => [clock(Date.parse(event.time), now()), [labelOf(event), printable(reasonOf(event))].filter(Boolean).join(": ")]);
     redraw($("instance-events"), events, () => events.map(([time, text]) => element("li", element("time", time), ` ${text}`)));
     const actions = gone || isMirrored(item) ? [] : Object.values(ACTIONS).filter((action) => action.when(item));

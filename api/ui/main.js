@@ -3,18 +3,20 @@
 // The node's content security policy requires trusted types, so inserting HTML raises an error.
 
 import { recheckAccess } from "./access.js";
-import { ApiError, fetchAll, fetchJson, node, now, open } from "./api.js";
+import { ApiError, fetchAll, fetchJson, now, serialized } from "./api.js";
 import { Audit } from "./audit.js";
 import { loadResults } from "./checks.js";
 import { Cluster } from "./cluster.js";
 import { $, askForToken, drawSignIn, listenToDialogs, showToast } from "./controls.js";
 import { InstanceDialog, openInstance } from "./instance.js";
-import { Events } from "./events.js";
+import { Events, members } from "./events.js";
 import { Watch } from "./watch.js";
 import { Hosts } from "./hosts.js";
 import { Keys } from "./keys.js";
 import * as list from "./list.js";
-import { isFailure, members, Registry, rowsOf } from "./registry.js";
+import { fetchAbsent } from "./mesh.js";
+import { Pager } from "./pager.js";
+import { fetchScreen, isServiceKey, queryOf, Registry, serviceKeyOf } from "./registry.js";
 import { go, hashOf, listenToRoute, pageOf, route, syncDialog } from "./route.js";
 import { Rows } from "./rows.js";
 import { drawPolicy, loadSelection } from "./selection.js";
@@ -29,19 +31,21 @@ import { editCallers, editSplit } from "./traffic.js";
 const TICK_MS = 1000;
 const SILENT_MS = 40_000; // the node sends a line at least every 15 s, so a connection this quiet is dead
 const CLUSTER_MS = 5000;
+const CHANGES_PAUSE_MS = 500; // the changes within this time share one load
+const OUTAGES_PAUSE_MS = 2000;
+const TYPING_PAUSE_MS = 150;
 const PLACEHOLDER = "Search by name, address, status:critical …";
 const DIALOG_RESULTS_MS = 1500; // how long check results are reused
 const ROW_RESULTS_MS = 5000;
 const SELECTION_PAUSE_MS = 200;
 const SELECTION_PAUSE_FACTOR = 4; // times the duration of the request, to limit the load from a large service
 
-const view = { selected: "", find: "", show: "all", scope: "" };
+const view = { selected: "", find: "", show: "all", scope: "", after: "", servicesAfter: "", instance: "" };
 // The connection to the node. `at` is the time of its last cluster status.
 const link = { live: false, error: null, lastLineAt: performance.now(), at: 0, unreachable: false };
 
 let registry = new Registry();
-let reloading = null; // the state being reloaded, while the old one is still displayed
-let since = null; // events are loaded up to this revision
+let loadTimer = 0;
 let drawing = false;
 let pageReadAt = 0;
 let pageIsStale = true; // the next read of the page is not merely a poll
@@ -49,9 +53,9 @@ let searching = false; // the current URL comes from typing in the search field
 
 const cluster = new Cluster($("cluster"));
 const events = new Events($("events").querySelector("ol"));
-const serviceOf = (item) => registry.services.get(`${item.namespace}/${item.service}`);
-const dialog = new InstanceDialog(events, serviceOf);
-const pages = { hosts: new Hosts(() => registry.sorted), keys: new Keys(), sessions: new Sessions(), tokens: new Tokens(), audit: new Audit() };
+const serviceOf = (item) => registry.services.get(serviceKeyOf(item));
+const dialog = new InstanceDialog(serviceOf);
+const pages = { hosts: new Hosts(() => scope.namespace), keys: new Keys(), sessions: new Sessions(), tokens: new Tokens(), audit: new Audit() };
 
 const table = new Rows($("table").querySelector(".scroll"), $("table").querySelector(".space"), {
   make: list.make,
@@ -63,6 +67,8 @@ const index = new Rows($("services").querySelector(".scroll"), $("services").que
   fill: (target, row) => services.fill(target, row, view.selected),
   open: (row) => select(row.service?.key ?? ""),
 });
+const tablePager = new Pager($("instances"));
+const indexPager = new Pager($("services"), "services_after");
 
 // State
 
@@ -73,21 +79,9 @@ let watch = newWatch();
 
 function newWatch() {
   return new Watch(scope, {
-    reset: () => {
-      reloading = new Registry();
-      if (!registry.synced) registry = reloading;
-    },
-    changed: (lines) => {
+    changed: () => {
       link.lastLineAt = performance.now();
-      for (const line of lines) (reloading ?? registry).applyLine(line);
-      if (reloading?.synced) {
-        [registry, reloading, since] = [reloading, null, null];
-        if (route.page === "hosts") reloadPage();
-        syncDialogs();
-        loadOutages();
-      }
-      if (registry.synced && lines.some((line) => line.kind !== "progress")) loadEvents();
-      draw();
+      followChanges();
     },
     live: (live, error) => {
       link.lastLineAt = performance.now();
@@ -96,6 +90,10 @@ function newWatch() {
         readsAll = true;
         followScope();
         loadCluster();
+      }
+      if (live) {
+        events.reset(); // a restore may have replaced the revisions
+        loadOutages();
       }
       if (live && link.unreachable) loadCluster();
       if (error instanceof ApiError && error.status === 403 && !scope.service) narrow(error).catch(() => {});
@@ -140,13 +138,13 @@ function tokenChanged() {
 
 /** Start again with the scope NAMESPACE, NAMESPACE/SERVICE or "". */
 function restart(name) {
-  const [namespace, service] = name.split("/");
   watch.stop();
-  scope = service ? { namespace, service } : namespace ? { namespace } : {};
+  scope = queryOf(name);
   view.scope = name;
   registry = new Registry();
   events.all = [];
-  link.error = null;
+  events.reset();
+  [link.live, link.error] = [false, null];
   watch = newWatch();
   watch.start();
   draw();
@@ -154,43 +152,39 @@ function restart(name) {
   reloadPage();
 }
 
-/** Wrap `run` so that calls never overlap. Calls made meanwhile result in one more run. */
-function serialized(run) {
-  let running = false;
-  let again = false;
-  return async function next() {
-    again = running;
-    if (running) return;
-    running = true;
-    await run().catch(() => {});
-    running = false;
-    if (again) next();
-  };
-}
+const loadScreen = serialized(async () => {
+  if (!link.live) return;
+  const [current, wanted] = [registry, { ...view }];
+  try {
+    const screen = await fetchScreen(wanted);
+    if (wanted.instance !== view.instance) return; // the open dialog would lose its instance
+    current.setScreen(wanted, screen);
+    current.error = null;
+    syncDialogs();
+    const service = current.services.get(wanted.selected);
+    if (service) service.absentCallers = await fetchAbsent(service.settings?.allow_from ?? [], wanted.scope);
+  } catch (error) {
+    current.error = error;
+  }
+  loadEvents();
+  draw();
+});
+
+const followChanges = serialized(loadScreen, CHANGES_PAUSE_MS);
 
 const loadEvents = serialized(async () => {
-  const current = registry;
-  try {
-    const response = await open(`api/v1/events?${new URLSearchParams(since === null ? scope : { ...scope, since })}`);
-    const newEvents = (await response.json()).events;
-    if (current !== registry) return loadEvents(); // the state was reloaded and needs all failure events
-    if (since === null) events.all = [];
-    since = Number(response.headers.get("X-Registry-Revision"));
-    events.add(newEvents);
-    for (const event of newEvents) registry.applyEvent(event, now());
-    if (newEvents.some(isFailure)) loadOutages();
-    draw();
-  } catch (error) {
-    if (error instanceof ApiError && error.status === 410) since = null;
-    throw error;
-  }
+  const [hasFailure] = await Promise.all([events.load(isServiceKey(view.selected) ? view.selected : view.scope), dialog.loadEvents()]);
+  if (hasFailure) followFailures();
+  draw();
 });
 
 const loadOutages = serialized(async () => {
-  const { services: all } = await fetchJson("api/v1/outages");
-  registry.setOutages(all.filter((each) => !view.scope || `${each.namespace}/${each.service}/`.startsWith(`${view.scope}/`)));
+  const current = registry;
+  current.setOutages(await fetchJson("api/v1/outages"));
   draw();
 });
+
+const followFailures = serialized(loadOutages, OUTAGES_PAUSE_MS);
 
 const loadCluster = serialized(async () => {
   try {
@@ -199,8 +193,11 @@ const loadCluster = serialized(async () => {
     drawSignIn(current.token);
     members.ids = new Set(current.members.map((member) => member.id));
     [link.unreachable, link.at] = [false, now()];
-    if (since !== null && node.revision > since) loadEvents();
-    if (link.live) loadOutages();
+    if (registry.error || registry.missing) followChanges(); // failures get too old without a change
+    if (link.live) {
+      loadEvents();
+      loadOutages();
+    }
     await loadSyncs();
     if (readsAll) namespaces = await fetchAll("api/v1/namespaces", "namespaces");
   } catch (error) {
@@ -260,20 +257,21 @@ const loadLeases = serialized(() => list.loadLeases(table.seen, registry));
 // User input
 
 function select(key) {
-  go({}, { path: key });
+  go({ after: "" }, { path: key });
   showView("instances");
 }
 
 /** One search is one entry in the browser's history, however many characters it has. */
 function search() {
-  go({ q: $("find").value, after: "" }, { replace: searching });
+  go({ q: $("find").value, after: "", services_after: "" }, { replace: searching });
   searching = true;
 }
 
 /** Open and close the dialogs as the URL says. Return whether that of the page has its data. */
 function syncDialogs() {
   const isFound = syncDialog("open", (key) => pages[route.page]?.fill(key));
-  syncDialog("instance", (name) => isFound && registry.synced && dialog.fill(name)); // last, so that it is on top
+  const isLoaded = (name) => registry.view?.instance === name || registry.rows.some((row) => row.key === name);
+  syncDialog("instance", (name) => isFound && isLoaded(name) && dialog.fill(name)); // last, so that it is on top
   loadSelections();
   loadChecks();
   return isFound;
@@ -287,7 +285,7 @@ function showView(name) {
 const atServices = () => route.page === "services";
 
 /** Return what selects the rows of a route's list. */
-const listOf = ({ path, query }) => JSON.stringify([path, { ...query, open: undefined, instance: undefined }]);
+const listOf = ({ path, query }) => JSON.stringify([path, { ...query, open: undefined, instance: undefined, services_after: undefined }]);
 
 /** Display what the URL says. */
 function navigated(before) {
@@ -301,8 +299,15 @@ function navigated(before) {
   }
   $("find").placeholder = pages[page]?.placeholder ?? PLACEHOLDER;
   if ($("find").value !== (query.q ?? "")) $("find").value = query.q ?? "";
-  if (atServices()) Object.assign(view, { selected: path, find: (query.q ?? "").toLowerCase(), show: status.filterOf(query.show) });
+  if (atServices()) {
+    const { q = "", show, after = "", services_after: servicesAfter = "" } = query;
+    Object.assign(view, { selected: path, find: q.toLowerCase(), show: status.filterOf(show), after, servicesAfter });
+  }
+  view.instance = query.instance ?? "";
   followScope();
+  clearTimeout(loadTimer);
+  loadTimer = setTimeout(loadScreen, query.q === before.query.q ? 0 : TYPING_PAUSE_MS);
+  if (query.services_after !== before.query.services_after) index.toTop();
   if (path !== before.path) showView("instances");
   if (listOf(route) !== listOf(before)) (pages[page]?.table ?? table).toTop();
   if (cluster.status) cluster.draw(cluster.status); // its links include the URL
@@ -326,16 +331,19 @@ function draw() {
 function drawNow() {
   status.drawScope(view.scope, readsAll && namespaces);
   services.drawActions(registry.services.get(view.selected));
-  const rows = rowsOf(registry, view);
+  const { rows, screen } = registry;
   drawPolicy(registry, view);
   table.set(rows);
   $("table").style.setProperty("--id-chars", list.longestId(rows));
-  index.set(services.rowsOf(registry, view, rows));
+  index.set(services.rowsOf(registry));
+  tablePager.draw(screen?.table.next);
+  indexPager.draw(screen?.sidebar.next);
+  $("instances").ariaBusy = String(!registry.shows(view));
   $("table").ariaRowCount = String(rows.length + 1);
   const state = status.stateOf(link, registry, cluster);
   status.drawSummary(state, registry, view, state === "lost" ? link.at : null);
   status.drawNotice(state, { error: link.error, registry, cluster });
-  status.drawEmpty(rows.length, registry, view);
+  status.drawEmpty(rows.length, registry);
   events.draw(view.selected, now(), registry.services);
   dialog.update();
   loadSelections();
@@ -350,7 +358,6 @@ function tick() {
     watch.stop();
     watch.start();
   }
-  if (registry.forget(now())) draw();
   // These pages do not depend on the watch, which a token for keys alone cannot open.
   const page = pages[route.page];
   if (page && !link.unreachable && !page.table.denied && performance.now() - pageReadAt >= page.pollMs) readPage();
@@ -367,12 +374,12 @@ function listen() {
   document.addEventListener("close", reloadPage, true); // a dialog may have changed the list
   document.addEventListener("visibilitychange", () => (document.hidden ? watch.stop() : (watch.start(), loadCluster())));
   $("find").addEventListener("input", search);
-  $("show").addEventListener("click", ({ target }) => target.dataset.show && go({ show: target.dataset.show.replace("all", "") }));
+  $("show").addEventListener("click", ({ target }) => target.dataset.show && go({ show: target.dataset.show.replace("all", ""), after: "" }));
   $("table").querySelector(".scroll").addEventListener("scrollend", loadSelections);
   $("views").addEventListener("click", ({ target }) => target.dataset.view && showView(target.dataset.view));
-  $("scope").addEventListener("change", () => go({ scope: $("scope").value, instance: "" }, { path: atServices() ? "" : route.path }));
+  $("scope").addEventListener("change", () => go({ scope: $("scope").value, instance: "", after: "", services_after: "" }, { path: atServices() ? "" : route.path }));
   $("service-split").addEventListener("click", () => editSplit(registry.services.get(view.selected)));
-  $("service-callers").addEventListener("click", () => editCallers(registry.services.get(view.selected), registry, view.scope));
+  $("service-callers").addEventListener("click", () => editCallers(registry.services.get(view.selected), view.scope));
   $("service-dismiss").addEventListener("click", () => services.confirmDismissal(registry.services.get(view.selected), loadOutages));
   $("token").addEventListener("click", () => askForToken());
   document.addEventListener("keydown", (event) => {

@@ -1,90 +1,94 @@
-// The client's copy of the registry: live instances from the watch, and failed instances from the events.
+// The displayed part of the registry. The node counts, searches and sorts, and sends one page of each list.
 
+import { batchesOf, fetchJson, now } from "./api.js";
 import { siteOf } from "./syncs.js";
 import { printable } from "./text.js";
 
-const FAILURES = new Set(["expired", "container_died", "check_failed"]);
-const RETURNS = new Set(["registered", "deregistered", "drained", "revoked"]); // these events show that a failed instance had come back
-const REMEMBERED_MS = 15 * 60_000;
-const VALUE_CHARS = 200; // searchable characters of a metadata value
+const REMEMBERED_MS = 15 * 60_000; // how long a failed instance is listed
+const PAGE_SIZE = 200;
+const SERVICE_KEY = /^[\w@-]+\/[\w-]+$/;
+const NOTHING = { services: [], instances: [], failures: [] };
 
 const STATES = { ready: "ready", not_ready: "critical", draining: "drained", maintenance: "drained" };
-
-/** The IDs of the cluster's nodes; `null` until they are known. */
-export const members = { ids: null };
-
-/** Return whether an event is the end of a node that an operator has removed. */
-export const isRemovedNode = ({ kind, namespace, service, id }) =>
-  kind === "expired" && namespace === "system" && service === "discovery" && members.ids?.has(id) === false;
-
-export const isFailure = (event) => FAILURES.has(event.kind) && !event.planned && !isRemovedNode(event);
 
 /** Return the state of an instance: ready, warning (a check warns, or it is suspect), critical or drained. */
 export const stateOf = (instance) => (instance.status === "ready" && (instance.warning || instance.suspect) ? "warning" : STATES[instance.status]);
 
-/** The number of instances, in all and by state. `ready` includes those with a warning. */
-class Counts {
-  size = 0;
-  ready = 0;
-  warning = 0;
-  critical = 0;
-  drained = 0;
+/** Return NAMESPACE/SERVICE for an instance, an event or an outage. */
+export const serviceKeyOf = ({ namespace, service }) => `${namespace}/${service}`;
 
-  /** Count an instance, if there is one, as added (`step` 1) or removed (-1). */
-  count(instance, step) {
-    if (!instance) return;
-    const state = stateOf(instance);
-    this.size += step;
-    this[state] += step;
-    if (state === "warning") this.ready += step;
-  }
+/** Return the parameters that select "", NAMESPACE, NAMESPACE/SERVICE or NAMESPACE/SERVICE/ID. */
+export function queryOf(name) {
+  const [namespace, service, id] = name.split("/");
+  return withoutEmpty({ namespace, service, id });
 }
 
-/** A service, with its `live` and `dead` (recently failed) instances by ID. */
-class Service extends Counts {
+/** Return whether a text from the URL has the form NAMESPACE/SERVICE. */
+export const isServiceKey = (text) => SERVICE_KEY.test(text);
+
+const withoutEmpty = (query) => Object.fromEntries(Object.entries(query).filter(([, value]) => value));
+
+/** Return the overview of services, instances or hosts. */
+export function fetchOverview(overview, query) {
+  const from = new Date(now() - REMEMBERED_MS).toISOString();
+  return fetchJson(`api/v1/instances?${new URLSearchParams(withoutEmpty({ overview, from, limit: PAGE_SIZE, ...query }))}`);
+}
+
+/** Return the counts of those of the named services that exist, by NAMESPACE/SERVICE. */
+export async function fetchCounts(keys, query) {
+  const found = new Map();
+  for (const batch of keys.length ? batchesOf(keys) : []) {
+    const { services } = await fetchOverview("services", { ...query, services: batch.join() });
+    for (const { namespace, name, counts } of services) found.set(`${namespace}/${name}`, countsOf(counts));
+  }
+  return found;
+}
+
+/** `ready` includes the instances with a warning. `missing` are those that failed recently and have not come back. */
+function countsOf({ passing = 0, warning = 0, critical = 0, drained = 0, failed = 0 }) {
+  const ready = passing + warning;
+  return { size: ready + critical + drained, ready, warning, critical, drained, missing: failed };
+}
+
+/** A service with its counts. `live` has only its displayed instances, by ID. */
+class Service {
   live = new Map();
-  dead = new Map();
   settings = null;
+  details = null; // its tags and mesh ports, while it is selected
+  absentCallers = []; // its allowed callers that match no service
   outage = null; // its entry in the cluster's list of outages
-  changes = 0; // counts the lines of the watch
+  changes = 0; // grows whenever its selection may have changed
   selection = null; // the last result of its policy
-  meshPorts = null; // its instances by their kinds of ports
   sites = []; // its instance counts at other sites
   sitesAt = -Infinity;
   consulName = ""; // the original name, if it differs from the label
-  #order = null;
+  #index = 0;
 
   constructor(namespace, name) {
-    super();
     this.namespace = namespace;
     this.name = name;
     this.key = `${namespace}/${name}`;
     this.site = siteOf(namespace);
   }
 
-  put(instance) {
-    const before = this.live.get(instance.id);
-    if (!before) this.#order = null;
-    if (instance.consul) this.consulName = instance.consul.name === this.name ? "" : instance.consul.name;
-    if (before?.lease?.id === instance.lease?.id) instance.left = before?.left;
-    if (before?.status === instance.status && before.results) instance.results = { ...before.results, at: -Infinity };
-    this.live.set(instance.id, instance);
-    if (this.dead.get(instance.id)?.revision < instance.created_revision) this.dead.delete(instance.id);
+  update({ counts, index, settings = null, consul_name: consulName = "" }) {
+    Object.assign(this, countsOf(counts));
+    if (index !== this.#index) this.changes += 1;
+    this.#index = index;
+    this.settings = settings;
+    this.consulName = consulName === this.name ? "" : consulName;
   }
 
-  remove(id) {
-    this.#order = null;
-    this.live.delete(id);
-  }
-
-  /** The live instances in natural order: web-2 before web-10. */
-  get sorted() {
-    return (this.#order ??= [...this.live.keys()].sort(ORDER.compare)).map((id) => this.live.get(id));
-  }
-
-  /** The events of recently failed instances that have not come back, newest first. */
-  get missed() {
-    return [...this.dead.values()].filter((event) => !this.live.has(event.id) && isFailure(event)).reverse();
+  /** Replace the displayed instances, and keep the lease times and check results that still apply. */
+  setInstances(instances) {
+    this.live = new Map(instances.map((loaded) => {
+      const before = this.live.get(loaded.id);
+      const instance = { ...loaded, stamp: JSON.stringify(loaded) };
+      if (before?.stamp === instance.stamp) return [instance.id, before];
+      if (before?.lease?.id === instance.lease?.id) instance.left = before?.left;
+      if (before?.status === instance.status && before.results) instance.results = { ...before.results, at: -Infinity };
+      return [instance.id, instance];
+    }));
   }
 
   /** The name that its users know. */
@@ -92,153 +96,115 @@ class Service extends Counts {
     return printable(this.consulName || this.name);
   }
 
-  get missing() {
-    return this.dead.size && this.missed.length;
-  }
-
   /** Whether it should have a ready instance, but has none. Only the cluster knows whether the others were lost. */
   get down() {
     return !this.ready && (this.critical > 0 || this.outage?.state === "down");
   }
-
-  /** How much attention it needs, from 0 for the most. */
-  get urgency() {
-    return this.down ? 0 : this.critical || this.missing ? 1 : this.warning ? 2 : 3;
-  }
-
-  get empty() {
-    return !this.live.size && !this.settings && !this.dead.size && !this.outage;
-  }
 }
 
-export const ORDER = new Intl.Collator("en", { numeric: true });
+/** Return the overviews that a view displays: the `top` services, the `sidebar`, the `table`, the `service` and the `dialog`. */
+export async function fetchScreen({ scope, selected, find, show, after, servicesAfter, instance }) {
+  const search = show === "all" ? find : `${find} status:${show}`;
+  const sidebar = { search: find && !selected ? search : "", after: servicesAfter };
+  const opened = queryOf(instance);
+  const top = fetchOverview("services", queryOf(scope));
+  const requests = {
+    top,
+    sidebar: sidebar.search || sidebar.after ? fetchOverview("services", { ...queryOf(scope), ...sidebar }) : top,
+    table: !selected || isServiceKey(selected) ? fetchOverview("instances", { ...queryOf(selected || scope), search, after }) : NOTHING,
+    service: isServiceKey(selected) ? fetchOverview("services", queryOf(selected)) : NOTHING,
+    dialog: opened.id ? fetchOverview("instances", opened) : NOTHING,
+  };
+  return Object.fromEntries(await Promise.all(Object.entries(requests).map(async ([name, request]) => [name, await request])));
+}
 
-/** All services in the watched scope. */
-export class Registry extends Counts {
+/** The counts of the watched scope, and the services and instances of one view. */
+export class Registry {
   services = new Map();
-  synced = false;
-  #order = null;
+  view = null; // what `screen` was loaded for
+  screen = null;
+  error = null; // why the last load failed
+  sidebar = []; // services
+  rows = []; // each service of the table, followed by its instances
+  downServices = [];
+  downCount = 0; // may exceed those that are known by name
+  #outages = { services: [], down: 0 };
 
-  service(namespace, name) {
-    const key = `${namespace}/${name}`;
-    let found = this.services.get(key);
-    if (!found) {
-      found = new Service(namespace, name);
-      this.services.set(key, found);
-      this.#order = null;
-    }
-    return found;
+  constructor() {
+    Object.assign(this, countsOf({}));
   }
 
-  /** Apply a line of the watch. */
-  applyLine(line) {
-    if (line.kind === "synced") this.synced = true;
-    if (!line.service) return;
-    const service = this.service(line.namespace, line.service);
-    const before = service.live.get(line.id);
-    service.changes += 1;
-    if (line.resource === "service") service.settings = line.settings ?? null;
-    else if (line.kind === "put") service.put(line.instance);
-    else service.remove(line.id);
-    for (const counts of [service, this]) {
-      counts.count(before, -1);
-      counts.count(line.instance, 1);
-    }
-    this.#removeIfEmpty(service);
+  get synced() {
+    return this.screen !== null;
   }
 
-  /** Apply the next event. Failed instances are remembered for a while. */
-  applyEvent(event, now) {
-    if (RETURNS.has(event.kind)) this.services.get(`${event.namespace}/${event.service}`)?.dead.delete(event.id);
-    if (!FAILURES.has(event.kind) || now - Date.parse(event.time) > REMEMBERED_MS) return;
-    const service = this.service(event.namespace, event.service);
-    if (!(service.live.get(event.id)?.created_revision > event.revision)) {
-      service.dead.delete(event.id); // keeps the map in time order
-      service.dead.set(event.id, event);
-    }
+  /** Whether only the nodes themselves are registered. */
+  get hasOnlyNodes() {
+    return this.synced && [...this.services.values()].every((service) => service.namespace === "system");
   }
 
-  /** Replace the outages. A service that has lost all its instances stays listed while it has one. */
+  /** Return whether the loaded rows are those of this view. */
+  shows(view) {
+    return ["selected", "find", "show", "after"].every((name) => view[name] === this.view?.[name]);
+  }
+
+  setScreen(view, screen) {
+    Object.assign(this, { view, screen }, countsOf(screen.top.totals));
+    this.#build();
+  }
+
+  /** Take the body of /api/v1/outages. A service that has lost all its instances stays listed while it has one. */
   setOutages(outages) {
-    for (const service of this.services.values()) service.outage = null;
-    for (const outage of outages) this.service(outage.namespace, outage.service).outage = outage;
-    for (const service of this.services.values()) this.#removeIfEmpty(service);
+    this.#outages = outages;
+    if (this.synced) this.#build();
   }
 
-  /** Forget old failures, and return whether there were any. */
-  forget(now) {
-    let changed = false;
-    for (const service of this.services.values()) {
-      for (const event of service.dead.values()) {
-        if (now - Date.parse(event.time) <= REMEMBERED_MS) break;
-        changed = service.dead.delete(event.id);
-      }
-      this.#removeIfEmpty(service);
+  #build() {
+    const { scope, selected, find, servicesAfter } = this.view;
+    this.#buildServices();
+    this.downServices = [...this.services.values()].filter((service) => service.down);
+    this.downCount = Math.max(this.downServices.length, scope ? 0 : this.#outages.down);
+    const lost = this.downServices.filter((service) => !service.size && !service.missing);
+    const matching = lost.filter((service) => find.split(/\s+/).every((word) => service.key.includes(word)));
+    const leading = find && !selected ? matching : this.downServices;
+    this.sidebar = this.#servicesOf(this.screen.sidebar, servicesAfter ? [] : leading);
+    this.#buildRows(matching.filter((service) => !selected || service.key === selected));
+  }
+
+  #buildServices() {
+    const { top, sidebar, table, service: chosen, dialog } = this.screen;
+    const inScope = this.#outages.services.filter((outage) => !this.view.scope || `${serviceKeyOf(outage)}/`.startsWith(`${this.view.scope}/`));
+    const outages = new Map(inScope.map((outage) => [serviceKeyOf(outage), outage]));
+    // The overviews with settings come last, so that their entries count.
+    const summaries = new Map([top, sidebar, table, chosen, dialog].flatMap((page) => page.services).map((each) => [`${each.namespace}/${each.name}`, each]));
+    for (const [key, { namespace, service: name, state, not_ready: critical, draining, maintenance }] of outages) {
+      if (state === "down" && !summaries.has(key)) summaries.set(key, { namespace, name, counts: { critical, drained: draining + maintenance } });
     }
-    return changed;
+    const instances = Map.groupBy([...table.instances, ...dialog.instances], serviceKeyOf);
+    this.services = new Map([...summaries].map(([key, summary]) => {
+      const service = this.services.get(key) ?? new Service(summary.namespace, summary.name);
+      service.update(summary);
+      service.setInstances(instances.get(key) ?? []);
+      service.outage = outages.get(key) ?? null;
+      service.details = key === this.view.selected ? chosen.details : null;
+      return [key, service];
+    }));
   }
 
-  #removeIfEmpty(service) {
-    if (service.empty && this.services.delete(service.key)) this.#order = null;
+  #servicesOf(page, leading) {
+    return [...new Set([...leading, ...page.services.map(({ namespace, name }) => this.services.get(`${namespace}/${name}`))])];
   }
 
-  /** The services by name: first the local ones, then those of each other site. */
-  get sorted() {
-    return (this.#order ??= [...this.services.values()]
-      .sort((a, b) => (a.site === b.site ? ORDER.compare(a.key, b.key) : a.site < b.site ? -1 : 1)));
+  /** `lost` are the matching services of which only an outage is left. */
+  #buildRows(lost) {
+    const { table } = this.screen;
+    const showsLost = !this.view.after && ["all", "failed"].includes(this.view.show);
+    const failures = Map.groupBy(table.failures, serviceKeyOf);
+    const instances = Map.groupBy(table.instances, serviceKeyOf);
+    this.rows = this.#servicesOf(table, showsLost ? lost : []).flatMap((service) => [
+      { key: service.key, service },
+      ...(failures.get(service.key) ?? []).map((event) => ({ key: `${service.key}/${event.id} ${event.revision}`, service, event })),
+      ...(instances.get(service.key) ?? []).map(({ id }) => ({ key: `${service.key}/${id}`, service, instance: service.live.get(id) })),
+    ]);
   }
-
-  /** The services by urgency, and then by name. */
-  get urgent() {
-    const groups = [[], [], [], []];
-    for (const service of this.sorted) groups[service.urgency].push(service);
-    return groups.flat();
-  }
-
-  /** The number of recently failed instances that have not come back. */
-  get missing() {
-    let total = 0;
-    for (const service of this.services.values()) total += service.missing;
-    return total;
-  }
-}
-
-/** Return the searchable text of an instance or event in lower case. It is built on first use. */
-function words(item) {
-  return (item.words ??= [
-    item.namespace, item.service, item.id, item.status ?? "", stateOf(item) ?? "", item.hostname ?? "", item.detail ?? "", item.node ?? "",
-    item.host ?? "", item.locality ?? "", item.mirror?.sync ?? "", item.consul?.id ?? "",
-    ...(item.addresses ?? []), ...(item.ports ?? []).map((port) => `${port.name ?? ""}:${port.port}`), ...(item.tags ?? []),
-    ...Object.entries(item.meta ?? {}).map(([name, value]) => `${name}=${value.slice(0, VALUE_CHARS)}`),
-  ].join(" ").toLowerCase());
-}
-
-/** Return whether an instance or event matches a word of the search. `status:` takes the start of a state, or Consul's name for it. */
-function hasTerm(item, term) {
-  if (!term.startsWith("status:")) return words(item).includes(term);
-  const states = item.status ? [item.status, stateOf(item).replace("ready", "passing")] : ["failed"];
-  return states.some((state) => `status:${state}`.startsWith(term));
-}
-
-/**
- * Return the table rows: each service followed by its matching instances.
- *
- * `selected`: the key of one service, or ""; `find`: text in lower case; `show`: all, failed or a state.
- */
-export function rowsOf(registry, { selected, find, show }) {
-  const terms = find.split(/\s+/).filter(Boolean);
-  const rows = [];
-  for (const service of selected ? [registry.services.get(selected)].filter(Boolean) : registry.urgent) {
-    const names = terms.length ? [service.consulName.toLowerCase(), ...(service.settings?.aliases ?? [])].join(" ") : "";
-    const fits = (item) => terms.every((word) => names.includes(word) || hasTerm(item, word));
-    const live = service.sorted.filter((item) => (show === "all" || show === stateOf(item)) && fits(item));
-    if (service.critical) live.sort((first, second) => (stateOf(second) === "critical") - (stateOf(first) === "critical"));
-    const dead = (show === "all" || show === "failed") && service.dead.size ? service.missed.filter(fits) : [];
-    const bare = !service.live.size && !service.dead.size && (show === "all" || (show === "failed" && service.down)) && terms.every((word) => `${service.key} ${names}`.includes(word));
-    if (!live.length && !dead.length && !bare) continue;
-    rows.push({ key: service.key, service });
-    for (const event of dead) rows.push({ key: `${service.key}/${event.id} ${event.revision}`, service, event });
-    for (const instance of live) rows.push({ key: `${service.key}/${instance.id}`, service, instance });
-  }
-  return rows;
 }

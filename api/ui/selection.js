@@ -1,6 +1,6 @@
 // The selection policy of a service. The server applies the rules; this module only loads and displays the result.
 
-import { ApiError, fetchJson, servicePathOf } from "./api.js";
+import { ApiError, batchesOf, fetchJson, servicePathOf } from "./api.js";
 import { $, drawFacts } from "./controls.js";
 import { meshOf } from "./mesh.js";
 import { sitesOf } from "./syncs.js";
@@ -8,8 +8,6 @@ import { count, printable, setText } from "./text.js";
 
 const REUSE_MS = 15_000; // an agent may restart with another locality, which the watch does not report
 const RETRY_MS = 3000;
-const IDS_MAX = 100; // per request
-const IDS_CHARS_MAX = 6000; // the IDs go in the URL
 const LIST = new Intl.ListFormat("en-GB");
 const EXCLUSIONS = { split: "no share", priority: "standby", locality: "farther tier" };
 
@@ -30,19 +28,6 @@ export function rulesOf(service) {
   ].filter(Boolean);
 }
 
-function* batchesOf(ids) {
-  let [batch, chars] = [[], 0];
-  for (const id of ids.map(encodeURIComponent)) {
-    if (batch.length === IDS_MAX || chars + id.length > IDS_CHARS_MAX) {
-      yield batch;
-      [batch, chars] = [[], 0];
-    }
-    batch.push(id);
-    chars += id.length + 1;
-  }
-  yield batch;
-}
-
 function isCurrent({ selection, changes }, ids) {
   if (!selection) return false;
   const ageMs = performance.now() - selection.at;
@@ -56,7 +41,7 @@ export async function loadSelection(service, ids) {
   const selection = { changes: service.changes, outcomes: new Map(ids.map((id) => [id, null])), steps: [] };
   try {
     for (const batch of batchesOf(ids)) {
-      const query = batch.length ? `limit=1&id=${batch.join()}` : "limit=1";
+      const query = batch.length ? `limit=1&id=${batch.map(encodeURIComponent).join()}` : "limit=1";
       const { position, steps, site, outcomes = [] } = await fetchJson(`${servicePathOf(service.namespace, service.name)}/selection?${query}`);
       Object.assign(selection, { position, steps, site });
       // After a failover, the outcomes are those of the other site's instances, which may have the same IDs.
@@ -81,9 +66,9 @@ export function outcomeOf(service, instance) {
 }
 
 /** Display the policy, aliases, callers and other sites of the selected service, if it has any, and the columns that go with a policy. */
-export function drawPolicy(registry, { selected, scope }) {
+export function drawPolicy(registry, { selected }) {
   const service = registry.services.get(selected);
-  const { callers, problems } = meshOf(service, registry, scope);
+  const { callers, problems } = meshOf(service);
   const [rules, aliases, sites] = [rulesOf(service), service?.settings?.aliases ?? [], sitesOf(service)];
   $("table").classList.toggle("policy", rules.length > 0);
   $("policy").hidden = !rules.length && !aliases.length && !callers.length && !sites.length;

@@ -5,15 +5,12 @@ import { ApiError, fetchJson, servicePathOf } from "./api.js";
 import { $, confirmAction, showToast } from "./controls.js";
 import { count, element, many, setText } from "./text.js";
 
-/** Return the rows for all services, or for those that match the search. */
-export function rowsOf(registry, view, found) {
-  const some = view.find && !view.selected ? found.filter((row) => !row.instance && !row.event).map((row) => row.service) : registry.urgent;
-  return [{ key: "", registry }, ...some.map((service) => ({ key: service.key, service }))];
-}
+/** Return the row for all services, followed by those of the loaded page. */
+export const rowsOf = (registry) => [{ key: "", registry }, ...registry.sidebar.map((service) => ({ key: service.key, service }))];
 
 /** Display the buttons of the selected service, if there is one. */
 export function drawActions(service) {
-  $("service-actions").hidden = !service || Boolean(service.site) || service.settings?.type === "external";
+  $("service-actions").hidden = !service?.details || Boolean(service.site) || service.settings?.type === "external";
   if ($("service-actions").hidden) return;
   $("service-dismiss").hidden = !service.outage?.lost;
   for (const control of $("service-actions").querySelectorAll(":scope > button")) guard(control, { permission: "operate", services: [service.key] });

@@ -27,16 +27,13 @@ export function stateOf({ error, live, unreachable }, registry, cluster) {
   return cluster.leaderless ? "stale" : "live";
 }
 
-/** Return whether only the nodes themselves are registered. */
-const onlyNodes = (registry) => registry.synced && registry.sorted.every((service) => service.namespace === "system");
-
 /** `asOf`: the time of the last contact, if the node is unreachable. */
 export function drawSummary(state, registry, view, asOf) {
   const parts = registry.synced ? summary(registry) : [["", UNAVAILABLE[state] ?? "Loading the registry …"]];
   if (view.scope && registry.synced) parts[0][1] = `${view.scope}: ${parts[0][1]}`;
   if (asOf && registry.synced) parts[0][1] = `At ${clock(asOf, asOf)}: ${parts[0][1]}`;
   redraw($("summary"), parts, () => parts.flatMap(([style, text], place) => [place ? ", " : "", style ? element(`span.${style}`, text) : text]));
-  drawDown(registry.synced ? registry.sorted.filter((service) => service.down) : []);
+  drawDown(registry.downServices, registry.downCount);
   const counts = view.selected ? registry.services.get(view.selected) : registry;
   for (const control of $("show").children) {
     const { label, counter } = FILTERS[control.dataset.show];
@@ -52,7 +49,7 @@ export function drawSummary(state, registry, view, asOf) {
 /** Return the parts of the headline, each with its style. */
 function summary(registry) {
   const { size, ready, critical, warning, missing } = registry;
-  if (onlyNodes(registry) && !missing) return [["", size ? "Only the nodes themselves are registered" : "No instances are registered"]];
+  if (registry.hasOnlyNodes && !missing) return [["", size ? "Only the nodes themselves are registered" : "No instances are registered"]];
   const all = size === 1 ? "1 instance is ready" : `All ${count(size)} instances are ready`;
   return [
     ["", !size ? "No instance is left" : ready === size ? all : `${count(ready)} of ${many(size, "instance is", "instances are")} ready`],
@@ -63,9 +60,9 @@ function summary(registry) {
 }
 
 /** Name the services without a ready instance, which is the most urgent problem. */
-function drawDown(services) {
+function drawDown(services, total) {
   const named = services.slice(0, DOWN_NAMED).map(({ key, title, namespace }) => [namespace === "default" ? title : key, hashOf(key)]);
-  const more = services.length > DOWN_NAMED ? ` and ${many(services.length - DOWN_NAMED, "more service")}` : "";
+  const more = total > DOWN_NAMED ? ` and ${many(total - DOWN_NAMED, "more service")}` : "";
   redraw($("down"), [named, more], () =>
     (named.length ? [...named.flatMap((each, place) => [place ? ", " : "No ready instance in ", link(...each)]), more] : []));
 }
@@ -82,10 +79,15 @@ export function drawNotice(state, { error, registry, cluster }) {
   setText($("live"), STATE_LABELS[state]);
   $("live").dataset.state = document.body.dataset.link = state;
   const parts =
-    state === "refused" ? deniedNotice(error) : state === "lost" ? disconnectedNotice(error, registry, cluster) : [cluster.warning];
+    state === "refused" ? deniedNotice(error) : state === "lost" ? disconnectedNotice(error, registry, cluster) : [loadNotice(registry.error) || cluster.warning];
   const text = parts.map((part) => part.textContent ?? part).join("");
   if ($("notice").textContent !== text) $("notice").replaceChildren(...parts);
   $("notice").hidden = !text;
+}
+
+function loadNotice(error) {
+  if (!error) return "";
+  return `Cannot load this view. ${error instanceof ApiError ? printable(error.message, 600) : "The node is not responding."}`;
 }
 
 function deniedNotice(error) {
@@ -100,8 +102,9 @@ function disconnectedNotice(error, registry, cluster) {
 }
 
 /** Explain why there are no rows, or how to register the first service. */
-export function drawEmpty(rows, registry, view) {
-  const first = onlyNodes(registry) && !registry.missing && !view.find && !view.selected && view.show === "all";
+export function drawEmpty(rows, registry) {
+  const { view } = registry;
+  const first = registry.hasOnlyNodes && !registry.missing && !view.find && !view.selected && view.show === "all";
   $("empty").hidden = !registry.synced || Boolean(rows && !first);
   $("table").hidden = registry.synced && !rows;
   if ($("empty").hidden) return;

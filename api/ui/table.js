@@ -1,8 +1,9 @@
 // The table of a page that is loaded by polling: hosts, keys, sessions, tokens or the audit trail.
 
 import { ApiError } from "./api.js";
-import { button, redraw, showError } from "./controls.js";
-import { go, openDialog, route } from "./route.js";
+import { redraw, showError } from "./controls.js";
+import { Pager } from "./pager.js";
+import { openDialog, route } from "./route.js";
 import { Rows } from "./rows.js";
 import { element, many, printable, setText } from "./text.js";
 
@@ -14,8 +15,6 @@ export class Table {
   #keyOf;
   #all = [];
   #pager;
-  #next = "";
-  #previous = new Map(); // the start of a page of the list -> the start of the one before it
   /** Whether the last read lacked a permission. Polling pauses until the token or the URL changes. */
   denied = false;
   failed = false;
@@ -32,9 +31,9 @@ export class Table {
     const scroller = element("div.scroll", space);
     this.#grid = withRole("grid", element("div.table", head, scroller));
     this.#grid.setAttribute("aria-labelledby", `${section.id}-title`);
-    this.#pager = element("div.pager", button("Previous", () => this.#turnBack()), button("Next", () => this.#turn()));
-    this.#grid.hidden = this.#pager.hidden = true;
-    section.append(this.#grid, this.#pager);
+    this.#grid.hidden = true;
+    section.append(this.#grid);
+    this.#pager = new Pager(section);
     this.#summary = section.querySelector(".summary");
     [this.#cellsOf, this.#keyOf] = [cellsOf, keyOf];
     this.#rows = new Rows(scroller, space, {
@@ -88,25 +87,10 @@ export class Table {
   }
 
   #draw(items, next) {
-    [this.#all, this.#next] = [items, next];
+    this.#all = items;
     this.#grid.hidden = !items.length;
     this.#grid.ariaRowCount = String(items.length + 1);
     this.#rows.set(items.map((item) => ({ key: this.#keyOf(item), item })));
-    const { after } = route.query;
-    const [back, forward] = this.#pager.children;
-    this.#pager.hidden = !after && !next;
-    setText(back, !after || this.#previous.has(after) ? "Previous" : "First page");
-    [back.ariaDisabled, forward.ariaDisabled] = [after ? null : "true", next ? null : "true"];
-  }
-
-  #turn() {
-    const { after = "" } = route.query;
-    if (!this.#next || this.#next === after) return;
-    this.#previous.set(this.#next, after);
-    go({ after: this.#next });
-  }
-
-  #turnBack() {
-    go({ after: this.#previous.get(route.query.after) });
+    this.#pager.draw(next);
   }
 }

@@ -3,11 +3,11 @@
 import { fetchJson, pathOf, servicePathOf } from "./api.js";
 import { InputError, openChange } from "./change.js";
 import { fetchHolds } from "./holds.js";
-import { meshOf } from "./mesh.js";
+import { fetchAbsent, isWildcard, meshOf } from "./mesh.js";
 import { percent } from "./selection.js";
 import { count, many, printable } from "./text.js";
 
-const TAGS_MAX = 12;
+const NAMED_CALLERS_MAX = 100; // of one namespace
 const CALLER = /^[\w-]+(\/([\w-]+|\*))?$/;
 
 const linesOf = (text) => text.split("\n").map((line) => line.trim()).filter(Boolean);
@@ -52,34 +52,44 @@ async function previewSplit({ namespace, name, split: stored }, text) {
 }
 
 export function editSplit(service) {
-  const tags = [...new Set([...service.live.values()].flatMap((instance) => instance.tags))].sort();
+  const { tags } = service.details;
   openChange({
     ...editing(servicePathOf(service.namespace, service.name), (text, base) => ({ ...base, split: parseSplit(text) }), `The split of ${service.title} is saved.`),
     title: `Split of ${service.title}`,
     field: "TAG=PERCENT, one per line",
-    help: `Leave it empty for no split. Tags in use: ${printable(tags.slice(0, TAGS_MAX).join(", ")) || "none"}${tags.length > TAGS_MAX ? ", …" : "."}`,
+    help: `Leave it empty for no split. Tags in use: ${printable(tags.names.join(", ")) || "none"}${tags.count > tags.names.length ? ", …" : "."}`,
     textOf: ({ split }) => Object.entries(split).map(([tag, share]) => `${tag}=${share}`).join("\n"),
     preview: previewSplit,
   });
 }
 
-/** `scope` is the watched part of the registry, whose services the effect can name. */
-export function editCallers(service, registry, scope) {
+/** Return the first services that NAMESPACE/* stands for. */
+async function fetchCallers(wildcard) {
+  const [namespace] = wildcard.split("/");
+  const { services } = await fetchJson(`api/v1/namespaces/${namespace}/services?limit=${NAMED_CALLERS_MAX}`);
+  return services.map(({ name }) => `${namespace}/${name}`);
+}
+
+/** `scope` is the watched part of the registry, in which the effect reports callers that do not exist. */
+export function editCallers(service, scope) {
   const parse = (text) => linesOf(text.toLowerCase().replaceAll(",", "\n")).map((entry) => {
     if (!CALLER.test(entry)) throw new InputError(`“${printable(entry)}” must be SERVICE, NAMESPACE/SERVICE or NAMESPACE/*.`);
     return entry.includes("/") ? entry : `${service.namespace}/${entry}`;
   });
   const accessOf = (entries, name) => (entries.includes(name) || entries.includes(name.replace(/\/.*/, "/*")) ? "allowed" : "refused");
-  const preview = ({ allow_from: before }, text) => {
+  const preview = async ({ allow_from: before }, text) => {
     const after = parse(text);
-    const rows = [...new Set([...before, ...after, ...registry.services.keys()])].sort()
+    const changed = [...before, ...after].filter((entry) => before.includes(entry) !== after.includes(entry));
+    const covered = await Promise.all(changed.filter(isWildcard).map(fetchCallers));
+    const absent = await fetchAbsent(after, scope);
+    const rows = [...new Set([...before, ...after, ...covered.flat()])].sort()
       .map((name) => [name.replace(/(.*)\/\*$/, "any other service in $1"), accessOf(before, name), accessOf(after, name)]).filter(([, now, then]) => now !== then);
     const losers = rows.filter(([, now]) => now === "allowed").map(([name]) => name);
     return {
       head: ["Caller", "Now", "Afterward"],
       rows,
       warnings: losers.length ? [`These callers lose access: ${losers.join(", ")}.`] : [],
-      notes: [...(rows.length ? [] : ["No caller gains or loses access."]), ...meshOf(service, registry, scope, after).problems],
+      notes: [...(rows.length ? [] : ["No caller gains or loses access."]), ...meshOf(service, after, absent).problems],
     };
   };
   openChange({

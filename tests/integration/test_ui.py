@@ -15,7 +15,6 @@ from typing import Any
 
 import pytest
 
-from discovery import limits
 from discovery.command import Meta, Register, StartHistory, encode
 from discovery.model import Instance, Port
 from discovery.store import Store
@@ -202,35 +201,6 @@ def ui_status(page: Any, cluster: dict[str, Any], stale_ms: int) -> list[str]:
         [status, stale_ms],
     )
     return result
-
-
-def test_services_are_sorted_and_counted_by_health(page: Any) -> None:
-    result = page.evaluate("""async () => {
-        const { members, Registry, rowsOf } = await import("/ui/registry.js");
-        const registry = new Registry();
-        const put = (service, id, status, warning) =>
-            registry.applyLine({ kind: "put", namespace: "n", service, id, instance: { id, status, warning } });
-        for (const service of "abcd") put(service, "0", "not_ready");
-        for (const service of "abcd") put(service, "0", "ready", service === "b");
-        put("a", "1", "draining");
-        put("c", "1", "not_ready");
-        put("e", "0", "not_ready");
-        put("d", "1", "not_ready");
-        registry.applyLine({ kind: "delete", namespace: "n", service: "d", id: "1" });
-        members.ids = new Set(["n2"]);
-        const expiry = { kind: "expired", namespace: "system", service: "discovery", time: "2000-01-01" };
-        for (const id of ["n2", "removed"]) registry.applyEvent({ ...expiry, id }, 0);
-        registry.setOutages([{ namespace: "system", service: "discovery", state: "down" }]);
-        const { size, ready, warning, critical, drained, missing } = registry;
-        const found = (find) => rowsOf(registry, { find, show: "all" }).filter((row) => row.instance).length;
-        return {
-            order: registry.urgent.map((service) => service.name),
-            counts: [size, ready, warning, critical, drained, missing],
-            found: ["status:critical", "status:passing", "status:ready", "us"].map(found),
-        };
-    }""")
-    assert result["order"] == ["e", "discovery", "c", "b", "a", "d"]
-    assert (result["counts"], result["found"]) == ([7, 4, 1, 2, 1, 1], [2, 3, 4, 0])
 
 
 @pytest.mark.long
@@ -439,15 +409,6 @@ def test_hidden_tab_closes_its_watch_and_catches_up(page: Any, node: Node) -> No
     hide(False)
     page.locator("#services .entry", has_text="unseen").wait_for()
     assert page.locator("#services .entry .name:text-is('seen')").count() == 0
-    hide(True)
-    puts = [{"put": {"key": f"k{number}", "value_base64": ""}} for number in range(limits.TXN_OPS_MAX)]
-    for _ in range(limits.CHANGE_LOG_CHANGES_MAX // limits.TXN_OPS_MAX + 1):
-        node.request("POST", "txn", {"then": puts})
-    node.request("DELETE", "namespaces/default/services/unseen/instances/came")
-    hide(False)  # its revision was compacted, so it reloads the state
-    page.locator("#services .entry", has_text="unseen").wait_for(state="detached")
-    page.locator("#live[data-state=live]").wait_for()
-    page.expected_errors.append("status of 410")
 
 
 def test_node_outage_is_reported_and_ui_reconnects(page: Any, node: Node) -> None:

@@ -397,7 +397,11 @@ def test_service_that_lost_its_last_instance_is_listed_until_dismissed(page: Any
     for service, reason in {"crashed": "container_died", "retired": "deregistered"}.items():
         node.register(service, "only", "10.4.0.1", "lost", ttl=3600)
         node.request("DELETE", f"namespaces/lost/services/{service}/instances/only?reason={reason}")
-    page.route("**/api/v1/events*", lambda route: route.fulfill(json={"events": []}))  # as if they were old
+
+    def as_if_failures_were_old(route: Any) -> None:
+        route.continue_(url=route.request.url.replace("from=2", "from=3"))  # a thousand years later
+
+    page.route("**/api/v1/instances?overview=*", as_if_failures_were_old)
     sign_in(page, node.url, reader, "lost/crashed?scope=lost")
     page.locator("#summary", has_text="lost:").wait_for()
     page.locator("#table .service", has_text="all failed").wait_for()
