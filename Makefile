@@ -146,7 +146,7 @@ simulate: $(STAMP)
 	$(BIN)/python -m harness.sim.runner --nodes 5 --seeds $(SEEDS)
 	$(BIN)/python -m harness.sim.agents --seeds $(SEEDS)
 
-PEERS := consul etcd-newest coredns-newest eureka-client.jar eureka-server.jar
+PEERS := consul etcd-newest bench-client coredns-newest eureka-client.jar eureka-server.jar
 bench: export TESTS_PROGRAM := $(if $(filter package,$(BUILD)),$(CURDIR)/$(CLIENTS)/package/bin/discovery)
 bench: $(if $(filter package,$(BUILD)),unpacked-package)
 bench: $(if $(filter overlay,$(BENCHMARKS)),dist layers)
@@ -297,8 +297,9 @@ $(CLIENTS)/bin/grpc-go-client: $(wildcard tests/drills/programs/grpc/go/*)
 $(CLIENTS)/bin/grpc-node-client: $(wildcard tests/drills/programs/grpc/node/*)
 $(CLIENTS)/kubernetes-crds: $(wildcard requirements/kubernetes-crds/*)
 $(CLIENTS)/bin/etcd-newest: $(wildcard requirements/etcd/*)
+$(CLIENTS)/bin/bench-client: $(wildcard requirements/etcd/* tests/harness/bench/*.go)
 $(CLIENTS)/bin/coredns-newest: $(wildcard requirements/coredns/*)
-$(addprefix $(CLIENTS)/bin/,consul consul-go-client etcd-newest coredns-newest $(SLOW_PROGRAMS)) $(CLIENTS)/kubernetes-crds: | packages
+$(addprefix $(CLIENTS)/bin/,consul consul-go-client etcd-newest bench-client coredns-newest $(SLOW_PROGRAMS)) $(CLIENTS)/kubernetes-crds: | packages
 	@tests/install-programs $(@F)
 
 $(CLIENTS)/bin/helm: requirements/conda-helm.txt

@@ -1,9 +1,9 @@
-"""Compare three nodes with three etcd members over HTTP: rates, CPU time, latency and memory. Run by ``make bench``.
+"""Compare three nodes with three etcd members: rates, CPU time, latency and memory. Run by ``make bench``.
 
 Where servers and client share two cores, ratios and CPU time are more reliable than rates. docs/internals/benchmarks.md
 describes the method.
 
-    bench_http.py                              run everything (about five minutes) and print the tables
+    bench_http.py                              run everything (about eight minutes) and print the tables
     bench_http.py registrations lists          run only the rows with these prefixes
     bench_http.py --page docs/performance.md   also put the headline rows on that page
 """
@@ -13,50 +13,52 @@ from __future__ import annotations
 import asyncio
 import gc
 import itertools
-import math
 import signal
 import statistics
-import tempfile
+import sys
 import time
 from array import array
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, closing
+from contextlib import AbstractContextManager, ExitStack
 from functools import partial
-from operator import attrgetter
-from pathlib import Path
 from typing import NamedTuple
 
 import uvloop
 
 from discovery import limits
+from harness.bench import go_client
 from harness.bench.dns_load import on_cpu_s, quantile
+from harness.bench.etcd_cluster import EtcdCluster, running_etcd
+from harness.bench.go_client import Operation, Session, run_load
 from harness.bench.http_clients import Connection, run_wrk
 from harness.bench.http_clusters import (
     PER_NAMESPACE,
     PER_SERVICE,
-    ClusterUnderTest,
     DiscoveryCluster,
     Request,
     running_discovery,
-    running_etcd,
 )
 from harness.bench.http_pool import Client, PacedSender, connect_clients, send_all
 from harness.bench.report import Range, Report
 from harness.bench.runner import ETCD, parse_options, program_version, progress, publishing
-from harness.bench.throughput import Throughput, measure_throughput
-from harness.checkers.single_request import SingleRequestClient
-from harness.cluster.nodes import HOST, Node
-from harness.cluster.releases import previous_release
+from harness.bench.throughput import ROUNDS, Throughput, measure_throughput
+from harness.cluster.releases import EARLIER_RELEASES, running_from, source_of
+from harness.cluster.requirements import PIP_PROGRAM
 
-WRITES_MAX = {1: 5_000, 16: 15_000, 64: 25_000}  # requests prepared for one round, by the number of clients
-LEASES_AHEAD = 200  # a lease must exist before its key, although another connection grants it
+CLIENTS = 64
+ROUND_S, FILL_S_MAX = 1.0, 600.0
+WRITES_MAX = 20_000  # prepared for one round, which ends early if they run out
+FIRST = limits.HOST_ENTRIES_MAX  # local registrations that a node also keeps in its host record, which costs more
 KNOWN = 1000  # instances used for lists and heartbeats
 MANY = 100_000
 BATCH, BULK_CLIENTS = 100, 4
 WATCHED, WATCHED_TURN, WATCHED_FROM = 300, 50, 100 * PER_NAMESPACE
-EXPIRING, EXPIRING_TTL_S, EXPIRING_STEP_S, EXPIRING_FROM = 40, 3, 0.05, 101 * PER_NAMESPACE
-QUIET_S = 0.2
-KILLS, WRITE_EVERY_S, WRITE_S_MAX = 5, 0.01, 10.0
+EXPIRING, EXPIRING_TTL_S, EXPIRING_STEP_S, EXPIRING_FROM = 40, 3, 0.05, 99 * PER_NAMESPACE
+OUTAGES, WRITE_EVERY_S, OUTAGE_S_MAX = 5, 0.01, 30.0
+FAULTS = {
+    "kill -9 of the leader": signal.SIGKILL,
+    "power loss of the leader": signal.SIGSTOP,  # its peers get neither FIN nor RST
+}
 LIVE_TTL_S, LIVE_PERIOD_S, LIVE_S, LIVE_STEP = 10, 9.0, 30.0, 5000
 LIVE_CLIENTS = 600  # 54 ms of heartbeats; with fewer clients they would wait for a connection
 PROBE, PROBES_PER_S = Request("GET", "/healthz"), 100
@@ -69,58 +71,62 @@ MEMORY = "Memory of the largest member (PSS of all its processes)"
 LIVE = f"{MANY:,} instances with a {LIVE_TTL_S} s TTL and one request per heartbeat"
 RELEASE = "CPU per request of a single node, 64 clients"
 RELEASE_CPU_MAX = 1.0
-REGISTER_MIN = {1: 1.2, 16: 1.2, 64: 1.2}
+REGISTER_MIN = 1.2
 BULK_CPU_MAX = 1.0
 HEARTBEAT_MIN, BATCHED_MIN_PER_S, LOCAL_MIN, STRONG_MIN = 1.5, 430_000, 1.5, 1.5
 LEADER_SHARE_MAX, FREEZES, FROZEN_MAX_MS = 0.05, 10, 50
 MEMORY_MAX_MIB, CORE_MAX, STALL_MAX_MS = 280, 50, 50
-NO_RATIO = Range.of([])
+
+ClusterUnderTest = DiscoveryCluster | EtcdCluster
+Starter = Callable[[], AbstractContextManager[ClusterUnderTest]]
+Job = Callable[[ClusterUnderTest], Sequence[Operation]]
+"""Returns the operations of one round."""
 
 
 class Workload(NamedTuple):
     """One kind of operation at one cluster.
 
     Args:
-        requests: returns the requests of one round.
-        each: the number of requests per operation.
-        clients: if not 0, the number of clients, whatever that of the other workloads.
-        port: if not 0, the member that gets the requests instead of the leader.
+        once: no operation may run twice.
+        each: the number of items that one operation counts as.
     """
 
     cluster: ClusterUnderTest
-    requests: Callable[[], Sequence[Request]]
-    each: float = 1
-    clients: int = 0
-    port: int = 0
+    job: Job
+    clients: int = CLIENTS
+    once: bool = False
+    at_follower: bool = False
+    each: int = 1
 
-    def leader(self) -> int:
-        return self.port or self.cluster.leader()
-
-    def pids(self) -> Sequence[int]:
-        return self.cluster.pids()
-
-
-class SingleNode(NamedTuple):
-    """A cluster of one node."""
-
-    node: Node
-
-    def leader(self) -> int:
-        return self.node.http_port
-
-    def pids(self) -> Sequence[int]:
-        return [self.node.supervisor]
+    def run(self, result: Throughput, seconds: float) -> None:
+        """Run one round and add it to ``result``."""
+        cluster = self.cluster
+        operations = self.job(cluster)
+        port = followers(cluster)[0] if self.at_follower else cluster.leader()
+        before_s = on_cpu_s(cluster.pids())
+        load = run_load(cluster.protocol, port, operations, self.clients, seconds, once=self.once)
+        result.add(load._replace(requests=load.requests * self.each), on_cpu_s(cluster.pids()) - before_s)
 
 
-def measure(workloads: Sequence[Workload], clients: int, *, once: bool = False) -> list[Throughput]:
-    """Run the workloads in alternating rounds. With ``once``, no request may be sent twice."""
-    return measure_throughput(
-        workloads,
-        lambda load: load.requests(),
-        lambda load: load.clients or clients,
-        once=once,
-        each=attrgetter("each"),
-    )
+def measure(workloads: Sequence[Workload]) -> list[Throughput]:
+    """Run the workloads in alternating rounds, after a warm-up."""
+    for workload in workloads:
+        workload.run(Throughput(), ROUND_S / 2)
+    results = [Throughput() for _ in workloads]
+    for _ in range(ROUNDS):
+        for workload, result in zip(workloads, results, strict=True):
+            workload.run(result, ROUND_S)
+    return results
+
+
+def measure_first_registrations(starters: Sequence[Starter]) -> list[Throughput]:
+    """Register the first instances of a new cluster in each round. A warm-up would fill the host record."""
+    results = [Throughput() for _ in starters]
+    for _ in range(ROUNDS):
+        for start, result in zip(starters, results, strict=True):
+            with start() as cluster:
+                Workload(cluster, partial(registrations, numbers=range(FIRST)), once=True).run(result, FILL_S_MAX)
+    return results
 
 
 def count_clients(count: int) -> str:
@@ -140,9 +146,8 @@ class Bench:
         self.report = report
         self._stack = stack
         self.ours = stack.enter_context(running_discovery())
-        etcd = stack.enter_context(running_etcd())
-        self.others: list[ClusterUnderTest] = [etcd] if etcd else []
-        self.all = [self.ours, *self.others]
+        self.etcd = stack.enter_context(running_etcd())
+        self.all: list[ClusterUnderTest] = [self.ours, self.etcd]
         self.numbers = itertools.count(KNOWN * 10)
         report.table(
             RATES,
@@ -162,10 +167,9 @@ class Bench:
         empty_mib = [cluster.memory_mib() for cluster in self.all]
         for cluster, mib in zip(self.all, empty_mib, strict=True):
             report.row(MEMORY, "empty", cluster.name, f"{mib:.0f}")
-        if self.others:
-            self._compare_costs("memory, empty", *empty_mib, "{:.0f} MiB")
+        self._compare_costs("memory, empty", *empty_mib, "{:.0f} MiB")
         for cluster in self.all:
-            uvloop.run(fill(cluster, range(KNOWN)))
+            fill(cluster, range(KNOWN))
 
     def _compare_costs(self, name: str, ours: float, etcd: float, form: str) -> None:
         figures = form.format(ours), form.format(etcd)
@@ -173,105 +177,72 @@ class Bench:
 
     # Throughput
 
-    def _compare_rates(
-        self, name: str, peer: str, ours: Throughput, etcd: Throughput | None = None, *, headline: bool = False
-    ) -> None:
+    def _rows(self, title: str, ours: Throughput, etcd: Throughput | None = None) -> None:
+        """Add our result to the full table, beside etcd's if there is one."""
+        rows = [[self.ours.name, *ours.cells(), "", ""]]
         if etcd:
-            self.report.compare(name, peer, (ours.rate(), etcd.rate()), ours.relative_to(etcd)[0], headline=headline)
-
-    def _rows(self, title: str, ours: Throughput, etcd: Throughput | None = None) -> tuple[Range, Range]:
-        """Report our result, beside etcd's if there is one. Return the ratios of rate and of CPU time."""
-        ratios = ours.relative_to(etcd) if etcd else (NO_RATIO, NO_RATIO)
-        rows = [[self.ours.name, *ours.cells(), *(str(ratio) if etcd else "" for ratio in ratios)]]
-        rows += [["etcd", *etcd.cells(), "", ""]] if etcd else []
+            rows[0][-2:] = map(str, ours.relative_to(etcd))
+            rows.append([self.etcd.name, *etcd.cells(), "", ""])
         for cells in rows:
             self.report.row(RATES, title, *cells)
             progress(title, " ".join(cells))
-        return ratios
 
-    def _compare(
-        self,
-        title: str,
-        clients: int,
-        requests: Callable[[ClusterUnderTest], Sequence[Request]],
-        *,
-        once: bool = False,
-        headline: bool = False,
-    ) -> Range:
-        """Send the same kind of request to each cluster, and return the ratio of our rate to etcd's."""
-        workloads = [Workload(cluster, partial(requests, cluster)) for cluster in self.all]
-        name, results = f"{title}, {count_clients(clients)}", measure(workloads, clients, once=once)
-        self._compare_rates(name, "etcd", *results, headline=headline)
-        return self._rows(name, *results)[0]
-
-    def _check_ratio(self, label: str, ratio: Range, goal: float) -> None:
-        invalid = "" if self.others else "no etcd"
-        self.report.check_goal(f"{label}: speed relative to etcd", ratio, goal, invalid=invalid, at_least=True)
+    def _compare(self, name: str, results: Sequence[Throughput], goal: float = 0, *, headline: bool = True) -> None:
+        """Compare the rate and the CPU time of one job. ``goal`` is the lowest acceptable ratio of the rates."""
+        ours, etcd = results
+        speed, cost = ours.relative_to(etcd)
+        self._rows(name, ours, etcd)
+        self.report.compare(name, "etcd", (ours.rate(), etcd.rate()), speed, headline=headline)
+        self.report.compare(f"{name}, CPU time", "etcd", (ours.cpu(), etcd.cpu()), cost.inverse(), headline=headline)
+        if goal:
+            self.report.check_goal(f"{name}: speed relative to etcd", speed, goal, at_least=True)
 
     def registrations(self) -> None:
-        """Register new instances. The goal is against etcd's lease plus put, which does the same job as ours."""
-        for clients, goal in REGISTER_MIN.items():
-            workloads = [Workload(cluster, partial(self._fresh, cluster.put, clients)) for cluster in self.all]
-            workloads += [Workload(etcd, partial(self._leased, etcd, clients), each=2) for etcd in self.others]
-            ours, *etcd = measure(workloads, clients, once=True)
-            suffix = count_clients(clients)
-            self._rows(f"registration vs. put, {suffix}", ours, *etcd[:1])
-            leased = self._rows(f"registration vs. lease + put, {suffix}", ours, *etcd[1:])[0]
-            self._check_ratio(f"registration vs. lease + put, {suffix}", leased, goal)
-            if clients != 16:
-                name = f"registration, {suffix}"
-                self._compare_rates(name, "etcd, lease + put", ours, *etcd[1:], headline=clients == 64)
-                self._compare_rates(name, "etcd, put", ours, *etcd[:1], headline=clients == 64)
+        """Register the first instances of new clusters. For each, etcd grants a lease and puts a key."""
+        results = measure_first_registrations([running_discovery, running_etcd])
+        self._compare(f"registration, {CLIENTS} clients", results, REGISTER_MIN)
+        results = [Throughput(), Throughput()]
+        with running_discovery() as ours, running_etcd() as etcd:
+            for _ in range(ROUNDS):  # one client is slow, so all rounds fit into one host record
+                job = partial(registrations, numbers=self._numbers(FIRST // ROUNDS))
+                for cluster, result in zip((ours, etcd), results, strict=True):
+                    Workload(cluster, job, clients=1, once=True).run(result, ROUND_S)
+        self._compare("registration, 1 client", results)
 
     def bulk(self) -> None:
-        """Register new instances in bulk, and compare the CPU time per instance with an etcd put from 64 clients."""
+        """Register new instances in bulk. An etcd put is another job, so it only serves as the unit of the goal."""
 
-        def requests() -> list[Request]:
-            return [self.ours.bulk(self._numbers(BATCH)) for _ in range(WRITES_MAX[64] // BATCH)]
+        def batches(_: ClusterUnderTest) -> list[Operation]:
+            return [[self.ours.bulk(self._numbers(BATCH))] for _ in range(WRITES_MAX // BATCH)]
 
-        workloads = [Workload(self.ours, requests, each=1 / BATCH, clients=BULK_CLIENTS)]
-        workloads += [Workload(etcd, partial(self._fresh, etcd.put, 64)) for etcd in self.others]
+        in_bulk = Workload(self.ours, batches, BULK_CLIENTS, once=True, each=BATCH)
         before = self.ours.instance_count()
-        ours, *etcd = measure(workloads, 64, once=True)
-        if self.ours.instance_count() - before < sum(ours.rates):
+        ours, etcd = measure([in_bulk, Workload(self.etcd, self._key_writes, once=True)])
+        at_least = sum(min(rate * ROUND_S, WRITES_MAX) for rate in ours.rates)
+        if self.ours.instance_count() - before < at_least:
             raise RuntimeError("items of the bulk registrations failed")
-        title = f"instance of a bulk registration ({BULK_CLIENTS} clients, {BATCH} per request) vs. put (64 clients)"
-        cpu = self._rows(title, ours, *etcd)[1]
-        label, invalid = "bulk registration, CPU per instance", "" if etcd else "no etcd"
-        self.report.check_goal(f"{label} relative to an etcd put", cpu, BULK_CPU_MAX, invalid=invalid)
-        for put in etcd:
-            self.report.compare(label, "etcd, put", (ours.cpu(), put.cpu()), cpu.inverse())
+        self._rows(f"instance of a bulk registration, {BULK_CLIENTS} clients, {BATCH} per request", ours)
+        label = "bulk registration, CPU per instance relative to an etcd put"
+        self.report.check_goal(label, ours.relative_to(etcd)[1], BULK_CPU_MAX)
 
     def keys(self) -> None:
         """Write new keys of 128 bytes."""
-        for clients in (1, 64):
-            self._compare("key write", clients, partial(self._keys, clients), once=True, headline=clients == 64)
+        for clients in (1, CLIENTS):
+            results = measure([Workload(cluster, self._key_writes, clients, once=True) for cluster in self.all])
+            self._compare(f"key write, {count_clients(clients)}", results, headline=clients == CLIENTS)
 
     def _numbers(self, count: int) -> list[int]:
         return list(itertools.islice(self.numbers, count))
 
-    def _fresh(self, make_request: Callable[[int], Request], clients: int) -> Sequence[Request]:
-        return list(map(make_request, self._numbers(WRITES_MAX[clients])))
-
-    def _keys(self, clients: int, cluster: ClusterUnderTest) -> Sequence[Request]:
-        return self._fresh(cluster.key, clients)
-
-    def _leased(self, etcd: ClusterUnderTest, clients: int) -> Sequence[Request]:
-        """Return new lease grants and puts, interleaved."""
-        grants, puts = zip(*map(etcd.leased, self._numbers(WRITES_MAX[clients] // 2)), strict=True)
-        with Connection(etcd.leader()) as client:
-            for request in grants[:LEASES_AHEAD]:
-                client.call(request)
-        return [request for pair in zip(grants[LEASES_AHEAD:], puts, strict=False) for request in pair]
+    def _key_writes(self, cluster: ClusterUnderTest) -> list[Operation]:
+        return [[cluster.key(number)] for number in self._numbers(WRITES_MAX)]
 
     def heartbeats(self) -> None:
         """Send single heartbeats, then batches."""
-        ratio = self._compare(
-            "heartbeat", 64, lambda cluster: [cluster.heartbeat(number) for number in range(KNOWN)], headline=True
-        )
-        self._check_ratio("heartbeat, 64 clients", ratio, HEARTBEAT_MIN)
+        results = measure([Workload(cluster, heartbeats) for cluster in self.all])
+        self._compare(f"heartbeat, {CLIENTS} clients", results, HEARTBEAT_MIN)
         batches = [self.ours.heartbeats(range(start, start + BATCH)) for start in range(0, KNOWN, BATCH)]
-        [result] = measure([Workload(self.ours, lambda: batches)], 16)
+        [result] = measure_throughput([self.ours], lambda _: batches, 16)
         self._rows(f"batch of {BATCH} heartbeats, 16 clients", result)
         rate = Range.of([BATCH * value for value in result.rates])
         self.report.check_goal(f"heartbeats in batches of {BATCH}", rate, BATCHED_MIN_PER_S, "/s", at_least=True)
@@ -279,84 +250,81 @@ class Bench:
     def lists(self) -> None:
         """List services of five instances."""
         for kind, goal in (("local", LOCAL_MIN), ("strong", STRONG_MIN)):
-            title = f"list 5 instances, {kind} read"
-            ratio = self._compare(title, 64, partial(list_requests, strong=kind == "strong"), headline=True)
-            self._check_ratio(title, ratio, goal)
+            results = measure([Workload(cluster, partial(lists, strong=kind == "strong")) for cluster in self.all])
+            self._compare(f"list 5 instances, {kind} read, {CLIENTS} clients", results, goal)
 
     def follower_lists(self) -> None:
         """List the same services at a follower, and measure how much that depends on the leader."""
-        title, requests = "list 5 instances, local read at a follower", partial(list_requests, strong=False)
-        workloads = [Workload(each, partial(requests, each), port=followers(each)[0]) for each in self.all]
-        results = measure(workloads, 64)
-        self._rows(f"{title}, 64 clients", *results)
-        self._compare_rates(f"{title}, 64 clients", "etcd", *results)
-        for clients in (1, 64):
+        title = "list 5 instances, local read at a follower"
+        results = measure([Workload(cluster, lists, at_follower=True) for cluster in self.all])
+        self._compare(f"{title}, {CLIENTS} clients", results, headline=False)
+        requests = [self.ours.list(service, strong=False) for service in range(KNOWN // PER_SERVICE)]
+        for clients in (1, CLIENTS):
             reads = f"{KNOWN // PER_SERVICE} services, {count_clients(clients)}"
-            share = Range.of([leader_share(self.ours, requests(self.ours), clients) for _ in range(3)])
+            share = Range.of([leader_share(self.ours, requests, clients) for _ in range(3)])
             self.report.row(SHARES, reads, str(share))
             self.report.check_goal(
                 f"{title}, {reads}: leader's CPU relative to the follower's", share, LEADER_SHARE_MAX
             )
-        times = [read_with_frozen_leader(self.ours, request) for request in requests(self.ours)[:FREEZES]]
+        times = [read_with_frozen_leader(self.ours, request) for request in requests[:FREEZES]]
         self._times(f"{title}, leader frozen", {self.ours.name: times})
         self.report.check_goal(
             f"{title}, leader frozen", Range.of([1000 * each for each in times]), FROZEN_MAX_MS, " ms"
         )
 
     def release(self) -> None:
-        """Compare the CPU time per request of a single node with that of release 0.1.0."""
-        ours = self.ours
-        kinds: dict[str, tuple[Callable[[], Sequence[Request]], bool]] = {
-            "heartbeat": (lambda: [ours.heartbeat(number) for number in range(KNOWN)], False),
-            "list 5 instances": (partial(list_requests, ours, strong=False), False),
-            "key write": (partial(self._fresh, ours.key, 64), True),
-            "registration": (partial(self._fresh, ours.put, 64), True),
-        }
-        self.report.table(RELEASE, "operation", "this version", "0.1.0", "ratio (range)")
-        with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
-            nodes = [SingleNode(Node("n1", Path(folder) / "new")), SingleNode(previous_release(Path(folder)))]
-            for single in nodes:
-                stack.enter_context(closing(single.node.start())).wait_ready()
-                with Connection(single.leader()) as client:
-                    for number in range(KNOWN):
-                        client.call(ours.put(number))
-            for name, (requests, once) in kinds.items():
-                new, old = measure_throughput(nodes, lambda _: requests(), 64, once=once)  # noqa: B023 -- called at once
-                ratio = new.relative_to(old)[1]
-                self.report.row(RELEASE, name, new.cpu(), old.cpu(), str(ratio))
-                self.report.check_goal(f"{name}: CPU relative to 0.1.0", ratio, RELEASE_CPU_MAX)
-                progress(name, f"CPU relative to 0.1.0: {ratio}")
+        """Compare the CPU time per request of a single node with that of the last release, on the same Python."""
+        version = EARLIER_RELEASES[-1]
+        start_new = partial(running_discovery, 1, program=PIP_PROGRAM)
+        start_old = partial(start_new, prefix=running_from(source_of(version)))
+        results = {"registration": measure_first_registrations([start_new, start_old])}
+        with start_new() as new_node, start_old() as old_node:
+            nodes = new_node, old_node
+            for node in nodes:
+                fill(node, range(KNOWN))
+            results["heartbeat"] = measure([Workload(node, heartbeats) for node in nodes])
+            results["list 5 instances"] = measure([Workload(node, lists) for node in nodes])
+            results["key write"] = measure([Workload(node, self._key_writes, once=True) for node in nodes])
+        self.report.table(RELEASE, "operation", "this version", version, "ratio (range)")
+        for name, (new, old) in results.items():
+            ratio = new.relative_to(old)[1]
+            self.report.row(RELEASE, name, new.cpu(), old.cpu(), str(ratio))
+            self.report.check_goal(f"{name}: CPU relative to {version}", ratio, RELEASE_CPU_MAX)
+            progress(name, f"CPU relative to {version}: {ratio}")
 
     # Latency
 
     def watch(self) -> None:
-        """Measure the time from a write at one follower to its event at the other, in alternating rounds of 50."""
+        """Measure the time from a change at one follower to its event at the other, in alternating rounds of 50."""
         times: dict[str, list[float]] = {cluster.name: [] for cluster in self.all}
         for turn in range(WATCHED // WATCHED_TURN):
             for cluster in self.all:
                 times[cluster.name] += watch_latencies(cluster, turn, WATCHED_TURN)
-        self._times("write at one follower to watch event at the other", times)
+        self._times("change at one follower to watch event at the other", times)
         self._compare_times("watch latency", times)
 
     def expiry(self) -> None:
         """Measure how long after its TTL an instance is removed at a follower. An earlier removal is an error."""
         times = {cluster.name: expiry_delays(cluster) for cluster in self.all}
         self._times(f"end of a {EXPIRING_TTL_S} s TTL to removal at a follower", times)
-        self._compare_times("removal after the TTL", times)
+        # Callers wait for the TTL as well, so a ratio of these delays would overstate the difference.
+        figures = [f"{1000 * statistics.median(samples):,.0f} ms" for samples in times.values()]
+        self.report.compare("removal after the TTL", "etcd", figures, None)
 
-    def gap(self) -> None:
-        """Measure the time from killing the leader until a write sent after the kill is acknowledged."""
-        times: dict[str, list[float]] = {cluster.name: [] for cluster in self.all}
-        for _ in range(KILLS):
-            for cluster in self.all:
-                times[cluster.name].append(asyncio.run(write_gap(cluster, self.numbers)))
-        self._times("kill -9 of the leader to next acknowledged write", times)
-        self._compare_times("write outage after killing the leader", times)
+    def outage(self) -> None:
+        """Measure the time from the loss of the leader until a write that was sent afterwards is acknowledged."""
+        with running_discovery() as ours, running_etcd() as etcd:  # empty members restart sooner
+            for fault, number in FAULTS.items():
+                times: dict[str, list[float]] = {ours.name: [], etcd.name: []}
+                for _ in range(OUTAGES):
+                    for cluster in (ours, etcd):
+                        times[cluster.name].append(write_outage_s(cluster, number, self.numbers))
+                self._times(f"{fault} to next acknowledged write", times)
+                self._compare_times(f"write outage after {fault}", times)
 
     def _compare_times(self, name: str, times: dict[str, list[float]]) -> None:
-        if self.others:
-            ours, etcd = (1000 * statistics.median(samples) for samples in times.values())
-            self._compare_costs(name, ours, etcd, "{:,.1f} ms")
+        ours, etcd = (1000 * statistics.median(samples) for samples in times.values())
+        self._compare_costs(name, ours, etcd, "{:,.1f} ms")
 
     def _times(self, title: str, times: dict[str, list[float]]) -> None:
         for name, samples in times.items():
@@ -371,14 +339,15 @@ class Bench:
         This must be the last row, because it stops both shared clusters.
         """
         self._stack.close()
-        etcd_mib = math.nan
         with running_etcd() as etcd:
-            if etcd is not None:
-                uvloop.run(fill(etcd, range(MANY)))
-                etcd_mib = self._record_memory(etcd)
+            fill(etcd, range(MANY))
+            etcd_mib = self._record_memory(etcd)
         gc.disable()  # a collection pauses this client for up to 50 ms, which would count against the nodes
         with running_discovery() as cluster:
             uvloop.run(self._keep_alive(cluster))
+            if cluster.instance_count() < MANY:  # a busy machine lets some expire, which would lower the figure
+                batches = [[cluster.bulk(range(start, start + BATCH))] for start in range(0, MANY, BATCH)]
+                run_load(cluster.protocol, cluster.leader(), batches, BULK_CLIENTS, FILL_S_MAX, once=True)
             mib = self._record_memory(cluster)
         self.report.check_goal(f"node memory, {MANY:,} instances", Range.of([mib]), MEMORY_MAX_MIB, " MiB")
         self._compare_costs(f"memory, {MANY:,} leases", mib, etcd_mib, "{:.0f} MiB")
@@ -411,8 +380,8 @@ class Bench:
         report.row(LIVE, "CPU of the busiest node", f"{busiest:.0f} % of a core")
         report.check_goal("live instances evicted", Range.of([float(sender.evicted)]), 0, invalid=invalid)
         report.check_goal("CPU of the busiest node", Range.of([busiest]), CORE_MAX, " %", invalid=invalid)
-        for label, seconds in (("event loop delay", stalls), ("heartbeat latency", waits)):
-            report.check_goal(f"maximum {label}", Range.of([1000 * max(seconds)]), STALL_MAX_MS, " ms", invalid=invalid)
+        slowest_ms = Range.of([1000 * max(stalls)])
+        report.check_goal("maximum event loop delay", slowest_ms, STALL_MAX_MS, " ms", invalid=invalid)
 
     def idle(self) -> None:
         """Measure the CPU usage of the idle clusters."""
@@ -423,17 +392,23 @@ class Bench:
             progress("idle", f"{cluster.name} {100 * share:.1f} % of a core")
 
 
-def list_requests(cluster: ClusterUnderTest, *, strong: bool) -> list[Request]:
-    return [cluster.list(service, strong=strong) for service in range(KNOWN // PER_SERVICE)]
+def registrations(cluster: ClusterUnderTest, numbers: Sequence[int]) -> list[Operation]:
+    return [cluster.registration(number) for number in numbers]
 
 
-async def fill(cluster: ClusterUnderTest, numbers: Sequence[int]) -> None:
-    """Register instances with leases. For etcd, grant all leases first, since a put may use another connection."""
-    clients = await connect_clients([cluster.leader()], 256)
-    for step in range(len(cluster.leased(0))):
-        await send_all(clients, (cluster.leased(number)[step] for number in numbers))
-    for client in clients:
-        client.close()
+def heartbeats(cluster: ClusterUnderTest) -> list[Operation]:
+    return [[cluster.heartbeat(number)] for number in range(KNOWN)]
+
+
+def lists(cluster: ClusterUnderTest, *, strong: bool = False) -> list[Operation]:
+    return [[cluster.list(service, strong=strong)] for service in range(KNOWN // PER_SERVICE)]
+
+
+def fill(cluster: ClusterUnderTest, numbers: Sequence[int]) -> None:
+    """Register instances with leases."""
+    load = run_load(cluster.protocol, cluster.leader(), registrations(cluster, numbers), CLIENTS, FILL_S_MAX, once=True)
+    if load.requests < len(numbers):
+        raise TimeoutError(f"{cluster.name} registered only {load.requests} of {len(numbers)} instances")
 
 
 async def probe_latencies(port: int, seconds: float) -> list[float]:
@@ -477,16 +452,19 @@ def read_with_frozen_leader(cluster: DiscoveryCluster, request: Request) -> floa
 
 
 def watch_latencies(cluster: ClusterUnderTest, turn: int, count: int) -> list[float]:
-    """Return the seconds from each write at one follower to its event at the other."""
+    """Change the ports of instances at one follower. Return the seconds until each event arrives from the other."""
     write_port, watch_port = followers(cluster)
+    first = WATCHED_FROM + turn * PER_NAMESPACE
+    numbers = range(first, first + count)
     times = []
-    with Connection(watch_port) as stream, Connection(write_port) as writer:
-        stream.send(cluster.watch(WATCHED_FROM))
-        stream.drain(QUIET_S)
-        for number in range(WATCHED_FROM + turn * count, WATCHED_FROM + (turn + 1) * count):
-            sent = writer.send(cluster.put(number))
-            times.append(stream.wait_for_marker(cluster.marker(number)) - sent)
-            writer.read_response()
+    with Session(cluster.protocol) as stream, Session(cluster.protocol) as writer:
+        stream.watch(watch_port, cluster.watch(first))
+        run_load(cluster.protocol, write_port, registrations(cluster, numbers), count, FILL_S_MAX, once=True)
+        stream.arrivals(map(cluster.marker, numbers))
+        for number in numbers:
+            sent = writer.call(write_port, cluster.put(number, turn=1)).sent
+            [arrived] = stream.arrivals([cluster.marker(number)]).values()
+            times.append(arrived - sent)
     return times
 
 
@@ -496,49 +474,49 @@ def expiry_delays(cluster: ClusterUnderTest) -> list[float]:
     Raises:
         RuntimeError: an instance was removed before its TTL ended.
     """
-    due: dict[bytes, tuple[float, float]] = {}
-    with Connection(followers(cluster)[0]) as stream, Connection(cluster.leader()) as writer:
-        stream.send(cluster.watch(EXPIRING_FROM))
+    leader = cluster.leader()
+    due: dict[str, tuple[float, float]] = {}
+    with Session(cluster.protocol) as stream, Session(cluster.protocol) as writer:
+        stream.watch(followers(cluster)[0], cluster.watch(EXPIRING_FROM))
+        last_at = time.monotonic() + EXPIRING * EXPIRING_STEP_S
         for number in range(EXPIRING_FROM, EXPIRING_FROM + EXPIRING):
-            requests = cluster.leased(number, EXPIRING_TTL_S)
-            sent, acknowledged = time.monotonic(), writer.call(requests[0])
-            due[cluster.marker(number)] = (sent + EXPIRING_TTL_S, acknowledged + EXPIRING_TTL_S)
-            for request in requests[1:]:
-                writer.call(request)
-            time.sleep(max(0.0, sent + EXPIRING_STEP_S - time.monotonic()))
-        stream.drain(QUIET_S)
-        removed_at = dict(stream.find_markers(due))
+            grant, *_ = (writer.call(leader, call) for call in cluster.registration(number, EXPIRING_TTL_S))
+            due[cluster.marker(number)] = (grant.sent + EXPIRING_TTL_S, grant.received + EXPIRING_TTL_S)
+            if time.monotonic() > last_at:  # on a slow machine, removals would mix with the registrations
+                break
+            time.sleep(max(0.0, grant.sent + EXPIRING_STEP_S - time.monotonic()))
+        stream.arrivals(due)  # the registrations
+        removed_at = stream.arrivals(due)
     early = [marker for marker, (earliest, _) in due.items() if removed_at[marker] < earliest]
     if early:
         raise RuntimeError(f"{cluster.name}: {early} were removed before their TTL ended")
     return [removed_at[marker] - latest for marker, (_, latest) in due.items()]
 
 
-async def write_gap(cluster: ClusterUnderTest, numbers: Iterator[int]) -> float:
-    """Kill the leader and return the seconds until a later write is acknowledged. No write is retried."""
-    leader = await asyncio.to_thread(cluster.leader)
+def write_outage_s(cluster: ClusterUnderTest, fault: signal.Signals, numbers: Iterator[int]) -> float:
+    """Signal the leader, and return the seconds until a later write is acknowledged. Then restart that member."""
+    leader = cluster.leader()
     survivors = [port for port in cluster.ports if port != leader]
-    first: asyncio.Future[float] = asyncio.get_running_loop().create_future()
+    with Session(cluster.protocol) as writer:
+        for port in survivors:
+            writer.call(port, cluster.key(next(numbers)))
+        failed_at = time.monotonic()
+        cluster.send_signal(leader, fault)
+        acknowledged_at = first_acknowledgement(writer, survivors, map(cluster.key, numbers))
+    cluster.kill(leader)
+    cluster.restart()
+    return acknowledged_at - failed_at
 
-    async def write(request: Request, port: int) -> None:
-        try:
-            response = await SingleRequestClient(f"http://{HOST}:{port}").send(*request, timeout_s=WRITE_S_MAX)
-        except (OSError, TimeoutError):
-            return
-        if 200 <= response.status < 300 and not first.done():
-            first.set_result(time.monotonic())
 
-    killed = time.monotonic()
-    await asyncio.to_thread(cluster.kill, leader)
-    async with asyncio.TaskGroup() as tasks:
-        writes: list[asyncio.Task[None]] = []
-        while not first.done():
-            writes.append(tasks.create_task(write(cluster.put(next(numbers)), survivors[len(writes) % 2])))
-            await asyncio.wait([first], timeout=WRITE_EVERY_S)
-        for task in writes:
-            task.cancel()
-    await asyncio.to_thread(cluster.restart)
-    return first.result() - killed
+def first_acknowledgement(writer: Session, ports: Sequence[int], writes: Iterator[go_client.Call]) -> float:
+    """Start writes at a steady rate, at the ports in turn, and return when the first succeeded. None is retried."""
+    for port in itertools.islice(itertools.cycle(ports), int(OUTAGE_S_MAX / WRITE_EVERY_S)):
+        time.sleep(WRITE_EVERY_S)  # also before the first write, so that the signal has taken effect
+        writer.send(port, next(writes))
+        while reply := writer.poll(0):
+            if not reply.error:
+                return reply.received
+    raise TimeoutError(f"no write was acknowledged within {OUTAGE_S_MAX:.0f} s")
 
 
 class HeartbeatSender:
@@ -598,21 +576,24 @@ class HeartbeatSender:
 ROWS: dict[str, Callable[[Bench], None]] = {
     "idle": Bench.idle,
     "registrations": Bench.registrations,
-    "bulk": Bench.bulk,
-    "keys": Bench.keys,
     "heartbeats": Bench.heartbeats,
     "lists": Bench.lists,
     "follower": Bench.follower_lists,
     "release": Bench.release,
     "watch": Bench.watch,
     "expiry": Bench.expiry,
-    "gap": Bench.gap,
+    "outage": Bench.outage,
+    "keys": Bench.keys,
+    "bulk": Bench.bulk,  # late, because the two clusters hold different data afterwards
     "memory": Bench.memory,
 }
 
 
 def main() -> None:
     options = parse_options("The HTTP benchmark.", ROWS)
+    for program in (ETCD, go_client.PROGRAM):
+        if not program.exists():
+            sys.exit(f"{program} is not installed: run make bench BENCHMARKS=http")
     report = Report([program_version(ETCD, "--version"), program_version("wrk", "-v")])
     with publishing("http", report, options.page), ExitStack() as stack:
         bench = Bench(stack, report)

@@ -9,7 +9,7 @@ import socket
 import subprocess
 import tempfile
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -92,36 +92,6 @@ class Connection:
         """Send a request and return the arrival time of its response."""
         self.send(request)
         return self.read_response()
-
-    def wait_for_marker(self, marker: bytes) -> float:
-        """Consume the stream up to ``marker`` and return the time at which it arrived."""
-        while marker not in self._buffer:
-            self._buffer = self._buffer[-len(marker) :]
-            self._receive()
-        self._buffer = self._buffer.partition(marker)[2]
-        return time.monotonic()
-
-    def find_markers(self, markers: Iterable[bytes]) -> Iterator[tuple[bytes, float]]:
-        """Yield each marker with its arrival time, in the order of arrival."""
-        missing = set(markers)
-        while missing:
-            now = time.monotonic()
-            arrived = [marker for marker in missing if marker in self._buffer]
-            yield from ((marker, now) for marker in arrived)
-            missing -= set(arrived)
-            self._buffer = self._buffer[-256:]
-            if missing:
-                self._receive()
-
-    def drain(self, seconds: float) -> None:
-        """Discard streamed data until none has arrived for ``seconds``."""
-        self._sock.settimeout(seconds)
-        try:
-            while True:
-                self._receive()
-        except TimeoutError:
-            self._buffer = b""
-        self._sock.settimeout(_TIMEOUT_S)
 
     def _receive(self) -> None:
         data = self._sock.recv(1 << 20)

@@ -101,7 +101,8 @@ class PacedSender:
     """A sender of requests at a steady rate.
 
     Attributes:
-        latencies_s: for each request, the seconds from when it was due until its response.
+        latencies_s: for each request, the seconds from sending it until its response. A wait for a free
+            connection does not count, because that queue is the sender's own.
     """
 
     def __init__(self, clients: Sequence[Client], per_s: float) -> None:
@@ -119,21 +120,21 @@ class PacedSender:
         started, number = time.monotonic(), 0
         while (now := time.monotonic()) < started + seconds:
             while number < (now - started) * self._per_s and self._idle:
-                self._send(number, started + number / self._per_s, next(requests), on_result)
+                self._send(number, next(requests), on_result)
                 number += 1
             await asyncio.sleep(_TICK_S)
         self._stopping = True
         if len(self._idle) < self._count:
             await self._all_idle.wait()
 
-    def _send(self, number: int, due: float, raw: bytes, on_result: Callable[[int, float, int], None]) -> None:
+    def _send(self, number: int, raw: bytes, on_result: Callable[[int, float, int], None]) -> None:
         client, sent = self._idle.popleft(), time.monotonic()
 
         def on_response(status: int) -> None:
             self._idle.append(client)
             if self._stopping and len(self._idle) == self._count:
                 self._all_idle.set()
-            self.latencies_s.append(time.monotonic() - due)
+            self.latencies_s.append(time.monotonic() - sent)
             on_result(number, sent, status)
 
         client.send(raw, on_response)

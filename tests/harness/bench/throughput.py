@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Final, Protocol, TypeVar
 
 from harness.bench.dns_load import on_cpu_s
-from harness.bench.http_clients import run_wrk
+from harness.bench.http_clients import LoadResult, run_wrk
 from harness.bench.http_clusters import Request
 from harness.bench.report import Range
 
@@ -37,6 +37,13 @@ class Throughput:
     p50_ms: list[float] = field(default_factory=list)
     p99_ms: list[float] = field(default_factory=list)
 
+    def add(self, load: LoadResult, cpu_s: float) -> None:
+        """Add a round in which the cluster used ``cpu_s``."""
+        self.cpu_us.append(1e6 * cpu_s / load.requests)
+        self.rates.append(load.requests / load.seconds)
+        self.p50_ms.append(load.p50_ms)
+        self.p99_ms.append(load.p99_ms)
+
     def relative_to(self, other: Throughput) -> tuple[Range, Range]:
         """Return the ratios of rate and of CPU time in adjacent rounds."""
         return Range.of_ratios(self.rates, other.rates), Range.of_ratios(self.cpu_us, other.cpu_us)
@@ -58,19 +65,17 @@ class Throughput:
 def measure_throughput(
     clusters: Sequence[_Cluster],
     make_requests: Callable[[_Cluster], Sequence[Request]],
-    clients: int | Callable[[_Cluster], int],
+    clients: int,
     *,
     once: bool = False,
-    each: Callable[[_Cluster], float] = lambda _: 1,
     port: Callable[[_Cluster], int] = lambda cluster: cluster.leader(),
 ) -> list[Throughput]:
     """Load the clusters in turn, one second at a time, and return their results. A warm-up round is discarded.
 
     Args:
         make_requests: returns the requests of one round.
-        clients: the number of connections, or a function that returns it.
+        clients: the number of connections.
         once: no request may be sent twice.
-        each: returns the number of requests per counted operation.
         port: returns the member that receives the load.
     """
     results = [Throughput() for _ in clusters]
@@ -78,11 +83,7 @@ def measure_throughput(
         for cluster, result in zip(clusters, results, strict=True):
             requests, member, pids = make_requests(cluster), port(cluster), cluster.pids()
             before = on_cpu_s(pids)
-            load = run_wrk(member, requests, clients(cluster) if callable(clients) else clients, once=once)
-            used_s, count = on_cpu_s(pids) - before, load.requests / each(cluster)
+            load = run_wrk(member, requests, clients, once=once)
             if turn:
-                result.cpu_us.append(1e6 * used_s / count)
-                result.rates.append(count / load.seconds)
-                result.p50_ms.append(load.p50_ms)
-                result.p99_ms.append(load.p99_ms)
+                result.add(load, on_cpu_s(pids) - before)
     return results
