@@ -2,7 +2,7 @@
 
 ``make bench`` runs it. docs/internals/benchmarks.md describes the method.
 
-    bench_calls.py                              run everything (over 25 minutes) and print the tables
+    bench_calls.py                              run everything (about 20 minutes) and print the tables
     bench_calls.py Killed                       run only the events with these prefixes
     bench_calls.py Eureka                       run only the Spring applications, which have their own table
     bench_calls.py --page docs/performance.md   also put the headline rows on that page
@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import math
 import os
 import random
 import signal
@@ -19,28 +20,27 @@ import statistics
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
 from harness.bench import eureka_calls, steady_calls
+from harness.bench.consul_agents import CONSUL_DNS_PORT, consul_agents
 from harness.bench.consul_run import DRAIN_S, TTL_S
 from harness.bench.report import Report
 from harness.bench.runner import Options, parse_options, program_version, progress, publishing
-from harness.bench.steady_calls import CONSUL_HTTP_PORT, CONSUL_URL, WAYS, Outcome
+from harness.bench.steady_calls import CONSUL_URL, WAYS, Outcome
 from harness.cluster.mesh import TIMEOUT_S, Mesh, descendants, mesh_cluster
 from harness.cluster.processes import children
 from harness.cluster.requirements import require_client, require_tool
 from harness.cluster.setup_hosts import Machine
-from harness.consul.server import Consul
 
 ROUNDS = 3  # each provider is the victim once
 DNS_TTL_S = 5
-FAULT_S = TTL_S + DNS_TTL_S + 5
+FAULT_MAX_S = TTL_S + DNS_TTL_S + 5
 SETTLE_S = 2 * steady_calls.TIMEOUT_S  # for the calls that hang at the end of an event
 LATE_MAX_S = 1.0
 POLL_S = 1.0  # reading the log more often would compete with the callers
-CONSUL_DNS_PORT = 18600
 APPLICATION = """
 import socket
 
@@ -107,6 +107,19 @@ class Traffic:
         outcomes = (Outcome(*json.loads(line)) for line in self._log.read_text().split("\n")[:-1])
         return [outcome for outcome in outcomes if outcome.started >= started]
 
+    def forget(self) -> None:
+        """Empty the log, so that reading it stays cheap."""
+        self._log.write_text("")
+
+    def wait_out_fault(self) -> None:
+        """Wait until the victim's TTL has passed and calls no longer fail, but at most :data:`FAULT_MAX_S`."""
+        deadline = time.monotonic() + FAULT_MAX_S
+        time.sleep(TTL_S + SETTLE_S)  # until then, a balancer that avoids the victim may try it again
+        while time.monotonic() < deadline:
+            if all(call.provider for call in self.since(time.monotonic() - SETTLE_S)):
+                return
+            time.sleep(POLL_S)
+
     def start(self, *providers: Provider) -> None:
         """Start providers, and wait until each is called in every way."""
         started = time.monotonic()
@@ -120,41 +133,46 @@ class Traffic:
             raise RuntimeError(f"these providers were never called: {sorted(missing)}")
 
 
-def kill(traffic: Traffic, victim: Provider) -> None:
+def kill(traffic: Traffic, victim: Provider) -> float:
     victim.kill()
-    time.sleep(FAULT_S)
+    traffic.wait_out_fault()
     traffic.start(victim)
+    return math.inf
 
 
-def freeze(traffic: Traffic, victim: Provider) -> None:
+def freeze(traffic: Traffic, victim: Provider) -> float:
     victim.signal_all(signal.SIGSTOP)
-    time.sleep(FAULT_S)
+    traffic.wait_out_fault()
     victim.kill()
     traffic.start(victim)
+    return math.inf
 
 
-def lose_host(traffic: Traffic, victim: Provider) -> None:
+def lose_host(traffic: Traffic, victim: Provider) -> float:
     network = victim.host.network
     network.isolate(victim.host.number)  # first, because a host without power does not close its connections
     victim.kill()
-    time.sleep(FAULT_S)
+    traffic.wait_out_fault()
+    returned = time.monotonic()
     network.heal()
     traffic.start(victim)
+    return returned  # its agents return with their old state, unlike those of a host that boots
 
 
-def deploy(traffic: Traffic, _victim: Provider) -> None:
+def deploy(traffic: Traffic, _victim: Provider) -> float:
     for provider in traffic.providers:
         provider.stop()
         traffic.start(provider)
+    return math.inf
 
 
-EVENTS: dict[str, Callable[[Traffic, Provider], None]] = {
+EVENTS: dict[str, Callable[[Traffic, Provider], float]] = {
     "Killed": kill,
     "Frozen": freeze,
     "Lost host": lose_host,
     "Deployed": deploy,
 }
-SPRING_EVENTS = ("Killed", "Frozen", "Deployed")  # they happen together, on hosts that the services share
+"""Each function causes its event, restores the providers, and returns the time until which calls count."""
 
 
 class Damage(NamedTuple):
@@ -176,12 +194,12 @@ def damage_to(calls: list[Outcome], started: float) -> Damage:
 def measure(traffic: Traffic, event: str, victim: Provider) -> dict[str, Damage]:
     """Cause an event, and return its damage to each way of calling."""
     time.sleep(random.uniform(0, DNS_TTL_S))  # rounds of equal length would meet the resolver's cache at one age
+    traffic.forget()
     started = time.monotonic()
-    EVENTS[event](traffic, victim)
+    ended = EVENTS[event](traffic, victim)
     time.sleep(SETTLE_S)
-    outcomes, damages = traffic.since(started), {}
-    if EVENTS[event] is lose_host:  # its agents return with their old state, unlike those of a host that boots
-        outcomes = [outcome for outcome in outcomes if outcome.started < started + FAULT_S]
+    outcomes = [outcome for outcome in traffic.since(started) if outcome.started < ended]
+    damages = {}
     for way in WAYS:
         damages[way] = damage_to([outcome for outcome in outcomes if outcome.way == way], started)
         progress(f"{event} {victim.host.name}", f"{way}: {damages[way]}")
@@ -194,27 +212,6 @@ def summary(rounds: list[Damage]) -> str:
     if not failed:
         return "0"
     return f"{failed:.{0 if failed >= 10 else 1}f} ({max(damage.last_s for damage in rounds):.1f} s)"
-
-
-@contextlib.contextmanager
-def consul_agents(mesh: Mesh) -> Iterator[None]:
-    """Run a Consul server beside each node, and a client agent beside each edge."""
-    config = {"client_addr": "0.0.0.0", "connect": {"enabled": True}}
-    config["dns_config"] = {"service_ttl": {"*": f"{DNS_TTL_S}s"}}
-    agents: list[Consul] = []
-    with contextlib.ExitStack() as stack:
-        for host in mesh.nodes + mesh.edges:
-            servers = len(mesh.nodes) if host in mesh.nodes else 0
-            agent = Consul(
-                host.name, mesh.folder, host=host.address, prefix=host.network.prefix(host.number),
-                http_port=CONSUL_HTTP_PORT, dns_port=CONSUL_DNS_PORT, servers=servers, join=agents[:1], config=config,
-            )  # fmt: skip
-            stack.callback(agent.start().close)
-            agents.append(agent)
-        with mesh.network.inside():
-            for agent in agents:
-                agent.wait_ready()
-        yield
 
 
 def start_callers(mesh: Mesh) -> Path:
@@ -241,7 +238,7 @@ def compare_with_consul(options: Options) -> None:
         publishing("calls", report, options.page),
         tempfile.TemporaryDirectory() as folder,
         mesh_cluster(Path(folder), nodes=3, edges=3) as mesh,
-        consul_agents(mesh),
+        consul_agents(mesh, connect={"enabled": True}, dns_config={"service_ttl": {"*": f"{DNS_TTL_S}s"}}),
     ):
         (mesh.folder / "application.py").write_text(APPLICATION)
         token_file = mesh.token("register:default/orders", "register:default/meshed")
@@ -267,7 +264,7 @@ def compare_with_eureka(options: Options) -> None:
         report.table("Spring", "registry", "event", "calls", "failed", "seconds until the last one")
         for registry, label in ((eureka_calls.OURS, "Spring"), (eureka_calls.THEIRS, f"{report.programs[0]}: Spring")):
             row = {"Caller": f"{label} `@LoadBalanced`"}
-            for event in SPRING_EVENTS:
+            for event in eureka_calls.EVENTS:
                 damage = damage_to(outcomes[registry, event], 0.0)
                 report.row("Spring", registry, event, f"{damage.calls:,}", str(damage.failed), f"{damage.last_s:.1f}")
                 row[event] = summary([damage])

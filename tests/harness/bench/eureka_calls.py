@@ -1,4 +1,4 @@
-"""The calls of Spring applications after a provider is killed, frozen or deployed, with discovery and with Eureka.
+"""The calls of Spring applications after a provider is killed, frozen, lost or deployed, beside Eureka.
 
 At the default settings, an event takes minutes to settle. Each therefore has its own service, and all happen at once.
 """
@@ -30,10 +30,10 @@ from harness.eureka.programs import SERVER_PORT, START_S, Program, eureka_server
 from harness.waiting import eventually
 
 OURS, THEIRS = "discovery", "Eureka"
-EVENTS: Final = ("Killed", "Frozen", "Deployed")
+EVENTS: Final = ("Killed", "Frozen", "Lost host", "Deployed")
 PORTS: Final = {case: port for port, case in enumerate(itertools.product((OURS, THEIRS), EVENTS), 8080)}
 CALLER_PORTS: Final = {OURS: 9000, THEIRS: 9001}
-CALLS_PER_S: Final = 3  # for each of the six cases, whose calls pass through two JVMs
+CALLS_PER_S: Final = 3  # for each of the eight cases, whose calls pass through two JVMs
 BYSTANDERS: Final = 100
 HEARTBEAT_S: Final = 30
 CACHES_S: Final = 95  # Eureka's responses, the client's registry and the load balancer's list
@@ -76,33 +76,47 @@ def _bystanders(host: Machine, urls: list[str]) -> Iterator[None]:
         thread.join()
 
 
+def _service(event: str) -> str:
+    return event.lower().replace(" ", "-")
+
+
 class _Site:
-    """Three providers for each case on the first three edges, and a caller for each registry on the last."""
+    """Three providers for each case on the first three edges, and a caller for each registry on the last.
+
+    The first provider of a case is its victim. Those that are lost with their host have the fourth edge to themselves.
+    """
 
     def __init__(self, mesh: Mesh) -> None:
-        *self._hosts, self.home = mesh.edges
+        *self._hosts, self._lost_host, self.home = mesh.edges
         token = mesh.token("register:default").read_text().strip()
         self.urls = {
             OURS: f"http://eureka:{token}@localhost:8500/eureka/",
             THEIRS: f"http://{mesh.spares[0].address}:{SERVER_PORT}/eureka/",
         }
         self._log = mesh.folder / "calls"
-        self._ways = {f"http://{self.home.address}:{CALLER_PORTS[r]}/call/{e.lower()}": (r, e) for r, e in PORTS}
+        self._ways = {f"http://{self.home.address}:{CALLER_PORTS[r]}/call/{_service(e)}": (r, e) for r, e in PORTS}
         self._providers: dict[Case, list[Program]] = {}
 
     def _provider(self, case: Case, host: Machine) -> Program:
-        return spring_app(host, case[1].lower(), PORTS[case], self.urls[case[0]])
+        return spring_app(host, _service(case[1]), PORTS[case], self.urls[case[0]])
 
     def start(self) -> None:
         """Start all applications, and wait until the steady calls reach every provider and none fails."""
-        for case in PORTS:
-            self._providers[case] = [self._provider(case, host) for host in self._hosts]
+        # Eureka's providers start first, so that its cached responses have them when the caller starts.
+        for case in itertools.product((THEIRS, OURS), EVENTS):
+            hosts = list(self._hosts)
+            if case[1] == "Lost host":
+                hosts[0] = self._lost_host
+            self._providers[case] = [self._provider(case, host) for host in hosts]
             for provider in self._providers[case]:
                 provider.wait_ready()
-        for registry, port in CALLER_PORTS.items():
-            caller = spring_app(self.home, "caller", port, self.urls[registry]).wait_ready()
-            for event in EVENTS:
-                eventually(lambda: caller.count(event.lower()) == len(self._hosts), START_S, poll_s=0.3)  # noqa: B023
+            progress("Eureka", f"started the providers of {case}")
+        # The callers start together, so that the events meet their caches at the same age.
+        callers = [spring_app(self.home, "caller", CALLER_PORTS[name], url) for name, url in self.urls.items()]
+        for caller in callers:
+            caller.wait_ready()
+            for service in map(_service, EVENTS):
+                eventually(lambda: caller.count(service) == len(self._hosts), START_S, poll_s=0.3)  # noqa: B023
         self._log.touch()
         for way in self._ways:
             command = f"{sys.executable} -m harness.bench.steady_calls {way} {CALLS_PER_S}"
@@ -124,7 +138,9 @@ class _Site:
         return [case for case, calls in recent.items() if not calls or not all(call.provider for call in calls)]
 
     def cause_events(self) -> None:
-        """Kill and freeze one provider each for good, and restart the deployed providers in turn."""
+        """Lose, kill and freeze one provider each for good, and restart the deployed providers in turn."""
+        self._lost_host.network.isolate(self._lost_host.number)  # a host without power closes no connection
+        self._lost_host.power_off()
         for registry in self.urls:
             self._providers[registry, "Killed"][0].send_signal(signal.SIGKILL)
             self._providers[registry, "Frozen"][0].send_signal(signal.SIGSTOP)
@@ -141,7 +157,7 @@ class _Site:
 
 def measure(folder: Path) -> dict[Case, list[Outcome]]:
     """Cause the events, and return the calls from then until none fails, with times that count from the events."""
-    with mesh_cluster(folder, nodes=3, edges=4, spares=1) as mesh:
+    with mesh_cluster(folder, nodes=3, edges=5, spares=1) as mesh:
         name_hosts([*mesh.edges, *mesh.spares])
         eureka_server(mesh.spares[0]).wait_ready()
         site = _Site(mesh)
