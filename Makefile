@@ -39,7 +39,7 @@ PARTS ?= $(LONG_PARTS)
 BUILD ?= package
 # Empty means that of this machine.
 ARCHITECTURES ?=
-BENCHMARKS ?= consul http install xds overlay mesh calls slow_disk eureka dns scale agents sync
+BENCHMARKS ?= consul http install xds overlay mesh dead_time calls slow_disk eureka dns scale agents sync
 SOAK_MINUTES ?= 120
 PROCFILE ?= Procfile
 # pytest-xdist workers. Tests that start processes mostly wait, so they get more workers than there are cores.

@@ -1,0 +1,290 @@
+"""Measure how long a dead container, process or host stays in the DNS answers of another host, beside Consul.
+
+``make bench`` runs it. docs/internals/benchmarks.md describes the method.
+
+    bench_dead_time.py                              run everything (under 4 minutes) and print the tables
+    bench_dead_time.py Container Host               run only the events with these prefixes
+    bench_dead_time.py --page docs/performance.md   also put the headline rows on that page
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import random
+import signal
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import requests
+
+from harness.bench.consul_agents import CONSUL_DNS_PORT, consul_agents
+from harness.bench.consul_run import TTL_S
+from harness.bench.report import EN_DASH, Range, Report
+from harness.bench.runner import parse_options, program_version, progress, publishing
+from harness.bench.steady_calls import CONSUL_URL
+from harness.cluster.dns_query import query_dns
+from harness.cluster.hosts import DNS_PORT, HTTP_PORT
+from harness.cluster.mesh import TIMEOUT_S, Mesh, descendants, inside, mesh_cluster
+from harness.cluster.requirements import PROGRAM, require_client
+from harness.cluster.setup_hosts import Machine
+from harness.consul.server import Consul
+from harness.containers.engine_base import Engine
+from harness.containers.engines import docker
+from harness.waiting import eventually
+
+VICTIMS = 10  # for each event of a container or a process
+HOST_ROUNDS = 3
+INTERVAL_S = 10  # the default of a container's check, and a multiple of the time between heartbeats
+REST_S = 3  # after a host has returned
+POLL_MIN_S, POLL_MAX_S = 0.01, 0.2
+HTTPD = "busybox httpd -f -h /etc -p"
+CHECK_PATH = "/hosts"
+
+
+class System(NamedTuple):
+    """The local endpoints of discovery or Consul."""
+
+    url: str
+    dns_port: int
+    domain: str
+
+
+OURS = System(f"http://127.0.0.1:{HTTP_PORT}", DNS_PORT, "default.svc.cluster.local")
+THEIRS = System(CONSUL_URL, CONSUL_DNS_PORT, "service.consul")
+SYSTEMS = OURS, THEIRS
+Trial = dict[System, float]
+"""The seconds from one event until its victim left the answers of each system."""
+
+
+class Victim(NamedTuple):
+    """A web server that both systems list in a service of its own. ``pids`` finds its processes."""
+
+    service: str
+    host: Machine
+    started: float
+    pids: Callable[[], list[int]]
+
+
+class Site:
+    """Both clusters. The victims run on ``worker``, and all queries go to ``witness``."""
+
+    def __init__(self, mesh: Mesh, agents: list[Consul], engine: Engine) -> None:
+        self.mesh, self._agents, self._engine = mesh, agents, engine
+        self.witness, self.worker = mesh.edges
+        self._token_file = mesh.token("register:default")
+        self._ports = itertools.count(10_000)
+
+    def _register(self, system: System, host: Machine, service: str, port: int, **fields: Any) -> None:
+        body = {"Name": service, "Address": host.address, "Port": port, **fields}
+        headers = {"X-Consul-Token": self._token_file.read_text().strip()} if system is OURS else {}
+        url = f"{system.url}/v1/agent/service/register"
+        with inside(host):
+            requests.put(url, json=body, headers=headers, timeout=TIMEOUT_S).raise_for_status()
+
+    def _register_checked(self, system: System, host: Machine, service: str, port: int) -> None:
+        check = {"HTTP": f"http://{host.address}:{port}{CHECK_PATH}", "Interval": f"{INTERVAL_S}s"}
+        self._register(system, host, service, port, Check=check)
+
+    def _new_service(self) -> tuple[str, int]:
+        """Return a new service and its port. It has an instance at the witness, because a lone suspect stays in DNS."""
+        port = next(self._ports)
+        service = f"web-{port}"
+        for system in SYSTEMS:
+            self._register(system, self.witness, service, port)
+        return service, port
+
+    def container(self) -> Victim:
+        """Start a container with an HTTP check. Its labels register it with discovery."""
+        service, port = self._new_service()
+        labels = {"discovery.service": service, "discovery.address": "published", "discovery.check.http": CHECK_PATH}
+        published = {"PortBindings": {"80/tcp": [{"HostPort": str(port)}]}}
+        command = f"{HTTPD} 80".split()
+        container = self._engine.run(service, *command, labels=labels, host=published, ExposedPorts={"80/tcp": {}})
+        self._register_checked(THEIRS, self.worker, service, port)
+        return Victim(service, self.worker, time.monotonic(), lambda: [container.pid])
+
+    def checked_process(self) -> Victim:
+        """Start a process, and send both systems the same registration with an HTTP check."""
+        service, port = self._new_service()
+        process = self.worker.start(f"exec {HTTPD} {port}", "victims.log")
+        for system in SYSTEMS:
+            self._register_checked(system, self.worker, service, port)
+        return Victim(service, self.worker, time.monotonic(), lambda: descendants(process.pid))
+
+    def renewing_process(self, host: Machine | None = None) -> Victim:
+        """Start a process below two wrappers, each of which sends heartbeats to one system."""
+        host = host or self.worker
+        service, port = self._new_service()
+        ours = f"discovery run {service} --port {port} --token-file {self._token_file} --"
+        theirs = f"{sys.executable} -m harness.bench.consul_run {CONSUL_URL} {service} {port} plain"
+        # In the other order, the death of ours would send SIGTERM to theirs, which would then tell Consul.
+        process = host.start(f"exec {theirs} {ours} {HTTPD} {port}", "victims.log")
+        victim = Victim(service, host, time.monotonic(), lambda: descendants(process.pid))
+        self.wait_listed(victim)  # wrappers that start together would delay each other's first heartbeats
+        return victim
+
+    def _resolve(self, system: System, victim: Victim) -> set[str]:
+        """Return the witness's answer for the victim's service, which is empty after an error or a timeout."""
+        name = f"{victim.service}.{system.domain}"
+        with inside(self.witness), contextlib.suppress(TimeoutError):
+            return set(query_dns(("127.0.0.1", system.dns_port), name, timeout_s=POLL_MAX_S).answers)
+        return set()
+
+    def wait_listed(self, victim: Victim) -> None:
+        """Wait until both systems answer with the victim and the witness."""
+        both = {victim.host.address, self.witness.address}
+        for system in SYSTEMS:
+            eventually(lambda: self._resolve(system, victim) == both, TIMEOUT_S, f"{victim.service}.{system.domain}")  # noqa: B023
+
+    def time_removal(self, victim: Victim, died: float) -> Trial:
+        """Wait until both systems answer with only the witness, and return how long each took."""
+
+        def wait(system: System) -> float:
+            while self._resolve(system, victim) != {self.witness.address}:
+                waited_s = time.monotonic() - died
+                if waited_s > TIMEOUT_S:
+                    raise TimeoutError(f"{victim.service}.{system.domain} is still wrong after {waited_s:.0f} s")
+                time.sleep(min(POLL_MIN_S + waited_s / 20, POLL_MAX_S))  # only short times need frequent queries
+            return time.monotonic() - died
+
+        with ThreadPoolExecutor(len(SYSTEMS)) as pool:
+            return dict(zip(SYSTEMS, pool.map(wait, SYSTEMS), strict=True))
+
+    def align_leaders(self) -> Machine:
+        """Wait until Consul's servers are healthy, move our leader to the host of its leader, and return that host."""
+
+        def consul_leader() -> Machine | None:
+            with self.mesh.network.inside():
+                response = self._agents[0].request("GET", "/v1/operator/autopilot/health")
+            if response.status != 200 or not response.json()["FailureTolerance"]:
+                return None
+            leaders = [server["Name"] for server in response.json()["Servers"] if server["Leader"]]
+            return next((host for host in self.mesh.nodes if host.name in leaders), None)
+
+        host = eventually(consul_leader, TIMEOUT_S, "healthy Consul servers")
+        assert host is not None
+        eventually(lambda: self.mesh.request("POST", "cluster/leader", {"to": host.name}), TIMEOUT_S, "the transfer")
+        return host
+
+
+@contextlib.contextmanager
+def running_site(folder: Path) -> Iterator[Site]:
+    """Run three nodes, an edge, and an edge with Docker during the block, each beside a Consul agent."""
+    with mesh_cluster(folder, nodes=3, edges=2) as mesh, contextlib.ExitStack() as stack:
+        _, worker = mesh.edges
+        engine = stack.enter_context(docker(mesh.network.names[worker.number]))
+        # On a real host the tracker sees the engine's processes. The edge's PID namespace would hide them here.
+        access = f"--server {OURS.url} --token-file {mesh.token('read', 'register:default')}"
+        tracker = f"agent --engine {engine.url} --host {worker.name} --host-address {worker.address} {access}"
+        engine.sandbox.start([str(PROGRAM), *tracker.split()], "tracker.log")
+        # A server that Consul has removed would need minutes to return for the next round.
+        agents = stack.enter_context(consul_agents(mesh, autopilot={"cleanup_dead_servers": False}))
+        yield Site(mesh, agents, engine)
+
+
+class Event(NamedTuple):
+    """A row of the table: what happens, and how each system notices it."""
+
+    name: str
+    ours: str
+    theirs: str
+
+
+CHECK, TTL = "1 failed check", f"TTL of {TTL_S} s"
+SIGNALS: dict[Event, tuple[Callable[[Site], Victim], signal.Signals]] = {
+    Event("Container killed", "container tracker", CHECK): (Site.container, signal.SIGKILL),
+    Event("Container frozen", "3 failed checks", CHECK): (Site.container, signal.SIGSTOP),
+    Event("Process with a check killed", "closed port", CHECK): (Site.checked_process, signal.SIGKILL),
+    Event("Process with a check frozen", CHECK, CHECK): (Site.checked_process, signal.SIGSTOP),
+    Event("Process with heartbeats killed", "closed port", TTL): (Site.renewing_process, signal.SIGKILL),
+    Event("Process with heartbeats frozen", TTL, TTL): (Site.renewing_process, signal.SIGSTOP),
+}
+EDGE_LOST = Event("Host of an edge lost", "TCP probes", "gossip")
+LEADER_LOST = Event("Host of the leader lost", "election, TCP probes", "election, gossip")
+
+
+def signal_victims(site: Site, events: list[Event]) -> Iterator[tuple[Event, Trial]]:
+    """Start the victims of all events, and signal them within one interval, at evenly spread phases of their timers."""
+
+    def trial(event: Event, victim: Victim, pids: list[int], phase_s: float) -> tuple[Event, Trial]:
+        time.sleep((victim.started + phase_s - time.monotonic()) % INTERVAL_S)
+        site.wait_listed(victim)
+        _, number = SIGNALS[event]
+        died = time.monotonic()
+        for pid in pids:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, number)
+        return event, site.time_removal(victim, died)
+
+    plans = []
+    for event in events:
+        progress(event.name, "starting the victims")
+        start, _ = SIGNALS[event]
+        victims = [start(site) for _ in range(VICTIMS)]
+        for index, victim in enumerate(victims):
+            plans.append((event, victim, victim.pids(), (index + random.random()) * INTERVAL_S / VICTIMS))
+    for _, victim, _, _ in plans:
+        site.wait_listed(victim)
+    with ThreadPoolExecutor(len(SIGNALS) * VICTIMS) as pool:
+        yield from pool.map(lambda plan: trial(*plan), plans)
+
+
+def lose_hosts(site: Site, events: list[Event]) -> Iterator[tuple[Event, Trial]]:
+    """Drop all packets of one host at a time, until both systems have noticed."""
+    victims = {host: site.renewing_process(host) for host in (*site.mesh.nodes, site.worker)}
+    for event in events * HOST_ROUNDS:
+        for victim in victims.values():
+            site.wait_listed(victim)
+        leader = site.align_leaders()
+        host = leader if event is LEADER_LOST else site.worker
+        time.sleep(REST_S + random.random())  # both systems watch hosts in cycles of a second
+        site.wait_listed(victims[host])
+        site.mesh.network.isolate(host.number)
+        yield event, site.time_removal(victims[host], time.monotonic())
+        site.mesh.network.heal()
+
+
+def summary(seconds: list[float]) -> str:
+    """Return the median and the range."""
+    median, shortest, longest = Range.of(seconds)
+    digits = 2 if median < 1 else 1
+    return f"{median:.{digits}f} s ({shortest:.{digits}f}{EN_DASH}{longest:.{digits}f})"
+
+
+def main() -> None:
+    events = [*SIGNALS, EDGE_LOST, LEADER_LOST]
+    options = parse_options("The benchmark of the time in DNS after a failure.", [event.name for event in events])
+    trials: dict[Event, list[Trial]] = {event: [] for event in events if options.selects(event.name)}
+    report = Report([program_version(require_client("consul"), "version")])
+    with (
+        publishing("dead time", report, options.page),
+        tempfile.TemporaryDirectory() as folder,
+        running_site(Path(folder)) as site,
+    ):
+        signaled = signal_victims(site, [event for event in trials if event in SIGNALS])
+        lost = lose_hosts(site, [event for event in trials if event not in SIGNALS])
+        for event, trial in itertools.chain(signaled, lost):
+            progress(event.name, f"discovery {trial[OURS]:.2f} s, Consul {trial[THEIRS]:.2f} s")
+            trials[event].append(trial)
+        for event, results in trials.items():
+            cells = {
+                "Event": event.name,
+                "discovery": summary([trial[OURS] for trial in results]),
+                report.programs[0].capitalize(): summary([trial[THEIRS] for trial in results]),
+                "discovery relies on": event.ours,
+                "Consul relies on": event.theirs,
+            }
+            report.table("Dead time", *cells)
+            report.row("Dead time", *cells.values())
+            report.headline(cells)
+
+
+if __name__ == "__main__":
+    main()
