@@ -25,23 +25,40 @@ import uvloop
 
 from discovery import limits
 from discovery.api import routes
+from discovery.api.consul import routes as consul
+from discovery.api.eureka import listing
+from discovery.api.eureka import routes as eureka
 from harness.bench import call_counts
 
 OTHERS: Final = 100  # instances at first
 SAMPLES: Final = 3  # each function gets its lowest count, which leaves out timers
-ROUTES: Final = routes.ROUTES
+_REFUSING: Final = {"GET", "PUT", "POST", "DELETE"}  # the methods of the routes for Consul's mesh and ACLs
+ROUTES: Final = (*routes.ROUTES, *eureka.ROUTES, *(each for each in consul.ROUTES if set(each.methods) != _REFUSING))
 
 _DEFAULT: Final = "/api/v1/namespaces/default"
 _WEB: Final = f"{_DEFAULT}/services/web"
 _Write = tuple[str, str, object]  # the method, the path and the JSON body
 
 _CONTAINER: Final = {"container.host": "worker", "container.cluster_address": "100.64.0.2"}
+
+
+def _on_catalog_node(name: str) -> _Write:
+    """Return the write that adds a Consul node with a service and its check."""
+    node = {"Node": name, "Address": "10.9.1.1", "NodeMeta": {"rack": name}}
+    check = {"Name": "up", "ServiceID": "db", "Status": "passing"}
+    return "PUT", "/v1/catalog/register", {**node, "Service": {"Service": "db"}, "Check": check}
+
+
 SETUP: Final[list[_Write]] = [
     ("PUT", f"{_WEB}/instances/a", {"address": "10.9.0.1", "port": 80, "ttl": 600, "host": "worker"}),
     ("PUT", f"{_WEB}/instances/b", {"address": "10.9.0.2", "ttl": 600, "meta": _CONTAINER}),
     ("PUT", f"{_WEB}/instances/c", {"address": "10.9.0.3", "ttl": 600, "status": "not_ready"}),
     ("PUT", "/api/v1/namespaces/shop/services/cart/instances/a", {"address": "10.9.0.4", "ttl": 600}),
     ("PUT", "/api/v1/kv/app/color", "blue"),
+    ("PUT", "/v1/kv/color", "blue"),
+    ("PUT", "/v1/agent/service/register", {"Name": "own", "Address": "10.9.1.2"}),
+    ("POST", "/v1/query", {"Name": "q", "Service": {"Service": "web"}}),
+    _on_catalog_node("x"),
 ]
 SMALL_READS: Final = [
     "/api/v1/namespaces",
@@ -97,10 +114,54 @@ SMALL_READS: Final = [
     "/healthz",
     "/readyz",
     "/metrics",
+    "/v1/agent/checks",
+    "/v1/agent/health/service/id/own",
+    "/v1/agent/health/service/name/own",
+    "/v1/agent/members",
+    "/v1/agent/metrics",
+    "/v1/agent/self",
+    "/v1/agent/service/own",
+    "/v1/agent/services",
+    "/v1/catalog/datacenters",
+    "/v1/catalog/node/x",
+    "/v1/catalog/node-services/x",
+    "/v1/catalog/service/web",
+    "/v1/catalog/services?node-meta=rack:x",
+    "/v1/coordinate/datacenters",
+    "/v1/coordinate/nodes",
+    "/v1/event/list",
+    "/v1/health/checks/web",
+    "/v1/health/node/x",
+    "/v1/health/service/web?passing",
+    "/v1/health/state/any?node-meta=rack:x",
+    "/v1/health/state/critical",
+    "/v1/health/state/critical?filter=ServiceName==web&near=x",
+    "/v1/health/state/warning",
+    "/v1/kv/?keys",
+    "/v1/operator/autopilot/configuration",
+    "/v1/operator/autopilot/health",
+    "/v1/operator/autopilot/state",
+    "/v1/operator/raft/configuration",
+    "/v1/query",
+    "/v1/query/q/execute",
+    "/v1/query/q/explain",
+    "/v1/session/list",
+    "/v1/session/node/x",
+    "/v1/status/leader",
+    "/v1/status/peers",
+    "/eureka/apps/WEB",
+    "/eureka/apps/WEB/a",
+    "/eureka/apps/delta",
+    "/eureka/instances/changing",
+    "/eureka/svips/web",
+    "/eureka/vips/web",
 ]
 UNMEASURED: Final = {
     "snapshot": "returns everything",
     "feed": "returns everything",
+    **dict.fromkeys(("consul_snapshot", "consul_catalog_nodes", "eureka_apps"), "returns everything"),
+    "consul_session_info": "reads one key",
+    "consul_coordinate_node": "always responds with 404",
     **dict.fromkeys(("identity", "join_ca"), "needs a CA, and reads no instances"),
     **dict.fromkeys(("openapi", "docs", "docs_css", "docs_js", "ui", "ui_file", "front"), "is static"),
 }
@@ -119,6 +180,8 @@ def _others(numbers: range) -> Iterator[_Write]:
         for number in numbers
     ]
     yield "POST", "/api/v1/registrations", {"instances": instances}
+    for number in numbers[::20]:
+        yield _on_catalog_node(f"other{number}")
 
 
 @contextlib.contextmanager
@@ -196,7 +259,13 @@ async def _counts(folder: str) -> dict[str, list[dict[str, int]]]:
 def main() -> None:
     """Print the lines of each function in the small and in the large registry, by path."""
     low_limits = mock.patch.multiple(limits, SURVEY_SERVICES_MAX=10, EVENTS_MAX=50)  # both sizes reach them
-    with tempfile.TemporaryDirectory() as folder, mock.patch.multiple(os, fsync=int, fdatasync=int), low_limits:
+    short_delta = mock.patch.object(listing, "DELTA_S", 0)  # so that it has only the last change
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        mock.patch.multiple(os, fsync=int, fdatasync=int),
+        low_limits,
+        short_delta,
+    ):
         print(json.dumps(uvloop.run(_counts(folder)), indent=1))
 
 
