@@ -32,7 +32,7 @@ from discovery.reserved_keys.agents import (
     is_loopback,
     liveness_key,
 )
-from discovery.reserved_keys.consul_records import NodeRecord, encode, find_node, node_named
+from discovery.reserved_keys.consul_records import NodeRecord, encode, find_node
 from discovery.store import Store
 from discovery.traffic import placement
 
@@ -48,10 +48,10 @@ def find(store: Store, name: str) -> NodeRecord | None:
 
 
 def all_agents(store: Store) -> Iterator[NodeRecord]:
-    """Yield the agents in name order. Only they have a liveness check, so other nodes are not decoded."""
-    for key, stored in store.keys(consul_names.NODES):
-        name = key.removeprefix(consul_names.NODES)
-        if store.key(check_key(name)) is not None and (node := node_named(name, stored)) is not None and node.role:
+    """Yield the agents in name order. Only they have a liveness check, so other nodes are not visited."""
+    checks = (key for key, _ in store.keys(consul_names.NODE_CHECKS) if key.endswith(f"/{LIVENESS_CHECK}"))
+    for name in sorted({consul_names.parts(key, consul_names.NODE_CHECKS)[0] for key in checks}):
+        if (node := find(store, name)) is not None:
             yield node
 
 

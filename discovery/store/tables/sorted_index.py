@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterable, Iterator
+from operator import itemgetter
 from typing import Final
 
 BLOCK_MAX: Final = 1024
@@ -103,9 +104,9 @@ class SortedIndex:
             if block[0].startswith(prefix) and block[-1].startswith(prefix):
                 last = max(last, self._changed[position])
                 continue
-            candidates = block[bisect_left(block, prefix) :]
-            matches = [name for name in candidates if name.startswith(prefix)]
+            end = bisect_right(block, prefix, key=itemgetter(slice(len(prefix))))
+            matches = block[bisect_left(block, prefix) : end]
             last = max(last, *map(self._index, matches)) if matches else last
-            if len(matches) < len(candidates):
+            if end < len(block):
                 break
         return last

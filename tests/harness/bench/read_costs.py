@@ -113,12 +113,10 @@ SMALL_READS: Final = [
     "/api/v1/whoami",
     "/healthz",
     "/readyz",
-    "/metrics",
     "/v1/agent/checks",
     "/v1/agent/health/service/id/own",
     "/v1/agent/health/service/name/own",
     "/v1/agent/members",
-    "/v1/agent/metrics",
     "/v1/agent/self",
     "/v1/agent/service/own",
     "/v1/agent/services",
@@ -155,6 +153,9 @@ SMALL_READS: Final = [
     "/eureka/instances/changing",
     "/eureka/svips/web",
     "/eureka/vips/web",
+    # These come last, because they grow with the routes that were used.
+    "/metrics",
+    "/v1/agent/metrics",
 ]
 UNMEASURED: Final = {
     "snapshot": "returns everything",
