@@ -266,6 +266,7 @@ def main() -> None:
         mock.patch.multiple(os, fsync=int, fdatasync=int),
         low_limits,
         short_delta,
+        mock.patch.object(limits, "READ_TURN_S_MAX", 60),  # timers would run in the pauses of a slow read
     ):
         print(json.dumps(uvloop.run(_counts(folder)), indent=1))
 

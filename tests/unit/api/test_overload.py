@@ -199,7 +199,7 @@ async def test_all_apis_share_one_budget(client: Any, web: None, connect: Any) -
     ("path", "function", "calls_per_response"),
     [
         (f"{NATIVE}?limit=1{{:03}}", "api.schema.views.instance", 2),
-        (f"{HEALTH}?near={{}}", "api.consul.catalog._json_array", 1),
+        (f"{HEALTH}?near={{}}", "api.consul.catalog.json_array", 1),
     ],
 )
 async def test_woken_blocking_queries_stay_within_the_budget(
