@@ -42,7 +42,7 @@ from harness.waiting import eventually
 VICTIMS = 10  # for each event of a container or a process
 HOST_ROUNDS = 3
 INTERVAL_S = 10  # the default of a container's check, and a multiple of the time between heartbeats
-REST_S = 3  # after a host has returned
+REST_S = 6  # a host that returns suspects the others, and Consul needs time to refute that
 POLL_MIN_S, POLL_MAX_S = 0.01, 0.2
 HTTPD = "busybox httpd -f -h /etc -p"
 CHECK_PATH = "/hosts"
