@@ -57,8 +57,9 @@ class Scan:
         self.members = members
 
     def due(self) -> Iterator[Subject]:
-        """Yield the subjects to examine. The caller must :meth:`put` those that it has taken before it pauses."""
+        """Yield the subjects to examine. Each stays due until the caller has :meth:`put` it."""
         while subject := next(self._unread, None):  # `yield from` would close the iterator for the other requests
+            self.stale.add(subject)
             yield subject
         for subject in list(self.stale):
             if subject in self.stale:

@@ -190,3 +190,11 @@ async def test_unread_scan_is_dropped_after_many_changes(client, registry, monke
         registry.register(id)
     assert not scans_of(registry)
     assert await service_ids(client, "health/state/any") == ["web:a", "web:b", "web:c"]
+
+
+async def test_failed_read_leaves_no_gap_in_the_scan(client, registry, monkeypatch):
+    registry.register("a")
+    with monkeypatch.context() as patch:
+        patch.setattr(CatalogReader, "checks_of", None)
+        assert (await client.request("GET", "/v1/health/state/any")).status == 500
+    assert await service_ids(client, "health/state/any") == ["web:a"]
