@@ -130,6 +130,10 @@ class ApiSettings(msgspec.Struct, frozen=True):
     balancers: tuple[str, ...] = ()
 
 
+def _common_headers(node_id: str) -> dict[str, str]:
+    return {_NODE: node_id, _NOSNIFF: "nosniff", _CSP: CSP, hdrs.SERVER: "discovery"}
+
+
 class App:
     """The request dispatcher of one node."""
 
@@ -160,12 +164,7 @@ class App:
         self.view.listeners.append(self.long_polls.follow_view)
         self.quorum: Final = QuorumMonitor(registry)
         self.member_news: Final = member_news.MemberNews(registry, now, settings.own)
-        self._common_headers: Final[dict[str, str]] = {
-            _NODE: registry.node_id,
-            _NOSNIFF: "nosniff",
-            _CSP: CSP,
-            hdrs.SERVER: "discovery",
-        }
+        self._common_headers: Final = _common_headers(registry.node_id)
         self._raw: Final = RawEncoder(self._common_headers)
         self._head_key: object = None  # the inputs of the cached head prefix, see respond_json
         self._head_prefix = b""

@@ -26,6 +26,7 @@ from discovery.api.request.listing import (
     ServiceTally,
     consul_name,
     host_named_by,
+    name_in,
 )
 from discovery.api.request.listing_cache import SharedListing, keep
 from discovery.api.request.pagination import PAGE_QUERY, SCAN_STEP, in_slices, page_of, take_page
@@ -239,13 +240,22 @@ def _rows(call: Call, listing: Listing, after: str) -> Iterator[_Item | None]:
     service_place, _, row_place = after.partition(_SEPARATOR)
     text = call.option("id")
     ids = None if text is None else set(text.split(","))
-    for service in listing.services_from(service_place):
-        is_continued = service.place == service_place
-        if not (service.rows or is_continued):
-            yield _Item(service.place, service)
-        for place, row in service.rows_after(row_place if is_continued else "", ids):
-            yield _Item(f"{service.place}{_SEPARATOR}{place}", service, row)
+
+    def items(service: ListedService, place: str, start: str) -> Iterator[_Item | None]:
+        for own_place, row in service.rows_after(start, ids):
+            yield _Item(f"{place}{_SEPARATOR}{own_place}", service, row)
             yield None
+
+    # The last page ended in this service. It continues where it was, even if its urgency has changed.
+    continued = listing.services.get(name_in(service_place))
+    if continued is not None:
+        yield from items(continued, service_place, row_place)
+    for service in listing.services_from(service_place):
+        if service is continued:
+            continue
+        if not service.rows:
+            yield _Item(service.place, service)
+        yield from items(service, service.place, "")
 
 
 def _row_weight(row: Row | None) -> int:

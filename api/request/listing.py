@@ -22,8 +22,8 @@ from discovery.naming import sites
 from discovery.reserved_keys import consul_names
 from discovery.reserved_keys.consul_records import service_at
 from discovery.store import Store
+from discovery.store.tables.instance_index import Names
 
-Name = tuple[str, str, str]
 Failures = dict[tuple[str, str], dict[str, Event]]
 """The events of failed instances, by namespace and service, and then by ID."""
 Steps = Iterator[None]
@@ -86,7 +86,7 @@ class ListedService(msgspec.Struct, gc=False):
         else:
             order = sorted(_row_place(self.rows[id]) for id in ids if id in self.rows)
         for position in range(bisect_right(order, after), len(order)):
-            yield order[position], self.rows[_name_in(order[position])]
+            yield order[position], self.rows[name_in(order[position])]
 
 
 def _natural(name: str) -> str:
@@ -103,7 +103,8 @@ def _row_place(row: Row) -> str:
     return f"{rank}{_natural(row.spec.id)}"
 
 
-def _name_in(place: str) -> str:
+def name_in(place: str) -> str:
+    """Return the ID or the ``NAMESPACE/SERVICE`` at the end of a place."""
     return place.rpartition(" ")[2]
 
 
@@ -209,7 +210,7 @@ class Listing:
         self._order: Final[list[str]] = []
         self._other_names: Final[dict[str, str]] = {}  # under which the rows of a service were searched
         self._failures: Failures = {}
-        self._in_view: set[Name] = set()
+        self._in_view: set[Names] = set()
         self._revision = -1
 
     @property
@@ -222,13 +223,13 @@ class Listing:
     def services_from(self, start: str) -> Iterator[ListedService]:
         """Yield the services from a place on: by urgency, then by site, then by name."""
         for position in range(bisect_left(self._order, start), len(self._order)):
-            yield self.services[_name_in(self._order[position])]
+            yield self.services[name_in(self._order[position])]
 
     def can_follow(self, store: Store) -> bool:
         """Return whether the change log has all that the listing lacks. Otherwise only a new one can be refreshed."""
         return self._revision >= store.floor
 
-    def refresh(self, store: Store, failures: Failures, view: Store, in_view: set[Name]) -> Steps:
+    def refresh(self, store: Store, failures: Failures, view: Store, in_view: set[Names]) -> Steps:
         """Catch up with the state. What changes between two steps is included by the next refresh at the latest.
 
         Args:

@@ -22,6 +22,10 @@ class SharedListing:
         self.listing: Listing | None = None
         self.timer: asyncio.TimerHandle | None = None
 
+    def __del__(self) -> None:
+        if self.timer is not None:  # after an eviction, it would keep the key in memory and drop a successor
+            self.timer.cancel()
+
 
 ListingCache = SizedCache[Hashable, SharedListing]
 

@@ -160,6 +160,7 @@ const loadScreen = serialized(async () => {
     if (wanted.instance !== view.instance) return; // the open dialog would lose its instance
     current.setScreen(wanted, screen);
     current.error = null;
+    drawNow(); // the selection and the check results are loaded for the displayed rows
     syncDialogs();
     const service = current.services.get(wanted.selected);
     if (service) service.absentCallers = await fetchAbsent(service.settings?.allow_from ?? [], wanted.scope);
@@ -331,19 +332,19 @@ function draw() {
 function drawNow() {
   status.drawScope(view.scope, readsAll && namespaces);
   services.drawActions(registry.services.get(view.selected));
-  const { rows, screen } = registry;
+  const rows = registry.rows.filter((row) => !view.selected || row.service.key === view.selected); // they may be of the last view
   drawPolicy(registry, view);
   table.set(rows);
   $("table").style.setProperty("--id-chars", list.longestId(rows));
   index.set(services.rowsOf(registry));
-  tablePager.draw(screen?.table.next);
-  indexPager.draw(screen?.sidebar.next);
+  tablePager.draw(registry.screen?.table.next);
+  indexPager.draw(registry.screen?.sidebar.next);
   $("instances").ariaBusy = String(!registry.shows(view));
   $("table").ariaRowCount = String(rows.length + 1);
   const state = status.stateOf(link, registry, cluster);
   status.drawSummary(state, registry, view, state === "lost" ? link.at : null);
   status.drawNotice(state, { error: link.error, registry, cluster });
-  status.drawEmpty(rows.length, registry);
+  status.drawEmpty(registry.rows.length, registry);
   events.draw(view.selected, now(), registry.services);
   dialog.update();
   loadSelections();

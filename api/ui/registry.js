@@ -102,18 +102,22 @@ class Service {
   }
 }
 
+const ignoreInvalidName = (error) => (error.status === 400 ? NOTHING : Promise.reject(error));
+
 /** Return the overviews that a view displays: the `top` services, the `sidebar`, the `table`, the `service` and the `dialog`. */
 export async function fetchScreen({ scope, selected, find, show, after, servicesAfter, instance }) {
   const search = show === "all" ? find : `${find} status:${show}`;
   const sidebar = { search: find && !selected ? search : "", after: servicesAfter };
   const opened = queryOf(instance);
   const top = fetchOverview("services", queryOf(scope));
+  const service = isServiceKey(selected) ? fetchOverview("services", queryOf(selected)).catch(ignoreInvalidName) : NOTHING;
+  const ignoreInvalidService = async (error) => (selected && await service === NOTHING ? NOTHING : Promise.reject(error));
   const requests = {
     top,
     sidebar: sidebar.search || sidebar.after ? fetchOverview("services", { ...queryOf(scope), ...sidebar }) : top,
-    table: !selected || isServiceKey(selected) ? fetchOverview("instances", { ...queryOf(selected || scope), search, after }) : NOTHING,
-    service: isServiceKey(selected) ? fetchOverview("services", queryOf(selected)) : NOTHING,
-    dialog: opened.id ? fetchOverview("instances", opened) : NOTHING,
+    table: !selected || isServiceKey(selected) ? fetchOverview("instances", { ...queryOf(selected || scope), search, after }).catch(ignoreInvalidService) : NOTHING,
+    service,
+    dialog: opened.id ? fetchOverview("instances", opened).catch(ignoreInvalidName) : NOTHING,
   };
   return Object.fromEntries(await Promise.all(Object.entries(requests).map(async ([name, request]) => [name, await request])));
 }

@@ -92,6 +92,14 @@ def test_open_tab_turns_pages_and_follows_a_restore(blank_page, open_node):
     page.expected_errors.append("Failed to load resource")
 
 
+@pytest.mark.long
+def test_link_with_invalid_names_shows_the_rest_of_the_screen(blank_page, open_node):
+    blank_page.goto(f"{open_node.url}/ui#default/cut-?instance=default/cut-/a")
+    blank_page.locator("#instance-state", has_text="is not registered").wait_for()
+    blank_page.locator("#empty", has_text="Nothing to show").wait_for()
+    blank_page.expected_errors.append("status of 400")
+
+
 def use_every_screen(page, url, node, last_service, picture):
     sizes = received_bytes(page)
 
@@ -106,10 +114,11 @@ def use_every_screen(page, url, node, last_service, picture):
     with screen("first screen"):
         open_ui(page, url)
     with screen("change"):
-        node.register(last_service, "sick", "10.0.0.7", status="not_ready", ttl=None)
+        node.register("s0", "sick", "10.0.0.7", status="not_ready", ttl=None)
         row(page, "sick").wait_for()
         page.locator("#events .event", has_text="sick").first.wait_for()
     page.screenshot(path=picture)
+    assert row(page, "i99999").count() == 0
     with screen("search"):
         page.locator("#find").fill("serial=<99999>")
         row(page, "i99999").wait_for()
@@ -122,7 +131,7 @@ def use_every_screen(page, url, node, last_service, picture):
         page.get_by_role("button", name="Drain host…", exact=True).click()
         page.locator("#change-effect", has_text="i99999").wait_for()
     page.goto("about:blank")
-    node.request("DELETE", f"namespaces/default/services/{last_service}/instances/sick")
+    node.request("DELETE", "namespaces/default/services/s0/instances/sick")
 
 
 @pytest.mark.long
@@ -135,7 +144,7 @@ def test_every_screen_is_small_with_100000_instances(blank_page, open_node, tmp_
     assert node.request("PUT", "/v1/catalog/register", {"Node": "h4999", "Address": "10.0.9.1"}).status == 200
     use_every_screen(page, node.url, node, last_service, tmp_path / "node.png")
 
-    token = node.create_token(f"team-{per_service}", "register:default")
+    token = node.request("POST", "tokens", {"name": f"t{per_service}", "allow": ["register:default"]}).json()["token"]
     page.add_init_script(f"if (location.host) sessionStorage.setItem('discovery-token', '{token}')")
     with running_edge(tmp_path, [node.url], f"e{per_service}", options=["--http-anonymous", "none"]) as edge:
         use_every_screen(page, edge.url, node, last_service, tmp_path / "edge.png")

@@ -11,6 +11,7 @@ from discovery import limits
 from discovery.access import acl
 from discovery.api.request import listing
 from discovery.api.request.listing import Listing
+from discovery.api.request.listing_cache import ListingCache, SharedListing, keep
 from discovery.api.request.search import Search
 from discovery.command import PutToken
 from discovery.model import Change
@@ -63,6 +64,24 @@ async def test_pages_start_with_the_most_urgent_rows(client, monkeypatch):
     first = await read(client, "services", limit=3)
     second = await read(client, "services", after=first["next"])
     assert [each["name"] for each in first["services"] + second["services"]] == ["c", "b", "a", "empty"]
+
+
+async def test_page_stays_when_the_urgency_of_its_service_changes(client):
+    for id in "abc":
+        await add(client, f"n/web/{id}")
+    after = (await read(client, limit=2))["next"]
+
+    await add(client, "n/web/a", status="not_ready")
+    assert ids(await read(client, after=after)) == ["c"]
+
+
+async def test_evicted_listing_leaves_no_timer():
+    cache = ListingCache(0, copies=1)
+    keep(cache, "old", SharedListing())
+    timer = cache.entries["old"].timer
+
+    keep(cache, "new", SharedListing())
+    assert timer.cancelled()
 
 
 async def test_search_finds_each_field(client):
