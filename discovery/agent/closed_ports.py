@@ -10,9 +10,10 @@ Times are seconds of a monotonic clock.
 from __future__ import annotations
 
 import math
-from collections.abc import Container, Mapping, Set
-from dataclasses import dataclass
+from collections.abc import Collection, Container, Mapping, Set
 from typing import Final
+
+import msgspec
 
 from discovery.model import CONTAINER_ID, OWN_SERVICE, Instance, InstanceRecord, is_host_name
 from discovery.reserved_keys.agents import is_loopback
@@ -34,18 +35,23 @@ def is_watchable(spec: Instance) -> bool:
     """
     if spec.is_mirrored or (spec.namespace, spec.service) == OWN_SERVICE:
         return False
-    if any(key == CONTAINER_ID for key, _ in spec.meta):
+    if spec.meta and any(key == CONTAINER_ID for key, _ in spec.meta):
         return False
-    return any(port.protocol == "tcp" for port in spec.ports)
+    return "tcp" in [port.protocol for port in spec.ports]
 
 
 def endpoints_of(spec: Instance, own_addresses: Container[str]) -> frozenset[Endpoint]:
     """Return the TCP endpoints of an instance that are in the agent's network namespace."""
     if not is_watchable(spec):
         return frozenset()
-    addresses = [address for address in spec.addresses if _is_here(address, own_addresses)]
-    ports = [port.port for port in spec.ports if port.protocol == "tcp"]
-    return frozenset((address, port) for address in addresses for port in ports)
+    endpoints = [
+        (address, port.port)
+        for address in spec.addresses
+        if _is_here(address, own_addresses)
+        for port in spec.ports
+        if port.protocol == "tcp"
+    ]
+    return frozenset(endpoints)
 
 
 def _is_here(address: str, own_addresses: Container[str]) -> bool:
@@ -56,8 +62,7 @@ def _registration(record: InstanceRecord) -> object:
     return record.create_revision, record.lease, record.spec.addresses, record.spec.ports
 
 
-@dataclass(slots=True)
-class _Watched:
+class _Watched(msgspec.Struct, gc=False):
     """What the host has seen of one instance.
 
     Args:
@@ -92,28 +97,44 @@ class _Watched:
 class ClosedPorts:
     """The instances that a host watches. Each round calls :meth:`listed`, and then :meth:`tried`.
 
-    Attributes:
-        endpoints: those of all watched instances.
+    A round visits only the *unsettled* instances: those that are or may be closed, and those whose registration or
+    sockets have changed.
     """
 
     def __init__(self) -> None:
-        self.endpoints: set[Endpoint] = set()
-        self._watched: dict[Location, _Watched] = {}
-        self._own_addresses: Set[str] = frozenset()
+        self._watched: Final[dict[Location, _Watched]] = {}
+        self._by_endpoint: Final[dict[Endpoint, set[Location]]] = {}
+        self._unsettled: set[Location] = set()
+        self._listening: Set[Endpoint] = frozenset()
 
-    def follow(self, instances: Mapping[Location, InstanceRecord], own_addresses: Set[str]) -> None:
-        """Watch these instances of the host, and forget all others."""
-        previous = self._watched
-        self._watched = {}
-        has_same_addresses = own_addresses == self._own_addresses
-        for location, record in instances.items():
-            known = previous.get(location)
-            if known is not None and known.record is record and has_same_addresses:
-                self._watched[location] = known
-            elif endpoints := endpoints_of(record.spec, own_addresses):
+    @property
+    def endpoints(self) -> Set[Endpoint]:
+        """The endpoints of all watched instances."""
+        return self._by_endpoint.keys()
+
+    @property
+    def locations(self) -> Collection[Location]:
+        """The watched instances."""
+        return self._watched.keys()
+
+    def follow(self, changed: Mapping[Location, InstanceRecord | None], own_addresses: Container[str]) -> None:
+        """Watch these instances, and forget those that are ``None``. Pass all if the addresses have changed."""
+        for location, record in changed.items():
+            known = self._forget(location) if location in self._watched else None
+            if record is not None and (endpoints := endpoints_of(record.spec, own_addresses)):
                 self._watched[location] = _continued(known, record, endpoints)
-        self._own_addresses = own_addresses
-        self.endpoints = {endpoint for watched in self._watched.values() for endpoint in watched.endpoints}
+                self._unsettled.add(location)
+                for endpoint in endpoints:
+                    self._by_endpoint.setdefault(endpoint, set()).add(location)
+
+    def _forget(self, location: Location) -> _Watched:
+        watched = self._watched.pop(location)
+        self._unsettled.discard(location)
+        for endpoint in watched.endpoints:
+            self._by_endpoint[endpoint].remove(location)
+            if not self._by_endpoint[endpoint]:
+                del self._by_endpoint[endpoint]
+        return watched
 
     def adopt(self, stored: Mapping[Location, InstanceRecord]) -> None:
         """Take each stored mark as proof that the port was once open, so that a restart of the agent keeps the mark."""
@@ -122,18 +143,28 @@ class ClosedPorts:
                 watched.was_open = True
                 watched.is_refusing = True
                 watched.new_leases = 0
+                self._unsettled.add(location)
 
     def listed(self, listening: Set[Endpoint], now: float) -> dict[Location, frozenset[Endpoint]]:
         """Note the endpoints at which a socket listens. Return those to which the host must try a connection."""
+        visited, self._unsettled = self._unsettled, set()
+        for endpoint in listening ^ self._listening:
+            visited.update(self._by_endpoint.get(endpoint, ()))
+        self._listening = listening
         due = {}
-        for location, watched in self._watched.items():
+        for location in visited:
+            watched = self._watched[location]
             if not watched.endpoints.isdisjoint(listening):
                 watched.was_open = True
                 watched.is_refusing = False
                 watched.new_leases = 0
                 watched.confirm_s = now
-            elif watched.should_listen and now >= watched.confirm_s:
-                due[location] = watched.endpoints
+                if now < watched.held_until_s:
+                    self._unsettled.add(location)
+            elif watched.should_listen:
+                self._unsettled.add(location)
+                if now >= watched.confirm_s:
+                    due[location] = watched.endpoints
         return due
 
     def tried(self, due: Mapping[Location, frozenset[Endpoint]], refusing: Set[Endpoint], now: float) -> None:
@@ -148,10 +179,10 @@ class ClosedPorts:
 
     def closed(self, now: float) -> frozenset[Location]:
         """Return the instances that should have a mark."""
-        return frozenset(location for location, watched in self._watched.items() if watched.is_closed(now))
+        return frozenset(location for location in self._unsettled if self._watched[location].is_closed(now))
 
     def corrections(self, stored: Mapping[Location, InstanceRecord], now: float) -> dict[Location, bool]:
-        """Return the stored instances whose mark is wrong, each with whether it should have one."""
+        """Return those of some stored instances whose mark is wrong, each with whether it should have one."""
         closed = self.closed(now)
         wrong = {}
         for location, record in stored.items():

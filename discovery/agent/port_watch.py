@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import logging
 import math
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Final
 
 from discovery import feature_levels, limits
@@ -49,9 +49,11 @@ class PortWatch:
         self._state: Final = state
         self._send: Final = send
         self._ports: Final = ClosedPorts()
-        self._stored: dict[Location, InstanceRecord] = {}
-        self._has_candidates = False
-        self._addresses: set[str] = set()
+        self._marked: Final[dict[Location, InstanceRecord]] = {}  # the stored instances with the mark of a closed port
+        self._changed: Final[set[Location]] = set()
+        self._needs_scan = True
+        self._has_candidates = False  # at or since the last scan
+        self._addresses: set[str] | None = None  # None while nothing is watched
         self._read_s = -math.inf
         self._closed: frozenset[Location] = frozenset()
         self._reports: dict[PortState, float] = {}  # those that the store lacks, with the time to send each
@@ -61,7 +63,7 @@ class PortWatch:
         self._delivery_error = ""
         self._failing_since_s = math.inf
         state.waiting.catalog_listeners.append(self)
-        host.view.listeners.append(self._has_changed.set)
+        host.view.listeners.append(self.replaced)
 
     def conditions(self) -> Iterator[Condition]:
         """Yield a condition if the host cannot see its ports, or cannot report them although it has a cluster."""
@@ -79,17 +81,17 @@ class PortWatch:
     # Change notifications
 
     def applied(self, group: Group) -> None:
-        """Note whether a revision changes an instance of this host."""
-        if self._has_changed.is_set():
-            return
+        """Note the instances of this host that a revision changes."""
         for change in group.changes:
-            record = change.record
+            record, location = change.record, (change.namespace, change.service, change.name)
             is_here = isinstance(record, InstanceRecord) and host_of(record.spec) == self._host.record.agent
-            if is_here or (change.namespace, change.service, change.name) in self._stored:
+            if is_here or location in self._ports.locations or location in self._marked:
+                self._changed.add(location)
                 self._has_changed.set()
 
     def replaced(self) -> None:
-        """Read the instances again."""
+        """Read all instances again."""
+        self._needs_scan = True
         self._has_changed.set()
 
     # Watching
@@ -131,20 +133,48 @@ class PortWatch:
         self._ports.tried(due, refusing, now)
 
     def _read_instances(self) -> None:
+        """Follow the changed instances, or all if the host's addresses have changed. Raises OSError."""
+        is_scan, self._needs_scan = self._needs_scan, True  # an error must not lose the changes
+        served = self._read_changed(is_scan=is_scan)
+        if is_scan or not self._has_candidates:
+            self._has_candidates = any(record and is_watchable(record.spec) for record in served.values())
+        addresses = _own_addresses() if self._has_candidates and self._is_enabled else None
+        if addresses != self._addresses and not is_scan:
+            served |= self._read_changed(is_scan=True)
+        self._addresses = addresses
+        self._needs_scan = False
         self._has_changed.clear()
-        view = self._host.view
-        self._stored = self._own_instances(self._state.store)
-        served = self._own_instances(view.store) if view.edition else self._stored
-        self._has_candidates = any(is_watchable(record.spec) for record in served.values())
-        if self._has_candidates and self._is_enabled:
-            self._addresses = _own_addresses()
-        else:
-            served = {}
-        self._ports.follow(served, self._addresses)
-        self._ports.adopt(self._stored)
+        if addresses is None:
+            served = dict.fromkeys(served)
+        self._ports.follow(served, addresses or ())
+        self._ports.adopt(self._marked)
 
-    def _own_instances(self, store: Store) -> dict[Location, InstanceRecord]:
-        return {location_of(record.spec): record for record in store.host_instances(self._host.record.agent)}
+    def _read_changed(self, *, is_scan: bool) -> dict[Location, InstanceRecord | None]:
+        """Note the stored marks of the changed instances, and return the instances as this host serves them."""
+        store, view = self._state.store, self._host.view
+        if is_scan:
+            self._changed.update(self._marked, self._ports.locations)
+            for source in (store, view.store) if view.edition else (store,):
+                records = source.host_instances(self._host.record.agent)
+                self._changed.update(location_of(record.spec) for record in records)
+        stored = self._own_instances(store, self._changed)
+        served = self._own_instances(view.store, self._changed) if view.edition else stored
+        self._changed.clear()
+        for location, record in stored.items():
+            if record is not None and "port" in record.spec.marks:
+                self._marked[location] = record
+            elif location in self._marked:
+                del self._marked[location]
+        return served
+
+    def _own_instances(self, store: Store, locations: Iterable[Location]) -> dict[Location, InstanceRecord | None]:
+        """Return some instances, with ``None`` for those that are not on this host."""
+        found: dict[Location, InstanceRecord | None] = {}
+        for location in locations:
+            record = store.instance(*location)
+            is_here = record is not None and host_of(record.spec) == self._host.record.agent
+            found[location] = record if is_here else None
+        return found
 
     @property
     def _is_enabled(self) -> bool:
@@ -159,9 +189,11 @@ class PortWatch:
             log.info("the ports of instance %s have closed", "/".join(location))
         self._closed = closed
         self._host.set_closed_ports(closed)
+        stored = self._own_instances(self._state.store, closed)
+        affected = self._marked | {location: record for location, record in stored.items() if record is not None}
         reports = [
-            PortState(*location, self._stored[location].mod_revision, is_closed)
-            for location, is_closed in ports.corrections(self._stored, now).items()
+            PortState(*location, affected[location].mod_revision, is_closed)
+            for location, is_closed in sorted(ports.corrections(affected, now).items())
         ]
         self._reports = {report: self._reports.get(report, now) for report in reports}
         if reports:

@@ -7,15 +7,17 @@ import errno
 import socket
 
 import pytest
+from msgspec.structs import replace
 
 from discovery import feature_levels
 from discovery.agent import port_watch
-from discovery.command import MarkPorts
+from discovery.command import MarkPorts, Register
 from discovery.errors import NotApplied
 from discovery.reserved_keys.agents import liveness_key
 from discovery.system import listeners
 from harness.api.agent import Agent
 from harness.api.server import serving
+from harness.bench.call_counts import counting
 from harness.waiting import until
 
 WEB = ("default", "web", "a")
@@ -163,3 +165,22 @@ async def test_nothing_is_watched_in_a_cluster_with_older_nodes(site, monkeypatc
     monkeypatch.setattr(feature_levels, "MARKS", site.registry.level + 1)
     await site.wait_idle()
     assert not site.sent
+
+
+async def test_registration_and_rounds_do_not_visit_the_other_instances(site):
+    async def register(id):
+        spec = replace(site.registry.store.instance(*WEB).spec, id=id)
+        command = Register(spec, False, ttl_ms=None, ttl_given=True, join=0, holder=0, new_lease=0, if_revision=None)
+        await site.registry.write(command)
+
+    for number in range(20):
+        await register(f"other{number}")
+    await site.rounds(2)
+
+    with counting() as calls:
+        await register("new")
+        await site.rounds(2)
+
+    assert calls["agent/closed_ports.py endpoints_of"] == 1
+    assert calls["agent/closed_ports.py _Watched.is_closed"] == 0
+    assert calls["store/store.py Store.host_instances"] == 0
