@@ -292,8 +292,10 @@ def seen_from(viewpoint: Viewpoint | None, spec: Instance) -> Instance | None:
 
 def with_addresses(spec: Instance, addresses: tuple[str, ...]) -> Instance:
     """Return an instance for a caller that gets these addresses. Each keeps its network."""
-    network_of = dict(zip(spec.addresses, spec.networks, strict=False))
-    networks = tuple(map(network_of.get, addresses))
+    networks = spec.networks
+    if networks:
+        network_of = dict(zip(spec.addresses, networks, strict=False))
+        networks = tuple(map(network_of.get, addresses))
     # Checks refer to the registered addresses by their position.
     return replace(spec, addresses=addresses, networks=networks if any(networks) else (), checks=None)
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import ipaddress
 import json
+import re
 from collections.abc import Mapping
 from functools import lru_cache
 from typing import Final, Literal, NamedTuple
@@ -28,6 +29,7 @@ HEADER: Final = "X-Registry-Viewpoint"
 """A request with this header asks for the client's viewpoint. The response has it in the same header."""
 
 _LOOPBACK: Final = ("127.0.0.0/8", "::1/128")
+_IPV4: Final = re.compile(r"\.".join(["(?:25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"] * 4))  # parsing is much slower
 
 Reason = Literal["registered", "overlay", "published", "bridge", "loopback"]
 
@@ -150,6 +152,8 @@ def is_within(address: str, subnets: tuple[str, ...]) -> bool:
 
 def _is_canonical(text: str) -> bool:
     """Return whether text is an IP address in the registry's form. Any client can write metadata."""
+    if ":" not in text:
+        return _IPV4.fullmatch(text) is not None
     ip = _parse_address(text)
     return ip is not None and str(ip) == text and "%" not in text
 

@@ -177,8 +177,10 @@ class FastPath:
         namespace = self._namespaces.get(body[label_end:end])
         if namespace is not None and label_end <= _FIRST_LABEL_END_MAX:
             labels = [body[_NAME_AT + 1 : label_end], namespace, b"svc"]
-            is_absent = catalog.find(namespace, labels[0]) is None and _UNDERSCORE not in labels[0]
+            view = catalog.find(namespace, labels[0])
+            is_absent = view is None and _UNDERSCORE not in labels[0]
         else:
+            view = None
             split = self._split_labels(body, stop)
             if split is None:
                 return None
@@ -194,7 +196,8 @@ class FastPath:
         if is_absent:
             return self._nxdomain(catalog, labels, template, body, end)
         build = _BY_LABEL_COUNT.get(len(labels))
-        view = catalog.find(labels[-2], labels[-3]) if build is not None else None
+        if view is None and build is not None:
+            view = catalog.find(labels[-2], labels[-3])
         if build is None or view is None or view.external_name() is not None:
             return None
         request = _Request(tag + body, body, end, template, labels, view, catalog.origin.settings)

@@ -91,6 +91,7 @@ class FeedClient:
         self._connect_at = clock()
         self._leader_seen_at = clock()  # when the node was last known to have a leader
         self._heard_at = clock()  # when the node last reported its state
+        self._was_stale = False  # at or since the last review of the marks
         self._has_leader = False
         self._is_removed = False
         self._last_update_id = 0
@@ -137,16 +138,19 @@ class FeedClient:
         now = self._clock()
         if self._sock is None and now >= self._connect_at:
             self._connect()
-        self._responder.stale = self.stale()
-        if self._work is None:  # the zone must not change in the middle of a frame
-            self._review_marks()
+        is_stale = self.stale()
+        if is_stale or self._was_stale:  # this runs between any two queries
+            self._responder.stale = is_stale
+            self._was_stale = True
+            if self._work is None:  # the zone must not change in the middle of a frame
+                self._review_marks()
         return max(0.0, self._connect_at - now) if self._sock is None else 1.0
 
     def _review_marks(self) -> None:
         """Make the zone ignore the marks whose end would not reach this worker."""
+        is_stale = self._was_stale = self._responder.stale
         if self._zone is None:
             return
-        is_stale = self._responder.stale
         has_agent = not is_stale or self._clock() - self._heard_at < limits.STALE_AFTER_S
         if self._zone.set_freshness(is_stale=is_stale, has_agent=has_agent):
             for key, spec in self._overrides.items():

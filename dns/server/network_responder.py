@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
+from operator import itemgetter
 from typing import Final
 
 from discovery import limits
@@ -16,7 +17,7 @@ from discovery.dns.protocol.message import Query
 from discovery.dns.protocol.sections import Response
 from discovery.dns.server.edns_options import packed_address
 from discovery.dns.server.responder import Responder
-from discovery.dns.transport.mmsg import SLOT_BYTES, Slots
+from discovery.dns.transport.mmsg import Slots
 from discovery.dns.zone.audience import Audience, audience_of
 from discovery.dns.zone.catalog import Catalog, Zone
 from discovery.dns.zone.networks import AudienceViews, CommittedCatalog, NetworkCatalog
@@ -42,6 +43,7 @@ class NetworkResponder(Responder):
         super().__init__(settings, version, cookies, wall_clock)
         self._zone: Zone | None = None
         self._uses_tags = False
+        self._has_many_audiences = False
         self._hosts_version = 0
         self._views = AudienceViews()
         self._tags: dict[int | bytes, bytes] = {}  # keyed by client address; an IPv4 address may be an integer
@@ -59,6 +61,7 @@ class NetworkResponder(Responder):
         self._tags.clear()
         self._by_audience.clear()
         self._by_tag.clear()
+        self._has_many_audiences = False
 
     def _needs_tags(self) -> bool:
         if self._zone is None:
@@ -76,7 +79,7 @@ class NetworkResponder(Responder):
             self._tags.clear()
             if self._uses_tags != self._needs_tags() or zone.hosts.have_undelivered:
                 self.install(zone)
-        if self._uses_tags and (self._views.is_full or len(self._by_tag) > limits.DNS_AUDIENCES_MAX):
+        if self._uses_tags and (self._views.is_full or self._has_many_audiences):
             self.install(zone)
 
     def _classify(self, client: bytes, key: int | bytes) -> bytes:
@@ -90,56 +93,40 @@ class NetworkResponder(Responder):
             tag = self._by_audience[audience] = len(self._by_tag).to_bytes(_TAG_BYTES)
             catalog_class = NetworkCatalog if audience.hidden is None else CommittedCatalog
             self._by_tag[tag] = zone if audience == Audience() else catalog_class(zone, audience, self._views)
+            self._has_many_audiences = len(self._by_tag) > limits.DNS_AUDIENCES_MAX
         tag = self._tags[key] = self._by_audience[audience]
         return tag
 
-    def _select_network(self, tag: bytes) -> None:
+    def _select_tag(self, tag: bytes) -> None:
         self._key_prefix = tag
         self.catalog = self._by_tag[tag]
 
     def _select_client(self, client: bytes) -> None:
         self._follow_hosts()
         if self._uses_tags:
-            self._select_network(self._tags.get(client) or self._classify(client, client))
+            self._select_tag(self._tags.get(client) or self._classify(client, client))
 
-    def serve_slots(self, slots: Slots, count: int) -> int:
-        """Like :meth:`Responder.serve_slots`, with the client's tag in each cache key."""
-        self._follow_hosts()
-        if not self._uses_tags:
-            return super().serve_slots(slots, count)
-        self._start_batch()
-        self._address_of = slots.client
-        clients: Sequence[int | bytes] = slots.address_prefixes(count)  # complete addresses for IPv4, and much cheaper
-        if slots.address_bytes != _V4_BYTES:
-            clients = [slots.client(slot) for slot in range(count)]
-        datagrams, bodies, lengths = slots.datagrams, slots.bodies, slots.lengths
-        get, tag_of, classify = self._cache.ready.get, self._tags.get, self._classify
-        misses = dropped = 0
-        for slot, size, client in zip(range(count), slots.sizes, clients, strict=False):
-            body = datagrams[slot][2:size]
-            tag = tag_of(client) or classify(slots.client(slot), client)
-            try:
-                next_reply = get(tag + body)
-                if next_reply is None:
-                    misses += 1
-                    self._sender = slot
-                    self._select_network(tag)
-                    reply = self._on_miss(body) if size < SLOT_BYTES or not slots.is_truncated(slot) else b""
-                else:
-                    reply = next_reply()
-            except StopIteration:
-                misses += 1
-                self._select_network(tag)
-                reply = self._on_exhausted(body)
-            if reply:
-                bodies[slot].raw = reply
-                lengths[slot] = len(reply) + 2
-            else:
-                dropped += 1
-                lengths[slot] = 0
-        self.cache_hits += count - misses
-        self.dropped += dropped
-        return dropped
+    def _start_slots(self, slots: Slots, count: int) -> Sequence[bytes] | None:
+        zone = self._zone
+        if zone is None:
+            return super()._start_slots(slots, count)
+        if zone.hosts.version != self._hosts_version or self._views.is_full or self._has_many_audiences:
+            self._follow_hosts()
+        self._fast_path.refresh(zone)
+        if not self._uses_tags or not count:
+            return None
+        clients: Sequence[int | bytes]
+        if slots.address_bytes == _V4_BYTES:
+            clients = slots.address_prefixes(count)  # complete addresses, and much cheaper
+        else:
+            clients = list(map(slots.client, range(count)))
+        try:
+            return [self._tags[clients[0]]] if count == 1 else itemgetter(*clients)(self._tags)
+        except KeyError:
+            return self._classify_slots(slots, clients)
+
+    def _classify_slots(self, slots: Slots, clients: Sequence[int | bytes]) -> list[bytes]:
+        return [self._tags.get(key) or self._classify(slots.client(slot), key) for slot, key in enumerate(clients)]
 
     def handle_datagram(self, packet: bytes) -> bytes | None:
         """Return the response to a datagram, or ``None``. Never raises."""

@@ -22,7 +22,7 @@ from __future__ import annotations
 import logging
 import time
 from collections import Counter
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Container, Iterable, Sequence
 from functools import partial
 from typing import Any, Final, Protocol, TypeVar
 
@@ -109,6 +109,7 @@ class Responder:
     ) -> None:
         self.settings = settings
         self.catalog: Catalog | None = None
+        self._installed: Catalog | None = None  # a subclass may replace `catalog` with the view of a client
         self.responses: Counter[int] = Counter()
         self.general_queries = 0
         self.cache_hits = 0
@@ -151,7 +152,7 @@ class Responder:
 
     def install(self, catalog: Catalog | None) -> None:
         """Serve from ``catalog`` and clear the response cache."""
-        self.catalog = catalog
+        self.catalog = self._installed = catalog
         self._cache.clear()
         self._nxdomain_cache.watch(catalog)
         if self._forwarded is not None:
@@ -211,14 +212,17 @@ class Responder:
         Returns:
             The number of slots without a response. Their length is set to 0.
         """
-        self._start_batch()
+        tags = self._start_slots(slots, count)
         self._address_of = slots.client
         datagrams, bodies, questions, sizes = slots.datagrams, slots.bodies, slots.questions, slots.sizes
         get, lengths = self._cache.ready.get, slots.lengths
-        forwarded, nxdomain, catalog = self._forwarded_queries, self._nxdomain_cache.get, self.catalog
         misses = lowercase_hits = dropped = 0
+        tag = b""
         for slot in range(count):
             key = body = datagrams[slot][2 : sizes[slot]]
+            if tags:
+                tag = tags[slot]
+                key = tag + body
             try:
                 if (next_reply := get(key)) is not None:
                     reply = bodies[slot].raw = next_reply()
@@ -227,13 +231,16 @@ class Responder:
                 # Outside its name, a key can have a lower-case letter only in its EDNS size. The rest matched exactly.
                 elif (
                     not body.islower()
-                    and (next_reply := get(key := body.lower())) is not None
-                    and (not (has_opt := key[_ARCOUNT_AT]) or key[_UDP_SIZE_LOW] == body[_UDP_SIZE_LOW])
+                    and (next_reply := get(key := tag + body.lower())) is not None
+                    and (not (has_opt := body[_ARCOUNT_AT]) or key[_UDP_SIZE_LOW] == body[_UDP_SIZE_LOW])
                 ):
                     reply = bodies[slot].raw = next_reply()
                     questions[slot].raw = body[_QUESTION_BEFORE_OPT if has_opt else _QUESTION]
                     lowercase_hits += 1
-                elif reply := None if body in forwarded else nxdomain(catalog, body, b""):
+                elif body in self._forwarded_queries:
+                    reply = None
+                # A service that the whole zone lacks exists for no client.
+                elif reply := self._nxdomain_cache.get(self._installed, body, tag):
                     misses += 1
                     bodies[slot].raw = reply
             except StopIteration:
@@ -242,6 +249,8 @@ class Responder:
             if reply is None:
                 misses += 1
                 self._sender = slot
+                if tags:
+                    self._select_tag(tag)
                 reply = self._on_miss(body) if sizes[slot] < SLOT_BYTES or not slots.is_truncated(slot) else b""
                 if not reply:
                     dropped += 1
@@ -271,6 +280,15 @@ class Responder:
             self.dropped += 1
             return None
         return packet[:2] + reply
+
+    def _start_slots(self, slots: Slots, count: int) -> Sequence[bytes] | None:
+        """Start a batch. Return the prefix of each client's cache keys, or ``None`` if all get the same responses."""
+        self._start_batch()
+        return None
+
+    def _select_tag(self, tag: bytes) -> None:
+        """Respond to the clients with this result of :meth:`_start_slots` from now on."""
+        self._key_prefix = tag
 
     def _start_batch(self) -> None:
         """Do the work that all queries of a batch share."""

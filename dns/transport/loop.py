@@ -37,7 +37,7 @@ class Loop:
 
     def poll(self, timeout_s: float) -> None:
         """Wait up to ``timeout_s`` seconds, then call the handler of each ready descriptor once."""
-        for fd, events in self._epoll.poll(max(0.0, timeout_s)):
+        for fd, events in self._epoll.poll(timeout_s if timeout_s > 0 else 0):
             handler = self._handlers.get(fd)  # an earlier handler of this round may have removed it
             if handler is not None:
                 handler(events)

@@ -210,11 +210,11 @@ class ServiceView:
 
     def for_audience(self, audience: Audience) -> ServiceView | None:
         """Return the view for an audience, or ``None`` before :meth:`add_audience`. Raises ``IndexIncomplete``."""
-        if self._audiences is None or audience not in self._audiences:
+        if self._audiences is None:
             return None
-        own = self._audiences[audience]
+        own = self._audiences.get(audience)
         if own is None:
-            return self.for_network(audience.network)
+            return self.for_network(audience.network) if audience in self._audiences else None
         own.rest.require()
         return own.view
 
@@ -555,8 +555,10 @@ class ServiceView:
         view.position = audience.position
         rest = build.DONE
         if is_packed:
-            for spec in specs:
-                view.put_seen(audience, spec)
+            seen = list(filter(None, map(audience.sees, specs)))
+            if seen and view.load(seen, has_networks=False) is None:
+                for spec in seen:
+                    view.put(spec)
         else:
             rest = build.start(self.published.values(), partial(view._put_seen_unchanged, audience, self.published))
         self._audiences[audience] = _AudienceView(view, rest)

@@ -37,6 +37,7 @@ from harness.bench.cpu import pss_mib
 from harness.bench.dns_containers import Exchange, check_responses, with_cookies
 from harness.bench.dns_discovery import MINIMAL, ChangeGenerator, all_features, check_zone, forwarding, running_workers
 from harness.bench.dns_load import Generator, measure_latencies, on_cpu_s, pin, quantile, user_system_s
+from harness.bench.dns_overlay import overlay_costs
 from harness.bench.dns_peers import REFERENCE_SERVERS, RESOLVERS, Server, forwarding_to, running
 from harness.bench.dns_response_cost import response_costs
 from harness.bench.dns_sample import SERVICES, query_mixes, zone_file
@@ -68,6 +69,7 @@ REGISTRY_CPU = "CPU time per response of a whole registry with one member"
 REGISTRY_COSTS = "Memory of that registry, and the time from a change until DNS shows it"
 MEMORY = "Memory (PSS)"
 NONE = "\u2013"
+OVERLAY = "CPU time per answer with the overlay and one suspect host"
 PARTS = "CPU time in the worker's own code, excluding the kernel"
 GOALS = {  # row: (label, the highest acceptable ratio of CPU time to that of each server)
     "A": ("A, 5 records", {"NSD": 1.3, "BIND": 0.9}),
@@ -221,6 +223,7 @@ class Bench:
         report.table(EFFECTS, "comparison", "ratio (range)")
         report.table(LATENCY, "case", "p50", "p99", "p99.9", "lost")
         report.table(MEMORY, "100,000 instances", "MiB")
+        report.table(OVERLAY, "query", "plain, us", "overlay, us", "ratio")
         report.table(PARTS, "response", "us")
 
     def queries(self, title: str) -> None:
@@ -549,6 +552,11 @@ class Bench:
                     memory_mib[peer.name] = sum(map(pss_mib, other.pids))
         self._memory_rows(title, "after start", memory_mib, MEMORY_MAX_MIB)
 
+    def overlay(self, title: str) -> None:
+        for cost in overlay_costs():
+            self.report.row(OVERLAY, cost.case, f"{cost.plain_us:.2f}", f"{cost.overlay_us:.2f}", f"{cost.ratio:.2f}")
+            progress(title, f"{cost.ratio:6.2f} x {cost.case}")
+
     def parts(self, title: str) -> None:
         for kind, us in response_costs():
             self.report.row(PARTS, kind, f"{us:.2f}")
@@ -622,6 +630,7 @@ ROWS: dict[str, Callable[[Bench, str], None]] = {
     "tcp": Bench.tcp,
     "http": Bench.http,
     "memory": Bench.memory,
+    "overlay": Bench.overlay,
     "parts": Bench.parts,
 }
 

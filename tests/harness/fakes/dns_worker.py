@@ -134,6 +134,7 @@ class DnsWorker:
         index: int = 0,
         listener: socket.socket | None = None,
         certificate: TlsFiles | None = None,
+        python: Path = PROGRAM_PYTHON,
     ) -> None:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         # Avoid ephemeral ports. While the UDP port is closed, a client could be assigned it and receive its own query.
@@ -151,7 +152,7 @@ class DnsWorker:
             settings = (settings or {}) | {"tls_cert": certificate.cert, "tls_key": certificate.key}
             arguments += ["--tls-fd", str(fds[1]), "--https-fd", str(fds[2])]
         arguments += ["--zone", zone, "--settings", json.dumps(settings or {}), "--join", join]
-        command = [str(PROGRAM_PYTHON), "-P", "-m", "discovery.dns.worker", *arguments]
+        command = [str(python), "-P", "-m", "discovery.dns.worker", *arguments]
         self.process = subprocess.Popen(command, pass_fds=fds, stderr=subprocess.PIPE)  # noqa: S603 -- runs our own module
 
     def __enter__(self) -> DnsWorker:
