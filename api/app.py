@@ -80,7 +80,7 @@ _NOSNIFF: Final = istr("X-Content-Type-Options")
 _CSP: Final = istr("Content-Security-Policy")
 _ABSOLUTE: Final = re.compile(r"https?://([^/?#]*)(.*)", re.IGNORECASE)
 _API_PREFIXES: Final = ("/api/v1/", consul.PREFIX, eureka.PREFIX)
-_SERIALIZED: Final = (consul.PREFIX, eureka.PREFIX)  # the native handlers serialize their own responses
+_FOREIGN_PREFIXES: Final = (consul.PREFIX, eureka.PREFIX)
 _VERSIONS: Final = (HttpVersion11, HttpVersion10)
 _ELECTION_MS: Final = 500
 
@@ -202,6 +202,8 @@ class App:
         if settings.host is not None:
             routes = with_record(routes, node_routes, settings.host)
         self._router: Final = Router(map(audited, eureka.translated(routes)))
+        patterns = (route.pattern for route in self._router.routes)
+        self._foreign_patterns: Final = {pattern for pattern in patterns if pattern.startswith(_FOREIGN_PREFIXES)}
         self._now: Final = now
 
     # Requests
@@ -211,14 +213,15 @@ class App:
         started = self._now()
         route = "unmatched"
         response: web.StreamResponse
-        is_forwarded = CLIENT in request.headers
+        headers = request.headers
+        is_forwarded = CLIENT in headers
         try:
             if request.protocol.writing_paused:
                 await _drain(request)
             if self._rate_limiter is not None and not is_forwarded:
                 self._rate_limiter.check(connection_of(request).peer, started)
             path, query = self._target(request)
-            self._guard.check(request.headers)
+            self._guard.check(headers)
             match = self._router.match(path)
             if match is None and path.startswith(eureka.PREFIX):  # Eureka ignores a final slash
                 match = self._router.match(path.removesuffix("/"))
@@ -274,7 +277,9 @@ class App:
         endpoint = route.methods.get("GET" if method == "HEAD" else method)
         if endpoint is None or (endpoint.kind == "stream" and method == "HEAD"):
             return self._other_method(request, route)
-        if route.pattern.startswith(consul.PREFIX):  # before an edge forwards it, or an agent accepts it alone
+        is_native = route.pattern not in self._foreign_patterns
+        # Before an edge forwards it, or an agent accepts it alone.
+        if not is_native and route.pattern.startswith(consul.PREFIX):
             consul.check_supported(route.pattern, query, request.headers)
         if self.registry.removal and route.pattern.startswith(_API_PREFIXES):
             raise Unavailable(self.registry.removal)
@@ -323,7 +328,7 @@ class App:
             self.member_news.add(request, call.access, response)
         if endpoint.permission == "read" and method != "HEAD" and is_large(response):
             return await self.transfers.send(request, response)
-        return self._serialized(request, response) if route.pattern.startswith(_SERIALIZED) else response
+        return response if is_native else self._serialized(request, response)  # native handlers do that themselves
 
     def _serialized(self, request: web.BaseRequest, response: web.StreamResponse) -> web.StreamResponse:
         """Serialize a small 200 response, which is cheaper than letting aiohttp send it. Return any other as it is."""

@@ -64,7 +64,8 @@ class Callers:
     def direct(self, call: Call, agent: AgentInfo) -> Caller:
         """Describe the other end of the request's connection."""
         address = peer_address(call)
-        if self.uses_balancer(call.request):  # the address may be the balancer's, which may run on this host
+        # The address may be that of a balancer, which may run on this host.
+        if self._external_hosts and self.uses_balancer(call.request):
             return Caller(agent.name, agent.address, address, "remote", uses_balancer=True)
         on_host = address.startswith("127.") or address in ("::1", _plain(connection_of(call.request).local))
         place = "host" if on_host else self._host_networks(agent).place(address)
@@ -94,7 +95,8 @@ def _host_headers(url: str) -> tuple[str, str]:
 
 def peer_address(call: Call) -> str:
     """Return the IP address of the other end of the request's connection."""
-    return _plain(call.request.remote or "127.0.0.1")
+    address = call.request.remote or "127.0.0.1"
+    return _plain(address) if ":" in address else address
 
 
 def _plain(address: str) -> str:

@@ -19,6 +19,7 @@ from discovery import limits
 from discovery.access.acl import AccessTarget
 from discovery.agent.entries import Location, Name, name_of
 from discovery.agent.host import Host
+from discovery.agent.slow_requests import IfSlow
 from discovery.api import offline_writes
 from discovery.api.auth import request_token
 from discovery.api.consul.protocol.request import (
@@ -163,7 +164,8 @@ async def _service_in_body(call: Call) -> Name | None:
 
 async def _register(host: Host, handler: Handler, call: Call, name: Name) -> web.StreamResponse:
     started_s = host.clock()
-    await host.finish_removal(name)
+    if host.record.is_withdrawn(name):
+        await host.finish_removal(name)
     async with host.requesting(name):
         response = await handler(call)
         if response.status < 300:
@@ -185,10 +187,10 @@ async def _register_consul(is_check: bool, host: Host, handler: Handler, call: C
     return await _register(host, handler, call, Name("check" if is_check and not service_id else "service", id))
 
 
-async def _register_instance(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
-    return await (
-        _register(host, handler, call, Name.of_instance(*_location(call))) if _is_local(call) else handler(call)
-    )
+def _register_instance(host: Host, handler: Handler, call: Call) -> Awaitable[web.StreamResponse]:
+    if not _is_local(call):
+        return handler(call)
+    return _register(host, handler, call, Name.of_instance(*_location(call)))
 
 
 async def _register_instances(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
@@ -228,7 +230,7 @@ async def _report(verb: str, host: Host, handler: Handler, call: Call) -> web.St
         async with contextlib.nullcontext() if status == "passing" else host.saving(), host.requesting(name):
             if not host.record.is_settled and _may_speak_for(host, call, name):
                 host.reporting(id, status, output, started_s)
-            with offline_writes.IfSlow(show_in_outage):
+            with IfSlow(host.slow_requests, show_in_outage):
                 response = await handler(call)
             if response.status < 300:
                 host.reported(id, status, output, request_token(call), started_s)
@@ -290,7 +292,7 @@ async def _deregister_service(host: Host, handler: Handler, call: Call) -> web.S
 
     if not (host.is_cut_off and (host.record.is_withdrawn(name) or _may_speak_for(host, call, name))):
         async with host.requesting(name):
-            with offline_writes.IfSlow(withdraw_in_outage):
+            with IfSlow(host.slow_requests, withdraw_in_outage):
                 response = await handler(call)
         if response.status < 300:
             host.declarations.note_own_removal(name)

@@ -6,13 +6,13 @@ write. So each API parses, validates and authorizes as usual, and the agent sees
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Iterator
 from copy import copy
 from functools import partial
 from typing import Final, NamedTuple, NoReturn, cast
 
+import msgspec
 from aiohttp import web
 from msgspec.structs import replace
 
@@ -23,6 +23,7 @@ from discovery.agent import commands
 from discovery.agent.declarations import Declaration
 from discovery.agent.entries import Entry, Name
 from discovery.agent.host import Host
+from discovery.agent.slow_requests import IfSlow
 from discovery.api.auth import CONSUL_PREFIX, request_token
 from discovery.api.http import problem
 from discovery.api.http.server import connection_of
@@ -34,8 +35,6 @@ from discovery.store import Store
 
 Handler = Callable[[Call], Awaitable[web.StreamResponse]]
 
-SLOW_S: Final = 0.1
-"""How long the host's view waits for the registry to remove a container. An outage takes seconds to notice."""
 _QUEUED: Final = (
     "the cluster is out of reach; this agent shows the change to the callers on its host, and will try to deliver it; "
     "repeat the request to learn the outcome"
@@ -61,7 +60,7 @@ class _Declared(NamedTuple):
     is_removal: bool
 
 
-class _Attempt(NamedTuple):
+class _Attempt(msgspec.Struct, frozen=True):
     """A client's request, when it began, and what it has declared so far."""
 
     write: Write
@@ -101,29 +100,6 @@ class _Rehearsal:
     visible = renew_lease = _stop
 
 
-class IfSlow:
-    """A context manager that runs an action beside its block, once that has taken :data:`SLOW_S`."""
-
-    __slots__ = ("_action", "_pending")
-
-    def __init__(self, action: Callable[[], Awaitable[None]]) -> None:
-        self._action = action
-
-    def __enter__(self) -> None:
-        self._pending: asyncio.TimerHandle | asyncio.Task[None]
-        self._pending = asyncio.get_running_loop().call_later(SLOW_S, self._start)
-
-    def __exit__(self, *_: object) -> None:
-        self._pending.cancel()
-
-    def _start(self) -> None:
-        self._pending = asyncio.create_task(self._run())
-
-    async def _run(self) -> None:
-        with contextlib.suppress(RegistryError):  # the block decides on the response
-            await self._action()
-
-
 async def declaring(write: Write, host: Host, handler: Handler, call: Call) -> web.StreamResponse:
     """Send a write to the cluster. While that is out of reach, also declare it."""
     attempt = _Attempt(write, host, call, host.clock(), [])
@@ -137,7 +113,7 @@ async def declaring(write: Write, host: Host, handler: Handler, call: Call) -> w
         if declared:
             response = await _send_in_order(host, handler, call, declared)
         else:
-            with IfSlow(partial(_declare_while_waiting, attempt)):
+            with IfSlow(host.slow_requests, partial(_declare_while_waiting, attempt)):
                 response = await handler(call)
     except RegistryError as error:
         if await _stays_queued(attempt, error.status):
@@ -176,7 +152,7 @@ async def _send_in_order(host: Host, handler: Handler, call: Call, declared: lis
 
 async def _stays_queued(attempt: _Attempt, status: int) -> bool:
     """Apply the cluster's response to the declarations of a request. Return whether they still await delivery."""
-    _, host, call, sent_s, declared = attempt
+    host, call, sent_s, declared = attempt.host, attempt.call, attempt.sent_s, attempt.declared
     if status >= 500:
         if host.is_stale or call.request.method == "DELETE":  # it may have failed before it could count
             await _declare(attempt)
@@ -200,7 +176,7 @@ def _queued(call: Call) -> web.StreamResponse:
 
 async def _declare(attempt: _Attempt) -> None:
     """Rehearse a request that has declared nothing yet, and record and save what it may declare."""
-    write, host, call, sent_s, declared = attempt
+    write, host, call, declared = attempt.write, attempt.host, attempt.call, attempt.declared
     if declared or (access := verified_access(host, call)) is None:
         return
     service = None if write.service_of is None else await write.service_of(call)
@@ -218,7 +194,7 @@ async def _declare(attempt: _Attempt) -> None:
         if has_left and declaration.is_status:
             declaration = replace(declaration, is_conditional=True)
         if (each.is_removal or declaration.is_status or not has_left) and _is_allowed(host, call, access, each):
-            is_recorded = host.declare(each.name, declaration, request_token(call), sent_s)
+            is_recorded = host.declare(each.name, declaration, request_token(call), attempt.sent_s)
             if is_recorded:
                 declared.append(each)
     if declared:

@@ -543,8 +543,9 @@ SINCE_FIELD: Final[dict[type, tuple[tuple[str, int], ...]]] = {
     ReportChecks: (("is_extended", feature_levels.AGENTS),),
 }
 """Fields added to existing command types, and the level required when such a field is not 0 or empty."""
+# The latest field comes first, because one that is set spares testing the earlier ones.
 _FIELD_LEVELS: Final = {
-    kind: tuple((attrgetter(field), level) for field, level in fields) for kind, fields in SINCE_FIELD.items()
+    kind: tuple((attrgetter(field), level) for field, level in reversed(fields)) for kind, fields in SINCE_FIELD.items()
 }
 
 
@@ -592,8 +593,8 @@ def format_level(command: Command) -> int:
     kind = type(command)
     needed = SINCE.get(kind, feature_levels.BASE)
     for value_of, level in _FIELD_LEVELS.get(kind, ()):
-        if value_of(command):
-            needed = max(needed, level)
+        if level > needed and value_of(command):
+            needed = level
     return max(needed, command.level) if isinstance(command, Stage) else needed
 
 

@@ -18,6 +18,8 @@ from discovery.access import acl, mesh
 from discovery.errors import FieldError
 from discovery.feature_levels import AGENTS, BASE, CONTAINERS, LEVEL, NAMES, POLICIES, SITES
 from discovery.model import (
+    INSTANCE_ID,
+    LABEL,
     Check,
     Checks,
     Instance,
@@ -90,6 +92,7 @@ _IPV4 = re.compile(rf"{_OCTET}(?:\.{_OCTET}){{3}}")
 _IPV4_MULTICAST = re.compile(r"2(?:2[4-9]|3[0-9])\.")
 _HOST_LABEL = "[a-z0-9_](?:[a-z0-9_-]{0,61}[a-z0-9_])?"  # container runtimes put underscores in host names
 _HOST_NAME = re.compile(rf"{_HOST_LABEL}(?:\.{_HOST_LABEL})*")
+_USUAL_NAMES: Final = re.compile(f"{LABEL.pattern}/{LABEL.pattern}/{INSTANCE_ID.pattern}")  # cheaper than three matches
 _USUAL_MIRROR_NAMESPACE = re.compile(rf"[a-z0-9](?:[a-z0-9-]{{0,61}}[a-z0-9])?{sites.SEPARATOR}{sites.NAME.pattern}")
 _SYNC = re.compile(f"{sites.NAME.pattern}/{sites.NAME.pattern}")
 _MISTYPED_IPV4 = re.compile(r"(?:[0-9]+\.){3}[^.]*")
@@ -464,6 +467,8 @@ def mirror(origin: Mirror) -> list[FieldError]:
 
 def names(namespace: str, service: str, instance_id: str | None = None, level: int = LEVEL) -> list[FieldError]:
     """Validate a namespace, a service name and optionally an instance ID."""
+    if instance_id is not None and _USUAL_NAMES.fullmatch(f"{namespace}/{service}/{instance_id}"):
+        return []
     is_usual = is_label(namespace) or (level >= SITES and _USUAL_MIRROR_NAMESPACE.fullmatch(namespace))
     if is_usual and is_label(service) and (instance_id is None or is_instance_id(instance_id)):
         return []

@@ -22,6 +22,7 @@ _NAME_IN_ANY_CASE: Final = re.compile(_NAME, re.IGNORECASE)
 _OTHER_NAME: Final = b"\ncontent-typ_"  # only the last letter differs, because the others may have been passed on
 _CHUNKED: Final = b"\ntransfer-encoding:"
 _LENGTH: Final = re.compile(rb"\ncontent-length:\s*0*([0-9]{1,20})")
+_BODY_HEADER: Final = re.compile(rb"\n(?:content-(?!length: 0(?:\r|\Z))|transfer-)")  # except that of an empty body
 _ALL_FURTHER_INPUT: Final = sys.maxsize
 
 
@@ -83,6 +84,8 @@ def _is_plain_request(packet: bytes) -> bool:
     """Return whether ``packet`` is exactly one request, without chunks or a repeated type. Nearly all packets are."""
     head, end, body = packet.partition(b"\r\n\r\n")
     head = head.lower()
+    if end and not body and not _BODY_HEADER.search(head):
+        return True
     if not end or head.count(_NAME) > 1 or head.count(_CHUNKED):
         return False
     length = _LENGTH.search(head)

@@ -102,8 +102,9 @@ class Connection(web.RequestHandler):
     """
 
     __slots__ = (
-        "_filter", "_framing", "_head", "_head_bytes", "_open_body", "_pending_checks", "_phase", "_requests_paused",
-        "_unsent", "allowance", "in_transfer", "local", "long_poll", "peer", "queued", "server", "stream",
+        "_filter", "_framing", "_head", "_head_bytes", "_is_body_paused", "_open_body", "_pending_checks", "_phase",
+        "_requests_paused", "_unsent", "allowance", "in_transfer", "local", "long_poll", "peer", "queued", "server",
+        "stream",
     )  # fmt: skip
 
     def __init__(self, server: Server) -> None:
@@ -132,6 +133,7 @@ class Connection(web.RequestHandler):
         self._framing: ChunkFraming | None = None
         self._filter: Final = ContentTypeFilter()
         self._requests_paused = False
+        self._is_body_paused = False
         self._unsent: RawResponse | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -195,7 +197,7 @@ class Connection(web.RequestHandler):
         if self._phase == "head" or self._phase == "parsed":
             self._head.append(data)
             self._head_bytes += len(data)
-            if data.startswith(_COMMON_METHODS) and b"\r\n\r\n" in data:  # certainly a request or a parse error
+            if data.startswith(_COMMON_METHODS) and data.find(b"\r\n\r\n") > 0:  # certainly a request or a parse error
                 self._phase = "parsed"
             else:
                 self._pending_checks += 1
@@ -237,6 +239,17 @@ class Connection(web.RequestHandler):
             body.set_exception(web.RequestPayloadError("invalid chunked encoding"))
         return body.exception() is None
 
+    def pause_reading(self) -> None:
+        """Stop reading a body whose buffer is full."""
+        self._is_body_paused = True
+        super().pause_reading()
+
+    def resume_reading(self, resume_parser: bool = True) -> None:
+        """Continue a paused body. aiohttp calls this twice for every body, and would run its parser again."""
+        if self._is_body_paused:
+            self._is_body_paused = not resume_parser
+            super().resume_reading(resume_parser)
+
     def pause_requests(self) -> None:
         """Stop reading from the socket until :meth:`resume_requests`."""
         if self.transport is not None and self.transport.is_reading():
@@ -275,7 +288,7 @@ class Connection(web.RequestHandler):
             if not 0 < len(resp.data) <= DEFERRED_BYTES_MAX:
                 return _KEEP_ALIVE, not resp.send(self.transport)
             self._unsent = resp
-            self.server.loop.call_soon(self._flush)
+            self.server.flush_soon(self._flush)
             return _KEEP_ALIVE, self.transport is None or self.transport.is_closing()
         self._phase = "response"
         response, disconnected = await super().finish_response(request, resp, start_time)
@@ -446,6 +459,7 @@ class Server(web.Server):
         self.certificate: Callable[[], CertificateStatus | None] = lambda: None
         self.on_shutdown: Final[list[Callable[[], Awaitable[None]]]] = []
         self.is_draining = False
+        self._flushes: list[Callable[[], None]] = []
         self._sweeper: asyncio.TimerHandle | None = None
 
     def __call__(self) -> Connection:
@@ -459,6 +473,20 @@ class Server(web.Server):
         request = request_class(message, body, connection, writer, task, self.loop)
         connection.start_request(request, body)
         return request
+
+    def flush_soon(self, flush: Callable[[], None]) -> None:
+        """Call ``flush`` in the next loop iteration at the latest. All connections share one callback."""
+        if not self._flushes:
+            self.loop.call_soon(self._flush_all)
+        self._flushes.append(flush)
+
+    def _flush_all(self) -> None:
+        flushes, self._flushes = self._flushes, []
+        for flush in flushes:
+            try:
+                flush()
+            except Exception:  # the other clients must still get their responses
+                log.exception("internal error in the HTTP server; please report it")
 
     # Connection limits
 

@@ -37,7 +37,7 @@ class Name(NamedTuple):
     @classmethod
     def of_instance(cls, namespace: str, service: str, id: str) -> Name:
         """Return the name of a native instance."""
-        return cls("instance", f"{namespace}/{service}/{id}")
+        return tuple.__new__(cls, ("instance", f"{namespace}/{service}/{id}"))  # skips a generated Python function
 
     def __str__(self) -> str:
         """Describe it for the log."""
@@ -225,9 +225,9 @@ def name_of(store: Store, spec: Instance) -> Name:
     """Return the name of a stored instance."""
     if spec.namespace == consul_names.NAMESPACE:
         stored = store.key(consul_names.key(consul_names.SERVICES, spec.service, spec.id))
-        if (service := consul_records.service_at(spec.service, spec.id, stored)) is not None:
+        if stored is not None and (service := consul_records.service_at(spec.service, spec.id, stored)) is not None:
             return Name("service", service.id)
-    return Name.of_instance(*location_of(spec))
+    return Name.of_instance(spec.namespace, spec.service, spec.id)
 
 
 def candidates(store: Store, agent: str) -> Iterator[Name]:

@@ -19,6 +19,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Container, Itera
 from functools import partial
 from typing import Final, Protocol
 
+import msgspec
 from msgspec.structs import replace
 
 from discovery import feature_levels, limits
@@ -29,6 +30,7 @@ from discovery.agent.dropped_changes import DroppedChanges
 from discovery.agent.entries import Correction, Entry, Location, Name, Outcome
 from discovery.agent.record import ABSENCE_S, HostRecord
 from discovery.agent.record_file import RecordFile
+from discovery.agent.slow_requests import SlowRequests
 from discovery.agent.view import HostView
 from discovery.checks.subjects import Declared, Key
 from discovery.command import Deregister
@@ -95,19 +97,20 @@ def _as_undelivered(declared: InstanceRecord | None, stored: InstanceRecord | No
     return replace(declared, spec=replace(declared.spec, meta=meta))
 
 
-class _Request:
+class _Request(msgspec.Struct):
     """A context manager that counts a client's request for an entry as running, and waits for corrections first.
 
     Every local registration uses it, and ``asynccontextmanager`` would cost three times as much.
     """
 
-    __slots__ = ("_counts", "_name", "_wait")
-
-    def __init__(self, counts: dict[Name, int], name: Name, wait: Callable[[Name], Awaitable[None]]) -> None:
-        self._counts, self._name, self._wait = counts, name, wait
+    _counts: dict[Name, int]
+    _name: Name
+    _wait: Callable[[Name], Awaitable[None]] | None
 
     async def __aenter__(self) -> None:
         self._counts[self._name] = self._counts.get(self._name, 0) + 1
+        if self._wait is None:
+            return
         try:
             await self._wait(self._name)
         except BaseException:
@@ -163,6 +166,7 @@ class Host:
         self.is_duplicate: Callable[[], bool] = lambda: False
         self.wake: Callable[[], None] = lambda: None
         self.outage: Final = asyncio.Event()
+        self.slow_requests: Final = SlowRequests()
         self.tokens: Final = ClientTokens(file.vouchers, lambda: state.store, own_token)
         self._requests: Final[dict[Name, int]] = {}
         self._corrections: Final[dict[Name, asyncio.Event]] = {}
@@ -229,8 +233,10 @@ class Host:
 
         When a paused process resumes, it may read the changes that waited in a socket before :meth:`watch` runs.
         """
-        if self.clock() - self._ticked_s > PAUSE_S:
-            self._notice_pause()
+        now = self.clock()
+        if now - self._ticked_s <= PAUSE_S:
+            return now
+        self._notice_pause()
         return self.clock()
 
     def _changed(self) -> None:
@@ -758,8 +764,9 @@ class Host:
         return self.is_cut_off or name in self._corrections or is_behind
 
     def requesting(self, name: Name) -> _Request:
-        """Return a context manager for a client's change to an entry. No correction of it is sent meanwhile."""
-        return _Request(self._requests, name, self._wait_for_corrections)
+        """Return a context manager that holds back corrections while a client changes an entry. Enter it at once."""
+        may_wait = bool(self._corrections) or not self.record.in_contact
+        return _Request(self._requests, name, self._wait_for_corrections if may_wait else None)
 
     async def _wait_for_corrections(self, name: Name) -> None:
         if self.may_regain_contact:  # the record must not miss the change
@@ -772,8 +779,7 @@ class Host:
 
         Call this before registering the entry again, so that the two reach the registry in the client's order.
         """
-        if self.record.is_withdrawn(name):
-            await self._wait_for_delivery(lambda: not self.record.is_withdrawn(name), during_cut=True)
+        await self._wait_for_delivery(lambda: not self.record.is_withdrawn(name), during_cut=True)
         if self.record.is_withdrawn(name):
             raise NotApplied(f"this agent has not delivered the earlier deregistration of {name} yet; retry")
 
@@ -792,7 +798,8 @@ class Host:
     def registered(self, name: Name, token: str, at_s: float) -> None:
         """Note a registration that the registry has acknowledged."""
         self._unanswered.discard(name)
-        self.record.registered(self._state.store, name, at_s, is_stale=self.is_stale)
+        may_be_in_doubt = not (self.record.in_contact and self.record.is_settled)
+        self.record.registered(self._state.store, name, at_s, is_stale=may_be_in_doubt and self.is_stale)
         declaration = self.declarations.items.get(name)
         if declaration is not None and declaration.is_status and declaration.sent_s <= at_s:
             self.declarations.end(name)  # no revision shows a registration that repeats the stored one

@@ -312,12 +312,9 @@ class HostRecord:
         if store.history != self._history or group.revision <= self._revision:
             return
         self._revision = group.revision
-        if any(change.name in self._own_keys for change in group.changes):
-            node = consul_records.node_named(self.agent, store.key(self._own_keys[0]))
-            if node is None or node.record != self.id or _joined(store, self.agent) != self._joined:
-                self._is_following = False  # the entries under this name may now be another host's
-            if not self._is_following or store.key(self._own_keys[1]) is None:
-                self.lose_contact(now)
+        for change in group.changes:
+            if change.name in self._own_keys:
+                self._review_agent(store, now)
         if not self._is_following:
             return
         reasons: dict[Name, str] = {}
@@ -327,12 +324,20 @@ class HostRecord:
         for name, reason in reasons.items():
             self._compare(store, name, now, reason)
 
+    def _review_agent(self, store: Store, now: float) -> None:
+        """Lose contact if the store no longer shows this agent alive."""
+        node = consul_records.node_named(self.agent, store.key(self._own_keys[0]))
+        if node is None or node.record != self.id or _joined(store, self.agent) != self._joined:
+            self._is_following = False  # the entries under this name may now be another host's
+        if not self._is_following or store.key(self._own_keys[1]) is None:
+            self.lose_contact(now)
+
     def _affected(self, store: Store, change: Change) -> Iterator[Name]:
         record, index = change.record, self._index
         if change.resource == "instance":
             if known := index.get((change.namespace, change.service, change.name)):
                 yield known
-            elif isinstance(record, InstanceRecord) and record.spec.agent == self.agent:
+            elif isinstance(record, InstanceRecord) and record.spec.agent == self.agent and self._takes_more():
                 yield entries.name_of(store, record.spec)
         elif change.name.startswith(consul_names.CHECKS):
             label, instance, id = entries.check_subject(change.name)
@@ -347,6 +352,11 @@ class HostRecord:
                 yield entries.name_of(store, stored.spec)
         if known := index.get(getattr(record, "lease", 0)):  # the lease may now be shared
             yield known
+
+    def _takes_more(self) -> bool:
+        """Return false if :meth:`_compare` would ignore any instance that the record lacks."""
+        is_still_full = self.is_full and len(self.items) >= limits.HOST_ENTRIES_MAX
+        return not is_still_full or bool(self._removed or self._doubts)
 
     def _compare(self, store: Store, name: Name, now: float, reason: str = "") -> None:
         """Update the record of one entry from the store, except where the host knows better.
@@ -413,7 +423,8 @@ class HostRecord:
         self.version += self.items.get(name) != item
         self._unindex(name)
         self.items[name] = item
-        self._index.update(dict.fromkeys(_index_keys(item.entry), name))
+        for key in _index_keys(item.entry):
+            self._index[key] = name
 
     def _unindex(self, name: Name) -> None:
         for key in _index_keys(self.items[name].entry) if name in self.items else ():
@@ -517,8 +528,14 @@ class HostRecord:
         Args:
             is_stale: the store may not show the registration yet.
         """
+        item = self.items.get(name)
+        if self.in_contact and name not in self._removed and name not in self._doubts:
+            is_left_out = item is None and len(self.items) >= limits.HOST_ENTRIES_MAX
+            is_plain = item is not None and name.kind == "instance" and item == Item(item.entry)
+            if is_left_out or is_plain:
+                return  # `applied` does all that it needs
         self._set_removal(name, None)
-        if (item := self.items.get(name)) is not None and item.is_inherited:
+        if item is not None and item.is_inherited:
             item.is_inherited = False
             self.version += 1
         if self._is_following and store.history == self._history and store.revision >= self._revision:
@@ -613,7 +630,8 @@ class HostRecord:
         self.expire(now)
         due = self.removals()
         node_checks = self._node_checks(store, now)
-        for name, item in list(self.items.items()):
+        candidates = [(name, item) for name, item in self.items.items() if item.results or name in self._doubts]
+        for name, item in candidates:
             if name in self._doubts or any(
                 result.source in ("pending", "replayed") for result in item.results.values()
             ):
@@ -844,7 +862,9 @@ def _require_new_results(item: Item, now: float) -> None:
 def _index_keys(entry: Entry) -> list[Location | str | int]:
     keys: list[Location | str | int] = [check.id for check in entry.checks]
     if entry.instance is not None:
-        keys += [entries.location_of(entry.instance.spec), *filter(None, [entry.instance.lease])]
+        keys.append(entries.location_of(entry.instance.spec))
+        if entry.instance.lease:
+            keys.append(entry.instance.lease)
     return keys
 
 
@@ -862,6 +882,8 @@ def _stored_results(entry: Entry, agent: str) -> dict[str, tuple[Result, int]]:
     if record is not None and entry.service is None and record.spec.checks is not None:
         status = "not_ready" if holds.own(record.spec).status == "not_ready" else "ready"
         return {NATIVE: (Result(health.as_check(status, record.spec.warning)), record.mod_revision)}
+    if not entry.checks:
+        return {}
     own = (check for check in entry.checks if consul_records.is_maintained_by(check, agent))
     return {check.id: (Result(check.status, check.output), check.modify) for check in own}
 

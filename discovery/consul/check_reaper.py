@@ -45,6 +45,8 @@ def _is_planned(group: Group, command: Command | None) -> bool:
     """
     if isinstance(command, Batch) and any(isinstance(change, Register) for change in command.instances):
         return True
+    if len(group.changes) == 1:
+        return False
     written = [change for change in group.changes if change.kind == "put"]
     has_record = any(
         c.resource == "key" and c.name.startswith((consul_names.SERVICES, consul_names.CHECKS)) for c in written

@@ -228,9 +228,12 @@ class FeedHub:
         A revision that does not affect DNS is visible as soon as the last revision that does.
         """
         target = revision if self._store is None else min(revision, self._dns_revision)
-        if self._min_acked_revision() >= target:
+        if self._waiters and self._waiters[0][0] <= target and not (earlier := self._waiters[0][2]).done():
+            loop = earlier.get_loop()  # an earlier write still waits, so this one must too
+        elif self._min_acked_revision() >= target:
             return True
-        loop = asyncio.get_running_loop()
+        else:
+            loop = asyncio.get_running_loop()
         waiter: asyncio.Future[bool] = loop.create_future()
         deadline = loop.time() + timeout_s
         heapq.heappush(self._waiters, (target, next(self._sequence), waiter, deadline))

@@ -36,6 +36,7 @@ logger: Final = logging.getLogger(__name__)
 PERMANENT: Final = 0  # the instance has no lease
 MISSING: Final = -1  # the instance or lease does not exist
 CONFLICT: Final = -2  # the instance is registered with another lease
+_NOT_RENEWED: Final = frozenset({PERMANENT, MISSING, CONFLICT})
 
 BATCH_S: Final = 0.01  # interval between forwarded batches, unless BATCH_THRESHOLD is reached
 ROUND_S: Final = 0.01  # the same for leadership rounds
@@ -74,8 +75,8 @@ class HeartbeatResult(msgspec.Struct, frozen=True):
 
 def summary(items: Sequence[Beat], results: Sequence[int]) -> HeartbeatResult:
     """Summarize the per-heartbeat results of a request."""
-    if results and min(results) > 0:  # the common case
-        return HeartbeatResult(len(results), [], [], list(results))
+    if _NOT_RENEWED.isdisjoint(results):  # the common case
+        return HeartbeatResult(len(results), [], [], [*results])
     missing = [item[:3] for item, result in zip(items, results, strict=True) if result == MISSING]
     conflict = [item[:3] for item, result in zip(items, results, strict=True) if result == CONFLICT]
     ttls = [result if result > 0 else None for result in results]
@@ -393,6 +394,11 @@ def _renew_fast(lessor: Lessor, now: float, items: Sequence[Beat], records: Reco
 
     Every instance must have a lease, and either no item or every item must name that lease.
     """
+    if len(items) == 1:
+        record = records[0]
+        if record is None or _HOLDER(items[0]) not in (0, record.lease):
+            return None
+        return lessor.renew_all((record.lease,), now)
     leases = [record.lease for record in records if record is not None]
     if len(leases) != len(items) or (any(map(_HOLDER, items)) and list(map(_HOLDER, items)) != leases):
         return None

@@ -244,12 +244,12 @@ class Lessor:
             clock = self._clocks[id] = _Clock(version, ttl_ms, now)
         else:
             clock.version, clock.ttl_ms, clock.renewed, clock.inherited = version, ttl_ms, now, False
+            self._cancel_checkpoint(id, clock)
         # The version changed, so an existing checkpoint is obsolete and one in flight will be skipped.
         self.checkpointed.discard(id)
         self.braked.discard(id)
         if id not in self.held:
             self._schedule(id, clock, now)
-        self._cancel_checkpoint(id, clock)
         if ttl_ms >= limits.LEASE_CHECKPOINT_TTL_MS_MIN:
             self._schedule_checkpoint(id, clock, now)
 

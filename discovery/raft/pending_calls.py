@@ -8,6 +8,7 @@ the write to the log.
 from __future__ import annotations
 
 import asyncio
+from functools import cached_property
 from typing import Any, Final
 
 from discovery.errors import OutcomeUnknown, RegistryError
@@ -25,9 +26,13 @@ class PendingCalls:
         self._next_check = float("inf")
         self._closed = False
 
+    @cached_property
+    def _loop(self) -> asyncio.AbstractEventLoop:
+        return asyncio.get_running_loop()  # that makes a system call
+
     def create(self, timeout_s: float, error: type[RegistryError], message: str) -> asyncio.Future[Any]:
         """Return a future for the engine that fails with ``error(message)`` on timeout. Pass it to :meth:`wait`."""
-        loop = asyncio.get_running_loop()
+        loop = self._loop
         future: asyncio.Future[Any] = loop.create_future()
         if self._closed:
             future.set_exception(_stopped_error())
@@ -58,10 +63,10 @@ class PendingCalls:
         if self._timer is not None:
             self._timer.cancel()
         self._next_check = when
-        self._timer = asyncio.get_running_loop().call_at(when, self._expire)
+        self._timer = self._loop.call_at(when, self._expire)
 
     def _expire(self) -> None:
-        now, self._next_check = asyncio.get_running_loop().time(), float("inf")
+        now, self._next_check = self._loop.time(), float("inf")
         for future, (deadline, error, message) in self._pending.items():
             if deadline <= now and not future.done():
                 future.set_exception(error(message))
