@@ -7,7 +7,7 @@ import functools
 import os
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from datetime import UTC, datetime
 from http import HTTPStatus
 from pathlib import Path
@@ -359,6 +359,18 @@ after = click.option("--after", metavar="LAST", help="Continue a previous listin
 def read(client: Client, path: str, **query: object) -> Any:
     """Send a GET request, and return the body of the response. If that is an error, print it and exit with 1."""
     return output.require_success(client.get(http.with_query(path, query))).json()
+
+
+def get_narrowed(client: Client, path: str, narrowing: Mapping[str, object], **query: object) -> Response:
+    """Get a page of a list, filtered by the parameters in ``narrowing`` if the server accepts them.
+
+    A server before 0.10.0 rejects them, and any page can come from one. The caller must therefore filter too.
+    """
+    response = client.get(http.with_query(path, {**query, **narrowing}))
+    is_narrowed = any(value is not None for value in narrowing.values())
+    if is_narrowed and response.status == HTTPStatus.BAD_REQUEST:
+        return client.get(http.with_query(path, query))
+    return response
 
 
 def read_optional(client: Client, path: str, **query: object) -> Any:

@@ -34,15 +34,8 @@ def _has_doubt(instance: Mapping[str, Any]) -> bool:
 
 
 def read_page(client: http.Client, path: str, narrowing: Mapping[str, object], **query: object) -> Any:
-    """Return a page of instances, filtered by the parameters in ``narrowing`` if the server accepts them.
-
-    A server before 0.10.0 rejects them, and any page can come from one. The caller must therefore filter too.
-    """
-    response = client.get(http.with_query(path, {**query, **narrowing}))
-    is_narrowed = any(value is not None for value in narrowing.values())
-    if is_narrowed and response.status == HTTPStatus.BAD_REQUEST:
-        return options.read(client, path, **query)
-    return output.require_success(response).json()
+    """Return a page of instances, which the caller must still filter; see :func:`options.get_narrowed`."""
+    return output.require_success(options.get_narrowed(client, path, narrowing, **query)).json()
 
 
 def on_host(client: http.Client, host: str) -> Filter:

@@ -7,7 +7,8 @@ floor. A re-created entry may still have a tombstone, so existing entries take p
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from bisect import bisect_left
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -19,6 +20,7 @@ from discovery.reserved_keys import consul_names
 from discovery.store.tables.instance_index import InstanceIndex, Names, terms_of
 from discovery.traffic.marks import host_of
 
+_UNSORTED_MAX: Final = 64  # with more changes between two reads, all names are sorted again
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
@@ -65,7 +67,8 @@ class ServiceState(msgspec.Struct, gc=False):
         record: its settings, or ``None``.
         ready: number of instances with status ``ready``.
         changed: revision of the last change to the settings or to any instance.
-        order: cached sorted instance IDs, reset when an ID is added or removed.
+        order: the sorted instance IDs as of the last read, if they are cached.
+        unsorted: the IDs that were added or removed since.
     """
 
     namespace: str
@@ -75,18 +78,20 @@ class ServiceState(msgspec.Struct, gc=False):
     ready: int = 0
     changed: int = 0
     order: list[str] | None = None
+    unsorted: tuple[str, ...] = ()
 
 
 class NamespaceState(msgspec.Struct, gc=False):
     """A namespace that has services.
 
-    ``order`` caches their sorted names, and ``populated`` counts those with instances.
+    ``order`` and ``unsorted`` cache their names, as for a service's IDs. ``populated`` counts those with instances.
     """
 
     name: str
     services: dict[str, ServiceState]
     changed: int = 0
     order: list[str] | None = None
+    unsorted: tuple[str, ...] = ()
     populated: int = 0
 
 
@@ -166,7 +171,8 @@ class Catalog:
             self.instances += 1
             if not state.instances:
                 self.namespaces[spec.namespace].populated += 1
-            state.order = None
+            if state.order is not None:
+                _note_name(state, spec.id)
         elif old.spec.status == "ready":
             state.ready -= 1
         if spec.status == "ready":
@@ -191,7 +197,8 @@ class Catalog:
         self.unindex_instance(spec)
         if spec.mirror is not None:
             self._unindex_mirrored(spec)
-        state.order = None
+        if state.order is not None:
+            _note_name(state, spec.id)
         self.instances -= 1
         if not state.instances:
             self.namespaces[spec.namespace].populated -= 1
@@ -304,7 +311,8 @@ class Catalog:
         state = parent.services.get(service)
         if state is None:
             state = parent.services[service] = ServiceState(parent.name, service, None, {})
-            parent.order = None
+            if parent.order is not None:
+                _note_name(parent, service)
             self.services += 1
         self.changed = parent.changed = state.changed = revision
         return state
@@ -328,7 +336,8 @@ class Catalog:
     def _remove_empty_service(self, state: ServiceState, revision: int) -> None:
         parent = self.namespaces[state.namespace]
         del parent.services[state.name]
-        parent.order = None
+        if parent.order is not None:
+            _note_name(parent, state.name)
         self.services -= 1
         self.tombstones[(state.namespace, state.name)] = revision
         if not parent.services:
@@ -340,18 +349,14 @@ class Catalog:
         state = self.namespaces.get(namespace)
         if state is None:
             return []
-        if state.order is None:
-            state.order = sorted(state.services)
-        return state.order
+        return _sorted_names(state, state.services)
 
     def instance_ids(self, namespace: str, service: str) -> list[str]:
         """Return the service's sorted instance IDs. The caller must not modify the list."""
         state = self.find(namespace, service)
         if state is None:
             return []
-        if state.order is None:
-            state.order = sorted(state.instances)
-        return state.order
+        return _sorted_names(state, state.instances)
 
     def index(self, floor: int, *names: str) -> int:
         """Return the index of a namespace, service or instance, identified by one, two or three names."""
@@ -388,6 +393,31 @@ class Catalog:
             if change.kind == "delete" and change.resource != "key":
                 for key in _tombstone_keys(change):
                     self.tombstones[key] = revision
+
+
+def _note_name(state: ServiceState | NamespaceState, name: str) -> None:
+    """Record that a name was added or removed since ``order`` was cached."""
+    state.unsorted += (name,)
+    if len(state.unsorted) > _UNSORTED_MAX:
+        state.order = None
+        state.unsorted = ()
+
+
+def _sorted_names(state: ServiceState | NamespaceState, names: Collection[str]) -> list[str]:
+    """Bring ``order`` up to date with ``names``, and return it."""
+    if state.order is None:
+        state.order = sorted(names)
+    elif state.unsorted:
+        order = state.order.copy()  # a paused reader may still use the old list
+        for name in state.unsorted:
+            position = bisect_left(order, name)
+            if order[position : position + 1] == [name]:
+                del order[position]
+            if name in names:
+                order.insert(position, name)
+        state.order = order
+        state.unsorted = ()
+    return state.order
 
 
 def _remove(by_agent: dict[str, set[tuple[str, str, str]]], agent: str, names: tuple[str, str, str]) -> None:

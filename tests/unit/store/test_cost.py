@@ -6,6 +6,7 @@ CPU times are printed (``pytest -s``) and loosely bounded. They catch a wrong or
 from __future__ import annotations
 
 import gc
+import random
 import time
 import tracemalloc
 
@@ -13,9 +14,10 @@ import pytest
 
 from discovery import limits
 from discovery.command import Deregister, Evict, Get, Grant, Meta, Put, Revoke, Txn, encode
-from discovery.model import Instance, Port
+from discovery.model import Instance, InstanceRecord, Port
 from discovery.store import Store
 from discovery.store.tables.arrivals import Arrivals
+from discovery.store.tables.catalog import Catalog
 from discovery.store.tables.interning import Interner
 
 INSTANCES = 20_000
@@ -63,7 +65,7 @@ class Timed:
 
 
 @pytest.mark.long
-def test_instance_takes_at_most_648_bytes(commands):
+def test_instance_takes_at_most_669_bytes(commands):
     """This covers record, lease and indexes. The bounded logs are measured separately, since they do not scale."""
     gc.collect()
     tracemalloc.start()
@@ -81,7 +83,7 @@ def test_instance_takes_at_most_648_bytes(commands):
     finally:
         tracemalloc.stop()
     print(f"bytes per instance: {bare / INSTANCES:.0f}, with the full logs {total / INSTANCES:.0f}")
-    assert bare / INSTANCES <= 648
+    assert bare / INSTANCES <= 669
     assert (total - bare) <= 8 * 1024 * 1024
 
 
@@ -160,3 +162,46 @@ def test_large_metadata_is_not_retained_by_interner():
         assert tracemalloc.get_traced_memory()[0] < 1_000_000
     finally:
         tracemalloc.stop()
+
+
+class CountedName(str):
+    comparisons = 0
+
+    def __lt__(self, other):
+        CountedName.comparisons += 1
+        return str.__lt__(self, other)
+
+
+def record_of(service, id):
+    spec = Instance("default", service, id, ("10.0.0.1",))
+    return InstanceRecord(spec=spec, lease=0, create_revision=1, mod_revision=1, version=1)
+
+
+def test_one_new_name_does_not_sort_the_others_again(monkeypatch):
+    monkeypatch.setattr("discovery.store.tables.catalog.instance_size", lambda spec: 0)  # it rejects a CountedName
+    catalog = Catalog()
+    for numbers in (range(1_000), [1_000]):
+        for name in map(CountedName, numbers):
+            catalog.put_instance(record_of("web", name))
+            catalog.put_instance(record_of(name, "a"))
+        CountedName.comparisons = 0
+        catalog.service_names("default")
+        catalog.instance_ids("default", "web")
+    assert CountedName.comparisons < 50
+
+
+def test_sorted_names_follow_changes_and_earlier_lists_stay_intact():
+    catalog, draw = Catalog(), random.Random(0).choice
+    for _ in range(100):
+        earlier = catalog.instance_ids("default", "web")
+        expected = earlier.copy()
+        for _ in range(draw([1, 5, 200])):
+            names = draw([("web", draw("abcdefgh")), (draw("abcdefgh"), "a")])
+            if record := catalog.instance("default", *names):
+                catalog.remove_instance(record, 1)
+            else:
+                catalog.put_instance(record_of(*names))
+        services = {state.name: state.instances for state in catalog.all_services()}
+        assert catalog.service_names("default") == sorted(services)
+        assert catalog.instance_ids("default", "web") == sorted(services.get("web", ()))
+        assert earlier == expected
