@@ -93,6 +93,7 @@ def list_filters(call: Call) -> Filters:
     host = text.strip().lower()
     if not host:
         codec.reject("host", "must be the name or address of a host", text)
+    call.with_etag = False  # the agent's address can change while the list's index does not
     agent = agent_membership.find(call.store, host) if can_read_agents(call) else None
     return msgspec.structs.replace(filters, host=host, host_address=agent.address if agent else "")
 

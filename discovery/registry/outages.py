@@ -80,7 +80,8 @@ class Survey:
         ids: Iterable[str] = service.instances
         if len(self._impaired) < len(service.instances):
             ids = [names[2] for names in self._impaired if names[:2] == (service.namespace, service.name)]
-        statuses = [service.instances[id].spec.status for id in ids]
+        records = map(service.instances.get, ids)  # after a restore, the view is that of the former state
+        statuses = [record.spec.status for record in records if record is not None]
         return Counter([status for status in statuses if status != "ready"])
 
     @property

@@ -149,10 +149,10 @@ def affected_by(tables: Tables, keys: Iterable[str]) -> list[InstanceRecord]:
                 found[namespace, service, id] = record
     if hosts:
         addresses = hosts | {tables.keys.holds.hosts.get(host, NO_INTENT).address for host in hosts}
-        for state in tables.catalog.all_services():
-            for each in state.instances.values():
-                if _may_be_covered(each.spec, hosts, addresses):
-                    found[names_of(each.spec)] = each
+        for names in tables.catalog.names_at(*addresses) | tables.catalog.impaired:  # a held instance is impaired
+            each = tables.catalog.instance(*names)
+            if each is not None and _may_be_covered(each.spec, hosts, addresses):
+                found[names] = each
     return [found[names] for names in sorted(found)]
 
 

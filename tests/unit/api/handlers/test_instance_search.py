@@ -50,6 +50,11 @@ async def test_host_selects_by_name_and_by_address(registry, client, path):
     assert await ids(client, f"{path}?host=h3") == []
 
 
+async def test_list_of_a_host_has_no_etag_because_it_depends_on_the_agent(client):
+    assert "etag" in (await client.request("GET", ALL)).headers
+    assert "etag" not in (await client.request("GET", f"{ALL}?host=h1")).headers
+
+
 async def test_limited_token_learns_neither_other_services_nor_the_address_of_an_agent(registry, client):
     await add_agent(client)
     await add(registry, "named", namespace="shop", host="h1")

@@ -13,7 +13,7 @@ import pytest
 from discovery import feature_levels, limits
 from discovery.access import acl
 from discovery.api import auth
-from discovery.api.handlers import instances
+from discovery.api.handlers import instance_search
 from discovery.api.request import pagination
 from discovery.command import DropToken, Put, PutToken
 from discovery.dns.lookup.resolver import Resolver
@@ -103,7 +103,7 @@ async def test_scan_with_a_narrow_token_yields_to_the_event_loop(closed: Any, mo
         assert (await closed.request("PUT", path, body, bearer(OPERATOR))).status == 201
     reader = bearer(await create_token(closed, "reader", "read:a/s50", "read:b"))
     monkeypatch.setattr(pagination, "SCAN_STEP", 10)
-    monkeypatch.setattr(instances, "SCAN_STEP", 10)
+    monkeypatch.setattr(instance_search, "SCAN_STEP", 10)
     checkpoints = []
 
     async def checkpoint() -> None:
