@@ -14,6 +14,11 @@ State = Literal["passing", "warning", "critical", "drained", "failed"]
 
 _STATUS: Final = "status:"
 _VALUE_CHARS: Final = 200  # searchable characters of a metadata value
+_FAILURE_WORDS: Final = {  # as api/ui/events.js shows them
+    "expired": "expired no heartbeat",
+    "container_died": "died",
+    "check_failed": "failed its check",
+}
 
 
 def state_of(row: Row) -> State:
@@ -29,7 +34,7 @@ def state_of(row: Row) -> State:
 def text_of(row: Row) -> str:
     """Return the searchable text of a row in lower case, without the names of its service."""
     if isinstance(row, Event):
-        return f"{row.id} {row.detail}".lower()
+        return f"{row.id} {state_of(row)} {_FAILURE_WORDS.get(row.kind, '')} {row.detail}".lower()
     spec = row.spec
     parts = [spec.id, spec.status, spec.hostname or "", spec.node, spec.host, spec.locality]
     parts += spec.addresses

@@ -14,7 +14,7 @@ from discovery.api.request.listing import Listing
 from discovery.api.request.listing_cache import ListingCache, SharedListing, keep
 from discovery.api.request.search import Search
 from discovery.command import PutToken
-from discovery.model import Change
+from discovery.model import Change, Event
 from discovery.security import tokens
 from harness.api.server import serving
 
@@ -99,6 +99,22 @@ async def test_search_finds_each_field(client):
     assert ids(await read(client, search="oom status:failed")) == ["gone"]
     assert ids(await read(client, search="oom", **{"from": "2100-01-01T00:00:00Z"})) == []
     assert ids(await read(client, search="cart other")) == []
+
+
+@pytest.mark.parametrize(
+    ("text", "kinds"),
+    [
+        ("expired", ["expired"]),
+        ("no heartbeat", ["expired"]),
+        ("died", ["container_died"]),
+        ("failed its check", ["check_failed"]),
+        ("failed", ["expired", "container_died", "check_failed"]),
+    ],
+)
+def test_search_finds_failures_by_the_words_that_the_ui_shows(text, kinds):
+    events = [Event(kind, "n", "web", "a", 1, 0, "") for kind in ("expired", "container_died", "check_failed")]
+
+    assert [event.kind for event in events if Search.parse(text).matches(event)] == kinds
 
 
 async def test_search_finds_consul_names(client):
