@@ -291,7 +291,10 @@ def _why_set_not_ready(instance: Json) -> str:
 
 def _describe(check: Json) -> str:
     name, output = str(check["name"]), str(check["output"]).strip()
-    return output if output.startswith(name) else f"{name}: {output or 'no result yet'}"
+    if not output:
+        can_report_without_output = check["type"] in ("ttl", "script", "external")
+        return f"{name}: no output" if can_report_without_output else f"{name}: no result yet"
+    return output if output.startswith(name) else f"{name}: {output}"
 
 
 def removals(facts: Facts) -> list[Json]:

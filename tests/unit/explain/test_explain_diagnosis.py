@@ -122,6 +122,16 @@ def test_verdict_names_why_the_only_instance_is_out_of_dns(member, checks, code,
     assert phrase in explanation.verdict
 
 
+@pytest.mark.parametrize(
+    ("type", "text"),
+    [("ttl", "no output"), ("script", "no output"), ("external", "no output"), ("http", "no result yet")],
+)
+def test_empty_output_means_no_result_only_for_a_probe(type, text):
+    _, reason = why(instance(status="not_ready"), {"checks": [check(type, output="")]}, [])
+
+    assert reason == f"fails a check: c: {text}"
+
+
 def test_failure_of_a_check_at_another_agent_outlasts_a_drain():
     events = [
         {"id": "a", "kind": "check_failed", "detail": "status 503"},
