@@ -226,7 +226,9 @@ class Responder:
             try:
                 if (next_reply := get(key)) is not None:
                     reply = bodies[slot].raw = next_reply()
-                elif not body or body[-1] > codes.IN:  # it ends with neither the class IN nor an empty OPT record
+                    lengths[slot] = len(reply) + 2
+                    continue
+                if not body or body[-1] > codes.IN:  # it ends with neither the class IN nor an empty OPT record
                     reply = None
                 # Outside its name, a key can have a lower-case letter only in its EDNS size. The rest matched exactly.
                 elif (
