@@ -218,6 +218,7 @@ class Responder:
         get, lengths = self._cache.ready.get, slots.lengths
         misses = lowercase_hits = dropped = 0
         tag = b""
+        reply: bytes | None
         for slot in range(count):
             key = body = datagrams[slot][2 : sizes[slot]]
             if tags:
