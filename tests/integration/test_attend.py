@@ -169,6 +169,25 @@ def test_containers_that_stopped_while_agent_was_down_are_deregistered(
     assert container.poll() is None
 
 
+def test_attendant_stopped_during_registration_leaves_the_lease_to_its_successor(
+    server, records, start_agent, container
+):
+    server.respond_with(CREATED, RENEWED)
+    first = start_agent()
+    with server.gate:
+        notify.report_started(records, "oci-a", record(server, container))
+        eventually(lambda: server.requests, TIMEOUT_S)
+        first.terminate()
+        eventually(lambda: not records.has_attendant(), TIMEOUT_S)
+    assert first.wait(TIMEOUT_S) == 0
+    assert records.read_leases("oci-a") == {PATH: "00aa"}
+
+    records.mark_gone("oci-a")
+    start_agent()
+    eventually(lambda: request_lines(server, "DELETE"), TIMEOUT_S)
+    assert "lease=00aa" in request_lines(server, "DELETE")[0]
+
+
 def test_lost_registration_is_recreated_and_new_lease_stored(
     server: http_server.Server, records: RecordDirectory, start_agent: Callable[[], Container], container: Container
 ) -> None:

@@ -86,6 +86,7 @@ def test_restarted_attendant_renews_the_same_lease(hook_host: HookHost, runc: Ru
     first, _ = start(hook_host, runc, "first", ttl="15s")
     eventually(lambda: hook_host.addresses("first"), TIMEOUT_S)
     before = lease(hook_host, "first", first.id)
+    hook_host.wait_for_saved_lease(first.id)
     hook_host.kill_agent()
     second, _ = start(hook_host, runc, "second")  # its hook starts a new attendant
     eventually(lambda: hook_host.addresses("second"), TIMEOUT_S)
@@ -118,6 +119,7 @@ def remaining(hook_host: HookHost, service: str, id: str) -> float:
 def test_poststop_deregisters_container_that_exited_while_agent_was_down(hook_host: HookHost, runc: Runtime) -> None:
     web, _ = start(hook_host, runc, "unseen")
     eventually(lambda: hook_host.addresses("unseen"), TIMEOUT_S)
+    hook_host.wait_for_saved_lease(web.id)
     hook_host.kill_agent()
     web.kill()
     assert hook_host.addresses("unseen") != []

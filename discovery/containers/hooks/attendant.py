@@ -34,6 +34,7 @@ from discovery.traffic.removals import CLEAN_EXIT_CODES
 
 PROCESS_SCAN_INTERVAL_S: Final = 1.0  # between searches for processes in network namespaces that have none yet
 RECORD_SCAN_INTERVAL_S: Final = 5.0  # between scans of all records, in case a notification was lost
+STOP_TIMEOUT_S: Final = 5.0  # for the requests that are under way at SIGTERM
 LOCK_TIMEOUT_S: Final = 1.0  # a previous attendant may still be exiting
 
 
@@ -43,14 +44,17 @@ class Scheduler(threading.Thread):
     Args:
         name: names the action in the log.
         action: returns the seconds until it is due again, or ``None`` if it is not to be repeated.
+        clients: the pool from which the action takes its connections.
     """
 
-    def __init__(self, name: str, action: Callable[[TrackedContainer], float | None]) -> None:
+    def __init__(self, name: str, action: Callable[[TrackedContainer], float | None], clients: ClientPool) -> None:
         super().__init__(name=name, daemon=True)
         self._action = action
+        self._clients = clients
         self._due: list[tuple[float, int, TrackedContainer]] = []
         self._sequence = itertools.count()
         self._condition = threading.Condition()
+        self._is_stopping = False
         self.start()
 
     def add(self, container: TrackedContainer, due_at: float = 0.0) -> None:
@@ -59,16 +63,26 @@ class Scheduler(threading.Thread):
             heapq.heappush(self._due, (due_at, next(self._sequence), container))
             self._condition.notify()
 
-    def _wait_next_due(self) -> TrackedContainer:
+    def stop(self) -> None:
+        """End the thread after the action that is running."""
         with self._condition:
-            while not self._due or (remaining_s := self._due[0][0] - time.monotonic()) > 0:
-                self._condition.wait(remaining_s if self._due else None)
-            return heapq.heappop(self._due)[2]
+            self._is_stopping = True
+            self._condition.notify()
+
+    def _wait_next_due(self) -> TrackedContainer | None:
+        with self._condition:
+            while not self._is_stopping:
+                if not self._due:
+                    self._condition.wait()
+                elif (remaining_s := self._due[0][0] - time.monotonic()) > 0:
+                    self._condition.wait(remaining_s)
+                else:
+                    return heapq.heappop(self._due)[2]
+        return None
 
     def run(self) -> None:
-        """Run due actions forever."""
-        while True:
-            container = self._wait_next_due()
+        """Run due actions until :meth:`stop` is called."""
+        while container := self._wait_next_due():
             try:
                 delay_s = self._action(container)
             except Exception as error:  # a failure of one container must not stop the work for the others
@@ -76,14 +90,15 @@ class Scheduler(threading.Thread):
                 delay_s = ERROR_RETRY_S
             if delay_s is not None:
                 self.add(container, time.monotonic() + delay_s)
+        self._clients.close()
 
 
 class Workers:
     """The pair of threads that serves all containers with the same server list."""
 
-    def __init__(self) -> None:
-        self.heartbeats = Scheduler("registration or heartbeat", TrackedContainer.step)
-        self.deregistrations = Scheduler("deregistration", TrackedContainer.deregister)
+    def __init__(self, clients: ClientPool) -> None:
+        self.heartbeats = Scheduler("registration or heartbeat", TrackedContainer.step, clients)
+        self.deregistrations = Scheduler("deregistration", TrackedContainer.deregister, clients)
 
 
 class Attendant:
@@ -115,8 +130,18 @@ class Attendant:
             timeout = PROCESS_SCAN_INTERVAL_S if self._unwatched() else RECORD_SCAN_INTERVAL_S
             for key, _ in self._selector.select(timeout):
                 if key.data is None:
+                    self._stop()
                     return
                 key.data()
+
+    def _stop(self) -> None:
+        """Wait for the registrations under way. The next attendant can neither renew nor end an unsaved lease."""
+        self._notifications.close()  # from now on, a hook starts the next attendant
+        for workers in self._workers.values():
+            workers.heartbeats.stop()
+        deadline = time.monotonic() + STOP_TIMEOUT_S
+        for workers in self._workers.values():
+            workers.heartbeats.join(deadline - time.monotonic())
 
     def _on_notification(self) -> None:
         with suppress(BlockingIOError):
@@ -181,7 +206,7 @@ class Attendant:
         if servers not in self._workers and len(self._workers) >= limits.CONTAINERS_CREWS_MAX:
             servers = ()
         if servers not in self._workers:
-            self._workers[servers] = Workers()
+            self._workers[servers] = Workers(self._clients)
         return self._workers[servers]
 
     # Process tracking
@@ -259,9 +284,11 @@ def run_attendant(records: RecordDirectory, log: LogFunction) -> int:
     Return 0 if another attendant already holds the directory's lock.
     """
     process.raise_file_limit()  # one pidfd per container
-    deadline = time.monotonic() + LOCK_TIMEOUT_S
+    started = time.monotonic()
     while (lock := records.lock()) is None:
-        if time.monotonic() >= deadline:
+        is_holder_stopping = not records.has_attendant()
+        timeout_s = LOCK_TIMEOUT_S + STOP_TIMEOUT_S if is_holder_stopping else LOCK_TIMEOUT_S
+        if time.monotonic() >= started + timeout_s:
             log(f"another attendant is already running on {records.path}")
             return 0
         time.sleep(0.02)

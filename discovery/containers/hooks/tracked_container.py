@@ -66,6 +66,11 @@ class ClientPool:
             clients[settings] = Client(shared, token, token_file=settings.token_file, tls_context=tls_context)
         return clients[settings]
 
+    def close(self) -> None:
+        """Close the calling thread's clients."""
+        for client in self._local.__dict__.pop("clients", {}).values():
+            client.close()
+
 
 class TrackedContainer:
     """A container with one or more services. :meth:`step` and :meth:`deregister` may run in different threads.

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from discovery.containers.hooks.records import RecordDirectory
+from discovery.containers.hooks.records import RecordDirectory, record_key
 from harness.cluster.hosts import hosts, in_namespace
 from harness.cluster.nodes import Node
 from harness.cluster.processes import alive
@@ -57,6 +57,10 @@ class HookHost:
         if pid := self.agent_pid():
             os.kill(pid, signal.SIGKILL)
             eventually(lambda: not alive(pid), TIMEOUT_S, "the attendant to exit")
+
+    def wait_for_saved_lease(self, container_id: str) -> None:
+        """Wait until the attendant has saved the lease of an OCI container. DNS has the address slightly earlier."""
+        eventually(lambda: self.records.read_leases(record_key("oci", container_id)), TIMEOUT_S, "the saved lease")
 
     def addresses(self, service: str) -> list[str]:
         """Return the service's A and AAAA records."""

@@ -33,19 +33,21 @@ class Server:
     """The state of the stub server.
 
     ``responses`` are sent in order and the last one is repeated. Each is ``(status, body)`` or ``(status, body,
-    headers)``.
+    headers)``. While a test holds ``gate``, requests are recorded but get no response.
     """
 
     responses: deque[tuple[Any, ...]] = field(default_factory=lambda: deque([(200, {})]))
     requests: list[RecordedRequest] = field(default_factory=list)
     url: str = ""
+    gate: threading.Lock = field(default_factory=threading.Lock)
 
     def respond_with(self, *responses: tuple[Any, ...]) -> None:
         """Replace the scripted responses."""
         self.responses = deque(responses)
 
     def next_response(self) -> tuple[Any, ...]:
-        return self.responses.popleft() if len(self.responses) > 1 else self.responses[0]
+        with self.gate:
+            return self.responses.popleft() if len(self.responses) > 1 else self.responses[0]
 
 
 class _Handler(BaseHTTPRequestHandler):

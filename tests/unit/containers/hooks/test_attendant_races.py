@@ -23,7 +23,7 @@ def records():
 @pytest.mark.parametrize("removed", [False, True])
 def test_container_removed_during_scan_is_not_registered_again(records, monkeypatch, removed):
     workers, read = Mock(), records.read
-    monkeypatch.setattr(attendant, "Workers", lambda: workers)
+    monkeypatch.setattr(attendant, "Workers", lambda _: workers)
     records.write("c", Record("c", {"discovery.service": "web"}, [], netns=NETNS, space=liveness.netns_id(NETNS)))
 
     def read_then_remove(key):
