@@ -403,9 +403,13 @@ def _full_name(record: InstanceRecord) -> str:
 
 
 async def _page_response(
-    call: Call, records: list[InstanceRecord], next_after: str | None, index: int, revision: int,
+    call: Call,
+    records: list[InstanceRecord],
+    next_after: str | None,
+    index: int,
+    revision: int,
     settings: views.SettingsView | None = None,
-) -> web.StreamResponse:  # fmt: skip
+) -> web.StreamResponse:
     items = await instance_views(call, records)
     if call.flag("consul"):
         async for item, record in in_slices(zip(items, records, strict=True)):

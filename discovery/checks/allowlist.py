@@ -81,9 +81,12 @@ class Allowlist:
     """
 
     def __init__(
-        self, networks: Iterable[str] = CHECKS_ALLOW, *, loopback: bool = False,
+        self,
+        networks: Iterable[str] = CHECKS_ALLOW,
+        *,
+        loopback: bool = False,
         is_in_shared_range: Callable[[], bool] = bool,
-    ) -> None:  # fmt: skip
+    ) -> None:
         networks = tuple(networks)
         self._networks: Final = tuple(map(ipaddress.ip_network, networks))
         self._is_default: Final = networks == CHECKS_ALLOW

@@ -89,10 +89,18 @@ def execute(args: tuple[str, ...], timeout_s: float, canceled: threading.Event) 
     """Run a command in a process group of its own, and kill what remains of it. It blocks. Raises Shortage."""
     environment = {name: os.environ[name] for name in _VARIABLES if name in os.environ}
     try:
-        with subprocess.Popen(  # noqa: S603
-            args, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, cwd="/",
-            env=environment, start_new_session=True,
-        ) as child, _killed_afterward(child.pid):  # fmt: skip
+        with (
+            subprocess.Popen(  # noqa: S603
+                args,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                cwd="/",
+                env=environment,
+                start_new_session=True,
+            ) as child,
+            _killed_afterward(child.pid),
+        ):
             assert child.stdout is not None
             output, has_exited = _collect(child.pid, child.stdout.fileno(), time.monotonic() + timeout_s, canceled)
     except OSError as error:

@@ -69,35 +69,55 @@ class AsyncClient(base.BaseClient):
         return AsyncRegistrationGroup(self, self._group_state(instances, ttl))
 
     async def instances(
-        self, service: str, *, namespace: str | None = None, status: Status | None = "ready",
-        tags: str | Iterable[str] = (), meta: Mapping[str, str] | None = None, strong: bool = False,
-    ) -> list[Instance]:  # fmt: skip
+        self,
+        service: str,
+        *,
+        namespace: str | None = None,
+        status: Status | None = "ready",
+        tags: str | Iterable[str] = (),
+        meta: Mapping[str, str] | None = None,
+        strong: bool = False,
+    ) -> list[Instance]:
         """Return this site's instances that have the status (any if ``None``), the tags and the metadata."""
         operation = self._operations.service(namespace or self.namespace, base.valid_name("service", service), strong)
         return base.matching((await self._requests.run(operation)).instances, status, tags, meta)
 
     async def pick(
-        self, service: str, *, namespace: str | None = None, tags: str | Iterable[str] = (),
-        meta: Mapping[str, str] | None = None, exclude: Instance | Iterable[Instance] = (),
-    ) -> Instance:  # fmt: skip
+        self,
+        service: str,
+        *,
+        namespace: str | None = None,
+        tags: str | Iterable[str] = (),
+        meta: Mapping[str, str] | None = None,
+        exclude: Instance | Iterable[Instance] = (),
+    ) -> Instance:
         """Choose a ready instance by the service's policy, priority and weight. Raises :class:`NoInstances`."""
         name, tags, keys = base.valid_name("service", service), tag_set(tags), excluded(exclude)
         operation = self._operations.service_with_failover(namespace or self.namespace, name, tags, meta, exclude=keys)
         return base.pick(await self._requests.run(operation), tags, meta, keys)
 
     async def select(
-        self, service: str, *, namespace: str | None = None, tags: str | Iterable[str] = (),
-        meta: Mapping[str, str] | None = None, strong: bool = False,
-    ) -> Selection:  # fmt: skip
+        self,
+        service: str,
+        *,
+        namespace: str | None = None,
+        tags: str | Iterable[str] = (),
+        meta: Mapping[str, str] | None = None,
+        strong: bool = False,
+    ) -> Selection:
         """Return the groups that :meth:`pick` chooses from, and the effect of each rule of the policy."""
         name, tags = base.valid_name("service", service), tag_set(tags)
         operation = self._operations.service_with_failover(namespace or self.namespace, name, tags, meta, strong)
         return (await self._requests.run(operation)).select(tags, meta)
 
     def watch(
-        self, service: str, *, namespace: str | None = None, wait: bool = True,
+        self,
+        service: str,
+        *,
+        namespace: str | None = None,
+        wait: bool = True,
         on_change: Callable[[list[Instance]], object] | None = None,
-    ) -> AsyncInstanceCache:  # fmt: skip
+    ) -> AsyncInstanceCache:
         """Return a cache of the instances of a service, which starts with ``async with`` or ``await``.
 
         Args:
@@ -129,9 +149,13 @@ class AsyncClient(base.BaseClient):
         return for_httpx.mounts(self._router(services, zone), options, is_async=True)
 
     def lock(
-        self, name: str, *, ttl: Duration = base.LOCK_TTL_S, timeout: Duration | None = None,
+        self,
+        name: str,
+        *,
+        ttl: Duration = base.LOCK_TTL_S,
+        timeout: Duration | None = None,
         on_lost: Callable[[], object] | None = None,
-    ) -> AsyncLock:  # fmt: skip
+    ) -> AsyncLock:
         """Return a lock, to be acquired by ``async with`` or :meth:`AsyncLock.acquire`. ``on_lost`` cannot be async."""
         return AsyncLock(self, name, ttl, timeout, on_lost)
 
@@ -367,9 +391,13 @@ class AsyncInstanceCache(_Watch[CacheState], base.BaseCache):
     """The instances of a service, kept current by a task. It keeps the last known ones through an outage."""
 
     def __init__(
-        self, client: AsyncClient, namespace: str, service: str, wait: bool,
+        self,
+        client: AsyncClient,
+        namespace: str,
+        service: str,
+        wait: bool,
         on_change: Callable[[list[Instance]], object] | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         super().__init__(client, wait, on_change)
         self._state = CacheState(client._operations, namespace, service, self._settled.set, self._changed)
 
@@ -388,9 +416,13 @@ class AsyncLock(base.BaseLock):
     """A distributed lock for one contender. It is not reentrant, and can be acquired again after a release."""
 
     def __init__(
-        self, client: AsyncClient, name: str, ttl: Duration, timeout: Duration | None,
+        self,
+        client: AsyncClient,
+        name: str,
+        ttl: Duration,
+        timeout: Duration | None,
         on_lost: Callable[[], object] | None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         super().__init__(name, ttl, timeout, on_lost)
         self._lost = asyncio.Event()
         self._client = client

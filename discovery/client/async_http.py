@@ -236,11 +236,17 @@ class AsyncClient:
         timeout_s = request.timeout_s or (FAILOVER_TIMEOUT_S if len(self._servers.regular) > 1 else TIMEOUT_S)
         plain = request if isinstance(request, Request) else Request("GET", request.path, headers=request.headers)
         delay_s = await _loop_delay_s()
-        async with asyncio.timeout(timeout_s + delay_s) as timeout, self._open().request(
-            plain.method, URL(url + plain.path, encoded=True), data=plain.body, allow_redirects=False,
-            headers={**plain.headers, **self._headers(token)},
-            timeout=aiohttp.ClientTimeout(sock_connect=min(self._connect_timeout_s, timeout_s) + delay_s),
-        ) as response:  # fmt: skip
+        async with (
+            asyncio.timeout(timeout_s + delay_s) as timeout,
+            self._open().request(
+                plain.method,
+                URL(url + plain.path, encoded=True),
+                data=plain.body,
+                allow_redirects=False,
+                headers={**plain.headers, **self._headers(token)},
+                timeout=aiohttp.ClientTimeout(sock_connect=min(self._connect_timeout_s, timeout_s) + delay_s),
+            ) as response,
+        ):
             headers = {name.lower(): value for name, value in response.headers.items()}
             self._servers.admit(url, response.status, headers)
             if isinstance(request, Request) or response.status != HTTPStatus.OK:

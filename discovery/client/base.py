@@ -452,9 +452,12 @@ class BaseCache(BaseWatch[CacheState]):
         return matching(self._followed().current.instances, status, tags, meta)
 
     def pick(
-        self, *, tags: str | Iterable[str] = (), meta: Mapping[str, str] | None = None,
+        self,
+        *,
+        tags: str | Iterable[str] = (),
+        meta: Mapping[str, str] | None = None,
         exclude: Instance | Iterable[Instance] = (),
-    ) -> Instance:  # fmt: skip
+    ) -> Instance:
         """Choose a ready instance by the service's policy, priority and weight. Raises :class:`NoInstances`."""
         return pick(self._followed().current, tags, meta, excluded(exclude))
 

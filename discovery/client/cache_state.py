@@ -45,9 +45,13 @@ class CacheState(WatchState):
     _request_headers = ASK_FOR_VIEWPOINT
 
     def __init__(
-        self, operations: Operations, namespace: str, service: str, on_loaded: Callable[[], object],
+        self,
+        operations: Operations,
+        namespace: str,
+        service: str,
+        on_loaded: Callable[[], object],
         on_change: Callable[[], object] = lambda: None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.service = service
         self.zone = ""
         self.current = ServiceState(service, (), ServiceSettings(), Position())

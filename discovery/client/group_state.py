@@ -41,9 +41,13 @@ class GroupState(Renewal):
     """
 
     def __init__(
-        self, operations: Operations, items: Sequence[bulk.Item], ttl_s: float, workers: WorkerFile,
+        self,
+        operations: Operations,
+        items: Sequence[bulk.Item],
+        ttl_s: float,
+        workers: WorkerFile,
         has_address: Callable[[str], bool] = lambda _: False,
-    ) -> None:  # fmt: skip
+    ) -> None:
         super().__init__(ttl_s)
         self.results: list[Instance | errors.DiscoveryError] = []
         self.error = ""

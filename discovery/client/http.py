@@ -263,10 +263,17 @@ class Client:
             drive(self.token.log_out(), perform)
 
     def _send(
-        self, token: str, method: str, path: str, body: Body, headers: Mapping[str, str] | None, timeout_s: float,
-        failover_on: frozenset[int] = FAILOVER_STATUSES, read_body: BodyReader = http.client.HTTPResponse.read,
+        self,
+        token: str,
+        method: str,
+        path: str,
+        body: Body,
+        headers: Mapping[str, str] | None,
+        timeout_s: float,
+        failover_on: frozenset[int] = FAILOVER_STATUSES,
+        read_body: BodyReader = http.client.HTTPResponse.read,
         route: Route = ServerList.attempts,
-    ) -> Response:  # fmt: skip
+    ) -> Response:
         request_headers = {**self.server_list.request_headers(), **(headers or {})}
         if body is not None:
             request_headers["Content-Type"] = content_type(path)

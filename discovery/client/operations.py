@@ -181,9 +181,14 @@ class Operations:
         return state
 
     def service_with_failover(
-        self, namespace: str, service: str, tags: frozenset[str], meta: Mapping[str, str] | None, strong: bool = False,
+        self,
+        namespace: str,
+        service: str,
+        tags: frozenset[str],
+        meta: Mapping[str, str] | None,
+        strong: bool = False,
         exclude: Excluded = frozenset(),
-    ) -> Operation[ServiceState]:  # fmt: skip
+    ) -> Operation[ServiceState]:
         """List the instances of a service. If none passes the filter, add those of the site that it fails over to."""
         state = yield from self.service(namespace, service, strong)
         if not state.settings.failover or state.select(tags, meta, exclude).groups:

@@ -21,9 +21,15 @@ class Registration(RegistrationState):
     """
 
     def __init__(
-        self, get_client: Callable[[], Client], path: str, body: Mapping[str, object], ttl_s: float | None,
-        log: Callable[[str], None], *, only_new: bool = False,
-    ) -> None:  # fmt: skip
+        self,
+        get_client: Callable[[], Client],
+        path: str,
+        body: Mapping[str, object],
+        ttl_s: float | None,
+        log: Callable[[str], None],
+        *,
+        only_new: bool = False,
+    ) -> None:
         super().__init__(path, body, ttl_s, log, only_new=only_new, has_address=host.has_address)
         self._get_client = get_client
         self.wakeup = threading.Event()

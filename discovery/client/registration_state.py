@@ -70,9 +70,15 @@ class RegistrationState(Renewal):
     """
 
     def __init__(
-        self, path: str, body: Mapping[str, object], ttl_s: float | None, log: Callable[[str], None],
-        *, only_new: bool = False, has_address: Callable[[str], bool] = lambda _: False,
-    ) -> None:  # fmt: skip
+        self,
+        path: str,
+        body: Mapping[str, object],
+        ttl_s: float | None,
+        log: Callable[[str], None],
+        *,
+        only_new: bool = False,
+        has_address: Callable[[str], bool] = lambda _: False,
+    ) -> None:
         super().__init__(ttl_s or limits.LEASE_TTL_MS_DEFAULT / 1000)
         self.path = path
         self._body = dict(body if ttl_s is None else {**body, "ttl": ttl_s})

@@ -93,35 +93,55 @@ class Client(base.BaseClient, _Closing):
         return RegistrationGroup(self, self._group_state(instances, ttl))
 
     def instances(
-        self, service: str, *, namespace: str | None = None, status: Status | None = "ready",
-        tags: str | Iterable[str] = (), meta: Mapping[str, str] | None = None, strong: bool = False,
-    ) -> list[Instance]:  # fmt: skip
+        self,
+        service: str,
+        *,
+        namespace: str | None = None,
+        status: Status | None = "ready",
+        tags: str | Iterable[str] = (),
+        meta: Mapping[str, str] | None = None,
+        strong: bool = False,
+    ) -> list[Instance]:
         """Return this site's instances that have the status (any if ``None``), the tags and the metadata."""
         operation = self._operations.service(namespace or self.namespace, base.valid_name("service", service), strong)
         return base.matching(self._run(operation).instances, status, tags, meta)
 
     def pick(
-        self, service: str, *, namespace: str | None = None, tags: str | Iterable[str] = (),
-        meta: Mapping[str, str] | None = None, exclude: Instance | Iterable[Instance] = (),
-    ) -> Instance:  # fmt: skip
+        self,
+        service: str,
+        *,
+        namespace: str | None = None,
+        tags: str | Iterable[str] = (),
+        meta: Mapping[str, str] | None = None,
+        exclude: Instance | Iterable[Instance] = (),
+    ) -> Instance:
         """Choose a ready instance by the service's policy, priority and weight. Raises :class:`NoInstances`."""
         name, tags, keys = base.valid_name("service", service), tag_set(tags), excluded(exclude)
         operation = self._operations.service_with_failover(namespace or self.namespace, name, tags, meta, exclude=keys)
         return base.pick(self._run(operation), tags, meta, keys)
 
     def select(
-        self, service: str, *, namespace: str | None = None, tags: str | Iterable[str] = (),
-        meta: Mapping[str, str] | None = None, strong: bool = False,
-    ) -> Selection:  # fmt: skip
+        self,
+        service: str,
+        *,
+        namespace: str | None = None,
+        tags: str | Iterable[str] = (),
+        meta: Mapping[str, str] | None = None,
+        strong: bool = False,
+    ) -> Selection:
         """Return the groups that :meth:`pick` chooses from, and the effect of each rule of the policy."""
         name, tags = base.valid_name("service", service), tag_set(tags)
         operation = self._operations.service_with_failover(namespace or self.namespace, name, tags, meta, strong)
         return self._run(operation).select(tags, meta)
 
     def watch(
-        self, service: str, *, namespace: str | None = None, wait: bool = True,
+        self,
+        service: str,
+        *,
+        namespace: str | None = None,
+        wait: bool = True,
         on_change: Callable[[list[Instance]], object] | None = None,
-    ) -> InstanceCache:  # fmt: skip
+    ) -> InstanceCache:
         """Return a cache that follows the instances of a service. With ``wait``, it is loaded when this returns.
 
         Args:
@@ -163,9 +183,13 @@ class Client(base.BaseClient, _Closing):
         return for_httpx.mounts(router, options, is_async=False)
 
     def lock(
-        self, name: str, *, ttl: Duration = base.LOCK_TTL_S, timeout: Duration | None = None,
+        self,
+        name: str,
+        *,
+        ttl: Duration = base.LOCK_TTL_S,
+        timeout: Duration | None = None,
         on_lost: Callable[[], object] | None = None,
-    ) -> Lock:  # fmt: skip
+    ) -> Lock:
         """Return a lock, to be acquired by ``with`` or :meth:`Lock.acquire`.
 
         Args:
@@ -417,9 +441,13 @@ class InstanceCache(_Watch[CacheState], base.BaseCache):
     """The instances of a service, kept current by a thread. It keeps the last known ones through an outage."""
 
     def __init__(
-        self, client: Client, namespace: str, service: str, wait: bool,
+        self,
+        client: Client,
+        namespace: str,
+        service: str,
+        wait: bool,
         on_change: Callable[[list[Instance]], object] | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._settled = threading.Event()
         self._on_change = base.valid_callback("on_change", on_change)
         self._open(client, CacheState(client._operations, namespace, service, self._settled.set, self._changed), wait)

@@ -23,9 +23,12 @@ class WatchCursor:
     """
 
     def __init__(
-        self, query: Mapping[str, object], since: int | None, on_group: GroupHandler,
+        self,
+        query: Mapping[str, object],
+        since: int | None,
+        on_group: GroupHandler,
         decode: Callable[[bytes], Any] = json.loads,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.since = since
         self._decode = decode
         self._query = dict(query)

@@ -35,9 +35,14 @@ class WorkerState(RegistrationState):
     """One worker's part in a registration."""
 
     def __init__(
-        self, path: str, body: Mapping[str, object], ttl_s: float | None, log: Callable[[str], None],
-        workers: WorkerFile, has_address: Callable[[str], bool] = lambda _: False,
-    ) -> None:  # fmt: skip
+        self,
+        path: str,
+        body: Mapping[str, object],
+        ttl_s: float | None,
+        log: Callable[[str], None],
+        workers: WorkerFile,
+        has_address: Callable[[str], bool] = lambda _: False,
+    ) -> None:
         super().__init__(path, body, ttl_s, log, has_address=has_address)
         self.workers = workers
         self._loss: Response | None = None  # the response which said that `lost_lease` does not hold the instance

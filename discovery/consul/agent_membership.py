@@ -173,9 +173,11 @@ def plan_registration(
 
 
 async def register(
-    registry: CatalogBackend, agent: AgentInfo, actor: str,
+    registry: CatalogBackend,
+    agent: AgentInfo,
+    actor: str,
     is_gone: Callable[[NodeRecord], Awaitable[bool]] | None = None,
-) -> str:  # fmt: skip
+) -> str:
     """Register an agent and renew its lease. Return the digest that its heartbeats must repeat.
 
     Args:

@@ -137,9 +137,12 @@ class ClusterClient:
     """
 
     def __init__(
-        self, servers: ServerList, related: Callable[[list[str]], Sequence[str]], token: Callable[[], str],
+        self,
+        servers: ServerList,
+        related: Callable[[list[str]], Sequence[str]],
+        token: Callable[[], str],
         revision: Callable[[], int],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._upstream = Upstream(lambda: related(servers.order()), servers)
         self._token = token
         self._revision = revision

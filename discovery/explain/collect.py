@@ -67,9 +67,12 @@ class Collector:
     """
 
     def __init__(
-        self, get: Callable[[str], http.Response], client_ip: str | None = None, position: Position | None = None,
+        self,
+        get: Callable[[str], http.Response],
+        client_ip: str | None = None,
+        position: Position | None = None,
         caller: str = "",
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._caller = caller
         self._send = get
         self._client_ip = client_ip

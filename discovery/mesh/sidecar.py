@@ -61,9 +61,13 @@ class Sidecar:
     drain_s_max: Final = DRAIN_S_MAX
 
     def __init__(
-        self, plan: Plan, instance: str, path: Path | None, connect: Callable[[], http.Client],
+        self,
+        plan: Plan,
+        instance: str,
+        path: Path | None,
+        connect: Callable[[], http.Client],
         log: Callable[[str], None],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._plan, self._connect, self._log = plan, connect, log
         self._renewed: Final = threading.Event()
         self._mutex: Final = threading.Lock()  # guards _admission and _raw
@@ -156,9 +160,12 @@ class Sidecar:
         runner.start(what, task.repeat())
 
     def _follow(
-        self, service: Service, what: str, step: Callable[[CacheState], Operation[float]],
+        self,
+        service: Service,
+        what: str,
+        step: Callable[[CacheState], Operation[float]],
         on_change: Callable[[CacheState], None] = lambda _: None,
-    ) -> Runner:  # fmt: skip
+    ) -> Runner:
         """Watch a service in one thread, and run ``step`` in another after each change. Return the step's runner.
 
         The step first runs once the watch has loaded the service, or has failed to.

@@ -107,9 +107,13 @@ class Certificate:
     """
 
     def __init__(
-        self, service: Service, folder: Folder, clock: Clock, on_change: Callable[[], None],
+        self,
+        service: Service,
+        folder: Folder,
+        clock: Clock,
+        on_change: Callable[[], None],
         avoid: Callable[[str], None],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._on_change, self._avoid = on_change, avoid
         self._path, self._folder, self._clock = service.path("identity"), folder, clock
         self._signed_at = self._renew_at = -math.inf

@@ -84,9 +84,13 @@ def read_bytes(path: UserPath, *, stdin: bool = False, max_bytes: int = limits.F
 
 
 def read_text(
-    path: UserPath, *, stdin: bool = False, max_bytes: int = limits.FILE_BYTES_MAX, errors: str = "strict",
+    path: UserPath,
+    *,
+    stdin: bool = False,
+    max_bytes: int = limits.FILE_BYTES_MAX,
+    errors: str = "strict",
     utf16: bool = False,
-) -> str:  # fmt: skip
+) -> str:
     """Return the text of a UTF-8 file, without a byte order mark and with LF line endings. Raises InvalidFile.
 
     Args:

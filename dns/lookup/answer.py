@@ -171,9 +171,14 @@ def _under_consul_name(catalog: Catalog, parsed: ParsedName, rtype: int) -> Look
 
 
 def _build_response(
-    catalog: Catalog, origin: Origin, result: LookupResult, rtype: int, chain: list[RRSet], owner: bytes | None,
+    catalog: Catalog,
+    origin: Origin,
+    result: LookupResult,
+    rtype: int,
+    chain: list[RRSet],
+    owner: bytes | None,
     has_records: bool,
-) -> Response:  # fmt: skip
+) -> Response:
     """Build the response for the last name of a CNAME chain: records, NODATA or NXDOMAIN."""
     if result.refused:
         return Response(rcode=codes.REFUSED, authoritative=False, ede=codes.EDE_NOT_SUPPORTED)

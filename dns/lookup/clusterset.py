@@ -130,9 +130,11 @@ class _Service:
         return self._srv(views, sets, key) if rtype == codes.SRV else LookupResult(view=self._dependency(views))
 
     def _srv(
-        self, views: Mapping[str, ServiceView], sets: Mapping[str, PriorityRoundRobin[PublishedInstance]],
+        self,
+        views: Mapping[str, ServiceView],
+        sets: Mapping[str, PriorityRoundRobin[PublishedInstance]],
         key: tuple[bytes, bytes] | None,
-    ) -> LookupResult:  # fmt: skip
+    ) -> LookupResult:
         """Return the SRV records of the instances in ``sets``, for the port ``key`` or for all ports."""
         sets = {site: _targets(views[site], having, key) for site, having in sets.items()}
         sites, ttl_cap, count_max = list(sets), self._ttl_cap(views), self._origin.settings.max_answers

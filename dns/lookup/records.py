@@ -61,9 +61,13 @@ def instance_addresses(instance: PublishedInstance, rtype: int, ttl_cap: int, ow
 
 
 def address_records(
-    settings: DnsSettings, addresses: Addresses, rtype: int, ttl_cap: int, view: ServiceView | None,
+    settings: DnsSettings,
+    addresses: Addresses,
+    rtype: int,
+    ttl_cap: int,
+    view: ServiceView | None,
     instances: Instances | None = None,
-) -> LookupResult:  # fmt: skip
+) -> LookupResult:
     """Return the A or AAAA records in ``addresses``, or NODATA for any other type.
 
     If there are only aliases, return a CNAME to one of those with the best priority. They belong to ``instances``,
@@ -125,9 +129,13 @@ def srv_data(instance: PublishedInstance, key: tuple[bytes, bytes] | None, targe
 
 
 def port_records(
-    view: ServiceView, instances: Iterable[PublishedInstance], key: tuple[bytes, bytes] | None, ttl_cap: int,
-    count_max: int, encode: PortEncoder,
-) -> tuple[list[bytes], list[RRSet]]:  # fmt: skip
+    view: ServiceView,
+    instances: Iterable[PublishedInstance],
+    key: tuple[bytes, bytes] | None,
+    ttl_cap: int,
+    count_max: int,
+    encode: PortEncoder,
+) -> tuple[list[bytes], list[RRSet]]:
     """Return up to ``count_max`` RDATA for the port ``key`` or for all ports, and the addresses of the targets."""
     data: dict[bytes, None] = {}  # instances with the same alias and port make one record
     additional: list[RRSet] = []

@@ -191,9 +191,13 @@ class ResponseCache:
         self._add_to_index(key, view, dependency, _POSITIVE_BYTES + _memory(replies))
 
     def put_plan(
-        self, key: Key, view: ServiceView, plan: Plan[T], encode: Callable[[Group[T], list[T]], bytes | None],
+        self,
+        key: Key,
+        view: ServiceView,
+        plan: Plan[T],
+        encode: Callable[[Group[T], list[T]], bytes | None],
         dependency: Dependency,
-    ) -> NextReply | None:  # fmt: skip
+    ) -> NextReply | None:
         """Store the responses of a plan: all rotations of each small group, and a sample of each large one.
 
         Args:

@@ -119,10 +119,15 @@ class Group(Generic[T]):
     )  # fmt: skip
 
     def __init__(
-        self, parts: Sequence[Part[T]], count_max: int, turn: int,
-        items_of: Callable[[PublishedInstance], Sequence[T]] | None = None, *, has_instances: bool = False,
+        self,
+        parts: Sequence[Part[T]],
+        count_max: int,
+        turn: int,
+        items_of: Callable[[PublishedInstance], Sequence[T]] | None = None,
+        *,
+        has_instances: bool = False,
         own_max: int = 0,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._parts = parts = sorted(parts, key=attrgetter("priority", "weight"))
         self._ring = ring = _Ring(parts)
         self._tiers: list[_Ring[T]] = []

@@ -518,9 +518,15 @@ class Selector:
     )  # fmt: skip
 
     def __init__(
-        self, instances: Collection[PublishedInstance], policy: Policy | None, position: Position, count_max: int,
-        turns: Iterator[int], charge: Callable[[int], None], marks_passing: bool,
-    ) -> None:  # fmt: skip
+        self,
+        instances: Collection[PublishedInstance],
+        policy: Policy | None,
+        position: Position,
+        count_max: int,
+        turns: Iterator[int],
+        charge: Callable[[int], None],
+        marks_passing: bool,
+    ) -> None:
         self._marks_passing = marks_passing
         self._instances = instances
         self._context = _Context(_CellKeys(policy, position), count_max, turns, charge)

@@ -174,9 +174,11 @@ class TestComposeExample:
         wait_until_in_dns(example, "billing", 1)
         (client,), (other,) = example.containers("shop", "client"), example.containers("billing", "web")
         for container, name, project in (
-            (client, "web.billing", "billing"), (client, "web", "shop"), (other, "web.shop", "shop"),
+            (client, "web.billing", "billing"),
+            (client, "web", "shop"),
+            (other, "web.shop", "shop"),
             (other, "web", "billing"),
-        ):  # fmt: skip
+        ):
             loop = f"for i in $(seq 10); do wget -q -O - http://{name}:8080/ || exit 1; done"
             responses = example.shell(f"docker exec {container['Id']} sh -c '{loop}'").split()
             assert len(responses) == 10

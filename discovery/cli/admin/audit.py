@@ -45,9 +45,16 @@ Examples:
 @click.option("--before", type=click.IntRange(min=1), metavar="ID", help="Show only the records before this one")
 @options.client
 def audit(
-    name: str | None, kinds: Sequence[str], actor: str | None, since: float | None, until: float | None, limit: int,
-    before: int | None, as_json: bool, client: http.Client,
-) -> None:  # fmt: skip
+    name: str | None,
+    kinds: Sequence[str],
+    actor: str | None,
+    since: float | None,
+    until: float | None,
+    limit: int,
+    before: int | None,
+    as_json: bool,
+    client: http.Client,
+) -> None:
     """Show who changed what in the cluster.
 
     Lists changes of keys, tokens, members, settings and statuses. NAME is the start of a key, a token, a member,

@@ -53,9 +53,17 @@ def issuers() -> None:
 @click.option("--ttl", type=options.Duration(), default="1h", show_default=True, metavar="TIME", help="Token lifetime")
 @options.client
 def add(
-    name: str, issuer: str, audience: str, keys: str | None, keys_url: str | None, keys_ca: str | None,
-    allow: Sequence[str], ttl: float, as_json: bool, client: http.Client,
-) -> None:  # fmt: skip
+    name: str,
+    issuer: str,
+    audience: str,
+    keys: str | None,
+    keys_url: str | None,
+    keys_ca: str | None,
+    allow: Sequence[str],
+    ttl: float,
+    as_json: bool,
+    client: http.Client,
+) -> None:
     """Trust an issuer, or replace its settings.
 
     Consul clients such as Nomad use NAME as the auth method.

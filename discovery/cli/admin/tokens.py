@@ -163,9 +163,14 @@ def _no_leader_reason(node: Client) -> str:
 @login_option
 @options.client
 def create(
-    name: str, allow: Sequence[str], ttl: float | None, secret_file: str | None, login: bool, as_json: bool,
+    name: str,
+    allow: Sequence[str],
+    ttl: float | None,
+    secret_file: str | None,
+    login: bool,
+    as_json: bool,
     client: Client,
-) -> None:  # fmt: skip
+) -> None:
     """Create a token and print it.
 
     The token cannot be displayed again.

@@ -113,9 +113,17 @@ Examples, for an agent that runs with --xds 127.0.0.1:8502:
 )  # fmt: skip
 @click.pass_context
 def bootstrap(
-    context: click.Context, /, grpc: bool, servers: Sequence[Address], node_id: str | None, listen: Address,
-    admin: Address | None, mesh_dir: str | None, token_file: Path | None, **tls_options: Any,
-) -> None:  # fmt: skip
+    context: click.Context,
+    /,
+    grpc: bool,
+    servers: Sequence[Address],
+    node_id: str | None,
+    listen: Address,
+    admin: Address | None,
+    mesh_dir: str | None,
+    token_file: Path | None,
+    **tls_options: Any,
+) -> None:
     """Print a bootstrap file for Envoy or gRPC.
 
     With it, Envoy routes each request to the service in its Host header, and gRPC resolves xds:///SERVICE.NAMESPACE.
@@ -170,9 +178,13 @@ def _envoy_version() -> Version:
 
 
 def _tls(
-    needs_ca_file: bool, tls: bool, ca_file: Path | None, cert_file: Path | None, key_file: Path | None,
+    needs_ca_file: bool,
+    tls: bool,
+    ca_file: Path | None,
+    cert_file: Path | None,
+    key_file: Path | None,
     server_name: str | None,
-) -> Tls | None:  # fmt: skip
+) -> Tls | None:
     """Return the TLS settings with absolute paths, because the client may run in another directory."""
     if key_file and not cert_file:
         raise click.UsageError("--key-file needs --cert-file")

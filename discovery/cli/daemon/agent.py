@@ -100,10 +100,22 @@ takes them over, or their leases expire.""",
 )  # fmt: skip
 @options.servers_with_token_file
 def agent(
-    engines: Sequence[str], host: str | None, host_address: str, network: str, namespace: str, ttl_s: float | None,
-    listen: str, log_format: str, log_level: str, servers: Sequence[str], token_file: Path | None,
-    compose: bool, registrator: bool, registrator_internal: bool, registrator_strict: bool,
-) -> None:  # fmt: skip
+    engines: Sequence[str],
+    host: str | None,
+    host_address: str,
+    network: str,
+    namespace: str,
+    ttl_s: float | None,
+    listen: str,
+    log_format: str,
+    log_level: str,
+    servers: Sequence[str],
+    token_file: Path | None,
+    compose: bool,
+    registrator: bool,
+    registrator_internal: bool,
+    registrator_strict: bool,
+) -> None:
     """Register Docker and Podman containers by their labels.
 
     Containers are deregistered as soon as they exit. With --compose or --registrator, they need no labels.

@@ -77,9 +77,14 @@ def namespaces(limit: int | None, after: str | None, as_json: bool, client: http
 @options.consistency
 @options.client
 def services(
-    namespace: str, site: str, limit: int | None, after: str | None, consistency: str | None, as_json: bool,
+    namespace: str,
+    site: str,
+    limit: int | None,
+    after: str | None,
+    consistency: str | None,
+    as_json: bool,
     client: http.Client,
-) -> None:  # fmt: skip
+) -> None:
     """List the services in a namespace.
 
     HELD BACK counts expired instances that the service's eviction brake (min_healthy) keeps registered.
@@ -131,10 +136,20 @@ To act on what it shows, see `discovery drain` and `discovery service split`."""
 @options.consistency
 @options.client
 def instances(
-    service: str | None, instance_id: str | None, namespace: str, site: str, status: str | None, tag: str | None,
-    host: str | None, meta: Sequence[tuple[str, str]], limit: int | None, after: str | None, consistency: str | None,
-    as_json: bool, client: http.Client,
-) -> None:  # fmt: skip
+    service: str | None,
+    instance_id: str | None,
+    namespace: str,
+    site: str,
+    status: str | None,
+    tag: str | None,
+    host: str | None,
+    meta: Sequence[tuple[str, str]],
+    limit: int | None,
+    after: str | None,
+    consistency: str | None,
+    as_json: bool,
+    client: http.Client,
+) -> None:
     """List instances, their hosts, and why they are not ready.
 
     Without SERVICE and --namespace, lists those of all namespaces. ORIGIN is the sync that has mirrored an instance,
@@ -347,9 +362,13 @@ Examples:
 )  # fmt: skip
 @options.client
 def events(
-    target: str | None, namespace: str | None, service: str | None, since: tuple[int | None, float | None],
-    as_json: bool, client: http.Client,
-) -> None:  # fmt: skip
+    target: str | None,
+    namespace: str | None,
+    service: str | None,
+    since: tuple[int | None, float | None],
+    as_json: bool,
+    client: http.Client,
+) -> None:
     """Show recent registrations, expiries and other events.
 
     Without a namespace, SERVICE matches in every namespace. NAMESPACE/SERVICE/ID selects one instance.

@@ -52,9 +52,13 @@ def default_id(ports: Sequence[Mapping[str, Any]], host: str = "") -> str:
 
 
 def choose_id(
-    client: Client, service: Service, instance_id: str | None,
-    addresses: Sequence[str | Mapping[str, str]], ports: Sequence[Mapping[str, Any]], strong: bool,
-) -> Slot:  # fmt: skip
+    client: Client,
+    service: Service,
+    instance_id: str | None,
+    addresses: Sequence[str | Mapping[str, str]],
+    ports: Sequence[Mapping[str, Any]],
+    strong: bool,
+) -> Slot:
     """Return ``instance_id`` if it is given; else ``HOST-PORT``, or ``ADDRESS-PORT`` if another address has that id."""
 
     def fetch(id: str) -> tuple[Instance | None, int | None]:

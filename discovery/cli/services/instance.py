@@ -108,9 +108,18 @@ If another address already has the default id, the id is ADDRESS-PORT, so that b
 @options.visible
 @options.client
 def register(
-    service: str, namespace: str, instance_id: str | None, ttl: float | str | None, join: str | None,
-    lease: str | None, if_revision: int | None, visible: str | None, as_json: bool, client: http.Client, **fields: Any,
-) -> None:  # fmt: skip
+    service: str,
+    namespace: str,
+    instance_id: str | None,
+    ttl: float | str | None,
+    join: str | None,
+    lease: str | None,
+    if_revision: int | None,
+    visible: str | None,
+    as_json: bool,
+    client: http.Client,
+    **fields: Any,
+) -> None:
     """Register or replace an instance of a service."""
     target, instance_id = targets.instance_or_service(service, instance_id, namespace)
     checks = agent_checks.build({name: fields.pop(name) for name in list(fields) if name.startswith("check_")})
@@ -170,9 +179,15 @@ Examples:
 @options.visible
 @options.client
 def deregister(
-    service: str, instance_id: str | None, namespace: str, lease: str | None, if_revision: int | None,
-    visible: str | None, as_json: bool, client: http.Client,
-) -> None:  # fmt: skip
+    service: str,
+    instance_id: str | None,
+    namespace: str,
+    lease: str | None,
+    if_revision: int | None,
+    visible: str | None,
+    as_json: bool,
+    client: http.Client,
+) -> None:
     """Remove an instance of a service.
 
     Also succeeds if the instance does not exist, and says so.

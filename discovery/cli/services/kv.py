@@ -86,9 +86,15 @@ def _other_space(key: str, consul: bool, prefix: bool, client: http.Client) -> s
 @options.if_revision
 @options.client
 def put(
-    key: str, value: str | None, source: str | None, lease: str | None, consul: bool, if_revision: int | None,
-    as_json: bool, client: http.Client,
-) -> None:  # fmt: skip
+    key: str,
+    value: str | None,
+    source: str | None,
+    lease: str | None,
+    consul: bool,
+    if_revision: int | None,
+    as_json: bool,
+    client: http.Client,
+) -> None:
     """Set KEY to VALUE or to the contents of a file.
 
     A VALUE of - reads stdin. The bytes are stored unchanged, including a final newline. A Consul key keeps its flags
@@ -199,9 +205,14 @@ def _delete_in_batches(prefix: str, client: http.Client) -> dict[str, Any]:
 @options.consistency
 @options.client
 def list_(
-    prefix: str, consul: bool, limit: int | None, after: str | None, consistency: str | None, as_json: bool,
+    prefix: str,
+    consul: bool,
+    limit: int | None,
+    after: str | None,
+    consistency: str | None,
+    as_json: bool,
     client: http.Client,
-) -> None:  # fmt: skip
+) -> None:
     """List all keys, or those that start with PREFIX."""
     after = after and kv_space.stored(after, consul)
     path = key_path(kv_space.stored(prefix, consul, prefix=True))

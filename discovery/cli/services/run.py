@@ -122,11 +122,27 @@ The exit code is that of CMD, 128+N if signal N terminated it, or 126 or 127 if 
 @options.servers_with_token_file
 @click.argument("command", nargs=-1, required=True, metavar="-- CMD [ARG…]", type=click.UNPROCESSED)
 def run(
-    service: str, command: Sequence[str], namespace: str, instance_id: str | None, ttl: float | None, drain_s: float,
-    grace_s: float | None, http_checks: Sequence[str], tcp_checks: Sequence[str], interval_s: float, timeout_s: float,
-    rise: int, fall: int, servers: Sequence[str], token_file: Path | None, mesh: bool, upstreams: Sequence[str],
-    mesh_dir: Path | None, mesh_signal: str | None, **fields: Any,
-) -> None:  # fmt: skip
+    service: str,
+    command: Sequence[str],
+    namespace: str,
+    instance_id: str | None,
+    ttl: float | None,
+    drain_s: float,
+    grace_s: float | None,
+    http_checks: Sequence[str],
+    tcp_checks: Sequence[str],
+    interval_s: float,
+    timeout_s: float,
+    rise: int,
+    fall: int,
+    servers: Sequence[str],
+    token_file: Path | None,
+    mesh: bool,
+    upstreams: Sequence[str],
+    mesh_dir: Path | None,
+    mesh_signal: str | None,
+    **fields: Any,
+) -> None:
     """Run a command and keep it registered while it runs.
 
     CMD is registered as an instance of SERVICE.
@@ -197,9 +213,13 @@ def _start_command(command: Sequence[str], sidecar: Sidecar | None, notifier: No
 
 
 def _create_sidecar(
-    service: Service, name: str, fields: dict[str, Any], upstreams: Sequence[str], folder: Path | None,
+    service: Service,
+    name: str,
+    fields: dict[str, Any],
+    upstreams: Sequence[str],
+    folder: Path | None,
     client: Client,
-) -> Sidecar:  # fmt: skip
+) -> Sidecar:
     """Return a sidecar whose clients share the servers and the token of ``client``. Raises SidecarError."""
     from discovery.mesh import plan, sidecar
 

@@ -242,9 +242,14 @@ class Checker(threading.Thread):
     """
 
     def __init__(
-        self, checks: Sequence[Check], interval_s: float, timeout_s: float, readiness: Readiness,
-        on_change: Callable[[bool], None], log: Callable[[str], None],
-    ) -> None:  # fmt: skip
+        self,
+        checks: Sequence[Check],
+        interval_s: float,
+        timeout_s: float,
+        readiness: Readiness,
+        on_change: Callable[[bool], None],
+        log: Callable[[str], None],
+    ) -> None:
         super().__init__(name="checker", daemon=True)
         self._checks = checks
         self._interval_s = interval_s

@@ -170,9 +170,15 @@ def show(name: str, namespace: str, consistency: str | None, as_json: bool, clie
 @options.visible
 @options.client
 def set_(
-    name: str, namespace: str, unset: tuple[str, ...], if_revision: int | None, visible: str | None, as_json: bool,
-    client: http.Client, **values: Any,
-) -> None:  # fmt: skip
+    name: str,
+    namespace: str,
+    unset: tuple[str, ...],
+    if_revision: int | None,
+    visible: str | None,
+    as_json: bool,
+    client: http.Client,
+    **values: Any,
+) -> None:
     """Change the given settings of a service, and keep the others.
 
     The write is a compare-and-swap that is retried, so a concurrent change to another setting is not lost.
@@ -227,9 +233,16 @@ Examples:
 @options.visible
 @options.client
 def split_(
-    name: str, pairs: tuple[str, ...], namespace: str, clear: bool, consistency: str | None,
-    if_revision: int | None, visible: str | None, as_json: bool, client: http.Client,
-) -> None:  # fmt: skip
+    name: str,
+    pairs: tuple[str, ...],
+    namespace: str,
+    clear: bool,
+    consistency: str | None,
+    if_revision: int | None,
+    visible: str | None,
+    as_json: bool,
+    client: http.Client,
+) -> None:
     """Show or change how the traffic of a service is divided among tags.
 
     The shares must add up to 100, and replace the previous ones. An instance gets traffic only if it has a tag with a
@@ -260,9 +273,13 @@ def split_(
 
 
 def _update(
-    client: http.Client, target: Service, changes: Mapping[str, object], removed: Collection[str],
-    if_revision: int | None, visible: str | None,
-) -> tuple[View, View]:  # fmt: skip
+    client: http.Client,
+    target: Service,
+    changes: Mapping[str, object],
+    removed: Collection[str],
+    if_revision: int | None,
+    visible: str | None,
+) -> tuple[View, View]:
     """Change and remove settings with compare-and-swap. Return the service before (empty if absent) and after."""
     path = target.path()
     for _ in range(ATTEMPTS_MAX if if_revision is None else 1):

@@ -41,9 +41,15 @@ Examples:
 @click.option("--json", "as_json", is_flag=True, help="Print changes and errors as JSON, one object per line")
 @options.servers_with_token_file
 def watch(
-    service: str | None, namespace: str | None, key_prefix: str | None, consul: bool, since: int | None,
-    as_json: bool, servers: list[str], token_file: Path | None,
-) -> None:  # fmt: skip
+    service: str | None,
+    namespace: str | None,
+    key_prefix: str | None,
+    consul: bool,
+    since: int | None,
+    as_json: bool,
+    servers: list[str],
+    token_file: Path | None,
+) -> None:
     """Stream changes to instances or keys.
 
     Watches SERVICE, a namespace, all instances or a key prefix until it is interrupted. If a server fails, the watch

@@ -188,9 +188,17 @@ def sync_options(*, keep_stale: str = "1h") -> Decorator:
     def decorate(command: Callback) -> Callback:
         @functools.wraps(command)
         def with_options(
-            once: bool, dry_run: bool, ttl_s: float, keep_stale_s: float, listen: str, log_format: str, log_level: str,
-            servers: Sequence[str], token_file: Path | None, **values: Any,
-        ) -> None:  # fmt: skip
+            once: bool,
+            dry_run: bool,
+            ttl_s: float,
+            keep_stale_s: float,
+            listen: str,
+            log_format: str,
+            log_level: str,
+            servers: Sequence[str],
+            token_file: Path | None,
+            **values: Any,
+        ) -> None:
             log.setup(log_format, log_level, process="sync")
             if log_level != "debug":
                 logging.getLogger("httpx2").setLevel(logging.WARNING)  # it logs every request

@@ -91,9 +91,16 @@ options. See docs/guides/migration.md.""",
 @click.option("--remove", is_flag=True, help="Delete the services and nodes that this sync wrote to Consul, and exit")
 @sync_options()
 def consul(
-    source: SourceOptions, name: str, direction: str, names: tuple[str, ...], exclude: tuple[str, ...],
-    tags: tuple[str, ...], prefixes: Sequence[str], remove: bool, common: SyncOptions,
-) -> None:  # fmt: skip
+    source: SourceOptions,
+    name: str,
+    direction: str,
+    names: tuple[str, ...],
+    exclude: tuple[str, ...],
+    tags: tuple[str, ...],
+    prefixes: Sequence[str],
+    remove: bool,
+    common: SyncOptions,
+) -> None:
     """Mirror Consul's catalog, in one or both directions."""
     from discovery.sync.consul.adapter import ConsulAdapter
     from discovery.sync.consul.convert import Selection
@@ -146,9 +153,17 @@ docs/guides/migration.md.""",
 @click.option("--dry-run", is_flag=True, help="Print what would be copied, and exit")
 @options.servers
 def handover(
-    source: SourceOptions, name: str, back: bool, grace_s: float, one_way: bool, ignore_sessions: bool, wait_s: float,
-    dry_run: bool, servers: list[str], token: str,
-) -> None:  # fmt: skip
+    source: SourceOptions,
+    name: str,
+    back: bool,
+    grace_s: float,
+    one_way: bool,
+    ignore_sessions: bool,
+    wait_s: float,
+    dry_run: bool,
+    servers: list[str],
+    token: str,
+) -> None:
     """Move a host's services from its Consul agent, or back."""
     from discovery.sync.consul.handover import AgentApi, Handover, HandoverError
 

@@ -54,9 +54,13 @@ policies. It changes and revokes no existing token, so it is safe to repeat.""",
 @click.option("--dry-run", is_flag=True, help="Print the tokens and their rules, and import nothing")
 @options.client
 def consul_tokens(
-    source: common.SourceOptions, accessors: Sequence[str], allow: Sequence[str], dry_run: bool, as_json: bool,
+    source: common.SourceOptions,
+    accessors: Sequence[str],
+    allow: Sequence[str],
+    dry_run: bool,
+    as_json: bool,
     client: Client,
-) -> None:  # fmt: skip
+) -> None:
     """Import Consul ACL tokens with their secrets."""
     from discovery.sync.consul.acl_tokens import TokenReader  # imported late, because it loads the HCL parser
 

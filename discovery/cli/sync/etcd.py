@@ -88,9 +88,16 @@ may also come from $ETCDCTL_USER and $ETCDCTL_PASSWORD. For high availability, r
 @name_option("etcd")
 @sync_options()
 def etcd(
-    source: SourceOptions, source_user: str, source_password_file: Path | None, prefix: str, domain: str,
-    namespace: str | None, namespace_from_key: bool, name: str, common: SyncOptions,
-) -> None:  # fmt: skip
+    source: SourceOptions,
+    source_user: str,
+    source_password_file: Path | None,
+    prefix: str,
+    domain: str,
+    namespace: str | None,
+    namespace_from_key: bool,
+    name: str,
+    common: SyncOptions,
+) -> None:
     """Mirror SkyDNS and CoreDNS records from etcd."""
     # Imported late, so that other commands start without the HTTP library.
     from discovery.sync.etcd.adapter import EtcdAdapter

@@ -183,10 +183,22 @@ and changes only objects that it has created. They stay while the registry is un
 @_with_login_file
 @sync_options(keep_stale="forever")
 def kubernetes(
-    api: str | None, kubeconfig: Path | None, context: str | None, api_token_file: Path | None, api_ca: Path | None,
-    cluster: str, namespaces: Sequence[str], exclude: Sequence[str], selector: str, answer: AnswerMode, region: str,
-    exports: Sequence[str], grace_s: float, no_import: bool, common: SyncOptions,
-) -> None:  # fmt: skip
+    api: str | None,
+    kubeconfig: Path | None,
+    context: str | None,
+    api_token_file: Path | None,
+    api_ca: Path | None,
+    cluster: str,
+    namespaces: Sequence[str],
+    exclude: Sequence[str],
+    selector: str,
+    answer: AnswerMode,
+    region: str,
+    exports: Sequence[str],
+    grace_s: float,
+    no_import: bool,
+    common: SyncOptions,
+) -> None:
     """Mirror Kubernetes Services, or export to Kubernetes."""
     if no_import and not exports:
         raise click.UsageError("--no-import leaves nothing to do; add --export NS")

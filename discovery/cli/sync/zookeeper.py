@@ -101,9 +101,16 @@ Python package kazoo. For high availability, run two copies with the same option
 @name_option("zookeeper")
 @sync_options()
 def zookeeper(
-    source: SourceOptions, source_tls: bool, source_user: str, source_password_file: Path | None, paths: Sequence[str],
-    exclude: Sequence[str], namespace: str, name: str, common: SyncOptions,
-) -> None:  # fmt: skip
+    source: SourceOptions,
+    source_tls: bool,
+    source_user: str,
+    source_password_file: Path | None,
+    paths: Sequence[str],
+    exclude: Sequence[str],
+    namespace: str,
+    name: str,
+    common: SyncOptions,
+) -> None:
     """Mirror Curator services and serversets from ZooKeeper."""
     hosts, chroot = _servers(source.urls or [""])
     roots, excluded = _roots(chroot, paths, exclude)

@@ -125,9 +125,13 @@ def _checks(container: Container, spec: ServiceSpec, options: address.Options) -
 
 
 def _build_claim(
-    container: Container, spec: ServiceSpec, endpoint: address.Endpoint, options: Options, status: Status,
+    container: Container,
+    spec: ServiceSpec,
+    endpoint: address.Endpoint,
+    options: Options,
+    status: Status,
     checks: tuple[Check, ...],
-) -> Claim:  # fmt: skip
+) -> Claim:
     tracker_meta = {META_ID: container.short_id, META_HOST: options.host, META_ENGINE: container.engine}
     tracker_meta |= {META_NAME: container.name} if container.name else {}
     room = max(0, limits.META_PAIRS_MAX - len(spec.meta) - len(tracker_meta))

@@ -150,9 +150,12 @@ def _can_brake_singly(ctx: ApplyContext, lease_id: int, lease: LeaseRecord, serv
 
 
 def _brake_singly(
-    ctx: ApplyContext, lease_id: int, lease: LeaseRecord, policies: dict[ServiceKey, Policy],
+    ctx: ApplyContext,
+    lease_id: int,
+    lease: LeaseRecord,
+    policies: dict[ServiceKey, Policy],
     last_heartbeat_ms: int | None,
-) -> None:  # fmt: skip
+) -> None:
     """Fail the instances of an agent, except those that their services need. Each of those gets a braked lease.
 
     Nobody renews that lease, so the leader soon finds it expired and treats it like any other.

@@ -48,9 +48,11 @@ class Changes(Generic[T]):
     """
 
     def __init__(
-        self, namespace: str, convert: Callable[[Mapping[str, Any]], T],
+        self,
+        namespace: str,
+        convert: Callable[[Mapping[str, Any]], T],
         convert_settings: Callable[[str, Mapping[str, Any]], T] | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._convert_settings = convert_settings
         self._namespace = namespace
         self._convert = convert

@@ -42,9 +42,12 @@ class Follower(Generic[T]):
     """
 
     def __init__(
-        self, remote: Remote, namespace: str, convert: Callable[[View], T],
+        self,
+        remote: Remote,
+        namespace: str,
+        convert: Callable[[View], T],
         convert_settings: Callable[[str, View], T] | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.url = ""
         self._remote = remote
         self._namespace = namespace

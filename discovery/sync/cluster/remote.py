@@ -77,9 +77,13 @@ class Remote:
     """
 
     def __init__(
-        self, urls: Sequence[str] | ServerList, token: str | Login = "", token_file: Path | None = None,
-        tls_context: ContextFactory = client_tls.context, is_source: bool = False,
-    ) -> None:  # fmt: skip
+        self,
+        urls: Sequence[str] | ServerList,
+        token: str | Login = "",
+        token_file: Path | None = None,
+        tls_context: ContextFactory = client_tls.context,
+        is_source: bool = False,
+    ) -> None:
         self.servers: Final = to_list(urls, learns=True)
         self._token, self._token_file = token, token_file
         self._tls_context = tls_context

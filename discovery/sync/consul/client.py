@@ -105,9 +105,11 @@ class ConsulClient:
     """
 
     def __init__(
-        self, urls: Sequence[str], token: Callable[[], str] = lambda: "",
+        self,
+        urls: Sequence[str],
+        token: Callable[[], str] = lambda: "",
         tls: Callable[[], ssl.SSLContext] = client_tls.verifying_context,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.identity: SourceIdentity | None = None
         self._servers = ServerList([url.rstrip("/") for url in urls], time.monotonic)
         self._token = token
@@ -129,9 +131,15 @@ class ConsulClient:
         return self.request("GET", path, {**(params or {}), "consistent": ""}, accept=accept, timeout_s=timeout_s)
 
     def request(
-        self, method: str, path: str, params: Params | None = None, body: object = None, *,
-        accept: Collection[int] = (), timeout_s: float = TIMEOUT_S,
-    ) -> Response:  # fmt: skip
+        self,
+        method: str,
+        path: str,
+        params: Params | None = None,
+        body: object = None,
+        *,
+        accept: Collection[int] = (),
+        timeout_s: float = TIMEOUT_S,
+    ) -> Response:
         """Send a request that is safe to repeat, to each address in turn until one responds. Raises RequestFailed.
 
         A ``body`` that is not bytes is sent as JSON.
@@ -224,9 +232,15 @@ class ConsulClient:
         return results
 
     def _send(
-        self, url: str, method: str, path: str, params: Params | None, body: object, accept: Collection[int],
+        self,
+        url: str,
+        method: str,
+        path: str,
+        params: Params | None,
+        body: object,
+        accept: Collection[int],
         timeout_s: float,
-    ) -> Response:  # fmt: skip
+    ) -> Response:
         token = self._token()
         headers = {b"X-Consul-Token": token.encode()} if token else {}
         content = body if body is None or isinstance(body, bytes) else msgspec.json.encode(body)

@@ -240,9 +240,12 @@ class Handover:
         self._wait(is_mirrored, timeout_s, remedy, self._consul)
 
     def _wait(
-        self, is_done: Callable[[Service, Registrations], bool], timeout_s: float, remedy: str,
+        self,
+        is_done: Callable[[Service, Registrations], bool],
+        timeout_s: float,
+        remedy: str,
         agent: AgentApi | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Wait until a condition has held for each service that an agent still has, by default the old one."""
         deadline = time.monotonic() + timeout_s
         done: set[str] = set()

@@ -67,9 +67,13 @@ def unknown_fields(consul_version: str) -> frozenset[str]:
 
 
 def steps(
-    old: Registrations, new: Registrations, grace_s: float, *, back: bool = False,
+    old: Registrations,
+    new: Registrations,
+    grace_s: float,
+    *,
+    back: bool = False,
     unknown: frozenset[str] = frozenset(),
-) -> Iterator[Step]:  # fmt: skip
+) -> Iterator[Step]:
     """Yield the writes that give the new agent what only the old one has. Node checks come first.
 
     Args:

@@ -42,9 +42,13 @@ class Leases:
     """
 
     def __init__(
-        self, registry: RegistryClient, observer: Observer, ttl_s: float, clock: Callable[[], float],
+        self,
+        registry: RegistryClient,
+        observer: Observer,
+        ttl_s: float,
+        clock: Callable[[], float],
         on_lost: Callable[[str], None],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.renew_at = clock()
         self._registry = registry
         self._observer = observer

@@ -76,10 +76,17 @@ class Reconciler:
     """
 
     def __init__(
-        self, client: Client, source: Source, queue: WorkQueue, owner: Owner, settings: RunSettings, *,
-        pool: RequestPool | None = None, clock: Callable[[], float] = time.monotonic,
+        self,
+        client: Client,
+        source: Source,
+        queue: WorkQueue,
+        owner: Owner,
+        settings: RunSettings,
+        *,
+        pool: RequestPool | None = None,
+        clock: Callable[[], float] = time.monotonic,
         wall_clock: Callable[[], float] = time.time,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.telemetry: Final = Telemetry(clock)
         self.pauses: Final = PauseDetector(clock)
         self._source = source

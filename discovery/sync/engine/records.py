@@ -94,9 +94,12 @@ class Scope:
     """
 
     def __init__(
-        self, name: str, owner: Owner, lock: threading.RLock,
+        self,
+        name: str,
+        owner: Owner,
+        lock: threading.RLock,
         on_change: Callable[[Sequence[tuple[Key, str]], bool], None],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.name: Final = name
         self.status: Final = WatchStatus(name)
         self.loaded = False

@@ -42,9 +42,15 @@ class SyncError(Exception):
 
 
 def run(
-    owner: Owner, source: Source | None, queue: WorkQueue, tasks: Sequence[Task], settings: RunSettings, *,
-    connect: Callable[[], Client], listen: str = "",
-) -> None:  # fmt: skip
+    owner: Owner,
+    source: Source | None,
+    queue: WorkQueue,
+    tasks: Sequence[Task],
+    settings: RunSettings,
+    *,
+    connect: Callable[[], Client],
+    listen: str = "",
+) -> None:
     """Run until a signal arrives or, with ``settings.once``, until the work is done. Raises SyncError.
 
     Args:
@@ -139,9 +145,15 @@ class _Replica:
     """
 
     def __init__(
-        self, owner: Owner, source: Source, queue: WorkQueue, settings: RunSettings,
-        connect: Callable[[], Client], stack: contextlib.ExitStack, stopped: SignalFlag,
-    ) -> None:  # fmt: skip
+        self,
+        owner: Owner,
+        source: Source,
+        queue: WorkQueue,
+        settings: RunSettings,
+        connect: Callable[[], Client],
+        stack: contextlib.ExitStack,
+        stopped: SignalFlag,
+    ) -> None:
         self.lasts_s = settings.ttl_s
         self.source = source
         self._settings = settings

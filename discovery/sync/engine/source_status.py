@@ -141,9 +141,14 @@ class Staleness:
     """
 
     def __init__(
-        self, registry: RegistryClient, observer: Observer, leases: Leases, settings: RunSettings,
-        clock: Callable[[], float], wall_clock: Callable[[], float],
-    ) -> None:  # fmt: skip
+        self,
+        registry: RegistryClient,
+        observer: Observer,
+        leases: Leases,
+        settings: RunSettings,
+        clock: Callable[[], float],
+        wall_clock: Callable[[], float],
+    ) -> None:
         self.since: float | None = None
         self.expired: frozenset[str] = frozenset()
         self.standing_by = False

@@ -176,9 +176,16 @@ class KubernetesSource(Source):
     """
 
     def __init__(
-        self, cluster: Cluster, cache: ObjectCache, name: str, answer_mode: AnswerMode, grace_s: float, *,
-        region: str = "", clock: Callable[[], float] = time.monotonic,
-    ) -> None:  # fmt: skip
+        self,
+        cluster: Cluster,
+        cache: ObjectCache,
+        name: str,
+        answer_mode: AnswerMode,
+        grace_s: float,
+        *,
+        region: str = "",
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
         self._cluster = cluster
         self._cache = cache
         self._name = name

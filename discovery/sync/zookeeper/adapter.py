@@ -34,9 +34,13 @@ class ZooKeeperAdapter:
     has_health = False
 
     def __init__(
-        self, ensemble: Ensemble, namespace: str, roots: Sequence[str], excluded: Sequence[str] = (),
+        self,
+        ensemble: Ensemble,
+        namespace: str,
+        roots: Sequence[str],
+        excluded: Sequence[str] = (),
         stored: Callable[[], SourceIdentity | None] = lambda: None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._ensemble = ensemble
         self._namespace = namespace
         self._roots = roots

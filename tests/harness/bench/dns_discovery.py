@@ -93,9 +93,12 @@ def check_zone(server: Server) -> None:
 
 @contextmanager
 def running_workers(
-    folder: Path, settings: dict[str, object], services: int = SERVICES, workers: int = 1,
+    folder: Path,
+    settings: dict[str, object],
+    services: int = SERVICES,
+    workers: int = 1,
     contents: tuple[Sequence[InstanceRecord], Sequence[ServiceRecord]] | None = None,
-) -> Iterator[tuple[Server, FeedNode]]:  # fmt: skip
+) -> Iterator[tuple[Server, FeedNode]]:
     """Run DNS workers that share one port and are fed by this process. Yield the server and the first worker's feed.
 
     Args:

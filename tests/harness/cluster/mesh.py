@@ -233,9 +233,17 @@ class Mesh:
         self.nodes[0].output(f"discovery service set {service} {flags}")
 
     def run(
-        self, host: Machine, service: str, options: str = "", command: str = "sleep infinity", *,
-        reads: Sequence[str] = (), id: str = "", token_file: Path | None = None, prefix: str = "",
-    ) -> Run:  # fmt: skip
+        self,
+        host: Machine,
+        service: str,
+        options: str = "",
+        command: str = "sleep infinity",
+        *,
+        reads: Sequence[str] = (),
+        id: str = "",
+        token_file: Path | None = None,
+        prefix: str = "",
+    ) -> Run:
         """Start ``discovery run --mesh`` with a token for the service that may also read the services in ``reads``.
 
         ``prefix`` is a command that executes it, such as ``env`` or ``prlimit``.

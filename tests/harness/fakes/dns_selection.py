@@ -27,9 +27,13 @@ def answer_shares(send: Callable[[bytes], bytes | None], packet: bytes, queries:
 
 
 def selected_groups(
-    service: Service, specs: Sequence[Instance], position: Position, tags: Sequence[str] = (), port: str | None = None,
+    service: Service,
+    specs: Sequence[Instance],
+    position: Position,
+    tags: Sequence[str] = (),
+    port: str | None = None,
     queries: int = 1000,
-) -> dict[frozenset[str], float]:  # fmt: skip
+) -> dict[frozenset[str], float]:
     """Return the instance IDs of each group that a worker serves, and the group's percentage of the answers.
 
     Groups with the same instances count as one, and a group with less than ``200 / queries`` percent can be missed. A

@@ -283,9 +283,12 @@ async def test_grpc_probe_reports_serving_status(prober):
     states = {"": 1, "shop.Cart": 2, long: 1, "new": 0}
     async with server(grpc(states, requests)) as port:
         for service, failure in (
-            ("", ""), (long, ""), ("shop.Cart", "status NOT_SERVING"), ("new", "status UNKNOWN"),
+            ("", ""),
+            (long, ""),
+            ("shop.Cart", "status NOT_SERVING"),
+            ("new", "status UNKNOWN"),
             ("other", "does not know this service"),
-        ):  # fmt: skip
+        ):
             result = await attempt(prober, Check("grpc", 0, service=service), port)
             assert result.endswith(failure)
             assert bool(result) == bool(failure)

@@ -377,9 +377,13 @@ def test_preflight_is_killed_when_the_supervisor_exits(factory: Factory, monkeyp
     [("http", "10.0.0.1:8500", 2), ("raft", "10.0.0.1:8300", 2), ("http", "127.0.0.1:1", 0), ("dns", "10.0.0.1:53", 0)],
 )
 def test_preflight_fails_if_an_inherited_address_would_be_unprotected(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture,
-    group: str, listening: str, code: int,
-) -> None:  # fmt: skip
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    group: str,
+    listening: str,
+    code: int,
+) -> None:
     """The new configuration listens on loopback, so it needs neither tokens nor a cluster secret."""
     monkeypatch.setattr(log, "setup", lambda *_, **__: None)
     environment: dict[str, str] = {}

@@ -121,9 +121,13 @@ def owner(obj: Body) -> tuple[str, str]:
 
 
 def plan(
-    name: str, settings: ExportedSettings, instances: Sequence[Instance], owned: Mapping[Ref, Body],
-    find: Callable[[Ref], Body | None], target: Target,
-) -> Plan:  # fmt: skip
+    name: str,
+    settings: ExportedSettings,
+    instances: Sequence[Instance],
+    owned: Mapping[Ref, Body],
+    find: Callable[[Ref], Body | None],
+    target: Target,
+) -> Plan:
     """Return the plan for a service. ``owned`` are its objects, and ``find`` returns any object of the namespace."""
     result = Plan(warnings=sorted({note for instance in instances for note in instance.notes}))
     main, other = owned.get(("services", name)), find(("services", name))

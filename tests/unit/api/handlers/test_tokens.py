@@ -402,12 +402,21 @@ async def test_resolve_needs_read_permission_on_the_name(closed: Any, monkeypatc
 
     svc = "svc.cluster.local"
     for name, status_a, status_web in (
-        (f"web.a.{svc}", 200, 200), (f"_http._tcp.Web.A.{svc}.", 200, 200), (f"x.web.a.{svc}", 200, 200),
-        (f"db.a.{svc}", 200, 403), (f"_http._tcp.a.{svc}", 200, 403), (f"a.{svc}", 200, 403),
-        ("x.east.web.a.svc.clusterset.local", 200, 200), ("db.a.svc.clusterset.local.", 200, 403),
-        ("web.b.svc.clusterset.local", 403, 403), ("svc.clusterset.local", 403, 403),
-        (f"web.b.{svc}", 403, 403), (f"web%5C.a.{svc}", 403, 403), (svc, 403, 403), ("1.0.0.10.in-addr.arpa", 403, 403),
-    ):  # fmt: skip
+        (f"web.a.{svc}", 200, 200),
+        (f"_http._tcp.Web.A.{svc}.", 200, 200),
+        (f"x.web.a.{svc}", 200, 200),
+        (f"db.a.{svc}", 200, 403),
+        (f"_http._tcp.a.{svc}", 200, 403),
+        (f"a.{svc}", 200, 403),
+        ("x.east.web.a.svc.clusterset.local", 200, 200),
+        ("db.a.svc.clusterset.local.", 200, 403),
+        ("web.b.svc.clusterset.local", 403, 403),
+        ("svc.clusterset.local", 403, 403),
+        (f"web.b.{svc}", 403, 403),
+        (f"web%5C.a.{svc}", 403, 403),
+        (svc, 403, 403),
+        ("1.0.0.10.in-addr.arpa", 403, 403),
+    ):
         assert (await resolve(name, a), await resolve(name, web)) == (status_a, status_web), name
     alias = {"rcode": "NOERROR", "answers": [{"name": f"web.a.{svc}."}, {"name": f"db.b.{svc}."}], "stale": False}
     monkeypatch.setattr(closed.server.app.resolver, "query", lambda *_: alias)
@@ -445,9 +454,14 @@ async def test_consul_nodes_and_queries_are_hidden_from_unrelated_tokens(closed:
     query = {"Name": "find", "Service": {"Service": "secret"}}
     assert (await closed.request("POST", "/v1/query", query, operator)).status == 200
     for path in (
-        "catalog/nodes", "catalog/node/host", "catalog/node-services/host", "health/node/host", "health/state/any",
-        "agent/checks", "query/find/execute",
-    ):  # fmt: skip
+        "catalog/nodes",
+        "catalog/node/host",
+        "catalog/node-services/host",
+        "health/node/host",
+        "health/state/any",
+        "agent/checks",
+        "query/find/execute",
+    ):
         hidden = await closed.request("GET", f"/v1/{path}", headers=key)
         assert b"secret" not in hidden.body, path
         assert b"secret" in (await closed.request("GET", f"/v1/{path}", headers=operator)).body, path

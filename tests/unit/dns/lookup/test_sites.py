@@ -423,9 +423,15 @@ def test_api_indexes_only_one_answer_per_site_for_clusterset(monkeypatch: pytest
     put = service.ServiceView.put
     monkeypatch.setattr(service.ServiceView, "put", lambda view, spec: indexed.append(spec) or put(view, spec))
     for name, rtype in (
-        (SET, "AAAA"), (SET, "SRV"), (SET, "TXT"), (f"_dns._udp.{SET}", "SRV"), (f"_dns._udp.{SET}", "A"),
-        (f"_dns._tcp.{SET}", "SRV"), (f"_udp.{SET}", "A"), (f"_sctp.{SET}", "A"),
-    ):  # fmt: skip
+        (SET, "AAAA"),
+        (SET, "SRV"),
+        (SET, "TXT"),
+        (f"_dns._udp.{SET}", "SRV"),
+        (f"_dns._udp.{SET}", "A"),
+        (f"_dns._tcp.{SET}", "SRV"),
+        (f"_udp.{SET}", "A"),
+        (f"_sctp.{SET}", "A"),
+    ):
         indexed.clear()
         assert ask_api(registry, name, rtype, settings) == ask(server, name, rtype), (name, rtype)
         assert len(indexed) <= 4 * 2 * 4

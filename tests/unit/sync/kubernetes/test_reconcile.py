@@ -90,9 +90,14 @@ class Replica:
     """
 
     def __init__(
-        self, registry: TimedRegistry, cluster: Kubernetes, ttl_s: float, scopes: tuple[str, ...], answer: AnswerMode,
+        self,
+        registry: TimedRegistry,
+        cluster: Kubernetes,
+        ttl_s: float,
+        scopes: tuple[str, ...],
+        answer: AnswerMode,
         keep_stale_s: float,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.lagging = self.paused = self.is_cut_off = False
         self.forbidden: set[str] = set()
         self.before_request: Callable[[str], object] = lambda request: None
@@ -168,9 +173,14 @@ class World:
         self._reaper = SyncReaper(self.registry)
 
     def start(
-        self, cluster: Kubernetes | None = None, *, ttl_s: float = TTL_S, scopes: tuple[str, ...] = ("",),
-        answer: AnswerMode = "cluster-ip", keep_stale_s: float = math.inf,
-    ) -> Replica:  # fmt: skip
+        self,
+        cluster: Kubernetes | None = None,
+        *,
+        ttl_s: float = TTL_S,
+        scopes: tuple[str, ...] = ("",),
+        answer: AnswerMode = "cluster-ip",
+        keep_stale_s: float = math.inf,
+    ) -> Replica:
         self.replicas.append(Replica(self.registry, cluster or self.cluster, ttl_s, scopes, answer, keep_stale_s))
         self.replicas[-1].wait = self.wait
         return self.replicas[-1]
