@@ -130,7 +130,7 @@ check: lint types
 lint: $(STAMP)
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
-	$(BIN)/lint-imports --no-logo
+	$(BIN)/lint-imports --no-logo --config tests/import-rules.toml
 
 types: $(STAMP)
 	$(BIN)/mypy

@@ -5,7 +5,7 @@ To add a source, follow the example of :mod:`.etcd`:
 1. Write ``sync/KIND/adapter.py``, with a class that implements :class:`.engine.adapter.Adapter`. It reads the source
    and reports each entry as a ``Record``. The engine does the rest: retries, leases, writes and metrics.
 2. Put the conversion of an entry in ``sync/KIND/convert.py``, and list that in the ``pure`` contract of
-   ``pyproject.toml``. :mod:`.json_fields` reads JSON that any program may have written.
+   ``tests/import-rules.toml``. :mod:`.json_fields` reads JSON that any program may have written.
 3. Write the command in ``cli/sync/KIND.py``. It takes its options from :mod:`discovery.cli.sync.common`, and passes the
    adapter to :func:`~discovery.cli.sync.common.run`. Add it to ``COMMANDS`` in ``cli/sync/group.py``.
 4. Add the kind to ``_SYNC_KINDS`` in ``store/apply/audit.py``, which keeps the sync's keys out of the audit trail. That
