@@ -5,7 +5,12 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
+import time
+from collections import Counter
+from collections.abc import Iterable
 from pathlib import Path
+
+_BUSY_SAMPLES = 50
 
 
 def children(pid: int) -> list[int]:
@@ -20,12 +25,38 @@ def children(pid: int) -> list[int]:
     return sorted(pids)
 
 
+def descendants(pid: int) -> list[int]:
+    """Return the children of a process, their children, and so on."""
+    found = []
+    for child in children(pid):
+        found += [child, *descendants(child)]
+    return found
+
+
+def busy(pids: Iterable[int]) -> set[int]:
+    """Watch processes for about a second, and return those with a thread that hardly ever sleeps.
+
+    A thread that waits for a core counts as running, so a loaded machine does not hide a loop that spins.
+    """
+    threads = [(pid, stat) for pid in pids for stat in Path(f"/proc/{pid}/task").glob("*/stat")]
+    running: Counter[tuple[int, Path]] = Counter()
+    for _ in range(_BUSY_SAMPLES):
+        time.sleep(1 / _BUSY_SAMPLES)
+        running.update((pid, stat) for pid, stat in threads if _state(stat) == "R")
+    return {pid for (pid, _), count in running.items() if count >= 0.9 * _BUSY_SAMPLES}
+
+
+def _state(stat: Path) -> str:
+    """Return the state letter of proc(5) from a ``stat`` file, which is ``X`` once the process is gone."""
+    try:
+        return stat.read_text().rpartition(")")[2].split()[0]
+    except OSError:
+        return "X"
+
+
 def alive(pid: int) -> bool:
     """Return whether a process exists and is not a zombie."""
-    try:
-        return (Path("/proc") / str(pid) / "stat").read_text().rpartition(")")[2].split()[0] not in "ZX"
-    except OSError:
-        return False
+    return _state(Path(f"/proc/{pid}/stat")) not in "ZX"
 
 
 def freeze(pid: int) -> None:

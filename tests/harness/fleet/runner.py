@@ -146,7 +146,7 @@ class Fleet:
         assert not keys.json()["items"], f"a write with a revoked token took effect: {keys.json()}"
 
     def converge(self, *, expired: bool = False) -> None:
-        """Wait until every interface of every host equals the model."""
+        """Wait until every interface of every host equals the model, and no process is busy."""
         self.wait("the hosts to agree with the model", lambda: self._differences(expired=expired))
         with self._guard:
             self.model.settle(time.monotonic())
@@ -154,6 +154,7 @@ class Fleet:
             for client in self._clients.values():
                 client.healing = False
         self.log("all hosts agree with the model")
+        self.wait("all processes to rest", lambda: symptoms.busy_processes(self.site))
 
     def _differences(self, *, expired: bool) -> list[str]:
         if busy := [f"no answer to {c.entry.pending} {name}" for name, c in self._clients.items() if c.busy()]:

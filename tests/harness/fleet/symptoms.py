@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import Any, Final
 
+from harness.cluster import processes
 from harness.fleet import views
 from harness.fleet.freshness import BEACON, query_beacon
 from harness.fleet.plan import NODES, Fault, FaultKind
@@ -56,6 +58,17 @@ def problems(status: Mapping[str, Any]) -> list[str]:
         f"{each['node'] or 'the cluster'} {each['what']}" for each in status["findings"] if each["kind"] == "problem"
     ]
     return found or ([] if status["healthy"] else [status["verdict"]])
+
+
+def busy_processes(site: Site) -> Iterator[str]:
+    """Yield the processes of the daemons that do not rest. ``discovery status`` does not notice a loop that spins."""
+    hosts = {}
+    for host in site:
+        for pid in (host.agent.supervisor, *processes.descendants(host.agent.supervisor)):
+            hosts[pid] = host
+    for pid in processes.busy(hosts):
+        command = Path(f"/proc/{pid}/cmdline").read_text().replace("\0", " ")
+        yield f"{hosts[pid]}: process {pid} is busy: {command:.200}"
 
 
 def of_lag(host: Host, edges: Sequence[Host]) -> Iterator[str]:
