@@ -5,6 +5,7 @@ Each release is first set up as its own manual says. The hosts boot with systemd
 
 from __future__ import annotations
 
+import contextlib
 import json
 from pathlib import Path
 
@@ -12,9 +13,10 @@ import pytest
 
 from discovery import feature_levels
 from harness.cluster.container_site import TIMEOUT_S, Site, no_container_lost
-from harness.cluster.debian_hosts import ENGINES, Host, code_blocks, debian_hosts
+from harness.cluster.debian_hosts import ENGINES, PODMAN, Host, code_blocks, debian_hosts
 from harness.cluster.releases import EARLIER_RELEASES
 from harness.cluster.setup_hosts import join_commands
+from harness.containers.workloads import GLIBC, MUSL, call, import_images, start, steady_calls
 from harness.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
@@ -174,3 +176,87 @@ def test_cluster_with_containers_upgrades_without_a_failed_lookup(tmp_path: Path
             site.start(host, f"later-{host.name}")
             host.output(f"docker kill on-{host.name}")
             site.wait_for(f"on-{host.name}", [])
+
+
+def set_up_with_containers(hosts: list[Host]) -> None:
+    """Set up 0.9.0 with `--containers`. The last host is an edge."""
+    first, *others, edge = hosts
+    for host in hosts:
+        host.install("0.9.0")
+    printed = {first.name: first.output("discovery init --systemd --containers")}
+    join_node, join_edge = join_commands(printed[first.name])
+    for node in others:
+        printed[node.name] = node.output(join_node)
+    printed[edge.name] = edge.output(join_edge)
+    for host in hosts:
+        Site(host.engine, hosts).apply_engine_setting(host, printed[host.name])
+        import_images(host)
+
+
+def start_providers(host: Host) -> None:
+    """Start a container on the default network, one on a network of its own, and one with a published port."""
+    host.output(f"{host.engine} network create own")
+    for kind, options in {
+        "plain": "--env PORTS='80 81'",
+        "own": "--env PORTS='80 81' --network own",
+        "published": "--publish 8080:80 --label discovery.address=published",
+    }.items():
+        start(host, f"{kind}-{host.name}", options, service=f"{kind}-{host.name}")
+
+
+def start_routed_provider(host: Host, caller: Host) -> None:
+    """Start a container of Docker in a subnet to which the caller's host has a route."""
+    host.output("docker network create --subnet 10.77.1.0/24 routed")
+    host.output("iptables -I DOCKER-USER -d 10.77.1.0/24 -j ACCEPT")
+    start(host, "routed", "--env PORTS='80 81' --network routed", service="routed")
+    caller.output(f"ip route add 10.77.1.0/24 via {host.address}")
+
+
+def wait_for_call(host: Host, service: str) -> None:
+    what = f"a call of {service} from {host.name}"
+    eventually(lambda: call(host, f"plain-{host.name}", service) == {service: 1}, TIMEOUT_S, what)
+
+
+def test_no_call_fails_while_a_cluster_upgrades_and_turns_the_overlay_on(tmp_path: Path) -> None:
+    layers = {"n1": [ENGINES], "n2": [ENGINES], "n3": [PODMAN], "worker": [ENGINES]}
+    add_overlay, _ = code_blocks("guides/overlay.md", "Add or remove a host")
+    with debian_hosts(tmp_path, list(layers), layers) as hosts:
+        n1, n2, n3, worker = hosts
+        site = Site("docker", hosts)
+        set_up_with_containers(hosts)
+        for host in hosts:
+            start_providers(host)
+        start_routed_provider(n2, caller=worker)
+        wait_for_call(worker, "routed")
+        site.wait_until_healthy()
+
+        # These work with 0.9.0. No container declares port 81.
+        calls = [
+            (n1, "plain-n1", {"port": 81, "image": GLIBC}),
+            (n1, "published-worker", {"port": 8080, "image": MUSL}),
+            (n2, "own-n2", {"port": 81, "options": "--network own"}),
+            (n2, "plain-n2", {"port": 81, "options": "--network host"}),
+            (n2, "published-n3", {"port": 8080}),
+            (n3, "plain-n3", {"port": 81}),
+            (n3, "own-n3", {"port": 81}),
+            (worker, "plain-worker", {"protocol": "udp"}),
+            (worker, "published-n1", {"port": 8080, "image": GLIBC}),
+            (worker, "routed", {"port": 81}),
+        ]
+        results = {}
+        with contextlib.ExitStack() as callers:
+            for host, service, settings in calls:
+                results[service] = callers.enter_context(steady_calls(host, service, **settings))
+            n1.output("discovery snapshot save last.snapshot")
+            for host in hosts:
+                upgrade(host)
+            for host in hosts:
+                host.output(add_overlay)
+                site.wait_until_healthy()
+            for host in hosts:
+                for other in hosts:
+                    wait_for_call(host, f"plain-{other.name}")
+
+        print(f"\ncalls: {results}")
+        for service, answers in results.items():
+            assert set(answers) == {service}, results
