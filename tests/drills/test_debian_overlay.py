@@ -8,7 +8,7 @@ import re
 import pytest
 
 from harness.cluster.container_site import TIMEOUT_S, Site, lookup
-from harness.cluster.debian_hosts import DOCKER_28, NETWORK_TOOLS, PODMAN, code_blocks, debian_hosts
+from harness.cluster.debian_hosts import DOCKER_28, ENGINES, NETWORK_TOOLS, PODMAN, code_blocks, debian_hosts
 from harness.cluster.setup_hosts import join_commands
 from harness.containers.workloads import ERROR, MUSL, call, import_images, start, steady_calls
 from harness.waiting import eventually
@@ -265,6 +265,26 @@ def test_removed_member_loses_access_until_it_joins_again(hosts):
 
     edge.output(node.output("discovery tokens join --edge --containers"))
     wait_for_calls(hosts)
+
+
+def test_example_of_the_readme(tmp_path):
+    init, containers = code_blocks("../README.md", "Containers on two hosts")
+    serve, request = containers.splitlines()
+    with debian_hosts(tmp_path, ["first", "second"], [ENGINES]) as hosts:
+        first, second = hosts
+        site = Site("docker", hosts)
+        for host in hosts:
+            host.install()
+            host.import_busybox()
+
+        printed = first.output(init)
+        _, join_edge = join_commands(printed)
+        site.apply_engine_setting(second, second.output(join_edge))
+        site.apply_engine_setting(first, printed)
+        container = first.output(serve)
+
+        hostname = eventually(lambda: second.output(request), TIMEOUT_S, "an answer")
+        assert hostname.strip() == container[:12]
 
 
 def test_public_address_is_refused_and_wireguard_works(tmp_path):

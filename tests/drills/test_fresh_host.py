@@ -1,4 +1,4 @@
-"""The README's commands work for an ordinary user on a Debian 13 that has only Python, ``venv`` and make.
+"""The README's commands work for an ordinary user on Debian 12 and 13 with only the packages that it lists.
 
 The host has no git and no network, so its installers read the packages that ``tests/install-programs`` has fetched.
 """
@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
 import shutil
 import subprocess
 from collections.abc import Iterator
@@ -17,19 +16,20 @@ import pytest
 
 from harness.cluster.debian_hosts import LAYERS, copy_source
 from harness.cluster.requirements import CLIENTS, require, require_root, require_tool
-from harness.dev.tree import ROOT
+from harness.dev.tree import ROOT, supported_pythons
+from harness.guides import steps
 from harness.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
 
 PYTHONS = (CLIENTS / "pythons").resolve()
-VERSIONS = re.findall(r"Programming Language :: Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text())
+DEBIAN_LAYERS = {"debian-12": ("readme-bookworm", "bookworm"), "debian-13": ("readme", "debian")}
 # Runs as PID 1 of new namespaces. The shell stays, to reap orphans as an init does.
 # Signals get their defaults, because a background job ignores SIGINT, and some tests send it.
 INIT = f"""
 ip link set lo up
 hostname fresh
-mount -t overlay overlay -o lowerdir={LAYERS}/readme:{LAYERS}/debian,upperdir=disk,workdir=work root
+mount -t overlay overlay -o lowerdir="$1",upperdir=disk,workdir=work root
 cd root
 mount -t proc proc proc
 mount -t sysfs -o ro sysfs sys
@@ -55,18 +55,19 @@ exit
 
 
 @contextlib.contextmanager
-def on_fresh_host(folder: Path, command: str) -> Iterator[subprocess.Popen[bytes]]:
+def on_fresh_host(folder: Path, debian: str, command: str) -> Iterator[subprocess.Popen[bytes]]:
     """Start a shell command in a copy of the source, with its output in ``folder/log``. Erase the host afterwards."""
     require_root()
     require_tool("ip", "iproute2")
-    require((LAYERS / "readme.done").exists(), "the layer readme: make layers")
+    top, base = DEBIAN_LAYERS[debian]
+    require((LAYERS / f"{top}.done").exists(), f"the layer {top}: make layers")
     require((PYTHONS / "done").exists(), "the supported Pythons: tests/install-programs pythons")
     copy_source(folder / "disk/home/user/discovery")
     (folder / "work").mkdir()
     (folder / "root").mkdir()
     unshare = ["unshare", "--mount", "--net", "--uts", "--ipc", "--pid", "--fork", "--kill-child"]
     with (folder / "log").open("wb") as log:
-        argv = [*unshare, "bash", "-ec", INIT, command]
+        argv = [*unshare, "bash", "-ec", INIT, command, f"{LAYERS / top}:{LAYERS / base}"]
         host = subprocess.Popen(argv, cwd=folder, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
     try:
         yield host
@@ -76,32 +77,40 @@ def on_fresh_host(folder: Path, command: str) -> Iterator[subprocess.Popen[bytes
         shutil.rmtree(folder / "disk", ignore_errors=True)
 
 
-def assert_succeeds(folder: Path, command: str) -> None:
-    with on_fresh_host(folder, command) as host:
+def assert_succeeds(folder: Path, debian: str, command: str) -> None:
+    with on_fresh_host(folder, debian, command) as host:
         assert host.wait() == 0, (folder / "log").read_text()
 
 
-def test_host_has_no_root_git_or_compiler(tmp_path):
-    assert_succeeds(tmp_path, "id -un; for name in git cc uv make; do command -v $name || true; done")
+@pytest.mark.parametrize("debian", DEBIAN_LAYERS)
+def test_host_has_no_root_git_or_compiler(tmp_path, debian):
+    assert_succeeds(tmp_path, debian, "id -un; for name in git cc uv make; do command -v $name || true; done")
     assert (tmp_path / "log").read_text().split() == ["user", "/usr/bin/make"]
 
 
-def test_make_run_serves_the_sample_service(tmp_path):
-    require_tool("dig", "dnsutils")
+@pytest.mark.parametrize("debian", DEBIAN_LAYERS)
+def test_make_run_serves_the_example_of_the_readme(tmp_path, debian):
     log = tmp_path / "log"
-    with on_fresh_host(tmp_path, "make run") as host:
+    with on_fresh_host(tmp_path, debian, "make run") as host:
         eventually(lambda: "Press Ctrl-C" in log.read_text() or host.poll() is not None, 900, "the greeting")
         assert host.poll() is None, log.read_text()
-        lookup = f"nsenter --target {host.pid} --net dig @127.0.0.1 -p 8600 hello.default.svc.cluster.local +short"
-        eventually(lambda: subprocess.getoutput(lookup) == "127.0.0.1", 60, "the sample service")
+
+        def in_second_terminal(command):
+            enter = ["nsenter", f"--target={host.pid}", "--net", "--mount", "env", "-i", "sh", "-c"]
+            return subprocess.check_output([*enter, command], text=True).splitlines()
+
+        assert in_second_terminal("dig @127.0.0.1 -p 8600 hello.default.svc.cluster.local +short") == ["127.0.0.1"]
+        for step in steps((ROOT / "README.md").read_text(), "discovery"):
+            assert step.matches(in_second_terminal(step.command))
 
 
-def test_make_test_passes(tmp_path):
-    assert_succeeds(tmp_path, "make test")
+@pytest.mark.parametrize("debian", DEBIAN_LAYERS)
+def test_make_test_passes(tmp_path, debian):
+    assert_succeeds(tmp_path, debian, "make test")
 
 
-@pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.parametrize("version", supported_pythons())
 def test_unit_tests_pass_on_supported_python(tmp_path, version):
     workers = len(os.sched_getaffinity(0)) + 1
     selection = f"-n {workers} --dist worksteal tests/unit"
-    assert_succeeds(tmp_path, f"make test PYTHON={PYTHONS}/{version}/bin/python3 T='{selection}'")
+    assert_succeeds(tmp_path, "debian-13", f"make test PYTHON={PYTHONS}/{version}/bin/python3 T='{selection}'")

@@ -1,4 +1,4 @@
-"""The tutorial, followed on empty machines in namespaces."""
+"""The README and the tutorial, followed on empty machines in namespaces."""
 
 from __future__ import annotations
 
@@ -27,6 +27,14 @@ def tools(require_tool: Callable[[str, str], str]) -> None:
 def follow(reader: Reader, *titles: str) -> None:
     for title in titles:
         reader.follow(steps(TUTORIAL, title))
+
+
+def test_first_screen_of_the_readme(tmp_path: Path) -> None:
+    with machines(tmp_path, ["laptop"]) as [laptop], contextlib.closing(Reader([laptop])) as reader:
+        laptop.start(START, "dev.log")
+        eventually(lambda: "Press Ctrl-C to stop" in (laptop.folder / "dev.log").read_text(), 90, "the cluster")
+        reader.follow(steps((ROOT / "README.md").read_text(), "discovery"))
+        assert "expired" in laptop.output("discovery events web")
 
 
 def test_tutorial_on_one_machine(tmp_path: Path) -> None:

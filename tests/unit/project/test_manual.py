@@ -13,7 +13,7 @@ from discovery.api.routes import ROUTES
 from discovery.containers.tracker.telemetry import Telemetry
 from harness.dev.tree import ROOT, harness_files, pages, product_files, relative, suite_files, syntax_of, text_of
 
-README_LINES_MAX = 120
+README_LINES_MAX = 130
 DOCS = ROOT / "docs"
 MAKE_COMMAND = r"(?:`|^(?=make \S+ +#))make ([a-z-]+)"  # inline code, or a commented line of a shell block
 
