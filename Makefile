@@ -20,6 +20,7 @@ CLIENTS_LOCK := requirements/clients.txt
 OLDEST_LOCK := requirements/oldest.txt
 RELEASED_LOCK := requirements/released.txt
 DOCS_LOCK := requirements/docs.txt
+MUTATION_LOCK := requirements/mutation.txt
 NPM_LOCK := requirements/npm/package-lock.json
 COMPILE := --universal --python-version 3.11 --generate-hashes --no-header --no-annotate --quiet
 
@@ -30,6 +31,7 @@ RUN_STAMP := $(VENV)/.project-$(INSTALL)
 STAMP := $(VENV)/.installed-$(call digest,$(LOCK) $(RELEASED_LOCK))
 CLIENTS_STAMP := $(CLIENTS)/.installed-$(call digest,$(CLIENTS_LOCK) $(OLDEST_LOCK) $(NPM_LOCK))
 DOCS_STAMP := $(VENV)/docs/.installed-$(call digest,$(DOCS_LOCK))
+MUTATION_STAMP := $(VENV)/mutmut/.installed-$(call digest,$(MUTATION_LOCK))
 WHEELS_STAMP := $(WHEELS)/.fetched-$(call digest,$(RUN_LOCK) $(IMAGE_LOCK))
 
 install = requirements/install $(1) --quiet
@@ -54,7 +56,7 @@ export PYTHONSAFEPATH := 1
 # The tests start hundreds of processes. Without cached bytecode, each would take twice as long to start.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run test test-setup test-system test-long check lint types coverage simulate bench soak docs fmt man manifests dist-chart protos pictures packages arm64-tools lintian-tools clients programs slow-programs layers wheels dist dist-python previous-package unpacked-package lock clean
+.PHONY: help run test test-setup test-system test-long check lint types coverage mutate simulate bench soak docs fmt man manifests dist-chart protos pictures packages arm64-tools lintian-tools clients programs slow-programs layers wheels dist dist-python previous-package unpacked-package lock clean
 
 help:
 	@echo 'make run          Run three nodes and a sample service. Ctrl-C stops them. Data is in .run/.'
@@ -65,6 +67,7 @@ help:
 	@echo 'make lint         Check style, formatting and import rules.'
 	@echo 'make types        Run mypy.'
 	@echo 'make coverage     Measure the branch coverage of test and test-system, including daemon processes.'
+	@echo 'make mutate       Plant bugs in the files in MODULES, and list those that the tests in T miss.'
 	@echo 'make simulate     Run the simulator. SEEDS=1..1000 sets a range, SEEDS=17 replays one seed.'
 	@echo 'make bench        Run the benchmarks on the packaged build. BENCHMARKS=dns selects some, BUILD=pip uses .venv.'
 	@echo 'make soak         Check that memory, descriptors and disk use level off under churn. SOAK_MINUTES is $(SOAK_MINUTES).'
@@ -141,6 +144,9 @@ coverage: $(STAMP)
 	$(BIN)/coverage combine --quiet
 	$(BIN)/coverage report --skip-covered
 
+mutate: $(STAMP) $(MUTATION_STAMP)
+	@tests/mutate '$(MODULES)' '$(T)' $(CPU_WORKERS) $(MUTANTS)
+
 simulate: $(STAMP)
 	$(BIN)/python -m harness.sim.runner --nodes 3 --seeds $(SEEDS)
 	$(BIN)/python -m harness.sim.runner --nodes 5 --seeds $(SEEDS)
@@ -200,6 +206,7 @@ lock:
 	uv pip compile $(COMPILE) --group pyproject.toml:clients -o $(CLIENTS_LOCK)
 	uv pip compile $(COMPILE) --group pyproject.toml:image -c $(LOCK) -o $(IMAGE_LOCK)
 	uv pip compile $(COMPILE) --group pyproject.toml:docs -o $(DOCS_LOCK)
+	uv pip compile $(COMPILE) --group pyproject.toml:mutation -c $(LOCK) -o $(MUTATION_LOCK)
 	uv pip compile $(COMPILE) --group pyproject.toml:uv -o $(UV_LOCK)
 	uv pip compile $(COMPILE) --group pyproject.toml:oldest --no-deps -o $(OLDEST_LOCK)
 	uv pip compile $(COMPILE) --group pyproject.toml:released --no-deps -o $(RELEASED_LOCK)
@@ -211,7 +218,7 @@ lock:
 		[package.pop("funding", None) for package in lock["packages"].values()]; file.write_text(json.dumps(lock, indent=2) + "\n")'
 
 clean:
-	rm -rf $(VENV) $(CLIENTS) $(WHEELS) .run dist site .coverage* .hypothesis .mypy_cache .ruff_cache .pytest_cache .import_linter_cache
+	rm -rf $(VENV) $(CLIENTS) $(WHEELS) .run dist site .coverage* .hypothesis .mutation .mypy_cache .ruff_cache .pytest_cache .import_linter_cache
 	find $(SOURCES) tests -name __pycache__ -prune -exec rm -rf {} +
 
 # Setup
@@ -255,6 +262,11 @@ $(STAMP): | $(RUN_STAMP)
 $(DOCS_STAMP): | $(UV_STAMP)
 	@rm -rf $(@D) && $(PYTHON) -m venv --without-pip $(@D)
 	@$(call install,$(@D)) --require-hashes -r $(DOCS_LOCK)
+	@touch $@
+
+$(MUTATION_STAMP): | $(UV_STAMP)
+	@rm -rf $(@D)
+	@$(call install,$(VENV)) --require-hashes -r $(MUTATION_LOCK) --target $(@D)
 	@touch $@
 
 packages:

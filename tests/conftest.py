@@ -22,6 +22,7 @@ from harness.cluster.secured import SecuredCluster, secured_cluster
 from harness.scale import scaled
 
 CI = os.environ.get("TESTS_FORBID_SKIPS") == "1"  # set by .ci/run
+MUTATING = os.environ.get("TESTS_MUTATING") == "1"  # set by tests/mutate
 
 # A slow machine is not a failure. CI uses fixed seeds, so that its result depends on the commit and not on chance.
 hypothesis.settings.register_profile(
@@ -32,7 +33,16 @@ hypothesis.settings.register_profile(
     print_blob=True,
     derandomize=CI,
 )
-hypothesis.settings.load_profile("project")
+# `make mutate` runs each test many times in one process, and has no use for the smallest failing example.
+hypothesis.settings.register_profile(
+    "mutation",
+    hypothesis.settings.get_profile("project"),
+    phases=[hypothesis.Phase.explicit, hypothesis.Phase.generate],
+    report_multiple_bugs=False,
+    suppress_health_check=list(hypothesis.HealthCheck),
+    derandomize=True,
+)
+hypothesis.settings.load_profile("mutation" if MUTATING else "project")
 
 os.environ["DISCOVERY_PROFILE"] = ""  # no test may use the machine's client profile
 
