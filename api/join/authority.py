@@ -17,7 +17,7 @@ from discovery.system import user_files
 
 OWN_CERTIFICATES: Final = (
     "Issue the host's certificate with your own CA, then add a node with `discovery members add`, or give an edge the "
-    "CA certificate and a token (docs/security.md)"
+    "CA certificate and a token (docs/deploy/own-ca.md)"
 )
 _digest: Final = functools.lru_cache(1)(trust.digest)
 

@@ -99,7 +99,7 @@ groups:
         annotations:
           summary: "The certificate of {{ $labels.instance }} or its CA expires within 30 days"
           action: Run `discovery certs renew` and replace the files. No restart is needed.
-          page: docs/security.md#making-certificates
+          page: docs/deploy/own-ca.md#renew-a-certificate
 
       - alert: DiscoveryCertificateEnds
         expr: discovery_tls_certificate_expiry_timestamp_seconds - time() < 3 * 86400
@@ -116,7 +116,7 @@ groups:
         annotations:
           summary: "The new certificate files of {{ $labels.instance }} are invalid; the previous ones are still in use"
           action: Check the node's log, or run `discovery certs verify`.
-          page: docs/security.md#making-certificates
+          page: docs/deploy/own-ca.md#renew-a-certificate
 
       # Tokens
 

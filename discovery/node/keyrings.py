@@ -178,7 +178,7 @@ class CaKeyring(Keyring):
     def obstacle(self) -> str:
         tls = self._config.tls
         if self.renewer is None:
-            return "does not have the CA key (tls.ca_key); replace your own CA by hand (docs/security.md)"
+            return "does not have the CA key (tls.ca_key); replace your own CA by hand (docs/deploy/own-ca.md)"
         if self.renewer.report.error:
             self.renewer.check()
         if self.renewer.report.error:

@@ -53,9 +53,9 @@ def test_own_certificates_guide_secures_three_hosts(tmp_path: Path, require_tool
     """Each host is a directory and a loopback address. ``scp`` copies between the directories."""
     require_tool("dig", "bind9-dnsutils")
     require_tool("curl", "curl")
-    page = (ROOT / "docs/security.md").read_text()
+    page = (ROOT / "docs/deploy/own-ca.md").read_text()
     replacements = {"10.0.0.": "127.77.0."} | {port: str(free_port()) for port in ("8300", "8500", "8600")}
-    guide = steps(page, "Use your own certificates")
+    guide = steps(page, "Set up a cluster")
     serving = next(number for number, step in enumerate(guide) if step.command.startswith("discovery serve"))
     hosts = sorted(re.findall(r"ID=n\d\s+IP=[\d.]+", page))
     assert hosts == [f"ID=n{number} IP=10.0.0.{number}" for number in (1, 2, 3)]

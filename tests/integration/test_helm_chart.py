@@ -99,7 +99,7 @@ def test_node_reads_the_files_that_its_setup_writes() -> None:
 
 
 def test_manual_lists_every_value() -> None:
-    manual = (ROOT / "docs/deploy/kubernetes.md").read_text()
+    manual = (ROOT / "docs/reference/helm.md").read_text()
     for name, value in yaml.safe_load((CHART / "values.yaml").read_text()).items():
         has_fields = isinstance(value, dict) and value and name != "resources"
         for path in [f"{name}.{field}" for field in value] if has_fields else [name]:

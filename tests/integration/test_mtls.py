@@ -175,9 +175,9 @@ def test_stalled_handshakes_do_not_disturb_writes(peers: Cluster) -> None:
             sock.close()
 
 
-def test_certs_output_matches_the_security_page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    page = (Path(__file__).parents[2] / "docs/security.md").read_text()
-    page = page.partition("### Making certificates")[2]
+def test_certs_output_matches_the_manual(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    page = (Path(__file__).parents[2] / "docs/deploy/own-ca.md").read_text()
+    page = page.partition("## Making certificates")[2]
     [block] = re.findall(r"^```console\n(\$ discovery certs init.*?)^```$", page, re.M | re.S)
     monkeypatch.chdir(tmp_path)
     for command, expected in re.findall(r"^\$ (.*)\n([^$]*)", block, re.M):

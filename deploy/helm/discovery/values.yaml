@@ -1,4 +1,4 @@
-# docs/deploy/kubernetes.md describes these values.
+# docs/reference/helm.md describes these values.
 
 image:
   repository: "" # required: where you pushed the image
