@@ -162,20 +162,16 @@ def run(
     for warning in run_manager.stop_warnings(drain_s + (grace_s or 0)):
         _log(f"warning: {warning}")
     notifier = Notifier()
+
     if mesh:
         try:
             sidecar = _create_sidecar(target, name, fields, upstreams, mesh_dir, client)
-            fields["ports"] = sidecar.registered_ports
-            fields["meta"] = [*fields["meta"], *sidecar.registered_meta]
-            _validate_instance(target, name, ttl, fields)
-            click.get_current_context().call_on_close(sidecar.stop)
-            sidecar.start()
+            _start_sidecar(sidecar, target, name, ttl, fields)
         except SidecarError as error:
             raise click.ClickException(str(error)) from error
         checks.insert(0, sidecar)
-    elif upstreams or mesh_dir or mesh_signal:
-        option = "--upstream" if upstreams else "--mesh-dir" if mesh_dir else "--mesh-signal"
-        raise click.UsageError(f"{option} works only in the mesh: add --mesh")
+    else:
+        _reject_mesh_options({"--upstream": upstreams, "--mesh-dir": mesh_dir, "--mesh-signal": mesh_signal})
     child = _start_command(command, sidecar, notifier)
     registration = Registration(lambda: client, path, instance.registration_body(**fields), ttl, _log)
     keep_alive = KeepAlive(registration, drain_s)
@@ -187,14 +183,29 @@ def run(
 
     if checks:
         keep_alive.set_ready(False)
-        run_check.Checker(
-            checks, max(interval_s, 0.05), timeout_s, run_check.Readiness(rise, fall), set_ready, _log
-        ).start()
+        readiness = run_check.Readiness(rise, fall)
+        run_check.Checker(checks, max(interval_s, 0.05), timeout_s, readiness, set_ready, _log).start()
     keep_alive.start()
     leave_s = DEREGISTER_TIMEOUT_S + drain_s + (0 if sidecar is None else sidecar.drain_s_max)
     shutdown = Shutdown(leave_s, NEVER if grace_s is None else grace_s)
     reload_signal = signal.Signals[f"SIG{mesh_signal.upper()}"] if mesh_signal else None
     sys.exit(_supervise(child, keep_alive, shutdown, sidecar, reload_signal))
+
+
+def _reject_mesh_options(values: dict[str, object]) -> None:
+    """Raise :class:`click.UsageError` for the first option that has a value."""
+    for option, value in values.items():
+        if value:
+            raise click.UsageError(f"{option} works only in the mesh: add --mesh")
+
+
+def _start_sidecar(sidecar: Sidecar, service: Service, name: str, ttl: float | None, fields: dict[str, Any]) -> None:
+    """Put the sidecar's ports and metadata in ``fields``, and run it until `discovery run` exits."""
+    fields["ports"] = sidecar.registered_ports
+    fields["meta"] = [*fields["meta"], *sidecar.registered_meta]
+    _validate_instance(service, name, ttl, fields)
+    click.get_current_context().call_on_close(sidecar.stop)
+    sidecar.start()
 
 
 def _start_command(command: Sequence[str], sidecar: Sidecar | None, notifier: Notifier) -> Child:
