@@ -24,24 +24,32 @@ _SOURCE, _DESTINATION = 1, 2
 _PROTOCOL_NUMBER: Final = 1
 _NESTED: Final = 0x8000
 _REQUEST_WITH_ACK: Final = 0x5
+_ATTRIBUTE_HEADER: Final = struct.Struct("=HH")  # struct nlattr: length, type
 _IPV4: Final = bytes([socket.AF_INET, 0, 0, 0])  # struct nfgenmsg
 _UDP: Final = struct.pack("=HHB", 5, _PROTOCOL_NUMBER, socket.IPPROTO_UDP)  # a whole attribute
 
 
 def forget_stale_flows(plan: Plan) -> None:
     """Delete the UDP flows to cluster addresses that the plan would translate differently. Raises OSError."""
-    cidr, block = IPv4Network(plan.tunnel.range), IPv4Network(plan.tunnel.own.block)
-    translations, own_address = plan.translations(), gateway(plan.tunnel.own)
+    cidr = IPv4Network(plan.tunnel.range)
+    block = IPv4Network(plan.tunnel.own.block)
+    translations = plan.translations()
+    own_address = gateway(plan.tunnel.own)
     for original, reply in list(_udp_flows()):
         called = _address(original, _DESTINATION)
         if called in block:
-            is_stale = (str(called), str(_address(reply, _SOURCE))) not in translations
-        else:  # it may have begun while a firewall reload had removed the rules
+            reached = _address(reply, _SOURCE)
+            is_stale = (str(called), str(reached)) not in translations
+        else:  # its source is not translated if it began while a firewall reload had removed the rules
             is_stale = called in cidr and str(_address(reply, _DESTINATION)) != own_address
         if is_stale:
-            body = _IPV4 + struct.pack("=HH", 4 + len(original), _ORIGINAL | _NESTED) + original
-            with contextlib.suppress(FileNotFoundError):  # it has just expired
-                list(netlink.request(_NETLINK_NETFILTER, _CT_DELETE, body, _REQUEST_WITH_ACK))
+            _delete_flow(original)
+
+
+def _delete_flow(original: bytes) -> None:
+    header = _ATTRIBUTE_HEADER.pack(_ATTRIBUTE_HEADER.size + len(original), _ORIGINAL | _NESTED)
+    with contextlib.suppress(FileNotFoundError):  # it has just expired
+        list(netlink.request(_NETLINK_NETFILTER, _CT_DELETE, _IPV4 + header + original, _REQUEST_WITH_ACK))
 
 
 def _udp_flows() -> Iterator[tuple[bytes, bytes]]:

@@ -44,6 +44,7 @@ class LocalEngine:
         tasks.start(self._follow_networks())
 
     def set_claims(self, container: str, claims: Sequence[Claim], cause: Cause) -> None:
+        """Take the watcher's news of a container. One that has started may be on a new network."""
         if claims:
             self.refresh()
         else:
@@ -59,7 +60,8 @@ class LocalEngine:
     def containers(self) -> Iterator[Inspected]:
         """Yield the containers that have run since before the last listing. A network's name can be used again."""
         for container in self._watcher.running.values():
-            if (container.id, container.started_at) in self._listed_runs and not self._watcher.has_exited(container):
+            is_listed = (container.id, container.started_at) in self._listed_runs
+            if is_listed and not self._watcher.has_exited(container):
                 yield Inspected(container, self.networks, self._is_podman)
 
     def conditions(self) -> Iterator[Condition]:
@@ -70,7 +72,8 @@ class LocalEngine:
             yield Condition("overlay", f"{what}, which is rootless or remote", remedy, "advice")
         elif self._error or any(each.name == "engine" for each in self._telemetry.conditions()):
             remedy = "start the engine. If it runs, repeat `discovery overlay add`; a socket proxy must allow /networks"
-            yield Condition("overlay", f"{what}: {self._error or 'the overlay process cannot reach it'}", remedy)
+            reason = self._error or "the overlay process cannot reach it"
+            yield Condition("overlay", f"{what}: {reason}", remedy)
 
     async def _follow_networks(self) -> None:
         while True:
@@ -100,5 +103,5 @@ class LocalEngine:
 def _is_foreign(engine: Engine) -> bool:
     """Return whether an engine's bridges are elsewhere. Their addresses may belong to other containers here."""
     if engine.is_socket:
-        return os.stat(engine.path).st_uid != 0
+        return os.stat(engine.path).st_uid != 0  # a rootless engine has its own network namespace
     return not is_loopback(urlsplit(engine.url).hostname or "")

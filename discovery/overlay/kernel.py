@@ -68,7 +68,8 @@ def _batch(program: str, commands: Iterable[str]) -> None:
 def observe() -> HostState:
     """Return the host's links and routes. Raises OSError."""
     links = json.loads(_run("ip -json -details address show"))
-    return host.parse(links, json.loads(_run("ip -json -4 route show table all")))
+    routes = json.loads(_run("ip -json -4 route show table all"))
+    return host.parse(links, routes)
 
 
 def remove() -> None:
@@ -111,10 +112,10 @@ class Kernel:
 
     def __init__(self) -> None:
         self.dropped_calls = 0
-        self._dropped_in_table = 0
-        self._tables = ""
-        self._listing = ""
-        self._link: object = None
+        self._dropped_in_table = 0  # the part of dropped_calls that the installed counters show
+        self._tables = ""  # the installed input for nft
+        self._listing = ""  # how nft listed it then, without the counters
+        self._link: object = None  # the result of _describe_link after the last change
 
     def apply(self, plan: Plan, state: HostState) -> None:
         """Make the kernel agree with a plan. Raises OSError.
@@ -122,21 +123,25 @@ class Kernel:
         Args:
             state: observed before the plan's containers were last known to run.
         """
-        was_reloaded = _set_accept_rule(plan.tunnel.range)  # the drops until now must not count
+        # A firewall reload removes the rule. New tables reset the counters, so that the drops since then do not count.
+        was_reloaded = _set_accept_rule(plan.tunnel.range)
         tables = rules.tables(plan)
         if tables != self._tables or was_reloaded or not self._check_tables():
-            self._tables = ""
+            self._tables = ""  # if a step fails, the next call repeats them all
             _run("nft -f -", tables)
             self._listing = _COUNTER.sub("", _list_tables())
             conntrack.forget_stale_flows(plan)
             self._tables = tables
             self._dropped_in_table = 0
+
         with contextlib.suppress(CommandFailed):  # a port goes away with its container
             _batch("ip -force", rules.port_commands(plan, state))
+
         if self._link != _describe_link(plan.tunnel, state):
             _batch("ip", rules.link_commands(plan.tunnel, state))
             entries = json.loads(_run(f"bridge -json fdb show dev {INTERFACE}"))
-            _batch("bridge", rules.forwarding_commands(plan.tunnel, {each["mac"] for each in entries if "dst" in each}))
+            installed = {each["mac"] for each in entries if "dst" in each}
+            _batch("bridge", rules.forwarding_commands(plan.tunnel, installed))
             self._link = _describe_link(plan.tunnel, observe())
 
     def _check_tables(self) -> bool:
@@ -147,10 +152,12 @@ class Kernel:
         if _COUNTER.sub("", listing) != self._listing:
             logger.info("restoring the overlay's rules, which another program has changed")
             return False
+
         offered, passed = map(int, _COUNTER.findall(listing))
-        if offered - passed > self._dropped_in_table + 1:  # one packet may be between the counters
-            self.dropped_calls += offered - passed - self._dropped_in_table
-            self._dropped_in_table = offered - passed
+        new_drops = offered - passed - self._dropped_in_table
+        if new_drops > 1:  # one packet may be between the counters
+            self.dropped_calls += new_drops
+            self._dropped_in_table += new_drops
         return True
 
 
@@ -159,4 +166,5 @@ def _list_tables() -> str:
 
 
 def _describe_link(tunnel: Tunnel, state: HostState) -> object:
+    """Return a value that changes whenever the wanted or the actual interface does."""
     return tunnel, state.tunnel, [route for route in state.routes if route.link == INTERFACE]

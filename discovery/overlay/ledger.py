@@ -37,7 +37,7 @@ class Ledger(msgspec.Struct, frozen=True):
 def assign(
     ledger: Ledger, stopped_s: Mapping[str, float], running: Collection[str], now_s: float
 ) -> tuple[Ledger, dict[str, float]]:
-    """Give each running container a slot, as far as there are free ones. Return the new first two arguments.
+    """Give each running container a slot, as far as there are free ones. Return the new ledger and ``stopped_s``.
 
     Args:
         stopped_s: the monotonic time at which each quarantine began.
@@ -45,9 +45,11 @@ def assign(
     stopped = {id: stopped_s.get(id, now_s) for id in ledger.slots if id not in running}
     expired = {id for id, since_s in stopped.items() if now_s - since_s >= limits.OVERLAY_QUARANTINE_S}
     slots = {id: slot for id, slot in ledger.slots.items() if id not in expired}
+
     taken = set(slots.values())
     cursor = ledger.cursor  # rotation delays the reuse of an address beyond its quarantine
-    free = [slot for slot in (*range(cursor, SIZE), *range(cursor)) if slot not in taken]
+    search_order = [*range(cursor, SIZE), *range(cursor)]
+    free = [slot for slot in search_order if slot not in taken]
     waiting = [id for id in running if id not in slots]
     for id, slot in zip(waiting, free, strict=False):
         slots[id] = slot

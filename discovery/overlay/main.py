@@ -106,7 +106,7 @@ class Overlay:
     def _without_tunnel(self, raised: Sequence[Condition]) -> Report:
         self._probes.peers = ()
         entries = {id: ClusterAddress(each.container.started_at) for id, each in self._containers().items()}
-        return Report("", entries, conditions.bounded(raised))
+        return Report(block="", containers=entries, conditions=conditions.bounded(raised))
 
     async def _reconcile(self) -> Report:
         state = await asyncio.to_thread(kernel.observe)
@@ -114,6 +114,7 @@ class Overlay:
             self._bridges = state.bridges
             for engine in self._engines:
                 engine.refresh()
+
         settings = self._settings
         tunnel, raised = plan_tunnel(self._membership.value, state, settings.overlay, settings.overlay_public)
         if tunnel is not None:
@@ -123,6 +124,7 @@ class Overlay:
         return self._without_tunnel(raised)
 
     async def _install(self, tunnel: Tunnel, state: HostState, raised: list[Condition]) -> Report:
+        """Give the containers their cluster addresses, put those into the kernel, and return the report."""
         containers = self._containers()
         bridges = state.container_bridges(tunnel.own.address)
         targets = {}
@@ -136,7 +138,8 @@ class Overlay:
         networks = (network for engine in self._engines for network in engine.networks.values())
         internal = {subnet for network in networks if network.is_internal for subnet in network.subnets}
         closed = closed_bridges(state, tunnel.own.address, internal)
-        await self._apply(Plan(tunnel, {addresses[id]: targets[id] for id in addresses}, closed), state)
+        targets_by_address = {addresses[id]: targets[id] for id in addresses}
+        await self._apply(Plan(tunnel, targets_by_address, closed), state)
 
         entries = {id: ClusterAddress(each.container.started_at) for id, each in containers.items()}
         for id, cluster_address in addresses.items():
@@ -193,7 +196,7 @@ class Overlay:
                 logger.info("mapped a cluster address", extra={"container": id[:12], "address": entry.address})
         try:
             self._report.save(report, durable=False)
-            self._report.path.touch()
+            self._report.path.touch()  # the sign of life, also if nothing has changed
         except OSError as error:  # the tracker notices the silence
             raised.append(conditions.unsaved("the overlay's report", error))
         for condition in raised:
@@ -216,7 +219,8 @@ async def run(settings: SettingsFile) -> bool:
     logger.info("overlay process started", extra={"version": __version__})
     outcomes: asyncio.Queue[bool] = asyncio.Queue()
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-        asyncio.get_running_loop().add_signal_handler(number, outcomes.put_nowait, number == signal.SIGHUP)
+        is_restart = number == signal.SIGHUP
+        asyncio.get_running_loop().add_signal_handler(number, outcomes.put_nowait, is_restart)
 
     async def watch_settings() -> None:
         while not settings.is_outdated():  # noqa: ASYNC110 -- a file has no event

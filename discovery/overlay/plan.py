@@ -18,7 +18,10 @@ from discovery.reserved_keys.overlay_blocks import OverlayHost
 PORT: Final = 4790  # Swarm uses VXLAN's usual port, 4789
 VNI: Final = 210
 MTU: Final = 1500
-"""That of a container, which would lose its first large datagram to a lower one. The outer packet is fragmented."""
+"""The tunnel has the MTU of a container, and its outer packets are fragmented if necessary.
+
+With a lower MTU, a container would lose its first large datagram.
+"""
 HEADER_BYTES: Final = 50 + 40  # those that VXLAN adds (RFC 7348), and those of IPv4 and TCP
 _PUBLIC_REMEDY: Final = (
     "use private addresses, such as those of WireGuard (docs/guides/overlay.md#over-wireguard), "
@@ -83,7 +86,8 @@ def obstacle(
     if not (allows_public or overlay_blocks.is_private(address)):
         what = f"has the public address {address}, and the overlay is neither encrypted nor authenticated"
         return Condition("overlay", what, _PUBLIC_REMEDY)
-    if cidr and (route := state.overlap(cidr)):
+    route = state.overlap(cidr) if cidr else None
+    if route is not None:
         what = f"cannot use the overlay's range {cidr}, which overlaps its route to {route.network}"
         change = "give all hosts another range with --overlay=CIDR" if is_new_host else overlay_blocks.CHANGE_RANGE
         return Condition("overlay", what, f"remove that route, or {change}")
@@ -100,8 +104,10 @@ def plan_tunnel(
         return None, []
     if found := obstacle(state, cidr, own.address, allows_public):
         return None, [found]
+
     others = (host for host in membership.cluster.hosts if host.address != own.address and host.block != own.block)
-    peers, raised = [], []
+    peers = []
+    raised = []
     for host in others:
         if host.block not in blocks or not _is_routable(host.address):
             continue  # that host reports it
@@ -110,23 +116,25 @@ def plan_tunnel(
         else:
             what = f"has no tunnel to {host.name}, which has the public address {host.address}"
             raised.append(Condition("overlay_tunnel", what, _PUBLIC_REMEDY))
+
     underlay = state.link_with(own.address)
     if underlay is None:
         what = f"cannot send through the overlay, because none of its interfaces has its address {own.address}"
         raised.append(Condition("overlay_tunnel", what, "bring the interface up, or run `discovery set-address`"))
         return Tunnel(cidr, own, tuple(peers)), raised
     mtu = min(underlay.mtu, MTU)  # a peer may lack jumbo frames
-    return Tunnel(cidr, own, tuple(peers), mtu - HEADER_BYTES, underlay.name), raised
+    return Tunnel(cidr, own, tuple(peers), mss=mtu - HEADER_BYTES, underlay=underlay.name), raised
 
 
 def closed_bridges(state: HostState, own_address: str, internal_subnets: Collection[str]) -> tuple[str, ...]:
     """Return the bridges of internal networks, and those on which other machines can send."""
-    local = state.container_bridges(own_address)
-    return tuple(
-        link.name
-        for link in state.bridges
-        if link not in local or any(str(subnet) in internal_subnets for subnet in link.subnets.values())
-    )
+    container_bridges = state.container_bridges(own_address)
+    closed = []
+    for link in state.bridges:
+        is_internal = any(str(subnet) in internal_subnets for subnet in link.subnets.values())
+        if is_internal or link not in container_bridges:
+            closed.append(link.name)
+    return tuple(closed)
 
 
 def _is_routable(address: str) -> bool:

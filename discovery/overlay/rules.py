@@ -15,8 +15,11 @@ TABLES: Final = ("ip discovery_overlay", "ip6 discovery_overlay", "bridge discov
 ALLOWED_MARK: Final = "0x1000"
 """Marks the forwarded packets that the host's other firewalls should accept. One table cannot overrule another."""
 TO_TARGET_MARK: Final = "0x800"
+"""Marks the packets that were translated to a container of this host, for the bridge table."""
 KNOWN_PORTS_GROUP: Final = PORT
+"""The device group of the bridge ports that may get calls."""
 DELETE_TABLES: Final = "".join(f"add table {table}\ndelete table {table}\n" for table in TABLES)
+"""Adds each table first, because deleting a missing one would fail the transaction."""
 
 # Each chain with a filter hook costs time for every packet of the host. One with a NAT hook sees only a flow's first.
 _RULES: Final = Template("""
@@ -169,12 +172,24 @@ def tables(plan: Plan) -> str:
     for name, element in _elements(plan):
         elements[name].add(element)
     values: defaultdict[str, object] = defaultdict(str)  # nft has no syntax for an empty list of elements
-    values.update({name: f"elements = {{ {', '.join(sorted(each))} }};" for name, each in elements.items()})
-    own = plan.tunnel.own
-    values.update(range=plan.tunnel.range, block=own.block, gateway=gateway(own), address=own.address)
-    values.update(link=_quoted(INTERFACE), underlay=_quoted(plan.tunnel.underlay))
-    values.update(port=PORT, vni=VNI, mss=plan.tunnel.mss)
-    values.update(allowed=ALLOWED_MARK, to_target=TO_TARGET_MARK)
+    for name, members in elements.items():
+        listed = ", ".join(sorted(members))
+        values[name] = f"elements = {{ {listed} }};"
+
+    tunnel = plan.tunnel
+    values.update(
+        range=tunnel.range,
+        block=tunnel.own.block,
+        gateway=gateway(tunnel.own),
+        address=tunnel.own.address,
+        link=_quoted(INTERFACE),
+        underlay=_quoted(tunnel.underlay),
+        port=PORT,
+        vni=VNI,
+        mss=tunnel.mss,
+        allowed=ALLOWED_MARK,
+        to_target=TO_TARGET_MARK,
+    )
     return DELETE_TABLES + _RULES.substitute(values)
 
 
@@ -187,7 +202,8 @@ def _elements(plan: Plan) -> Iterator[tuple[str, str]]:
     for bridge in plan.closed_bridges:
         yield "closed_bridges", _quoted(bridge)
     for address, target in plan.targets.items():
-        yield "by_address", f"{address} : {target.attachments[0].address}"
+        default_address = target.attachments[0].address
+        yield "by_address", f"{address} : {default_address}"
         for attachment in target.attachments:
             yield "targets", attachment.address
             yield "translations", f"{address} . {attachment.address}"
@@ -196,7 +212,7 @@ def _elements(plan: Plan) -> Iterator[tuple[str, str]]:
                 yield "by_bridge", f"{_quoted(attachment.bridge)} . {address} : {attachment.address}"
         for (port, protocol), bridge_address in target.ports.items():
             yield "ports", f"{address} . {protocol} . {port}"
-            if bridge_address != target.attachments[0].address:
+            if bridge_address != default_address:
                 yield "by_port", f"{address} . {protocol} . {port} : {bridge_address}"
         if target.is_multihomed:
             yield "multihomed", address
@@ -216,15 +232,20 @@ def accept_rule(cidr: str) -> str:
 
 def link_commands(tunnel: Tunnel, state: HostState) -> Iterator[str]:
     """Yield the ``ip`` commands that set up the interface and its routes, without disturbing what is correct."""
-    own, link, network = tunnel.own, state.tunnel, IPv4Network(tunnel.range)
+    own = tunnel.own
+    link = state.tunnel
+    network = IPv4Network(tunnel.range)
     # glibc prefers the closest address within the caller's subnet. With the range as that subnet, a program on the host
     # would send all its calls to one container.
     subnet = IPv4Network(f"{gateway(own)}/32")
     has_range = any(route.link == INTERFACE and route.network == network for route in state.routes)
-    if link is not None and link.mac == mac(own) and link.subnets == {gateway(own): subnet} and has_range:
+    has_addresses = link is not None and link.mac == mac(own) and link.subnets == {gateway(own): subnet}
+
+    if has_addresses and has_range:  # keep the interface, and remove only the peers that have left
         blocks = {peer.block for peer in tunnel.peers}
         for route in state.routes:
-            if route.link == INTERFACE and route.gateway and str(route.network) not in blocks:
+            leads_to_peer = route.link == INTERFACE and bool(route.gateway)
+            if leads_to_peer and str(route.network) not in blocks:
                 yield f"route delete {route.network} dev {INTERFACE}"
                 yield f"neighbor flush to {route.gateway} dev {INTERFACE} nud permanent"
     else:
@@ -233,6 +254,7 @@ def link_commands(tunnel: Tunnel, state: HostState) -> Iterator[str]:
         vxlan = f"vxlan id {VNI} dstport {PORT} local {own.address} nolearning"
         yield f"link add {INTERFACE} address {mac(own)} arp off multicast off type {vxlan}"
         yield f"address add {subnet} dev {INTERFACE}"
+
     yield f"link set {INTERFACE} mtu {MTU} up"
     yield f"route replace {network} dev {INTERFACE} src {gateway(own)}"
     for peer in tunnel.peers:
@@ -252,9 +274,11 @@ def port_commands(plan: Plan, state: HostState) -> Iterator[str]:
     """Yield the ``ip`` commands that open new bridge ports to calls. Run them after :func:`tables`."""
     bridges = {each.bridge for target in plan.targets.values() for each in target.attachments}
     for link in state.links:
-        if link.master in bridges and not link.group:
+        if link.master not in bridges:
+            continue
+        if not link.group:
             yield f"link set dev {link.name} group {KNOWN_PORTS_GROUP}"
-        if link.master in bridges and not link.has_hairpin:  # for a container that calls itself
+        if not link.has_hairpin:  # for a container that calls itself
             yield f"link set dev {link.name} type bridge_slave hairpin on"
 
 

@@ -22,11 +22,12 @@ class SettingsFile:
         self._modified_ns = path.stat().st_mtime_ns
         self.config, raw = load_with_errors(path, {}, {})
         self.directory = Path(self.config.data_dir, overlay_files.DIRECTORY)
-        own = (
-            each.detail for each in raw.errors if any(fault.field.startswith("containers.") for fault in each.errors)
-        )
-        self.error = next(own, "")
-        if not (self.error or self.config.containers.overlay):
+        self.error = ""
+        for error in raw.errors:
+            if any(fault.field.startswith("containers.") for fault in error.errors):
+                self.error = error.detail
+                break
+        if not self.error and not self.config.containers.overlay:
             self.error = f"{path} is invalid, or does not set containers.overlay"
 
     def is_outdated(self) -> bool:

@@ -61,6 +61,7 @@ def target_of(inspected: Inspected, options: Options, bridges: list[Link]) -> Ta
     specs = select_services(container, options.sources, options.namespace).specs
     if not all(spec.overlay for spec in specs):
         return None
+
     attachments: dict[str, Attachment] = {}
     ports: dict[tuple[int, str], str] = {}
     instances = []
@@ -71,15 +72,22 @@ def target_of(inspected: Inspected, options: Options, bridges: list[Link]) -> Ta
             instances.append((spec.namespace, spec.service, spec.id or container.short_id))
     if not instances:
         return None
-    is_multihomed = len(container.networks) > 1
-    return Target(tuple(attachments.values()), ports, tuple(instances), is_multihomed, inspected.is_podman)
+    return Target(
+        attachments=tuple(attachments.values()),
+        ports=ports,
+        instances=tuple(instances),
+        is_multihomed=len(container.networks) > 1,
+        is_unisolated=inspected.is_podman,
+    )
 
 
 def _attachments(inspected: Inspected, spec: ServiceSpec, options: Options, bridges: list[Link]) -> list[Attachment]:
     """Return those of a service's registered addresses that can be mapped."""
     endpoint = resolve_endpoint(inspected.container, spec, options.address)
-    if spec.addresses or spec.address_mode or not isinstance(endpoint, Endpoint):
+    has_chosen_address = bool(spec.addresses or spec.address_mode)
+    if has_chosen_address or not isinstance(endpoint, Endpoint):
         return []
+
     networks = {each.ipv4: inspected.network(each.name) for each in inspected.container.networks}
     attachments = []
     for address in endpoint.addresses:
@@ -94,6 +102,7 @@ def _attachments(inspected: Inspected, spec: ServiceSpec, options: Options, brid
 
 
 def _open_ports(container: Container, spec: ServiceSpec) -> tuple[Port, ...]:
+    """Return the ports that all callers reach. Publishing a port only on loopback says that it is private."""
     if spec.has_labeled_ports:
         return spec.ports
     return tuple(port for port in container.exposed if not _is_only_on_loopback(container, port))

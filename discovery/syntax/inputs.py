@@ -21,6 +21,10 @@ DURATION_RULE: Final = "must be a duration such as 10s, 1m30s, 500ms or 30d"
 LISTEN_RULE: Final = "must be an IP address or localhost, with or without a port, such as 127.0.0.1:8500 or [::1]:8500"
 PORT_RULE: Final = "must be a port number, 1..65535"
 
+_OCTET: Final = "(?:25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"
+IPV4: Final = re.compile(rf"{_OCTET}(?:\.{_OCTET}){{3}}")
+"""An IPv4 address in canonical form. Matching it is much faster than parsing it with :mod:`ipaddress`."""
+
 _NUMBER: Final = r"(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)"
 _UNIT_MS: Final[Mapping[str, float]] = {
     "ns": 1e-6, "us": 1e-3, "\u00b5s": 1e-3, "\u03bcs": 1e-3, "ms": 1, "s": 1e3, "m": 6e4, "h": 3.6e6, "d": 8.64e7,

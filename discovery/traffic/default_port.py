@@ -33,7 +33,9 @@ def consul_port(spec: Instance) -> Port | None:
         return ports[0] if ports else None
     has_node = spec.node or (spec.mirror is not None and spec.mirror.node)
     is_pinned = ports[0] == Port(None, ports[1].port, ports[1].protocol)
-    return ports[0] if has_node or is_pinned else default_tcp_port(ports) or ports[0]
+    if has_node or is_pinned:
+        return ports[0]
+    return default_tcp_port(ports) or ports[0]
 
 
 def from_consul(default: int, named: Iterable[tuple[str, int]]) -> tuple[Port, ...]:

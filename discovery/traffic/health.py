@@ -33,12 +33,19 @@ def state(checks: Iterable[CheckStatus], *, agent_failed: bool = False, hold: Ho
     """
     statuses = set(checks)
     is_failing = agent_failed or "critical" in statuses
-    return State(hold or ("not_ready" if is_failing else "ready"), "warning" in statuses)
+    has_warning = "warning" in statuses
+    if hold:
+        return State(hold, has_warning)
+    return State("not_ready" if is_failing else "ready", has_warning)
 
 
 def hold_of(status: str) -> Hold | None:
     """Return the status if it is a hold."""
-    return "draining" if status == "draining" else "maintenance" if status == "maintenance" else None
+    if status == "draining":
+        return "draining"
+    if status == "maintenance":
+        return "maintenance"
+    return None
 
 
 def is_published(status: str, publish_not_ready: bool) -> bool:
@@ -48,7 +55,9 @@ def is_published(status: str, publish_not_ready: bool) -> bool:
 
 def as_check(status: str, warning: bool) -> CheckStatus:
     """Return the status of a check that stands for the whole state of an instance."""
-    return "critical" if status != "ready" else "warning" if warning else "passing"
+    if status != "ready":
+        return "critical"
+    return "warning" if warning else "passing"
 
 
 def worst(statuses: Iterable[CheckStatus]) -> CheckStatus:

@@ -26,9 +26,13 @@ DRAINS: Final[tuple[HoldKind, ...]] = ("drain", "host_drain")
 
 
 class Absence(msgspec.Struct, frozen=True):
-    """When a held instance was removed, in log time and by the wall clock, its :func:`process_of`, and its place.
+    """The record of a held instance that is not registered.
 
-    ``is_expected`` means that the next registration counts as the same process.
+    Args:
+        time_ms, wall_ms: when it was removed, in log time and by the wall clock.
+        process: its last :func:`process_of`.
+        host, addresses: where it ran.
+        is_expected: the next registration counts as the same process, and so keeps the drains.
     """
 
     time_ms: int
@@ -60,13 +64,14 @@ class Intent(msgspec.Struct, frozen=True, omit_defaults=True):
     absence: Absence | None = None
 
     def adding(self, kind: HoldKind) -> Intent:
-        """Return the intent with one more hold."""
+        """Return the intent with one more hold. An ``unscoped`` hold of that kind becomes an ordinary one."""
         return replace(self.without(kind), holds=tuple(sorted({*self.holds, kind})))
 
     def without(self, *kinds: HoldKind) -> Intent:
         """Return the intent without these holds."""
         remaining = tuple(kind for kind in self.holds if kind not in kinds)
-        return replace(self, holds=remaining, unscoped=self.unscoped if self.unscoped in remaining else None)
+        unscoped = self.unscoped if self.unscoped in remaining else None
+        return replace(self, holds=remaining, unscoped=unscoped)
 
     def at(self, time_ms: int) -> Intent:
         """Return what is left at a log time. Only maintenance outlasts a long absence."""
@@ -99,7 +104,8 @@ def served(spec: Instance, intent: Intent) -> Instance:
 
 def with_holds_of(spec: Instance, stored: Instance) -> Instance:
     """Return an instance as it is served under the holds that a stored copy of it shows."""
-    return served(spec, Intent(stored.declared.holds, stored.weight) if stored.declared else NO_INTENT)
+    intent = Intent(stored.declared.holds, stored.weight) if stored.declared else NO_INTENT
+    return served(spec, intent)
 
 
 def withholding(spec: Instance) -> list[HoldKind]:

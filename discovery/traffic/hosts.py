@@ -94,6 +94,7 @@ class Hosts:
     Attributes:
         version: increases whenever a lookup may return another result.
         have_containers: whether any host is set up to run containers. If none is, all callers get the same addresses.
+        have_undelivered: whether any instance has the mark :data:`UNDELIVERED`.
         own: this daemon's host. It replaces the registered description, which is out of date during a cut.
     """
 
@@ -150,7 +151,8 @@ class Hosts:
 
     def _changed(self) -> None:
         self.version += 1
-        self.have_containers = bool(self._with_containers) or (self.own is not None and self.own.network.has_containers)
+        has_own_containers = self.own is not None and self.own.network.has_containers
+        self.have_containers = has_own_containers or bool(self._with_containers)
         self._callers.clear()
         self._viewpoints.clear()
         self._spans.clear()
@@ -179,7 +181,7 @@ class Hosts:
         return self._callers[address]
 
     def _find(self, address: str) -> Host | None:
-        address = address.removeprefix("::ffff:").partition("%")[0]
+        address = address.removeprefix("::ffff:").partition("%")[0]  # without an IPv4 mapping or an IPv6 zone
         if self.own is not None and _alone(self.own).is_here(address):
             return self.own
         holders = [self._by_name[name] for name in self._by_address.get(address, ())]
@@ -189,7 +191,9 @@ class Hosts:
 
     def viewpoint_of_caller(self, address: str) -> Viewpoint | None:
         """Return the viewpoint of a source address, or ``None`` if its caller gets the registered addresses."""
-        host = self.of_caller(address) if self.have_containers else None
+        if not self.have_containers:
+            return None
+        host = self.of_caller(address)
         return None if host is None else self.viewpoint(host)
 
     def viewpoint(self, host: Host) -> Viewpoint:
@@ -200,14 +204,16 @@ class Hosts:
 
     def _build_viewpoint(self, host: Host) -> Viewpoint:
         alone = _alone(host)
-        agents = {host.name}
+        agents = {host.name}  # several can run on one machine
         for other in self._by_name.values():
             has_same_interfaces = bool(host.network.addresses) and other.network.addresses == host.network.addresses
             if has_same_interfaces or alone.is_here(other.address):
                 agents.add(other.name)
         if len(agents) > limits.HOST_AGENTS_MAX:  # too many for a header; only a simulated fleet has them
             return alone._replace(keeps_addresses=True)
-        foreign = reach.parse_subnets(tuple([subnet for subnet, names in self._by_bridge.items() if names - agents]))
+
+        bridges_elsewhere = [subnet for subnet, names in self._by_bridge.items() if names - agents]
+        foreign = reach.parse_subnets(tuple(bridges_elsewhere))
         shared = [str(own) for own in reach.parse_subnets(alone.bridges) if any(map(own.overlaps, foreign))]
         routed = [route.subnet for route in host.network.routes if self._leads_to_containers(route)]
         return alone._replace(agents=tuple(sorted(agents)), shared_bridges=tuple(shared), routed_bridges=tuple(routed))
@@ -227,12 +233,10 @@ class Hosts:
             for subnet, names in self._by_bridge.items():
                 self._spans += _ipv4_spans([subnet], names)
             self._spans += _ipv4_spans(self._by_address, set())
-        covered = [
-            span
-            for routed in _ipv4_spans([route.subnet], gateways)
-            for span in self._spans
-            if span.first <= routed.last and routed.first <= span.last
-        ]
+
+        covered: list[_Span] = []
+        for routed in _ipv4_spans([route.subnet], gateways):
+            covered += [span for span in self._spans if span.first <= routed.last and routed.first <= span.last]
         return bool(covered) and all(span.bridge_hosts == gateways for span in covered)
 
 
@@ -278,9 +282,13 @@ def seen_from(viewpoint: Viewpoint | None, spec: Instance) -> Instance | None:
     If those are the registered addresses, the result is ``spec`` itself.
     """
     # The Consul node of a remote client's service is only the agent that it called.
-    host = spec.host or (spec.node if spec.local else "")
-    if viewpoint is None or not (host or spec.meta):
+    local_node = spec.node if spec.local else ""
+    host = spec.host or local_node
+    if viewpoint is None:
         return spec
+    if not host and not spec.meta:  # nothing says where it runs
+        return spec
+
     is_other_site = sites.is_mirror(spec.namespace)
     addresses = reach.decide(viewpoint, spec.addresses, dict(spec.meta), host, is_other_site=is_other_site).addresses
     if addresses == spec.addresses:

@@ -32,7 +32,8 @@ def with_mark(spec: Instance, mark: Mark, *, is_set: bool) -> Instance:
     """Return an instance with or without one mark. It is the same object if nothing changes."""
     if (mark in spec.marks) == is_set:
         return spec
-    return replace(spec, marks=tuple(sorted({*spec.marks} ^ {mark})))
+    marks = {*spec.marks, mark} if is_set else {*spec.marks} - {mark}
+    return replace(spec, marks=tuple(sorted(marks)))
 
 
 def believed(spec: Instance, agent: str, *, is_stale: bool) -> Instance:

@@ -28,12 +28,14 @@ def of_listeners(listeners: Iterable[tuple[str, int]], own: Sequence[str], prefe
 
     An advertised address that it does not have is left out, because NAT may change the port too.
     """
-    candidates = [*sorted(own, key=lambda address: address != preferred), "127.0.0.1", "::1"]
+    preferred_first = sorted(own, key=lambda address: address != preferred)
+    candidates = [*preferred_first, "127.0.0.1", "::1"]
     published = []
     for ip, port in listeners:
         bound = ipaddress.ip_address(ip)
-        same_family = (each for each in candidates if ipaddress.ip_address(each).version == bound.version)
-        published.append(inputs.join_host_port(next(same_family) if bound.is_unspecified else ip, port))
+        if bound.is_unspecified:
+            ip = next(each for each in candidates if ipaddress.ip_address(each).version == bound.version)
+        published.append(inputs.join_host_port(ip, port))
     return tuple(dict.fromkeys(published))
 
 
@@ -43,10 +45,13 @@ def of_agents(agents: Iterable[Mapping[str, Any]], own: Set[str]) -> Iterator[Na
     A loopback, link-local or bridge address counts only on its own host. Elsewhere it means another server.
     """
     for agent in agents:
-        if agent["status"] != "alive" or not (network := agent.get("network")):
+        network = agent.get("network")
+        if agent["status"] != "alive" or not network:
             continue
-        outside = set(network.get("addresses", ()))
-        is_local = outside <= own if outside else not own
+        host_addresses = set(network.get("addresses", ()))
+        # A host that has only loopback reports no address. It is the client's host only if that has none either.
+        is_local = host_addresses <= own if host_addresses else not own
+
         for text in network.get("name_servers", ()):
             ip, _, port = text.rpartition(":")
             try:
@@ -55,6 +60,6 @@ def of_agents(agents: Iterable[Mapping[str, Any]], own: Set[str]) -> Iterator[Na
             except (ValueError, inputs.InvalidValue):
                 continue  # one host's report must not prevent the check of the others
             leads_here = address.is_loopback or server.ip in own
-            leads_there = server.ip in outside and not leads_here and not address.is_link_local
+            leads_there = server.ip in host_addresses and not leads_here and not address.is_link_local
             if leads_there or (leads_here and is_local):
                 yield server

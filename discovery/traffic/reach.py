@@ -11,10 +11,11 @@ from __future__ import annotations
 
 import ipaddress
 import json
-import re
 from collections.abc import Mapping
 from functools import lru_cache
 from typing import Final, Literal, NamedTuple
+
+from discovery.syntax import inputs
 
 CONTAINER_ID: Final = "container.id"
 HOST_ADDRESS: Final = "container.host_address"
@@ -29,7 +30,6 @@ HEADER: Final = "X-Registry-Viewpoint"
 """A request with this header asks for the client's viewpoint. The response has it in the same header."""
 
 _LOOPBACK: Final = ("127.0.0.0/8", "::1/128")
-_IPV4: Final = re.compile(r"\.".join(["(?:25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"] * 4))  # parsing is much slower
 
 Reason = Literal["registered", "overlay", "published", "bridge", "loopback"]
 
@@ -107,7 +107,9 @@ def decide(
         is_routed = bool(addresses) and is_within(addresses[0], viewpoint.routed_bridges)
         if not is_routed:
             return Reach((cluster_address,), "overlay")
-    if viewpoint.keeps_addresses or not _is_elsewhere(viewpoint, meta, "" if is_other_site else host):
+
+    agent = "" if is_other_site else host  # another site's agent may have the name of one of this cluster
+    if viewpoint.keeps_addresses or not _is_elsewhere(viewpoint, meta, agent):
         return Reach(addresses, "registered")
 
     if CONTAINER_ID in meta:
@@ -120,7 +122,8 @@ def decide(
         return Reach(addresses, "registered")
 
     published = meta.get(PUBLISHED, "")
-    if addresses[0] not in kept and _is_canonical(published) and not viewpoint.is_here(published):
+    is_first_withheld = addresses[0] not in kept
+    if is_first_withheld and _is_canonical(published) and not viewpoint.is_here(published):
         return Reach((published,), "published")
     return Reach(kept, "loopback" if is_within(addresses[0], _LOOPBACK) else "bridge")
 
@@ -146,14 +149,16 @@ def _usable_for_container(viewpoint: Viewpoint, addresses: tuple[str, ...]) -> t
 
 def is_within(address: str, subnets: tuple[str, ...]) -> bool:
     """Return whether an address lies in one of the subnets. A host name lies in none."""
-    ip = _parse_address(address) if subnets else None
+    if not subnets:
+        return False
+    ip = _parse_address(address)
     return ip is not None and any(ip in subnet for subnet in parse_subnets(subnets))
 
 
 def _is_canonical(text: str) -> bool:
     """Return whether text is an IP address in the registry's form. Any client can write metadata."""
     if ":" not in text:
-        return _IPV4.fullmatch(text) is not None
+        return inputs.IPV4.fullmatch(text) is not None
     ip = _parse_address(text)
     return ip is not None and str(ip) == text and "%" not in text
 

@@ -185,7 +185,7 @@ def profile(instance: Candidate, rules: Rules | None, position: Position) -> Pro
     """Return the profile of an instance."""
     has_weight = instance.weight > 0
     if rules is None:
-        return Profile((), 0, 0, instance.is_suspect, has_weight, instance.priority)
+        return Profile((), 0, 0, instance.is_suspect, has_weight, instance.priority)  # no tags, priority or distance
     tags = tuple([tag for tag, share in rules.split if share and tag in instance.tags])
     priority = instance.priority if rules.use_priority else 0
     tier = distance(instance, rules.prefer, position)
@@ -220,7 +220,12 @@ def failover_order(failover: Sequence[str], mirrored: Collection[str], stale: Co
         stale: the sites that their sync cannot reach.
     """
     others = sorted(site for site in mirrored if site not in failover)
-    listed = [site for entry in failover for site in (others if entry == sites.ANY else [entry]) if site in mirrored]
+    listed = []
+    for entry in failover:
+        if entry == sites.ANY:
+            listed += others
+        elif entry in mirrored:
+            listed.append(entry)
     return sorted(listed, key=lambda site: site in stale)
 
 
@@ -256,13 +261,15 @@ def decide(
         return Decision((), ())
     if rules is None:
         rules = _NO_RULES
-    eligible = {key: count for key, count in counts.items() if key.tags} or counts
+
+    in_split = {key: count for key, count in counts.items() if key.tags}
+    eligible = in_split or counts  # a split that would leave no instance is skipped
     priority = min(key.priority for key in eligible)
     shares = [(tag, share) for tag, share in rules.split if _has_tag(eligible, tag, priority)]
-    groups = tuple(
-        _group(tag, share, _with_tag(eligible, tag), rules, min_healthy_ppm)
-        for tag, share in shares or [("", limits.SPLIT_TOTAL)]
-    )
+    if not shares:
+        shares = [("", limits.SPLIT_TOTAL)]
+    groups = tuple(_group(tag, share, _with_tag(eligible, tag), rules, min_healthy_ppm) for tag, share in shares)
+
     steps = []
     if rules.use_priority:
         steps.append(_priority_step(eligible, priority))
@@ -278,8 +285,9 @@ def decide(
 
 def can_hide(suspects: int, others: int, min_healthy_ppm: int) -> bool:
     """Return whether a group hides its suspects, for a consumer that knows neither weights nor priorities."""
-    counts = {Profile((), 0, 0, is_suspect=True): suspects, Profile((), 0, 0): others}
-    return not _obstacle(counts, min_healthy_ppm)
+    suspect = Profile(tags=(), priority=0, distance=0, is_suspect=True)
+    other = Profile(tags=(), priority=0, distance=0)
+    return not _obstacle({suspect: suspects, other: others}, min_healthy_ppm)
 
 
 def _has_tag(profiles: Iterable[Profile], tag: str, priority: int) -> bool:
@@ -293,7 +301,7 @@ def _with_tag(counts: Mapping[Profile, int], tag: str) -> dict[Profile, int]:
 def _group(tag: str, weight: int, counts: Mapping[Profile, int], rules: Rules, min_healthy_ppm: int) -> Group:
     """Return the group of the best priority and the nearest sufficient tier. A tier includes the nearer ones."""
     best = min(key.priority for key in counts)
-    names = [*rules.prefer, ""]
+    names = [*rules.prefer, ""]  # the last tier has no name, and contains every locality
     tiers = [
         {key: count for key, count in counts.items() if key.priority == best and key.distance <= distance}
         for distance in range(len(names))
@@ -302,24 +310,34 @@ def _group(tag: str, weight: int, counts: Mapping[Profile, int], rules: Rules, m
     hidden = frozenset(key for key in tiers[distance] if hides and key.is_suspect)
     chosen = frozenset(tiers[distance]) - hidden
 
-    ranks: dict[tuple[int, int], list[Profile]] = {}
+    by_order: dict[tuple[int, int], list[Profile]] = {}
     for key in counts.keys() - chosen:
-        ranks.setdefault((key.priority, len(names) if key in hidden else key.distance), []).append(key)
-    fallbacks = tuple(frozenset(ranks[rank]) for rank in sorted(ranks))
-    return Group(tag, weight, names[distance], chosen, sum(counts[key] for key in chosen), fallbacks, hidden)
+        fallback_distance = len(names) if key in hidden else key.distance  # hidden suspects come after every tier
+        by_order.setdefault((key.priority, fallback_distance), []).append(key)
+    fallbacks = tuple(frozenset(by_order[order]) for order in sorted(by_order))
+
+    size = sum(counts[key] for key in chosen)
+    return Group(tag, weight, names[distance], chosen, size, fallbacks, hidden)
 
 
 def _choose_tier(tiers: Sequence[Mapping[Profile, int]], prefer_min: int, min_healthy_ppm: int) -> tuple[int, bool]:
     """Return the index of the tier to select, and whether it hides its suspects."""
     sizes = [sum(tier.values()) for tier in tiers]
-    sufficient = [index for index, size in enumerate(sizes) if size >= prefer_min] or [len(tiers) - 1]
-    if not _suspects(tiers[sufficient[0]]):
-        return sufficient[0], False
-    hiding = [index for index in sufficient if not _obstacle(tiers[index], min_healthy_ppm)]
-    if not hiding:
-        return sufficient[0], False
-    still_sufficient = (index for index in hiding if sizes[index] - _suspects(tiers[index]) >= prefer_min)
-    return next(still_sufficient, hiding[-1]), True
+    sufficient = [index for index, size in enumerate(sizes) if size >= prefer_min]
+    if not sufficient:
+        sufficient = [len(tiers) - 1]
+    nearest = sufficient[0]
+    if not _suspects(tiers[nearest]):
+        return nearest, False
+
+    able_to_hide = [index for index in sufficient if not _obstacle(tiers[index], min_healthy_ppm)]
+    if not able_to_hide:
+        return nearest, False
+    for index in able_to_hide:
+        remaining = sizes[index] - _suspects(tiers[index])
+        if remaining >= prefer_min:
+            return index, True
+    return able_to_hide[-1], True  # none keeps prefer_min instances, and the widest keeps the most
 
 
 def _suspects(counts: Mapping[Profile, int]) -> int:
@@ -338,12 +356,15 @@ def _obstacle(counts: Mapping[Profile, int], min_healthy_ppm: int) -> str:
         return "that is more than half"
     if (size - suspects) * KEEP_ALL_PPM < min_healthy_ppm * size:
         return "fewer than min_healthy would remain"
+
+    # The limit of one half also applies to the instances among which clients choose: by priority, and by weight.
     best = min(key.rank for key in counts)
     preferred = {key: count for key, count in counts.items() if key.rank == best}
     if _is_mostly_suspect(preferred):
         return "too many of the others are standbys"
     for drawn_from in (counts, preferred):
-        if _is_mostly_suspect({key: count for key, count in drawn_from.items() if key.has_weight}):
+        weighted = {key: count for key, count in drawn_from.items() if key.has_weight}
+        if _is_mostly_suspect(weighted):
             return "too many of the others have weight 0"
     return ""
 

@@ -26,16 +26,21 @@ def set_hold(ctx: ApplyContext, command: SetHold) -> Result:
     record = ctx.tables.catalog.instance(*names)
     if refusal := check_revision(command.if_revision, record.mod_revision if record else 0):
         return refusal
+
     intent = intents.find(ctx.tables, names).at(ctx.time_ms)
     if command.action == "end":
-        intent = _without(intent, command.kind)
-    elif refusal := _start_refusal(ctx, command, record, intent):
-        return refusal
+        intent = _without_hold(intent, command.kind)
     else:
-        intent = _with(ctx, intent, command)
-    if record is None or record.spec.is_mirrored:
-        intents.save(ctx, names, _expected(ctx, intent) if command.action == "expect" else intent)
+        if refusal := _start_refusal(ctx, command, record, intent):
+            return refusal
+        intent = _with_hold(ctx, intent, command)
+
+    if record is None or record.spec.is_mirrored:  # the intent waits for a client to register
+        if command.action == "expect":
+            intent = _expected(ctx, intent)
+        intents.save(ctx, names, intent)
         return ctx.written()
+
     spec = ctx.own(record.spec)
     if command.action == "end":
         spec = _released(ctx, spec, command.kind)
@@ -44,7 +49,7 @@ def set_hold(ctx: ApplyContext, command: SetHold) -> Result:
     return _update(ctx, record, spec, intent)
 
 
-def _with(ctx: ApplyContext, intent: Intent, command: SetHold) -> Intent:
+def _with_hold(ctx: ApplyContext, intent: Intent, command: SetHold) -> Intent:
     if command.kind not in intent.holds:
         owner = intent.owner if "maintenance" in intent.holds else ctx.owner  # maintenance stays in its token's share
         intent = replace(intent, since_ms=ctx.wall_ms, owner=owner)
@@ -54,11 +59,13 @@ def _with(ctx: ApplyContext, intent: Intent, command: SetHold) -> Intent:
 
 
 def _expected(ctx: ApplyContext, intent: Intent) -> Intent:
+    """Make the next registration keep the drains, and restart the time after which they lapse."""
     absence = intent.absence or holds.Absence(ctx.time_ms, ctx.wall_ms)
     return replace(intent, absence=replace(absence, time_ms=ctx.time_ms, is_expected=True))
 
 
-def _without(intent: Intent, kind: HoldKind) -> Intent:
+def _without_hold(intent: Intent, kind: HoldKind) -> Intent:
+    """End a hold. One from before level 14 has no known scope, so it ends with any hold of the same status."""
     if intent.unscoped and STATUS_OF.get(intent.unscoped) == STATUS_OF.get(kind):
         intent = intent.without(intent.unscoped)
     return intent.without(kind)
@@ -85,7 +92,9 @@ def _limit_refusal(ctx: ApplyContext) -> Failure | None:
     """Bound maintenance, which never ends by itself. One token gets half, so that it cannot lock out the others."""
     owners = [intent.owner for intent in ctx.tables.keys.holds.instances.values() if "maintenance" in intent.holds]
     has_used_share = bool(ctx.owner) and owners.count(ctx.owner) >= limits.MAINTENANCE_MAX // 2
-    return _too_many("instances") if has_used_share or len(owners) >= limits.MAINTENANCE_MAX else None
+    if has_used_share or len(owners) >= limits.MAINTENANCE_MAX:
+        return _too_many("instances")
+    return None
 
 
 def _too_many(subjects: str) -> Failure:
@@ -125,6 +134,7 @@ def _update(ctx: ApplyContext, record: InstanceRecord, own: Instance, intent: In
         reveals_drain = old.status == "maintenance" and new.status == "draining"
         is_audited = old.status != new.status and not reveals_drain
         intents.save(ctx, intents.names_of(old), replace(intent, node=old.node, absence=None), is_audited=is_audited)
+
     if old.status != new.status:
         detail = f"status {old.status} -> {new.status}"
     elif old_own.status != own.status:
@@ -144,23 +154,33 @@ def set_status(ctx: ApplyContext, command: SetStatus, record: InstanceRecord) ->
     is_hold = health.hold_of(command.status) is not None
     if not ctx.by_operator or spec.is_mirrored:
         is_reported = is_hold and bool(command.holder)
-        return _update(ctx, record, replace(spec, status=command.status, status_is_reported=is_reported), intent)
+        spec = replace(spec, status=command.status, status_is_reported=is_reported)
+        return _update(ctx, record, spec, intent)
+
     if is_hold:
-        return set_hold(ctx, SetHold(*names, "drain" if command.status == "draining" else "maintenance", "start"))
+        kind: HoldKind = "drain" if command.status == "draining" else "maintenance"
+        return set_hold(ctx, SetHold(*names, kind, "start"))
+
     remaining = intent.without(*DRAINS, "maintenance")
-    spec = _released(ctx, _released(ctx, spec, "drain"), "maintenance")
+    spec = _released(ctx, spec, "drain")
+    spec = _released(ctx, spec, "maintenance")
     has_checks = spec.checks is not None or _is_consul_service(ctx, spec)
-    only_reveals = command.status == "ready" and (has_checks or remaining != intent)
-    if not (only_reveals or health.hold_of(spec.status)):
+    ends_hold = remaining != intent
+    # An operator's "ready" overrules neither the checks nor what the client has reported during a hold.
+    keeps_own_status = command.status == "ready" and (has_checks or ends_hold)
+    if not keeps_own_status and not health.hold_of(spec.status):
         spec = replace(spec, status=command.status)
     return _update(ctx, record, spec, remaining)
 
 
 def set_host_maintenance(ctx: ApplyContext, command: SetHostMaintenance) -> Result:
     """Start or end the maintenance of a host, and serve its instances accordingly."""
-    host, hosts = command.host, ctx.tables.keys.holds.hosts
-    if errors := validation.node(host) + validation.key(consul_names.key(consul_names.HOLDS, host), level=ctx.level):
+    host = command.host
+    hosts = ctx.tables.keys.holds.hosts
+    key = consul_names.key(consul_names.HOLDS, host)
+    if errors := validation.node(host) + validation.key(key, level=ctx.level):
         return invalid(errors)
+
     before = hosts.get(host)
     if command.is_on and before is None:
         if len(hosts) >= limits.MAINTENANCE_MAX:
@@ -173,13 +193,15 @@ def set_host_maintenance(ctx: ApplyContext, command: SetHostMaintenance) -> Resu
         ctx.audit("status", "resumed", host, "all instances of the host")
     elif before is not None and command.address:  # the host may have moved
         intents.write(ctx, (host,), replace(before, address=command.address))
+
     former_address = before.address if before else command.address
-    for record in _instances_on(ctx, host, {former_address, hosts.get(host, NO_INTENT).address}):
+    current_address = hosts.get(host, NO_INTENT).address
+    for record in _instances_on(ctx, host, {former_address, current_address}):
         spec = ctx.own(record.spec)
         intent = intents.find(ctx.tables, intents.names_of(spec))
         if not command.is_on:
             spec = _released(ctx, spec, "host_maintenance")
-            intent = _without(intent, "host_maintenance")
+            intent = _without_hold(intent, "host_maintenance")
             if command.is_unready:
                 spec = _unready(record.spec, spec, "host_maintenance")
         _update(ctx, record, spec, intent)

@@ -48,10 +48,13 @@ def find(tables: Tables, names: InstanceKey) -> Intent:
     drain = tables.drains.get(names)
     if drain is None:
         return tables.keys.holds.instances.get(names, NO_INTENT)
+
     kind: HoldKind = "drain" if drain.status == "draining" else "maintenance"
-    absence = None if drain.lost_ms is None else Absence(drain.lost_ms, drain.lost_ms)
-    if drain.lost_ms is not None and tables.time_ms - drain.lost_ms >= limits.DRAIN_RETENTION_MS:
-        return NO_INTENT  # at its level, maintenance lapsed too
+    absence = None
+    if drain.lost_ms is not None:
+        if tables.time_ms - drain.lost_ms >= limits.DRAIN_RETENTION_MS:
+            return NO_INTENT  # before level 14, maintenance lapsed too
+        absence = Absence(time_ms=drain.lost_ms, wall_ms=drain.lost_ms)
     return Intent((kind,), owner=drain.owner, unscoped=kind, absence=absence)
 
 
@@ -60,6 +63,8 @@ def own(tables: Tables, spec: Instance) -> Instance:
     drain = tables.drains.get(names_of(spec))
     if drain is None or drain.lost_ms is not None:
         return holds.own(spec)
+
+    # The drain is from before level 14, so its entry has the own status.
     is_unproven = spec.checks is not None and drain.reported == "ready"  # results were not stored during that drain
     is_reported = drain.reported in ("draining", "maintenance")
     return replace(spec, status="not_ready" if is_unproven else drain.reported, status_is_reported=is_reported)
@@ -72,7 +77,7 @@ def write(ctx: Context, names: tuple[str, ...], intent: Intent) -> None:
     if intent.holds:
         value = msgspec.json.encode(intent)
         if stored is None or stored.value != value:
-            ctx.put_key(key, value, 0)
+            ctx.put_key(key, value, lease=0)
     elif stored is not None:
         ctx.remove_key(key, "deleted")
 
@@ -89,7 +94,9 @@ def save(ctx: Context, names: InstanceKey, intent: Intent, cause: str = "", *, i
 
 
 def _describe(intent: Intent) -> str:
-    return ",".join(f"weight={intent.weight}" if kind == "weight" else kind for kind in intent.holds) or "none"
+    if not intent.holds:
+        return "none"
+    return ",".join(f"weight={intent.weight}" if kind == "weight" else kind for kind in intent.holds)
 
 
 def after_registration(intent: Intent, spec: Instance, *, names_lease: bool, replaces_status: bool) -> Intent:
@@ -114,8 +121,11 @@ def on_deregistration(ctx: Context, command: Deregister, spec: Instance | None) 
     """End the drains of an instance, unless the same process may return. ``spec`` is ``None`` if it was gone."""
     names = (command.namespace, command.service, command.id)
     intent = find(ctx.tables, names)
-    if not intent.holds or command.reason in INVOLUNTARY or (spec and spec.is_mirrored):
+    if not intent.holds or command.reason in INVOLUNTARY:
         return
+    if spec is not None and spec.is_mirrored:
+        return
+
     # A tracker withdraws a running container whose address it cannot update in time, and may repeat that request.
     may_be_container = spec is None or CONTAINER_ID in dict(spec.meta)
     is_withdrawal = may_be_container and bool(command.holder) and command.reason == "deregistered"
@@ -127,13 +137,14 @@ def prune(ctx: Context, time_ms: int) -> None:
     """Bound the drains and weights of absent instances. The token with the most loses its oldest."""
     index = ctx.tables.keys.holds
     while index.lapsing:
-        absent_ms, names = index.lapsing[0]
-        if time_ms - absent_ms < limits.DRAIN_RETENTION_MS:
+        removed_ms, names = index.lapsing[0]
+        if time_ms - removed_ms < limits.DRAIN_RETENTION_MS:
             break
         save(ctx, names, NO_INTENT, "the instance did not return")
+
     while len(index.lapsing) > limits.DRAINS_RETAINED_MAX:
-        _, largest = max((len(rows), owner) for owner, rows in index.lapsing_by_owner.items())
-        _, names = index.lapsing_by_owner[largest][0]
+        _, largest_owner = max((len(rows), owner) for owner, rows in index.lapsing_by_owner.items())
+        _, names = index.lapsing_by_owner[largest_owner][0]
         save(ctx, names, NO_INTENT, "too many absent instances have holds")
 
 
@@ -145,8 +156,11 @@ def affected_by(tables: Tables, keys: Iterable[str]) -> list[InstanceRecord]:
         match consul_names.parts(key, consul_names.HOLDS):
             case [host]:
                 hosts.add(host)
-            case [namespace, service, id] if record := tables.catalog.instance(namespace, service, id):
-                found[namespace, service, id] = record
+            case [namespace, service, id]:
+                record = tables.catalog.instance(namespace, service, id)
+                if record is not None:
+                    found[namespace, service, id] = record
+
     if hosts:
         addresses = hosts | {tables.keys.holds.hosts.get(host, NO_INTENT).address for host in hosts}
         for names in tables.catalog.names_at(*addresses) | tables.catalog.impaired:  # a held instance is impaired

@@ -18,7 +18,8 @@ from discovery.traffic import marks
 
 def mark_host(ctx: ApplyContext, command: MarkHost) -> Result:
     """Set or clear the mark of an agent's host, and of the instances that are on it now."""
-    host, keys = command.host, ctx.tables.keys
+    host = command.host
+    keys = ctx.tables.keys
     if errors := validation.node(host):
         return invalid(errors)
     if not command.is_suspect:
@@ -27,12 +28,15 @@ def mark_host(ctx: ApplyContext, command: MarkHost) -> Result:
 
     key = consul_names.SUSPECTS + host
     registration = keys.records.get(liveness_key(host))
-    last_return = max(keys.index(key, ctx.tables.log.floor), registration.mod_revision if registration else 0)
-    is_news = last_return <= command.revision and key not in keys.records
-    if not (is_news and is_agent(keys.records.get(consul_names.NODES + host)) and _is_enabled(ctx)):
+    registered_revision = registration.mod_revision if registration else 0
+    unmarked_revision = keys.index(key, ctx.tables.log.floor)
+    has_returned_since = max(registered_revision, unmarked_revision) > command.revision
+    if has_returned_since or key in keys.records:
+        return ctx.written()
+    if not is_agent(keys.records.get(consul_names.NODES + host)) or not _is_enabled(ctx):
         return ctx.written()
 
-    ctx.put_key(key, b"%d" % ctx.wall_ms, 0)
+    ctx.put_key(key, b"%d" % ctx.wall_ms, lease=0)
     addresses = _addresses(consul_records.find_node(keys.records.get, host))
     for record in ctx.tables.catalog.on_host(host):
         if _runs_on_host(record, addresses):
@@ -43,7 +47,9 @@ def mark_host(ctx: ApplyContext, command: MarkHost) -> Result:
 def _addresses(node: consul_records.NodeRecord | None) -> set[str]:
     if node is None:
         return set()
-    return {node.address, *(node.network.addresses if node.network else ())}
+    if node.network is None:
+        return {node.address}
+    return {node.address, *node.network.addresses}
 
 
 def _runs_on_host(record: InstanceRecord, addresses: set[str]) -> bool:
@@ -62,10 +68,13 @@ def mark_ports(ctx: ApplyContext, command: MarkPorts) -> Result:
     is_alive = bool(command.host) and liveness_key(command.host) in ctx.tables.keys.records
     if not (is_alive and _is_enabled(ctx)):
         return ctx.written()
+
     latest = {(port.namespace, port.service, port.id): port for port in command.ports}
     for names, port in latest.items():
         record = ctx.tables.catalog.instance(*names)
-        if record is not None and record.mod_revision == port.revision and marks.host_of(record.spec) == command.host:
+        if record is None or record.mod_revision != port.revision:
+            continue  # it has changed since the agent looked at its port
+        if marks.host_of(record.spec) == command.host:
             ctx.put_marks(record, marks.with_mark(record.spec, "port", is_set=port.is_closed))
     return ctx.written()
 

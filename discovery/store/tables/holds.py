@@ -27,8 +27,10 @@ def _read(value: bytes) -> Intent:
         intent = _decode(value)
     except (msgspec.MsgspecError, ValueError, RecursionError):
         return NO_INTENT
-    is_valid = 0 <= intent.weight <= validation.UINT16_MAX and len(set(intent.holds)) == len(intent.holds)
-    return intent if is_valid and 0 <= intent.since_ms <= _YEAR_9999_MS else NO_INTENT
+    has_valid_weight = 0 <= intent.weight <= validation.UINT16_MAX
+    has_valid_time = 0 <= intent.since_ms <= _YEAR_9999_MS
+    has_distinct_holds = len(set(intent.holds)) == len(intent.holds)
+    return intent if has_valid_weight and has_valid_time and has_distinct_holds else NO_INTENT
 
 
 class Holds:
@@ -79,6 +81,7 @@ class Holds:
 
     def serve(self, spec: Instance, intent: Intent) -> Instance:
         """Return an instance as it is served under its intent and that of its host."""
+        # An instance that names no host may have the address of any.
         hosts = self.hosts.keys() & {spec.agent.lower()} if spec.agent else self.hosts
         if any(holds.is_on_host(spec, host, self.hosts[host].address) for host in hosts):
             intent = intent.adding("host_maintenance")
