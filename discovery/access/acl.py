@@ -33,7 +33,7 @@ Permission = Literal["open", "read", "register", "operate"]
 
 LEVEL: Final[dict[str, int]] = {"open": 0, "read": 1, "register": 2, "operate": 3}
 INHERIT: Final = "inherit"
-"""The value of ``http.anonymous`` with which an edge (a read-only replica) requires a token if its cluster does."""
+"""The value of ``http.anonymous`` with which an edge requires a token if its cluster does."""
 RULE_SYNTAX: Final = (
     "must be read, register or operate, optionally with a scope: read:NAMESPACE, register:NAMESPACE/SERVICE, "
     "register:NAMESPACE@SITE, read:key:KEY; a name may end in *; for aliases, use operate:alias:NAME or "
@@ -67,7 +67,8 @@ class AccessTarget(msgspec.Struct, frozen=True, gc=False):
     def rule(self, permission: Permission) -> str:
         """Return the narrowest rule that grants a permission on the target."""
         if self.key is not None:
-            return f"{permission}:{_KEY_PREFIX}{self.key}{'*' * self.prefix}"
+            pattern = f"{self.key}*" if self.prefix else self.key
+            return f"{permission}:{_KEY_PREFIX}{pattern}"
         scope = "/".join(filter(None, (self.namespace, self.service)))
         return f"{permission}:{scope}" if scope else permission
 
@@ -111,12 +112,18 @@ class Rule(msgspec.Struct, frozen=True, gc=False):
         if sites.SEPARATOR not in namespace:
             return not self.site and _matches(self.namespace, namespace)
         name, site = sites.split(namespace)
-        return _matches(self.namespace, name) and (_matches(self.site, site) if self.site else level <= LEVEL["read"])
+        if not _matches(self.namespace, name):
+            return False
+        if self.site:
+            return _matches(self.site, site)
+        return level <= LEVEL["read"]
 
 
 def _matches(pattern: str, name: str, prefix: bool = False) -> bool:
     """Return whether ``pattern`` matches ``name`` or, with ``prefix``, every name that starts with it."""
-    return name.startswith(pattern[:-1]) if pattern.endswith("*") else name == pattern and not prefix
+    if pattern.endswith("*"):
+        return name.startswith(pattern[:-1])
+    return name == pattern and not prefix
 
 
 def parse_rule(text: str) -> Rule | None:

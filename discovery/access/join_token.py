@@ -46,7 +46,7 @@ class JoinToken(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
         secret: the cluster token, ``NAME.SECRET``.
         expires: Unix time; 0 means never.
         containers: whether the host may register its containers. Like the role, it serves only the messages.
-        external: the one of ``servers`` that is the cluster's external URL, or empty.
+        external: the entry of ``servers`` that is the cluster's external URL, or empty.
     """
 
     role: Literal["node", "edge", "login"]

@@ -2,7 +2,8 @@
 
 1. Take the leases that are due, then confirm leadership with a quorum.
 2. Drop those that were renewed in the meantime. Mark the rest as *held* and propose one command, bound to the term.
-3. Heartbeats for held leases wait for that command's outcome (:meth:`Evictor.outcome`). Skipped leases stay alive.
+3. Heartbeats for held leases wait for that command's outcome (:meth:`Evictor.outcome`). The command skips a lease that
+   a registration has restarted since, and that lease stays alive.
 4. The eviction *brake* keeps an expired lease if its service would fall below ``min_healthy``. Such a *braked* lease is
    *parked* (taken off the timers) until the service can lose it, ``brake_timeout`` passes, or it is renewed.
 
@@ -38,17 +39,18 @@ class BrakeTimers:
     """The brake timeouts of parked leases. No I/O; times are lease time in seconds."""
 
     def __init__(self) -> None:
-        self._deadlines: list[tuple[float, int]] = []
-        self._deadline_by_lease: dict[int, float] = {}
-        self._overdue: set[int] = set()
+        self._deadlines: list[tuple[float, int]] = []  # a heap of (deadline, lease), including obsolete entries
+        self._deadline_by_lease: dict[int, float] = {}  # the deadlines that still count
+        self._overdue: set[int] = set()  # braked leases whose brake has timed out
 
     def park(self, lessor: Lessor, braked: Iterable[tuple[int, int]], now: float) -> list[int]:
         """Park leases given as (ID, remaining brake time in ms). Return those that were renewed in the meantime."""
         renewed = []
         for id, left_ms in braked:
             if lessor.park(id, now):
-                self._deadline_by_lease[id] = end = now + left_ms / 1000
-                heapq.heappush(self._deadlines, (end, id))
+                deadline = now + left_ms / 1000
+                self._deadline_by_lease[id] = deadline
+                heapq.heappush(self._deadlines, (deadline, id))
             else:
                 renewed.append(id)
         return renewed
@@ -58,9 +60,10 @@ class BrakeTimers:
         self._overdue &= lessor.braked  # the others were evicted or registered again
         # A held lease already has an eviction in flight. Its heartbeats must keep waiting for that outcome.
         lessor.release([id for id in releasable if id in lessor.braked and id not in lessor.held], now)
-        while self._deadlines and self._deadlines[0][0] <= now:
-            end, id = heapq.heappop(self._deadlines)
-            if self._deadline_by_lease.get(id) != end:
+
+        while self.next_deadline() <= now:
+            deadline, id = heapq.heappop(self._deadlines)
+            if self._deadline_by_lease.get(id) != deadline:
                 continue  # renewed since this deadline was set
             del self._deadline_by_lease[id]
             if id in lessor.braked:
@@ -73,7 +76,7 @@ class BrakeTimers:
         return tuple(due.id for due in expired if due.id in self._overdue)
 
     def renewed(self, lessor: Lessor, ids: Iterable[int], now: float) -> None:
-        """Restart the clocks of braked leases that were renewed."""
+        """Turn braked leases that were renewed into normal leases again."""
         for id in ids:
             self._overdue.discard(id)
             self._deadline_by_lease.pop(id, None)
@@ -83,7 +86,10 @@ class BrakeTimers:
 
     def next_deadline(self) -> float:
         """Return the lease time of the earliest brake timeout, or ``inf``."""
-        return self._deadlines[0][0] if self._deadlines else float("inf")
+        if not self._deadlines:
+            return float("inf")
+        deadline, _ = self._deadlines[0]
+        return deadline
 
     def clear(self) -> None:
         """Drop all timers after losing leadership."""
@@ -113,7 +119,7 @@ class Evictor:
         self._tasks = tasks
         self._wall_ms = wall_ms
         self._running: dict[asyncio.Task[None], None] = {}
-        self._outcomes: dict[int, asyncio.Future[bool]] = {}
+        self._outcomes: dict[int, asyncio.Future[bool]] = {}  # by held lease; the leases of a command share one
         self._wakeup = asyncio.Event()
         self._store = store
         self._brakes = BrakeTimers()
@@ -123,6 +129,7 @@ class Evictor:
     def promote(self, term: int) -> None:
         """Start the loop after this node has become leader."""
         self.demote()
+        # A heartbeat must also end a brake that began under an earlier leader.
         self._leadership.lessor.braked.update(self._store().braked_leases())
         self._spawn("evictions", self._run(term))
 
@@ -170,15 +177,23 @@ class Evictor:
                 await self._confirm_and_evict(term, candidates)
                 await self._wait_for_capacity()
                 await asyncio.sleep(0)
-                continue
-            due, end = lessor.next_due(), self._brakes.next_deadline()
-            wait_s = min(end - now, WAIT_S_MAX, WAIT_S_MAX if due is None else due - now)
-            if self._leadership.paused:  # the next deadline does not come closer
-                wait_s = max(wait_s, RETRY_S)
-            self._wakeup.clear()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(max(0.0, wait_s)):
-                    await self._wakeup.wait()
+            else:
+                await self._sleep_until_due(now)
+
+    async def _sleep_until_due(self, now: float) -> None:
+        """Sleep until a lease is due, a brake times out or the loop is woken."""
+        # The wait is bounded because new leases and changes to a braked service do not wake the loop.
+        wait_s = min(WAIT_S_MAX, self._brakes.next_deadline() - now)
+        next_due = self._leadership.lessor.next_due()
+        if next_due is not None:
+            wait_s = min(wait_s, next_due - now)
+        if self._leadership.paused:  # the next deadline does not come closer
+            wait_s = max(wait_s, RETRY_S)
+
+        self._wakeup.clear()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(max(0.0, wait_s)):
+                await self._wakeup.wait()
 
     async def _wait_for_capacity(self) -> None:
         """Wait while too many evictions are in flight, because applying them all at once would delay heartbeats.
@@ -212,31 +227,35 @@ class Evictor:
     async def _confirm_and_evict(self, term: int, candidates: Sequence[ExpiredLease]) -> None:
         lessor = self._leadership.lessor
         try:
-            confirmed = await self._raft.confirm()
+            is_confirmed = await self._raft.confirm() == term
         except NotApplied:
-            confirmed = 0
+            is_confirmed = False
         now = self._leadership.now()
-        if confirmed != term:
+        if not is_confirmed:
             lessor.release([due.id for due in candidates], now)
             await asyncio.sleep(RETRY_S)
             return
+
+        # Nothing may yield between these two steps, or a heartbeat could be acknowledged for an evicted lease.
         expired = lessor.still_due(candidates, now)
         lessor.hold(due.id for due in expired)
         for chunk in self._chunks(expired):
             outcome: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-            self._outcomes.update(dict.fromkeys((due.id for due in chunk), outcome))
+            for due in chunk:
+                self._outcomes[due.id] = outcome
             self._spawn("eviction", self._evict(term, chunk, now, outcome))
 
     def _chunks(self, expired: Sequence[ExpiredLease]) -> Iterator[list[ExpiredLease]]:
-        """Split leases into commands, bounded by their total number of attachments. One large lease may exceed that."""
-        limit, weight_of = limits.EVICTIONS_PER_COMMAND_MAX, self._store().lease_weight
+        """Split leases into commands, bounded by the instances and keys that they remove. One lease may exceed that."""
+        weight_of = self._store().lease_weight
         chunk: list[ExpiredLease] = []
         weight = 0
         for due in expired:
             lease_weight = max(1, weight_of(due.id))
-            if chunk and weight + lease_weight > limit:
+            if chunk and weight + lease_weight > limits.EVICTIONS_PER_COMMAND_MAX:
                 yield chunk
-                chunk, weight = [], 0
+                chunk = []
+                weight = 0
             chunk.append(due)
             weight += lease_weight
         if chunk:
@@ -245,6 +264,8 @@ class Evictor:
     async def _evict(
         self, term: int, expired: Sequence[ExpiredLease], now: float, outcome: asyncio.Future[bool]
     ) -> None:
+        """Evict held leases, park or release those that remain, and resolve ``outcome``."""
+        lessor = self._leadership.lessor
         result = await self._propose(term, expired, now)
         if result is None:
             return  # outcome unknown: `demote` resolves the waiters when leadership ends
@@ -255,13 +276,15 @@ class Evictor:
             logger.warning(
                 "%d lease(s) expired but are held back by the brake (see: discovery services)", len(result.braked)
             )
-            self.unbrake(self._brakes.park(self._leadership.lessor, result.braked, self._leadership.now()))
+            renewed = self._brakes.park(lessor, result.braked, self._leadership.now())
+            self.unbrake(renewed)
+
         for due in expired:
             if self._outcomes.get(due.id) is outcome:
                 del self._outcomes[due.id]
         # Release all leases except those that this command parked. One parked by an earlier command is due again.
-        parked = {id for id, _ in result.braked} & self._leadership.lessor.braked
-        self._leadership.lessor.release([due.id for due in expired if due.id not in parked], self._leadership.now())
+        parked = {id for id, _ in result.braked} & lessor.braked
+        lessor.release([due.id for due in expired if due.id not in parked], self._leadership.now())
         self._wakeup.set()
         if not outcome.done():
             outcome.set_result(True)
@@ -269,15 +292,14 @@ class Evictor:
     async def _propose(self, term: int, expired: Sequence[ExpiredLease], now: float) -> Written | None:
         """Propose an eviction. Return an empty result if it was not applied, and ``None`` if the outcome is unknown."""
         wall_ms = self._wall_ms()
-        pairs = tuple((due.id, due.version, _to_unix_ms(due.last_heartbeat, now, wall_ms)) for due in expired)
+        leases = tuple((due.id, due.version, _to_unix_ms(due.last_heartbeat, now, wall_ms)) for due in expired)
+        command = Evict(term, leases, self._brakes.overdue(expired))
         try:
-            result = await self._raft.propose(
-                encode(Evict(term, pairs, self._brakes.overdue(expired))), OUTCOME_S_MAX, term
-            )
+            result = await self._raft.propose(encode(command), OUTCOME_S_MAX, term)
         except NotApplied as error:
             logger.info("eviction of %d lease(s) was not applied: %s", len(expired), error.detail)
             await asyncio.sleep(RETRY_S)
-            return Written(0, False)
+            return Written(revision=0, changed=False)
         except RegistryError as error:
             logger.warning(
                 "eviction of %d lease(s) has an unknown outcome; the next leader will decide again: %s",

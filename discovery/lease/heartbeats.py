@@ -51,7 +51,8 @@ Beat = tuple[str, str, str, int]
 Records = Sequence[InstanceRecord | None]
 _Send = Callable[[float], Awaitable[bytes]]  # sends a batch, with this timeout
 
-_HOLDER: Final = itemgetter(3)
+_HOLDER: Final = itemgetter(3)  # the client's lease in a Beat
+_INSTANCE: Final = itemgetter(0, 1, 2)  # its namespace, service and instance ID
 _encoder: Final = msgspec.msgpack.Encoder()
 _beats: Final[msgspec.msgpack.Decoder[list[Beat]]] = msgspec.msgpack.Decoder(list[Beat])
 _results: Final[msgspec.msgpack.Decoder[list[int]]] = msgspec.msgpack.Decoder(list[int])
@@ -76,11 +77,12 @@ class HeartbeatResult(msgspec.Struct, frozen=True):
 def summary(items: Sequence[Beat], results: Sequence[int]) -> HeartbeatResult:
     """Summarize the per-heartbeat results of a request."""
     if _NOT_RENEWED.isdisjoint(results):  # the common case
-        return HeartbeatResult(len(results), [], [], [*results])
-    missing = [item[:3] for item, result in zip(items, results, strict=True) if result == MISSING]
-    conflict = [item[:3] for item, result in zip(items, results, strict=True) if result == CONFLICT]
+        return HeartbeatResult(renewed=len(results), missing=[], conflict=[], ttls=[*results])
+    missing = [_INSTANCE(item) for item, result in zip(items, results, strict=True) if result == MISSING]
+    conflict = [_INSTANCE(item) for item, result in zip(items, results, strict=True) if result == CONFLICT]
     ttls = [result if result > 0 else None for result in results]
-    return HeartbeatResult(len(results) - len(missing) - len(conflict), missing, conflict, ttls)
+    renewed = len(results) - len(missing) - len(conflict)
+    return HeartbeatResult(renewed, missing, conflict, ttls)
 
 
 class _Renewal(msgspec.Struct):
@@ -123,15 +125,16 @@ class HeartbeatService:
         self._evictions = evictions
         self._checkpoints = checkpoints
         self._remaining = remaining
-        self._unconfirmed: list[asyncio.Future[int]] = []
+        self._unconfirmed: list[asyncio.Future[int]] = []  # the waiters for the next leadership round
         self._round_batcher = Batcher(lambda: self._spawn(self._run_round()), ROUND_S, BATCH_THRESHOLD)
         self._batch = _Batch()
         self._forward_batcher = Batcher(self.flush, BATCH_S, BATCH_THRESHOLD)
-        self._waiting = 0
-        self._relay_turn = 0
+        self._waiting = 0  # heartbeats that wait for the leader's response or for a retry
+        self._relay_turn = 0  # advances after a failure, so that the next batch tries another peer
         self._tasks: dict[asyncio.Task[None], None] = {}
         raft.on_request(KIND, self._handle_forwarded)
         raft.on_request(RELAY_KIND, self._handle_relayed)
+        # An eviction starts with a round, so the leader sees this node's heartbeats before it counts its response.
         raft.before_round(self.flush)
 
     async def beat(self, items: Sequence[Beat], records: Records | None = None) -> list[int]:
@@ -163,7 +166,7 @@ class HeartbeatService:
         A node that is cut off sees no new term and fails after one pause, so that its clients can try another node.
 
         Args:
-            term: in which the first attempt started.
+            term: the term in which the first attempt started.
         """
         deadline = self._loop.time() + limits.HEARTBEAT_TIMEOUT_S
         while self._loop.time() < deadline and self._waiting + len(items) <= limits.HEARTBEATS_WAITING_MAX:
@@ -172,7 +175,8 @@ class HeartbeatService:
                 await asyncio.sleep(RETRY_S)  # the old leader's refusal may arrive before the news of the election
             finally:
                 self._waiting -= len(items)
-            if self._leadership.term == term and self._leadership.term_age_s() > limits.HEARTBEAT_TIMEOUT_S:
+            is_new_term = self._leadership.term != term or self._leadership.term_age_s() <= limits.HEARTBEAT_TIMEOUT_S
+            if not is_new_term:
                 break
             try:
                 return await self._attempt(items)
@@ -191,15 +195,18 @@ class HeartbeatService:
 
     def _renew(self, items: Sequence[Beat], records: Records | None = None) -> _Renewal:
         """Renew the lease clocks now. The results are acknowledged later, by :meth:`_confirm_renewal`."""
-        lessor, now = self._leadership.lessor, self._leadership.now()
+        lessor = self._leadership.lessor
+        now = self._leadership.now()
         if records is None:
             records = self._store().records(items)
-        if (ttls := _renew_fast(lessor, now, items, records)) is not None:
+        ttls = _renew_fast(lessor, now, items, records)
+        if ttls is not None:
             return _Renewal(self._leadership.term, ttls)
+
         results: list[int] = []
         renewal = _Renewal(self._leadership.term, results)
         for item, record in zip(items, records, strict=True):
-            lease = holder = item[3]
+            namespace, _, _, holder = item
             if record is not None:
                 lease = record.lease
                 if holder and holder != lease:
@@ -209,9 +216,11 @@ class HeartbeatService:
                 if not lease:
                     results.append(PERMANENT)
                     continue
-            elif item[0]:
+            elif namespace:
                 results.append(MISSING)
                 continue
+            else:  # the heartbeat is for the lease itself
+                lease = holder
             ttl_ms = lessor.renew(lease, now)
             self._track_pending(renewal, lease, item)
             results.append(MISSING if ttl_ms is None else ttl_ms)
@@ -238,7 +247,8 @@ class HeartbeatService:
         Args:
             count: weight toward the round's batch threshold. A forwarded batch has already waited and counts as one.
         """
-        self._check_term(renewal, await self._join_round(count))
+        confirmed_term = await self._join_round(count)
+        self._check_term(renewal, confirmed_term)
         if renewal.held:
             await self._await_evictions(renewal)
         if renewal.checkpointed:
@@ -252,16 +262,24 @@ class HeartbeatService:
 
     async def _await_evictions(self, renewal: _Renewal) -> None:
         """Wait for the evictions of held leases, then evaluate the heartbeats of evicted leases again."""
-        for outcome in dict.fromkeys(self._evictions.outcome(lease) for _, lease, _ in renewal.held):
-            if outcome is not None and not await asyncio.shield(outcome):
+        outcomes = dict.fromkeys(self._evictions.outcome(lease) for _, lease, _ in renewal.held)
+        for outcome in outcomes:
+            if outcome is None:  # the eviction ended during the round
+                continue
+            is_known = await asyncio.shield(outcome)  # other requests wait for the same future
+            if not is_known:
                 raise NotApplied("leadership was lost while an eviction of the lease was pending")
         if not self._leadership.ready:
             raise NotApplied("leadership was lost while an eviction of the lease was pending")
-        evicted = [
-            (index, item) for index, lease, item in renewal.held if self._leadership.lessor.version(lease) is None
-        ]
-        results = await self._confirm_renewal(self._renew([item for _, item in evicted])) if evicted else []
-        for (index, _), result in zip(evicted, results, strict=True):
+
+        lessor = self._leadership.lessor
+        evicted = {index: item for index, lease, item in renewal.held if lessor.version(lease) is None}
+        if not evicted:
+            return
+        # The result is not always MISSING: the instance may have been registered again, with another lease.
+        second_renewal = self._renew(list(evicted.values()))
+        results = await self._confirm_renewal(second_renewal)
+        for index, result in zip(evicted, results, strict=True):
             renewal.results[index] = result
 
     def _join_round(self, count: int) -> Awaitable[int]:
@@ -272,7 +290,8 @@ class HeartbeatService:
         return waiter
 
     async def _run_round(self) -> None:
-        waiters, self._unconfirmed = self._unconfirmed, []
+        waiters = self._unconfirmed
+        self._unconfirmed = []  # later renewals need a later round
         error: Exception | None = None
         term = 0
         try:
@@ -282,7 +301,7 @@ class HeartbeatService:
         except asyncio.CancelledError:
             error = NotApplied("this node is shutting down")
         for waiter in waiters:
-            if waiter.done():
+            if waiter.done():  # its request was canceled
                 continue
             if error is None:
                 waiter.set_result(term)
@@ -310,7 +329,8 @@ class HeartbeatService:
         if len(self._batch.items) + len(items) > limits.HEARTBEATS_PER_REQUEST_MAX:
             self.flush()
         future: asyncio.Future[list[int]] = self._loop.create_future()
-        self._batch.requests.append((len(self._batch.items), len(items), future))
+        offset = len(self._batch.items)
+        self._batch.requests.append((offset, len(items), future))
         self._batch.items.extend(items)
         self._forward_batcher.add(len(items))
         self._waiting += len(items)
@@ -324,13 +344,20 @@ class HeartbeatService:
         if not self._batch.items:
             return
         self._forward_batcher.reset()
-        batch, self._batch = self._batch, _Batch()
-        peer, kind = (self._leadership.leader, KIND) if self._leadership.leader else (self._relay(), RELAY_KIND)
+        batch = self._batch
+        self._batch = _Batch()
+
+        peer = self._leadership.leader
+        kind = KIND
+        if not peer:
+            peer = self._relay()
+            kind = RELAY_KIND
         if peer is None or peer == self._leadership.node:
             _fail(batch, NotApplied("no leader is known"))
             return
         send = partial(self._raft.request, peer, kind, _encoder.encode(batch.items))
-        self._spawn(self._distribute(batch, send(limits.HEARTBEAT_TIMEOUT_S), send))
+        response = send(limits.HEARTBEAT_TIMEOUT_S)  # not in the task: it must precede the response to a round
+        self._spawn(self._distribute(batch, response, send))
 
     def _relay(self) -> str | None:
         """Return a peer that may still reach the leader. A node that is cut off from all has none."""
@@ -351,7 +378,7 @@ class HeartbeatService:
         return await self._raft.request(self._leadership.leader, KIND, payload, limits.HEARTBEAT_TIMEOUT_S)
 
     async def _receive(self, response: Awaitable[bytes], send: _Send) -> bytes:
-        """Return the response to a batch. Send it again whenever the connection ends first, as in a rotation."""
+        """Return the response to a batch. Resend it if the connection ends first, as when certificates are rotated."""
         deadline = self._loop.time() + limits.HEARTBEAT_TIMEOUT_S
         while True:
             try:
@@ -363,8 +390,10 @@ class HeartbeatService:
             response = send(deadline - self._loop.time())
 
     async def _distribute(self, batch: _Batch, response: Awaitable[bytes], send: _Send) -> None:
+        """Give each request in a forwarded batch its own part of the leader's results."""
         try:
-            results = _results.decode(await self._receive(response, send))
+            payload = await self._receive(response, send)
+            results = _results.decode(payload)
             if len(results) != len(batch.items):
                 raise NotApplied("the leader returned the wrong number of heartbeat results")
         except RegistryError as error:
@@ -374,14 +403,15 @@ class HeartbeatService:
         except msgspec.MsgspecError as error:
             _fail(batch, NotApplied(f"cannot decode the leader's heartbeat response: {error}"))
             return
-        self._remaining.forget(self._leases(batch.items))
-        for start, count, future in batch.requests:
+
+        self._remaining.forget(self._leases(batch.items))  # their cached remaining times are now too short
+        for offset, count, future in batch.requests:
             if not future.done():
-                future.set_result(results[start : start + count])
+                future.set_result(results[offset : offset + count])
 
     def _leases(self, items: Sequence[Beat]) -> Iterator[int]:
         for item, record in zip(items, self._store().records(items), strict=True):
-            yield item[3] if record is None else record.lease
+            yield _HOLDER(item) if record is None else record.lease
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = self._loop.create_task(work)
@@ -400,7 +430,10 @@ def _renew_fast(lessor: Lessor, now: float, items: Sequence[Beat], records: Reco
             return None
         return lessor.renew_all((record.lease,), now)
     leases = [record.lease for record in records if record is not None]
-    if len(leases) != len(items) or (any(map(_HOLDER, items)) and list(map(_HOLDER, items)) != leases):
+    if len(leases) != len(items):
+        return None
+    names_leases = any(map(_HOLDER, items))
+    if names_leases and list(map(_HOLDER, items)) != leases:
         return None
     return lessor.renew_all(leases, now)
 

@@ -11,12 +11,14 @@ The replicated state holds leases and their TTLs. Deadlines exist only here, in 
    ``shorten`` applies the previous leader's remaining times (:mod:`discovery.lease.carryover`).
 3. ``demote`` drops all clocks. Nothing expires on a node that is not the leader.
 4. A lease with an eviction in flight is *held*: heartbeats renew it, but are not acknowledged until the outcome is
-   known. Every lease taken with :meth:`Lessor.due` must be passed to ``forget`` or ``release``, unless ``demote`` runs.
+   known. :meth:`Lessor.due` takes leases off the wheel. Each must then be put back (``still_due``, ``release``), kept
+   by the eviction brake (``park``) or dropped (``forget``, ``demote``), or it would never expire.
 5. Time during which the process did not run (a pause, swapping) does not count: see :class:`LeaseClock`. Nor does time
    during which clients reject its certificate (:mod:`discovery.lease.pause`).
 
 The data structure is a lazy timing wheel. A heartbeat only stores a float, and the lease is moved when its old slot
-comes up.
+comes up. A second wheel, with slots of one second, schedules the *checkpoints*: log entries with the remaining time of
+long leases that have missed heartbeats (:mod:`discovery.lease.checkpoints`).
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ SLOT_LEASES: Final = 1_000  # moving this many takes about a millisecond
 CHECKPOINT_AFTER_S_MAX: Final = 300.0
 CHECKPOINT_STEP_S: Final = 15.0
 CARRYOVER_GRACE_S: Final = 0.25  # for heartbeats that a leadership transfer delayed
-_NO_SLOT: Final = 0
+_NO_SLOT: Final = 0  # the lease is not on the wheel
 
 
 class LeaseClock:
@@ -136,13 +138,23 @@ class _Clock(msgspec.Struct, gc=False):
 
     version: int
     ttl_ms: int
-    renewed: float
+    renewed: float  # the start of the TTL; backdated if the lease continues with less than its full TTL
     slot: int = _NO_SLOT
     checkpoint_slot: int = _NO_SLOT
     inherited: bool = False  # not renewed since promotion; a flag is needed because lease time may stand still
 
     def deadline(self) -> float:
         return self.renewed + self.ttl_ms / 1000
+
+
+class _Cohort(msgspec.Struct):
+    """Leases that get equal clocks at a promotion, because they have the same TTL and checkpoint."""
+
+    renewed: float
+    slot: int
+    checkpoint_slot: int
+    has_checkpoint: bool
+    ids: list[int] = []
 
 
 class Lessor:
@@ -157,7 +169,9 @@ class Lessor:
         self.is_awaited: Callable[[int, float], bool] = lambda id, now: False
         """Returns whether an overdue lease that nobody has renewed since the promotion must not expire yet."""
         self.held: set[int] = set()
+        """Leases with an eviction in flight (rule 4)."""
         self.checkpointed: set[int] = set()
+        """Leases for which the log may hold less than the full TTL (rule 2)."""
         self.braked: set[int] = set()
         """Expired leases that the eviction brake keeps, because their service would fall below ``min_healthy``.
 
@@ -175,36 +189,40 @@ class Lessor:
         self.demote()
         self.active = True
         self._promoted = now
-        # Leases with the same TTL share everything but their ID, and are usually adjacent.
-        by_ttl: dict[tuple[int, int | None], tuple[float, int, int, list[int]]] = {}
-        clocks = self._clocks
-        last_ttl_ms, last_remaining_ms = 0, None
-        for id, lease in leases.items():
-            ttl_ms, remaining_ms = lease.ttl_ms, lease.remaining_ms
-            if ttl_ms != last_ttl_ms or remaining_ms != last_remaining_ms:
-                shared = by_ttl.get((ttl_ms, remaining_ms))
-                if shared is None:
-                    left_s = _initial_remaining_s(lease)
-                    renewed = now + left_s - ttl_ms / 1000
-                    long = ttl_ms >= limits.LEASE_CHECKPOINT_TTL_MS_MIN
-                    checkpoint_slot = _checkpoint_slot(renewed, ttl_ms, now) if long else _NO_SLOT
-                    shared = by_ttl[ttl_ms, remaining_ms] = (renewed, _slot(now + left_s), checkpoint_slot, [])
-                renewed, slot, checkpoint_slot, ids = shared
-                last_ttl_ms, last_remaining_ms = ttl_ms, remaining_ms
-            clocks[id] = _Clock(lease.version, ttl_ms, renewed, slot, checkpoint_slot, True)
-            ids.append(id)
-        for (_, remaining_ms), (_, slot, checkpoint_slot, ids) in by_ttl.items():
-            self._spread(ids, slot, now)
-            if checkpoint_slot != _NO_SLOT:
-                self._checkpoint_wheel.add(checkpoint_slot, ids)
-                if remaining_ms is not None:
-                    self.checkpointed.update(ids)
 
-    def _spread(self, ids: list[int], last: int, now: float) -> None:
-        """Spread leases with the same deadline over earlier slots, so that renewed ones are moved in advance."""
-        slots = max(1, (last - _slot_now(now)) // 2)  # most live clients renew within half of the TTL
+        cohorts: dict[tuple[int, int | None], _Cohort] = {}
+        clocks = self._clocks
+        ttl_ms = 0  # no lease has this TTL
+        remaining_ms = None
+        for id, lease in leases.items():
+            # The leases of a cohort are usually adjacent, so most need no lookup.
+            if lease.ttl_ms != ttl_ms or lease.remaining_ms != remaining_ms:
+                ttl_ms = lease.ttl_ms
+                remaining_ms = lease.remaining_ms
+                if (ttl_ms, remaining_ms) not in cohorts:
+                    cohorts[ttl_ms, remaining_ms] = _new_cohort(lease, now)
+                cohort = cohorts[ttl_ms, remaining_ms]
+            clocks[id] = _Clock(
+                lease.version, ttl_ms, cohort.renewed, cohort.slot, cohort.checkpoint_slot, inherited=True
+            )
+            cohort.ids.append(id)
+
+        for cohort in cohorts.values():
+            self._spread(cohort.ids, cohort.slot, now)
+            if cohort.checkpoint_slot != _NO_SLOT:
+                self._checkpoint_wheel.add(cohort.checkpoint_slot, cohort.ids)
+            if cohort.has_checkpoint:
+                self.checkpointed.update(cohort.ids)
+
+    def _spread(self, ids: list[int], deadline_slot: int, now: float) -> None:
+        """Spread leases with the same deadline over earlier slots, so that renewed ones are not all moved at once.
+
+        An early slot is safe, because :meth:`due` checks the deadline itself.
+        """
+        slot_count = max(1, (deadline_slot - _slot_now(now)) // 2)  # most live clients renew within half of the TTL
         for number, start in enumerate(range(0, len(ids), SLOT_LEASES)):
-            slot, batch = last - number % slots, ids[start : start + SLOT_LEASES]
+            slot = deadline_slot - number % slot_count
+            batch = ids[start : start + SLOT_LEASES]
             self._wheel.add(slot, batch)
             for id in batch:
                 self._clocks[id].slot = slot
@@ -230,8 +248,10 @@ class Lessor:
         earliest = now + CARRYOVER_GRACE_S
         for id, remaining_ms in remaining:
             clock = self._clocks.get(id)
+            if clock is None or not clock.inherited:
+                continue
             deadline = max(earliest, self._promoted + remaining_ms / 1000)
-            if clock is not None and clock.inherited and deadline < clock.deadline():
+            if deadline < clock.deadline():
                 clock.renewed = deadline - clock.ttl_ms / 1000
                 self._schedule(id, clock, now)
 
@@ -243,12 +263,15 @@ class Lessor:
         if clock is None:
             clock = self._clocks[id] = _Clock(version, ttl_ms, now)
         else:
-            clock.version, clock.ttl_ms, clock.renewed, clock.inherited = version, ttl_ms, now, False
+            clock.version = version
+            clock.ttl_ms = ttl_ms
+            clock.renewed = now
+            clock.inherited = False
             self._cancel_checkpoint(id, clock)
         # The version changed, so an existing checkpoint is obsolete and one in flight will be skipped.
         self.checkpointed.discard(id)
         self.braked.discard(id)
-        if id not in self.held:
+        if id not in self.held:  # `release` schedules a held lease
             self._schedule(id, clock, now)
         if ttl_ms >= limits.LEASE_CHECKPOINT_TTL_MS_MIN:
             self._schedule_checkpoint(id, clock, now)
@@ -273,22 +296,25 @@ class Lessor:
         clock = self._clocks.get(id)
         if clock is None:
             return None
-        clock.renewed, clock.inherited = now, False
+        clock.renewed = now
+        clock.inherited = False
         return clock.ttl_ms
 
     def renew_all(self, ids: Sequence[int], now: float) -> list[int] | None:
-        """Renew many leases.
+        """Renew many leases and return their TTLs in milliseconds.
 
         Return ``None``, possibly after renewing some, if one is missing, held, checkpointed or braked.
         """
         for unsettled in (self.held, self.checkpointed, self.braked):
             if unsettled and not unsettled.isdisjoint(ids):
                 return None
-        clocks, ttls = self._clocks, []
+        clocks = self._clocks
+        ttls = []
         try:
             for id in ids:
                 clock = clocks[id]
-                clock.renewed, clock.inherited = now, False
+                clock.renewed = now
+                clock.inherited = False
                 ttls.append(clock.ttl_ms)
         except KeyError:
             return None
@@ -297,10 +323,15 @@ class Lessor:
     def remaining(self, ids: Iterable[int], now: float) -> dict[int, int | None]:
         """Return the milliseconds until each lease expires (at least 0), or ``None`` if it has no clock here."""
         clocks = self._clocks
-        return {
-            id: max(0, round((clock.renewed - now) * 1000) + clock.ttl_ms) if (clock := clocks.get(id)) else None
-            for id in ids
-        }
+        remaining_ms: dict[int, int | None] = {}
+        for id in ids:
+            clock = clocks.get(id)
+            if clock is None:
+                remaining_ms[id] = None
+            else:
+                idle_ms = round((now - clock.renewed) * 1000)
+                remaining_ms[id] = max(0, clock.ttl_ms - idle_ms)
+        return remaining_ms
 
     def version(self, id: int) -> int | None:
         """Return the version of a lease, or ``None`` if it has no clock here."""
@@ -315,7 +346,9 @@ class Lessor:
     def last_heartbeat(self, id: int) -> float | None:
         """Return the lease time of the last registration or heartbeat since promotion, or ``None``."""
         clock = self._clocks.get(id)
-        return None if clock is None or clock.renewed <= self._promoted else clock.renewed
+        if clock is None or clock.renewed <= self._promoted:
+            return None
+        return clock.renewed
 
     def due(self, now: float, work_max: int = WORK_PER_CALL_MAX) -> list[ExpiredLease]:
         """Remove the expired leases from the wheel and return them.
@@ -328,13 +361,16 @@ class Lessor:
         slot_now = _slot_now(now)
         expired: list[ExpiredLease] = []
         moved: dict[int, list[int]] = {}
-        while work_max > 0 and (ids := self._wheel.take(slot_now, work_max)):
+        while work_max > 0:
+            ids = self._wheel.take(slot_now, work_max)
+            if not ids:
+                break
             work_max -= len(ids)
             for id in ids:
                 clock = self._clocks[id]
                 slot = _slot(clock.deadline())
                 if slot <= slot_now and clock.inherited and self.is_awaited(id, now):
-                    slot = slot_now + SLOTS_PER_S
+                    slot = slot_now + SLOTS_PER_S  # ask again in a second
                 if slot <= slot_now:
                     clock.slot = _NO_SLOT
                     expired.append(ExpiredLease(id, clock.version, self.last_heartbeat(id)))
@@ -357,7 +393,8 @@ class Lessor:
             clock = self._clocks.get(due.id)
             if clock is None:
                 continue
-            if clock.version == due.version and clock.slot == _NO_SLOT and clock.deadline() <= now:
+            was_restarted = clock.version != due.version or clock.slot != _NO_SLOT
+            if not was_restarted and clock.deadline() <= now:
                 expired.append(due)
             else:
                 self._schedule(due.id, clock, now)
@@ -392,7 +429,8 @@ class Lessor:
         at most ``work_max`` leases; :meth:`has_due_checkpoints` reports whether more remain.
         """
         checkpoints: list[tuple[int, int, int]] = []
-        while self.active and (limit := min(count - len(checkpoints), work_max)) > 0:
+        while self.active and len(checkpoints) < count and work_max > 0:
+            limit = min(count - len(checkpoints), work_max)
             ids = self._checkpoint_wheel.take(math.floor(now), limit)
             if not ids:
                 break
@@ -453,14 +491,18 @@ def _checkpoint_slot(renewed: float, ttl_ms: int, now: float) -> int:
     return math.ceil(max(renewed + _checkpoint_after_s(ttl_ms), now + CHECKPOINT_STEP_S))
 
 
-def _initial_remaining_s(lease: LeaseRecord) -> float:
-    """Return the time that a new leader grants: the full TTL, or the checkpoint of a long lease."""
-    left_ms = lease.ttl_ms
-    if lease.remaining_ms is not None and lease.ttl_ms >= limits.LEASE_CHECKPOINT_TTL_MS_MIN:
-        left_ms = min(left_ms, lease.remaining_ms)
-    return left_ms / 1000
+def _new_cohort(lease: LeaseRecord, now: float) -> _Cohort:
+    """Return an empty cohort with the time that a new leader grants: the full TTL, or a long lease's checkpoint."""
+    is_long = lease.ttl_ms >= limits.LEASE_CHECKPOINT_TTL_MS_MIN
+    checkpoint_ms = lease.remaining_ms if is_long else None
+    left_ms = lease.ttl_ms if checkpoint_ms is None else min(lease.ttl_ms, checkpoint_ms)
+    deadline = now + left_ms / 1000
+    renewed = deadline - lease.ttl_ms / 1000
+    checkpoint_slot = _checkpoint_slot(renewed, lease.ttl_ms, now) if is_long else _NO_SLOT
+    return _Cohort(renewed, _slot(deadline), checkpoint_slot, has_checkpoint=checkpoint_ms is not None)
 
 
 def _checkpoint_after_s(ttl_ms: int) -> float:
     """Return how long a long lease may go without renewal before it is checkpointed."""
-    return min(ttl_ms / 2000, CHECKPOINT_AFTER_S_MAX)
+    half_ttl_s = ttl_ms / 1000 / 2
+    return min(half_ttl_s, CHECKPOINT_AFTER_S_MAX)

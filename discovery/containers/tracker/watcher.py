@@ -7,6 +7,9 @@ The kernel is authoritative about exits. Once a container's process has exited, 
 container) is dead even if the engine reports it as running. While the engine is unavailable, containers keep their last
 known state and pidfds still report exits. Pidfds are used only once the engine's pids are known to be valid here
 (:mod:`discovery.containers.linux.pidfd`).
+
+A container *drains* from its stop signal until it exits. An exit is *planned* if it was requested or its code is clean;
+any other exit counts as a crash.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ import math
 import random
 import signal
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from discovery.containers.linux import pidfd
 from discovery.containers.model import selection
@@ -58,6 +61,22 @@ _INSPECT_ACTIONS: Final = frozenset(
     }
 )  # fmt: skip
 
+_Incarnation = tuple[str, int]  # see Container.incarnation
+
+
+class _Watch(NamedTuple):
+    """The pidfd of one run of a container."""
+
+    incarnation: _Incarnation
+    process: pidfd.ProcessWatch
+
+
+class _Drain(NamedTuple):
+    """A run of a container that got its stop signal, and the event loop time at which its draining ends."""
+
+    incarnation: _Incarnation
+    until: float
+
 
 class EngineWatcher:
     """The watcher of one container engine.
@@ -86,25 +105,29 @@ class EngineWatcher:
         self.running: dict[str, Container] = {}
         self.synced = False
         self.engine_name = ""
-        self._failures = 0
+
         self._checker = ClaimChecker(sink, options.host, telemetry, tasks) if runs_checks else sink
         self._sink = sink
         self._observers = observers
         self._options = options
         self._telemetry = telemetry
         self._on_resync = on_resync
+        self._start_task = tasks.start
+
+        self._failures = 0  # consecutive failures of the connection
         self._trusts_pids = False
         self._distrust_logged = False
+
         self._seen: set[str] = set()  # the containers about which a notice may have been logged
-        self._watches: dict[str, tuple[tuple[str, int], pidfd.ProcessWatch]] = {}
-        self._exited: dict[str, tuple[str, int]] = {}  # incarnations that exited; the engine may not know yet
-        self._stopping: dict[str, tuple[tuple[str, int], float]] = {}  # incarnation, and when its draining ends
+        self._watches: dict[str, _Watch] = {}
+        self._exited: dict[str, _Incarnation] = {}  # as the kernel reported; the engine may not know yet
+        self._drains: dict[str, _Drain] = {}
         self._stopped: set[str] = set()  # running containers that the engine has stopped on request
         self._killed: dict[str, None] = {}  # containers whose last run was killed, oldest first
         self._oom: set[str] = set()  # containers whose last run was out of memory
-        self._start_task = tasks.start
+
         self._inspecting: set[str] = set()
-        self._reinspect: set[str] = set()
+        self._reinspect: set[str] = set()  # containers that had an event during their inspection
         self._sequence = itertools.count()
         self._last_applied: dict[str, int] = {}  # the sequence number of each container's latest inspection
         self._resync_requested = asyncio.Event()
@@ -133,19 +156,23 @@ class EngineWatcher:
         self._trusts_pids = self.engine.is_socket and pidfd.is_local_engine(self.engine.path)
         self._resync_at = math.inf
         subscribed = asyncio.get_running_loop().create_future()
-        tasks = [asyncio.create_task(self._read_events(subscribed))]
+        reader = asyncio.create_task(self._read_events(subscribed))
+        tasks = [reader]
         try:
-            await asyncio.wait({subscribed, *tasks}, timeout=SUBSCRIBE_WAIT_S, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait({subscribed, reader}, timeout=SUBSCRIBE_WAIT_S, return_when=asyncio.FIRST_COMPLETED)
             if not subscribed.done():
-                if tasks[0].done():
-                    return tasks[0].result()
+                if reader.done():
+                    reader.result()  # raises the reason
+                    return
                 # List without the stream, and again once it is established, to cover the changes in between.
                 subscribed.add_done_callback(lambda _: self._resync_requested.set())
                 await self.engine.ping()
+
             tasks.append(asyncio.create_task(self._ping_and_resync()))
             await self._resync(first=True)
             self._telemetry.engine_status(self.engine.path, True, self.engine_name)
             self._failures = 0
+
             for observer in self._observers:
                 tasks.append(asyncio.create_task(observer.run(self.engine, is_podman=self._is_podman)))
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -169,9 +196,9 @@ class EngineWatcher:
         """Ping the engine regularly, and resync when a resync is due or requested."""
         loop = asyncio.get_running_loop()
         while True:
-            if await wait_for_event(
-                self._resync_requested, min(PING_INTERVAL_S, max(0.0, self._resync_at - loop.time()))
-            ):
+            until_resync_s = max(0.0, self._resync_at - loop.time())
+            is_requested = await wait_for_event(self._resync_requested, min(PING_INTERVAL_S, until_resync_s))
+            if is_requested:
                 await asyncio.sleep(INSPECT_RETRY_S)
                 self._resync_at = loop.time()
             if loop.time() < self._resync_at:
@@ -182,30 +209,47 @@ class EngineWatcher:
     # Events
 
     def _on_event(self, event: Event) -> None:
-        action = event.action.partition(":")[0]
+        action, _, _ = event.action.partition(":")  # as in "health_status: healthy"
         if action in _INSPECT_ACTIONS:
+            # A container that shares this one's network has its addresses, but gets no event when they change.
             for guest in self.running.values():
                 if event.id in guest.network_owners:
                     self._schedule_inspection(guest.id)
-        container = self.running.get(event.id)
         self._follow_stop(action, event)
-        if container is None and event.id not in self._inspecting:
+
+        container = self.running.get(event.id)
+        is_tracked = container is not None or event.id in self._inspecting
+        if not is_tracked:
             if event.attributes is None:
                 return
             if not selection.is_candidate(event.attributes, self._options.sources):
                 if action == "start":
-                    self._skip_unlabeled(event.id, event.attributes.get("name", event.id[:12]), event.attributes)
+                    name = event.attributes.get("name", event.id[:12])
+                    self._skip_unlabeled(event.id, name, event.attributes)
                 return
+
         if action == "oom":
             self._oom.add(event.id)
-        elif action == "kill" and container is not None and event.signal in (container.stop_signal, signal.SIGTERM):
-            until = asyncio.get_running_loop().time() + max(DRAIN_S_MIN, container.stop_timeout_s)
-            self._stopping[event.id] = (container.incarnation, until)
-            self._update_claims(container)
+        elif action == "kill" and container is not None:
+            # The engine reports every signal as "kill", including a SIGHUP that only reloads the configuration.
+            if event.signal in (container.stop_signal, signal.SIGTERM):
+                self._start_draining(container)
         elif action == "exec_died" and (container is None or container.health):
             self._start_task(self._poll_health_result(event))
         elif action in _INSPECT_ACTIONS:
             self._schedule_inspection(event.id)
+
+    def _start_draining(self, container: Container) -> None:
+        until = asyncio.get_running_loop().time() + max(DRAIN_S_MIN, container.stop_timeout_s)
+        self._drains[container.id] = _Drain(container.incarnation, until)
+        self._update_claims(container)
+
+    def _is_draining(self, container: Container, grace_s: float = 0.0) -> bool:
+        """Return whether this run of the container is draining, or was until less than ``grace_s`` ago."""
+        drain = self._drains.get(container.id)
+        if drain is None or drain.incarnation != container.incarnation:
+            return False
+        return asyncio.get_running_loop().time() < drain.until + grace_s
 
     def _follow_stop(self, action: str, event: Event) -> None:
         """Find out whether an exit was requested. Often the engine tells only afterward."""
@@ -221,9 +265,15 @@ class EngineWatcher:
             del self._killed[id]
             if id not in self._oom:  # `run --rm` also removes a container that the kernel has killed
                 self._on_planned_stop(id)
-        elif self._is_podman and action == "restart" and id in self._watches:  # a restart policy acts after the exit
+        elif self._is_podman:
+            self._follow_podman_stop(action, event)
+
+    def _follow_podman_stop(self, action: str, event: Event) -> None:
+        id = event.id
+        if action == "restart" and id in self._watches:
+            # The process still runs, so this is `podman restart`. A restart policy acts only after the exit.
             self._on_planned_stop(id)
-        elif self._is_podman and action in ("die", "died") and id in self._seen and id not in self._killed:
+        elif action in ("die", "died") and id in self._seen and id not in self._killed:
             # Podman sends no event if a stop ends with SIGKILL. After `podman kill`, it would claim a stop too.
             self._start_task(self._ask_podman_about_stop(id))
             exit_code = (event.attributes or {}).get("containerExitCode")
@@ -233,7 +283,8 @@ class EngineWatcher:
     def _note_kill(self, id: str) -> None:
         self._killed[id] = None
         if len(self._killed) > CRASHES_MAX:
-            del self._killed[next(iter(self._killed))]
+            oldest = next(iter(self._killed))
+            del self._killed[oldest]
 
     async def _ask_podman_about_stop(self, id: str) -> None:
         with self._resync_on_error(id):
@@ -243,7 +294,7 @@ class EngineWatcher:
     def _on_planned_stop(self, id: str) -> None:
         if id in self.running:
             self._stopped.add(id)
-        else:
+        else:  # the exit may already have been reported as a crash
             self._start_task(self._sink.report_stop(id))
 
     def _skip_unlabeled(self, id: str, name: str, labels: Mapping[str, str]) -> None:
@@ -320,16 +371,18 @@ class EngineWatcher:
 
     async def _list_candidates(self) -> set[str]:
         """Return the ids of the containers that may be running and providing a service."""
-        seen = set(self._seen)
+        seen = set(self._seen)  # a container that appears during the request may be missing from the list
         listed = await self.engine.list_containers()
         for id in seen - {entry.id for entry in listed}:
             self._seen.discard(id)
             self._telemetry.forget_notices(id)
         ids = set()
         for entry in listed:
-            if entry.active and selection.is_candidate(entry.labels, self._options.sources):
+            if not entry.active:
+                continue
+            if selection.is_candidate(entry.labels, self._options.sources):
                 ids.add(entry.id)
-            elif entry.active:
+            else:
                 self._skip_unlabeled(entry.id, entry.name, entry.labels)
         return ids
 
@@ -338,7 +391,8 @@ class EngineWatcher:
 
         async def probe(id: str) -> None:
             with contextlib.suppress(EngineUnavailable):
-                if (container := await self.engine.inspect(id)) is not None and container.alive:
+                container = await self.engine.inspect(id)
+                if container is not None and container.alive:
                     self._test_pid(container)
 
         await asyncio.gather(*map(probe, itertools.islice(ids, CONCURRENT_INSPECTIONS_MAX)))
@@ -355,17 +409,25 @@ class EngineWatcher:
         ids = await self._list_candidates()
         if first and not self._trusts_pids:
             await self._probe_pids(ids)
-        complete = all(await asyncio.gather(*(self._inspect_limited(id, slots) for id in ids | known_ids)))
-        self._incomplete_resyncs = 0 if complete else self._incomplete_resyncs + 1
-        if not complete:
+        succeeded = await asyncio.gather(*(self._inspect_limited(id, slots) for id in ids | known_ids))
+        if all(succeeded):
+            self._incomplete_resyncs = 0
+        else:
+            self._incomplete_resyncs += 1
             await self.engine.ping()  # one failed inspection is not a reason to disconnect
-        for table in (self._exited, self._last_applied, self._stopping):
-            for id in set(table) - ids - set(self.running):
+
+        present = ids | self.running.keys()
+        for table in (self._exited, self._last_applied, self._drains):
+            for id in table.keys() - present:
                 del table[id]
         self._oom &= ids | self._seen
+
         self._resync_at = asyncio.get_running_loop().time() + self._resync_delay_s()
         self.synced = True
-        unwatched = sum(id not in self._watches for id in self.running)
+        self._report_resync()
+
+    def _report_resync(self) -> None:
+        unwatched = len(self.running.keys() - self._watches.keys())
         if unwatched and not self._trusts_pids and not self._distrust_logged:
             self._distrust_logged = True
             logger.info(
@@ -378,8 +440,9 @@ class EngineWatcher:
 
     def _resync_delay_s(self) -> float:
         """Return the seconds until the next resync."""
-        failures = self._incomplete_resyncs
-        delay_s = retry_delay_s(failures, RESYNC_INTERVAL_S, min_s=INSPECT_RETRY_S) if failures else RESYNC_INTERVAL_S
+        delay_s = RESYNC_INTERVAL_S
+        if self._incomplete_resyncs:
+            delay_s = retry_delay_s(self._incomplete_resyncs, RESYNC_INTERVAL_S, min_s=INSPECT_RETRY_S)
         return delay_s * random.uniform(0.8, 1.0)  # noqa: S311 -- not used for security
 
     # Starts and exits
@@ -388,18 +451,17 @@ class EngineWatcher:
         """Start to trust the engine's pids if this container's pid is valid here."""
         if not self._trusts_pids and pidfd.is_in_container_cgroup(container.pid, container.id):
             self._trusts_pids = True
-            if self.running.keys() - self._watches.keys():
-                self._resync_requested.set()
+            unwatched = self.running.keys() - self._watches.keys()
+            if unwatched:
+                self._resync_requested.set()  # opens their pidfds
 
     def _on_running(self, container: Container) -> None:
         self._test_pid(container)
         self._exited.pop(container.id, None)
-        incarnation, watch = self._watches.get(container.id, (None, None))
-        if incarnation != container.incarnation:
+        watch = self._watches.get(container.id)
+        if watch is None or watch.incarnation != container.incarnation:
             self._oom.discard(container.id)
-            if watch is not None:
-                watch.close()
-                del self._watches[container.id]
+            self._close_watch(container.id)
             if self._trusts_pids and not self._watch_process(container):
                 self._on_not_running(container.id, None)
                 return
@@ -429,14 +491,17 @@ class EngineWatcher:
                 error,
             )
             return True
-        self._watches[container.id] = (container.incarnation, watch)
+        self._watches[container.id] = _Watch(container.incarnation, watch)
         self._schedule_inspection(container.id)
         return True
 
+    def _close_watch(self, id: str) -> None:
+        watch = self._watches.pop(id, None)
+        if watch is not None:
+            watch.process.close()
+
     def _update_claims(self, container: Container) -> None:
-        incarnation, until = self._stopping.get(container.id, (None, 0.0))
-        stopping = incarnation == container.incarnation and asyncio.get_running_loop().time() < until
-        desired = desired_state(container, self._options, stopping=stopping)
+        desired = desired_state(container, self._options, stopping=self._is_draining(container))
         self._seen.add(container.id)
         if desired.skipped:
             self._telemetry.container_skipped(container.id, container.name, desired.skipped)
@@ -447,48 +512,64 @@ class EngineWatcher:
             self._telemetry.report_refusal(container.id, container.name, INVALID_LABELS, *errors)
         else:
             self._telemetry.clear_refusals(container.id, INVALID_LABELS)
-        self._checker.set_claims(container.id, desired.claims, Cause(detail="; ".join(errors) or desired.skipped))
+        detail = "; ".join(errors) if errors else desired.skipped
+        self._checker.set_claims(container.id, desired.claims, Cause(detail=detail))
 
     def _on_not_running(self, id: str, inspection: Container | None) -> None:
         """Handle a container that the engine reports as stopped or missing."""
         container = self.running.pop(id, None)
-        _, watch = self._watches.pop(id, (None, None))
-        if watch is not None:
-            watch.close()
+        self._close_watch(id)
         if container is None:
             return
-        code, oom = (None, False) if inspection is None else (inspection.exit_code, inspection.oom_killed)
-        self._deregister(container, "engine", code, oom=oom or id in self._oom)
+        code = None
+        oom = id in self._oom
+        if inspection is not None:
+            code = inspection.exit_code
+            oom = oom or inspection.oom_killed
+        self._deregister(container, "engine", code, oom=oom)
 
     def _on_process_exit(self, container: Container) -> None:
         """Handle a process exit reported by the pidfd."""
         self._exited[container.id] = container.incarnation
-        _, watch = self._watches.pop(container.id)
-        self._start_task(self._handle_exit(container, watch))
+        watch = self._watches.pop(container.id)
+        self._start_task(self._handle_exit(container, watch.process))
 
     async def _handle_exit(self, container: Container, watch: pidfd.ProcessWatch) -> None:
         """Wait briefly for the exit status, then deregister the container unless an engine event already did."""
-        with contextlib.closing(watch):
-            kills = watch.oom_kills.count()
-            code = await _wait_for_exit_code(watch)
-        oom = code in (None, SIGKILL_EXIT_CODE) and (bool(kills) or container.id in self._oom)
-        if code is None or (code == SIGKILL_EXIT_CODE and kills is None and not oom):
-            inspection = await self._wait_for_exit_state(container)
-            if inspection is not None:
-                code, oom = inspection.exit_code if code is None else code, oom or inspection.oom_killed
-            # The "oom" event may have arrived in the meantime.
-            oom = oom or (code in (None, SIGKILL_EXIT_CODE) and container.id in self._oom)
+        code, oom = await self._exit_status(container, watch)
+        # The container may have restarted during the wait, and its new run must stay registered.
         current = self.running.get(container.id)
         if current is not None and current.incarnation == container.incarnation:
             del self.running[container.id]
             self._deregister(current, "kernel", code, oom=oom)
+
+    async def _exit_status(self, container: Container, watch: pidfd.ProcessWatch) -> tuple[int | None, bool]:
+        """Return the exit code, if known, and whether memory ran out. Ask the engine only if the kernel cannot tell."""
+        with contextlib.closing(watch):
+            oom_kills = watch.oom_kills.count()  # None if the cgroup cannot be read
+            code = await _wait_for_exit_code(watch)
+        if not _may_be_oom_kill(code):
+            return code, False
+        oom = bool(oom_kills) or container.id in self._oom
+        is_cause_known = oom or oom_kills is not None
+        if code is not None and is_cause_known:
+            return code, oom
+
+        inspection = await self._wait_for_exit_state(container)
+        if inspection is not None:
+            oom = oom or inspection.oom_killed
+            if code is None:
+                code = inspection.exit_code
+        if _may_be_oom_kill(code) and container.id in self._oom:  # the "oom" event may have arrived in the meantime
+            oom = True
+        return code, oom
 
     async def _wait_for_exit_state(self, container: Container) -> Container | None:
         """Poll the engine until it reports the container as stopped. Return ``None`` on timeout or error."""
         try:
             async with asyncio.timeout(EXIT_STATE_TIMEOUT_S):
                 while (inspection := await self.engine.inspect(container.id)) is not None:
-                    if inspection.incarnation[0] != container.started_at:
+                    if inspection.started_at != container.started_at:  # it has restarted
                         return None
                     if not inspection.alive:
                         return inspection
@@ -499,12 +580,12 @@ class EngineWatcher:
 
     def _deregister(self, container: Container, source: str, code: int | None, *, oom: bool) -> None:
         if oom:
-            self._oom.add(container.id)
-        incarnation, until = self._stopping.pop(container.id, (None, 0.0))
-        was_stopped = container.id in self._stopped or (
-            incarnation == container.incarnation and asyncio.get_running_loop().time() < until + DRAIN_S_MIN
-        )
+            self._oom.add(container.id)  # so that its removal is not taken for a planned stop
+        # The engine kills a container only after its stop timeout, which can be when its draining has just ended.
+        was_stopped = container.id in self._stopped or self._is_draining(container, grace_s=DRAIN_S_MIN)
+        self._drains.pop(container.id, None)
         self._stopped.discard(container.id)
+
         is_clean = code in CLEAN_EXIT_CODES
         detail = container.describe_exit(code, oom=oom)
         if was_stopped and not is_clean:
@@ -527,12 +608,20 @@ class EngineWatcher:
 
     def close(self) -> None:
         """Close all pidfds."""
-        for _, watch in self._watches.values():
-            watch.close()
+        for watch in self._watches.values():
+            watch.process.close()
 
 
 def _format_error(error: FieldError) -> str:
-    return f"{error.field} {error.rule}" + ("" if error.value in (None, "") else f" (got {error.value!r})")
+    text = f"{error.field} {error.rule}"
+    if error.value not in (None, ""):
+        text += f" (got {error.value!r})"
+    return text
+
+
+def _may_be_oom_kill(code: int | None) -> bool:
+    """Return whether an exit code is unknown or that of SIGKILL, which the kernel sends when memory runs out."""
+    return code in (None, SIGKILL_EXIT_CODE)
 
 
 async def _wait_for_exit_code(watch: pidfd.ProcessWatch) -> int | None:

@@ -26,11 +26,16 @@ def put(ctx: ApplyContext, command: PutToken) -> Result:
         return Failure("conflict", text, "name", "must be new")
     if len(valid) >= limits.TOKENS_MAX:
         return limit_reached("tokens", limits.TOKENS_MAX)
+
     # One leader with a wrong clock must not remove tokens that are still valid.
-    kept = {name: other for name, other in tokens.items() if not is_expired(other, min(ctx.time_ms, ctx.wall_ms))}
+    earliest_now_ms = min(ctx.time_ms, ctx.wall_ms)
+    kept = {name: other for name, other in tokens.items() if not is_expired(other, earliest_now_ms)}
+    if len(kept) >= limits.TOKENS_MAX:
+        kept = valid
     creator = ctx.client if ctx.level >= feature_levels.CONVERGENCE else ""
     token = msgspec.structs.replace(token, created_ms=ctx.wall_ms, creator=creator)
-    ctx.tables.tokens = {**(kept if len(kept) < limits.TOKENS_MAX else valid), token.name: token}
+    ctx.tables.tokens = {**kept, token.name: token}
+
     if ctx.level >= feature_levels.REVOCATIONS:  # a backup from before a rotation can have a later expiry
         removed = (old for name, old in tokens.items() if old.serial and ctx.tables.tokens.get(name) is not old)
         ctx.tables.revocations.extend(sorted((old.name, old.created_ms) for old in removed))
@@ -39,7 +44,8 @@ def put(ctx: ApplyContext, command: PutToken) -> Result:
 
 def replace(ctx: ApplyContext, command: ReplaceToken) -> Result:
     """Replace a token, unless it has changed since the proposer read it."""
-    old, new = command.old, command.new
+    old = command.old
+    new = command.new
     if errors := validation.token(new, ctx.level):
         return invalid(errors)
     if new.name != old.name or ctx.tables.tokens.get(old.name) != old:
@@ -51,11 +57,13 @@ def replace(ctx: ApplyContext, command: ReplaceToken) -> Result:
 def drop(ctx: ApplyContext, command: DropToken) -> Result:
     """Revoke a token. The table is replaced instead of modified, so that the stream to edges can detect the change."""
     tokens = ctx.tables.tokens
-    if command.name in tokens:
-        ctx.tables.tokens = {name: token for name, token in tokens.items() if name != command.name}
-        if _leaves_revocation(ctx, tokens[command.name]):
-            ctx.tables.revocations.append((command.name, tokens[command.name].created_ms))
-    return ctx.written(deleted=int(command.name in tokens))
+    dropped = tokens.get(command.name)
+    if dropped is None:
+        return ctx.written(deleted=0)
+    ctx.tables.tokens = {name: token for name, token in tokens.items() if name != command.name}
+    if _leaves_revocation(ctx, dropped):
+        ctx.tables.revocations.append((command.name, dropped.created_ms))
+    return ctx.written(deleted=1)
 
 
 def _leaves_revocation(ctx: ApplyContext, token: Token) -> bool:

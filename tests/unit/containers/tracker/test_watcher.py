@@ -279,7 +279,7 @@ async def test_container_that_survives_stop_signal_becomes_ready_again(
     await env.start()
     await env.engine.emit("kill", ID, signal="SIGTERM")
     await env.wait_for_state("draining")
-    env.watcher._stopping[ID] = (env.watcher.running[ID].incarnation, 0.0)
+    env.watcher._drains[ID] = env.watcher._drains[ID]._replace(until=0.0)
     await env.engine.emit("update", ID)
     await env.wait_for_state("ready")
 
