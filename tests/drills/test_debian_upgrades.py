@@ -6,6 +6,7 @@ Each release is first set up as its own manual says. The hosts boot with systemd
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 from pathlib import Path
 
@@ -219,7 +220,7 @@ def wait_for_call(host: Host, service: str) -> None:
 
 def test_no_call_fails_while_a_cluster_upgrades_and_turns_the_overlay_on(tmp_path: Path) -> None:
     layers = {"n1": [ENGINES], "n2": [ENGINES], "n3": [PODMAN], "worker": [ENGINES]}
-    add_overlay, _ = code_blocks("guides/overlay.md", "Add or remove a host")
+    add_overlay, status = code_blocks("upgrade.md", "Turn on the overlay")[0].splitlines()
     with debian_hosts(tmp_path, list(layers), layers) as hosts:
         n1, n2, n3, worker = hosts
         site = Site("docker", hosts)
@@ -252,7 +253,7 @@ def test_no_call_fails_while_a_cluster_upgrades_and_turns_the_overlay_on(tmp_pat
                 upgrade(host)
             for host in hosts:
                 host.output(add_overlay)
-                site.wait_until_healthy()
+                eventually(functools.partial(host.output, status), TIMEOUT_S, "a healthy cluster")
             for host in hosts:
                 for other in hosts:
                     wait_for_call(host, f"plain-{other.name}")

@@ -44,14 +44,16 @@ HIDDEN_FROM_UNIT: Final = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")  #
 STOP_TIMEOUT_S: Final = 45.0
 LOG_TAIL_BYTES: Final = 4096
 LOG_TAIL_LINES: Final = 5
-_FOR_CONTAINERS: Final = """\
+_SOCKET_STORE: Final = """\
+[Service]
+# The DNS ports stay open during a restart. Each address has two sockets.
+FileDescriptorStoreMax=64"""
+_FOR_CONTAINERS: Final = f"""\
 [Unit]
 # Containers need their name server from their start until they have stopped.
 Before=docker.service podman-restart.service
 
-[Service]
-# The DNS ports stay open during a restart. Each address has two sockets.
-FileDescriptorStoreMax=64
+{_SOCKET_STORE}
 # The container tracker watches processes of other users.
 ProtectProc=default
 """
@@ -175,8 +177,13 @@ def spawn(arguments: Sequence[str], log_file: Path) -> subprocess.Popen[bytes]:
 
 def terminate(pid: int) -> None:
     """Stop a process gracefully, and wait for its exit."""
+    with contextlib.suppress(ProcessLookupError):
+        os.kill(pid, signal.SIGTERM)
+    _wait_for_exit(pid)
+
+
+def _wait_for_exit(pid: int) -> None:
     with contextlib.suppress(ProcessLookupError), open(syscalls.pidfd_open(pid), "rb") as process:
-        syscalls.pidfd_send_signal(process.fileno(), signal.SIGTERM)
         if not select.select([process], [], [], STOP_TIMEOUT_S)[0]:
             raise SetupError("the daemon did not stop", f"run `kill -KILL {pid}`, then this command again")
 
@@ -228,6 +235,13 @@ class Systemd:
             COMMAND_DROP_IN.unlink(missing_ok=True)
 
     def restart(self) -> None:
+        pid = running_pid(self._layout)
+        if pid and str(pid) == _systemctl("show", "--value", "--property=MainPID"):
+            # systemd keeps the DNS ports open through a restart, but not between a stop and a start.
+            _add_socket_store()
+            _systemctl("restart", "--no-block")
+            _wait_for_exit(pid)
+            return
         _systemctl("stop")
         if pid := running_pid(self._layout):  # it was started by hand
             terminate(pid)
@@ -275,6 +289,16 @@ class Systemd:
 
     def instructions(self) -> list[tuple[str, str]]:
         return [("log", self.log_hint()), ("stop", "systemctl stop discovery"), ("start", "systemctl start discovery")]
+
+
+def _add_socket_store() -> None:
+    """Complete the drop-in that 0.9.0 wrote for a host with containers. An upgrade does not change it."""
+    if not ENGINE_DROP_IN.exists():
+        return
+    text = ENGINE_DROP_IN.read_text("utf-8")
+    if "FileDescriptorStoreMax=" not in text:
+        write(ENGINE_DROP_IN, f"{text}\n{_SOCKET_STORE}\n", PUBLIC)
+        run_command("systemctl", "daemon-reload")
 
 
 def _share_ca_file(ca_file: Path, is_running: bool) -> None:
