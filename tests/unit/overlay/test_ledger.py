@@ -48,3 +48,24 @@ def test_crash_loop_uses_one_address():
 def test_full_block_has_neither_the_address_of_the_host_nor_the_broadcast_address():
     ledger, _ = assign(Ledger(), {}, [str(number) for number in range(300)], 0)
     assert {ledger.address("10.210.7.0/24", id) for id in ledger.slots} == {f"10.210.7.{n}" for n in range(2, 255)}
+
+
+def test_quarantine_counts_from_the_latest_stop():
+    ledger, stopped = assign(Ledger({"web": 0}), {}, [], 0)
+    ledger, stopped = assign(ledger, stopped, ["web"], 10)
+    ledger, stopped = assign(ledger, stopped, [], 20)
+
+    ledger, stopped = assign(ledger, stopped, [], 19 + OVERLAY_QUARANTINE_S)
+    assert ledger.slots == {"web": 0}
+    ledger, stopped = assign(ledger, stopped, [], 20 + OVERLAY_QUARANTINE_S)
+    assert ledger.slots == {}
+
+
+def test_free_address_is_reused_only_after_all_others():
+    cursor = 0
+    slots = []
+    for _ in range(SIZE + 1):
+        ledger, _ = assign(Ledger({}, cursor), {}, ["web"], 0)
+        cursor = ledger.cursor
+        slots.append(ledger.slots["web"])
+    assert slots == [*range(SIZE), 0]

@@ -88,3 +88,61 @@ def test_remedy_for_an_overlap_fits_a_host_that_is_set_up():
     state = host.parse([], [{"dst": RANGE, "dev": "eth0"}])
     assert "`discovery overlay add CIDR`" in obstacle(state, RANGE, OWN.address, False).remedy
     assert "--overlay=CIDR" in obstacle(state, RANGE, OWN.address, False, is_new_host=True).remedy
+
+
+@pytest.mark.parametrize("address", ["127.0.0.1", "0.0.0.0", "224.0.0.1", "fd00::1", "n1.example"])
+def test_own_address_must_be_one_that_peers_reach(address):
+    assert "set-address" in obstacle(STATE, RANGE, address, allows_public=True).remedy
+    assert "--address" in obstacle(STATE, RANGE, address, allows_public=True, is_new_host=True).remedy
+
+
+def test_empty_range_is_not_checked():
+    assert obstacle(STATE, "", OWN.address, allows_public=False) is None
+
+
+def test_block_of_another_range_gives_no_tunnel():
+    assert plan_tunnel(Membership(OWN), STATE, "10.99.0.0/16", False) == (None, [])
+
+
+def test_obstacle_prevents_the_tunnel():
+    public = Membership(OverlayHost("n1", "198.51.100.1", OWN.block))
+    tunnel, [condition] = plan_tunnel(public, STATE, RANGE, allows_public=False)
+    assert tunnel is None
+    assert "198.51.100.1" in condition.what
+
+    tunnel, _ = plan_tunnel(public, STATE, RANGE, allows_public=True)
+    assert tunnel is not None
+
+    tunnel, [condition] = plan_tunnel(Membership(OWN), host.parse([], [{"dst": "10.0.0.0/8"}]), RANGE, False)
+    assert tunnel is None
+    assert "10.0.0.0/8" in condition.what
+
+
+def test_invalid_peer_does_not_hide_later_ones_and_a_failed_one_stays():
+    former_self = OverlayHost("old", OWN.address, "10.210.3.0/24")
+    invalid = OverlayHost("n2", "n2.example", "10.210.1.0/24")
+    failed = OverlayHost("n3", "10.0.0.3", "10.210.2.0/24", alive=False)
+    tunnel, _ = plan_tunnel(Membership(OWN, OverlayHosts(RANGE, (former_self, invalid, failed))), STATE, RANGE, False)
+    assert tunnel.peers == (failed,)
+
+
+def test_segments_do_not_grow_with_jumbo_frames():
+    state = HostState((Link("lo"), Link("eth0", subnets=STATE.links[0].subnets, mtu=9000)))
+    tunnel, _ = plan_tunnel(Membership(OWN), state, RANGE, False)
+    assert tunnel.mss == 1410
+    assert tunnel.underlay == "eth0"
+
+
+def test_missing_interface_is_reported_and_the_peers_stay():
+    peer = OverlayHost("n2", "10.0.0.2", "10.210.1.0/24")
+    tunnel, [condition] = plan_tunnel(Membership(OWN, OverlayHosts(RANGE, (peer,))), HostState(), RANGE, False)
+    assert tunnel.peers == (peer,)
+    assert tunnel.mss == 1410
+    assert OWN.address in condition.what
+
+
+def test_one_internal_subnet_closes_a_bridge():
+    subnets = {f"172.{n}.0.1": IPv4Network(f"172.{n}.0.0/16") for n in (17, 18)}
+    state = HostState((Link("br0", "bridge", subnets=subnets),))
+    assert closed_bridges(state, OWN.address, {"172.18.0.0/16"}) == ("br0",)
+    assert closed_bridges(state, OWN.address, {"172.19.0.0/16"}) == ()

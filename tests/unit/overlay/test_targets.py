@@ -92,3 +92,31 @@ def test_internal_network_is_skipped_and_icc_is_kept():
 
 def test_default_network_of_podman_is_listed_as_bridge():
     assert target(container(("podman",)), is_podman=True).attachments == (Attachment("br17", "172.17.0.2"),)
+
+
+def test_only_podman_has_another_name_for_its_default_network():
+    assert target(container(("podman",))) is None
+    assert target(container(("unlisted",)), is_podman=True) is None
+    listed = NETWORKS | {"podman": NETWORKS["closed"]}
+    assert target_of(Inspected(container(("podman",)), listed, is_podman=True), OPTIONS, BRIDGES) is None
+
+
+def test_only_podman_leaves_its_bridges_unisolated():
+    assert target(container(), is_podman=True).is_unisolated
+    assert not target(container()).is_unisolated
+
+
+def test_ports_of_a_container_on_two_networks_lead_to_the_first():
+    found = target(container(("bridge", "quiet"), port="80"))
+    assert found.ports == {(80, "tcp"): "172.17.0.2"}
+    assert [each.bridge for each in found.attachments] == ["br17", "br18"]
+
+
+def test_any_second_network_makes_a_container_multihomed():
+    assert target(container(("bridge", "closed"))).is_multihomed
+    assert not target(container()).is_multihomed
+
+
+def test_port_that_is_also_published_beyond_loopback_is_open():
+    published = {"81/tcp": (Binding("127.0.0.1", 8081), Binding("10.0.0.1", 8081))}
+    assert (81, "tcp") in target(container(published=published)).ports

@@ -28,3 +28,16 @@ def test_consul_clients_and_dns_agree_with_the_worst_check():
 def test_failed_agent_counts_as_a_critical_check():
     for checks in CHECKS:
         assert health.state(checks, agent_failed=True) == health.state([*checks, "critical"])
+
+
+def test_only_draining_and_maintenance_are_holds():
+    assert health.hold_of("draining") == "draining"
+    assert health.hold_of("maintenance") == "maintenance"
+    assert health.hold_of("ready") is None
+    assert health.hold_of("not_ready") is None
+
+
+def test_warning_outlasts_a_hold_and_a_failure():
+    assert health.state(["warning"], hold="draining").warning
+    assert health.state(["warning", "critical"]).warning
+    assert not health.state(["passing"], hold="draining").warning

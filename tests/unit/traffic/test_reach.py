@@ -172,3 +172,46 @@ def test_after_any_changes_exactly_the_misleading_addresses_are_withheld(changes
                 stays_on_host = any(address in ipaddress.ip_network(own) for own in caller.network.bridges)
                 is_withheld = seen_from(viewpoint, container("a", provider.name, str(address))) is None
                 assert is_withheld == (stays_on_host and provider != caller)
+
+
+@pytest.mark.parametrize(
+    ("addresses", "meta", "expected", "reason"),
+    [
+        (("10.0.0.1",), {}, ("10.0.0.1",), "registered"),
+        (("172.17.0.2",), {}, (), "bridge"),
+        (("127.0.0.2",), {}, (), "loopback"),
+        (("::1", "fd00::2", "10.0.0.1"), {}, ("10.0.0.1",), "loopback"),
+        (("172.17.0.2", "fd00::2"), {reach.PUBLISHED: "fd00::1"}, ("fd00::1",), "published"),
+        (("10.5.0.2", "172.17.0.2"), {reach.PUBLISHED: "10.0.0.1"}, ("10.5.0.2",), "bridge"),
+        (("172.17.0.2", "10.9.0.2"), {reach.CLUSTER_ADDRESS: "10.210.1.2"}, ("10.210.1.2",), "overlay"),
+        (("web.example",), {}, ("web.example",), "registered"),
+        ((), {}, (), "registered"),
+    ],
+)
+def test_first_address_decides_the_replacement_and_the_reason(addresses, meta, expected, reason):
+    viewpoint = reach.Viewpoint(("h2",), bridges=(DOCKER,), has_overlay=True, routed_bridges=("10.9.0.0/16",))
+    found = reach.decide(viewpoint, addresses, {reach.CONTAINER_ID: "a", **meta}, "h1")
+    assert found.addresses == expected
+    assert found.reason == reason
+
+
+def test_host_that_keeps_addresses_still_uses_the_overlay():
+    spec = container("a", "h1", "172.17.0.2", cluster_address="10.210.1.2")
+    assert answer(spec, [host(2, DOCKER, has_overlay=True, keeps_addresses=True)]) == ["10.210.1.2"]
+
+
+@pytest.mark.parametrize("flag", ["has_overlay", "keeps_addresses"])
+def test_header_carries_every_field(flag):
+    viewpoint = reach.Viewpoint(
+        ("h1",), ("10.0.0.1",), (DOCKER, "10.8.0.0/16"), (DOCKER,), routed_bridges=("10.9.0.0/16",), **{flag: True}
+    )
+    assert reach.from_header(viewpoint.to_header()) == viewpoint
+
+
+@pytest.mark.parametrize("text", ["", "{}", "[]", '{"agents": 1}'])
+def test_malformed_header_is_ignored(text):
+    assert reach.from_header(text) is None
+
+
+def test_malformed_subnet_does_not_hide_later_ones():
+    assert reach.is_within("172.17.0.2", ("nonsense", DOCKER))

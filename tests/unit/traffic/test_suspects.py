@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.model import Instance, Policy
-from discovery.traffic.selection import KEEP_ALL_PPM, TIERS, Position, select
+from discovery.traffic.selection import KEEP_ALL_PPM, TIERS, Position, can_hide, profile, select
 
 HERE = Position("h1", "eu/a")
 
@@ -84,3 +84,56 @@ def test_marks_stay_within_their_bounds(seed):
                 assert len(after) == len(before)
             if any(spec.weight for spec in before):
                 assert any(spec.weight for spec in after)
+
+
+def selected(specs, policy=None):
+    [members] = select(specs, policy, HERE).members
+    return "".join(spec.id for spec in members)
+
+
+@pytest.mark.parametrize(("minimum", "ids"), [(1, "b"), (2, "bc"), (3, "bcd"), (4, "bcde"), (5, "bcde")])
+def test_tier_widens_until_enough_instances_are_not_suspect(minimum, ids):
+    specs = [
+        suspect("a", host="h1"),
+        live("b", host="h1"),
+        live("c", locality="eu/a"),
+        live("d", locality="eu/b"),
+        live("e"),
+    ]
+    assert selected(specs, Policy(TIERS, minimum)) == ids
+
+
+def test_widest_tier_is_used_if_none_keeps_enough_instances():
+    specs = [suspect("a", host="h1"), suspect("b", host="h1"), live("c", host="h1"), live("d", host="h1"), live("e")]
+    assert selected(specs, Policy(TIERS, prefer_min=4)) == "cde"
+
+
+def test_nearest_tier_stays_if_none_can_hide_its_suspects():
+    assert selected([suspect("a", host="h1"), suspect("b"), live("c")], Policy(TIERS)) == "a"
+
+
+@pytest.mark.parametrize("policy", [None, Policy(use_weight=True)])
+def test_suspects_stay_if_they_are_most_of_the_instances_with_a_weight(policy):
+    among_primaries = [suspect("a"), live("b", weight=0), live("c", priority=1)]
+    among_all = [live("a"), live("b", weight=0), suspect("c", priority=1), suspect("d", priority=1)]
+    assert selected(among_primaries, policy) == "abc"
+    assert selected(among_all, policy) == "abcd"
+
+
+def test_hidden_suspects_take_over_after_far_instances_and_before_standbys():
+    policy = Policy(TIERS, use_priority=True)
+    order = [
+        live("zone", locality="eu/a"),
+        live("far"),
+        suspect("hidden", host="h1"),
+        live("standby", host="h1", priority=1),
+    ]
+    [group] = select([live("near", host="h1"), *order], policy, HERE).decision.groups
+    assert list(group.fallbacks) == [{profile(spec, policy, HERE)} for spec in order]
+    assert group.size == 1
+
+
+def test_plain_counts_follow_the_same_limits():
+    assert can_hide(suspects=2, others=2, min_healthy_ppm=500_000)
+    assert not can_hide(suspects=2, others=2, min_healthy_ppm=500_001)
+    assert not can_hide(suspects=3, others=2, min_healthy_ppm=0)

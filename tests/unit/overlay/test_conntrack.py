@@ -1,0 +1,64 @@
+"""Which tracked flows the overlay deletes. The messages follow linux/netfilter/nfnetlink_conntrack.h."""
+
+import struct
+from socket import IPPROTO_TCP, IPPROTO_UDP, inet_aton
+
+import pytest
+
+from discovery.overlay import conntrack
+from discovery.overlay.plan import Plan, Tunnel
+from discovery.overlay.targets import Attachment, Target
+from discovery.reserved_keys.overlay_blocks import OverlayHost
+from discovery.system import netlink
+
+TUNNEL = Tunnel("10.210.0.0/16", OverlayHost("n1", "10.0.0.1", "10.210.1.0/24"))
+PLAN = Plan(TUNNEL, {"10.210.1.2": Target((Attachment("br0", "172.17.0.2"), Attachment("br1", "172.18.0.2")))})
+CALLER = "172.17.0.9"
+NEW, GET, DELETE = 0x100, 0x101, 0x102
+NESTED = 0x8000
+IPV4 = b"\2\0\0\0"
+
+
+def attribute(kind, value):
+    return struct.pack("=HH", 4 + len(value), kind) + value + bytes(-len(value) % 4)
+
+
+def flow_tuple(direction, source, destination, protocol):
+    addresses = attribute(NESTED | 1, attribute(1, inet_aton(source)) + attribute(2, inet_aton(destination)))
+    return attribute(NESTED | direction, addresses + attribute(NESTED | 2, attribute(1, bytes([protocol]))))
+
+
+def message(body):
+    return struct.pack("=IHHII", 16 + len(body), NEW, 0, 1, 0) + body
+
+
+@pytest.mark.parametrize(
+    ("called", "reached", "seen_as", "is_stale"),
+    [
+        pytest.param("10.210.1.2", "172.17.0.2", CALLER, False, id="current"),
+        pytest.param("10.210.1.2", "172.18.0.2", CALLER, False, id="second network"),
+        pytest.param("10.210.1.2", "172.17.0.3", CALLER, True, id="container has moved"),
+        pytest.param("10.210.1.3", "172.17.0.2", CALLER, True, id="container has stopped"),
+        pytest.param("10.210.2.2", "10.210.2.2", "10.210.1.1", False, id="to a peer"),
+        pytest.param("10.210.2.2", "10.210.2.2", CALLER, True, id="to a peer without translation"),
+        pytest.param("10.0.0.53", "10.0.0.53", CALLER, False, id="outside the overlay"),
+    ],
+)
+def test_only_stale_udp_flows_are_deleted(monkeypatch, called, reached, seen_as, is_stale):
+    dump = b""
+    for protocol in (IPPROTO_TCP, IPPROTO_UDP):
+        dump += message(IPV4 + flow_tuple(1, CALLER, called, protocol) + flow_tuple(2, reached, seen_as, protocol))
+    sent = []
+
+    def request(protocol, kind, body, flags=0):
+        if kind != GET:
+            sent.append((kind, body))
+            raise FileNotFoundError("the flow has just expired")
+        yield dump
+
+    monkeypatch.setattr(netlink, "request", request)
+
+    conntrack.forget_stale_flows(PLAN)
+
+    deletion = (DELETE, IPV4 + flow_tuple(1, CALLER, called, IPPROTO_UDP))
+    assert sent == ([deletion] if is_stale else [])

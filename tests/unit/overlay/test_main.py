@@ -1,0 +1,265 @@
+"""The overlay process, between a fake engine and a fake kernel."""
+
+import asyncio
+import contextlib
+from ipaddress import IPv4Network
+from types import SimpleNamespace
+
+import pytest
+
+from discovery import limits
+from discovery.config.schema import Containers
+from discovery.containers.model import overlay_files
+from discovery.containers.model.overlay_files import Membership, Report
+from discovery.containers.tracker.tasks import BackgroundTasks
+from discovery.overlay import engines, ledger, main, probes
+from discovery.overlay.host import HostState, Link
+from discovery.reserved_keys.overlay_blocks import OverlayHost, OverlayHosts
+from discovery.system.state_file import StateFile
+from harness.containers.samples import ID, inspection
+from harness.fakes.container_engine import FakeEngine
+from harness.waiting import until
+
+RANGE = "10.210.0.0/16"
+OWN = OverlayHost("n1", "10.0.0.1", "10.210.1.0/24")
+ADDRESS = "10.210.1.2"
+
+
+class FakeKernel:
+    """A stand-in for the module ``kernel`` and for its class."""
+
+    def __init__(self):
+        self.links = [
+            Link("eth0", subnets={OWN.address: IPv4Network("10.0.0.0/24")}),
+            Link("docker0", "bridge", subnets={"172.17.0.1": IPv4Network("172.17.0.0/16")}),
+        ]
+        self.has_tunnel = False
+        self.is_failing = False
+        self.plans = []
+        self.observations = 0
+        self.dropped_calls = 0
+        self.new_drops = []
+
+    def Kernel(self):
+        return self
+
+    def missing_program(self):
+        return None
+
+    def observe(self):
+        self.observations += 1
+        tunnel = [Link("discovery0")] if self.has_tunnel else []
+        return HostState((*self.links, *tunnel))
+
+    def apply(self, plan, state):
+        if self.is_failing:
+            raise OSError("no VXLAN")
+        if self.new_drops:
+            self.dropped_calls += self.new_drops.pop()
+        self.plans.append(plan)
+        self.has_tunnel = True
+
+    def remove(self):
+        self.has_tunnel = False
+
+
+class Host:
+    """A host with a block and one container. Its clock moves only when a test changes ``now``."""
+
+    def __init__(self, directory):
+        self.directory = directory
+        self.now = 1000
+        self.kernel = FakeKernel()
+        self.tasks = BackgroundTasks()
+        self.engine = FakeEngine(directory / "engine.sock")
+        self.engine.containers[ID] = inspection()
+        self.engine.overrides["/networks"] = [{"Name": "bridge", "Driver": "bridge"}]
+        self.membership = StateFile(directory / overlay_files.MEMBERSHIP, Membership())
+        self.membership.save(Membership(OWN), durable=False)
+
+    def start(self, url=None):
+        settings = Containers(engines=(url or self.engine.tcp_url,), overlay=RANGE)
+        self.tasks.start(main.Overlay(settings, self.directory, self.tasks).run())
+
+    def report(self):
+        return StateFile(self.directory / overlay_files.REPORT, Report()).value
+
+    def ledger(self):
+        return StateFile(self.directory / main.LEDGER_FILE, ledger.Ledger())
+
+    def address(self):
+        entry = self.report().containers.get(ID)
+        return None if entry is None else entry.address
+
+    async def condition(self, text):
+        [found] = await until(lambda: [each for each in self.report().conditions if text in f"{each.name} {each.what}"])
+        return found
+
+    async def full_round(self):
+        before = self.kernel.observations
+        await until(lambda: self.kernel.observations >= before + 2)
+
+
+@pytest.fixture
+async def host(tmp_path, monkeypatch):
+    async def responds(peer):
+        return False
+
+    host = Host(tmp_path)
+    monkeypatch.setattr(main, "kernel", host.kernel)
+    monkeypatch.setattr(main, "time", SimpleNamespace(monotonic=lambda: host.now))
+    monkeypatch.setattr(probes, "responds", responds)
+    for module, name in [(main, "CHECK_INTERVAL_S"), (main, "POLL_S"), (engines, "RETRY_S"), (probes, "INTERVAL_S")]:
+        monkeypatch.setattr(module, name, 0.005)
+    async with host.engine:
+        other_tasks = asyncio.all_tasks()
+        with contextlib.closing(host.tasks):
+            yield host
+        canceled = [task for task in asyncio.all_tasks() - other_tasks if task.cancelling()]
+        await asyncio.gather(*canceled, return_exceptions=True)
+
+
+@pytest.fixture
+async def running(host):
+    host.start()
+    await until(host.address)
+    return host
+
+
+async def test_address_is_saved_installed_and_reported(running):
+    report = running.report()
+    assert report.block == OWN.block
+    assert report.containers[ID].address == ADDRESS
+    assert report.containers[ID].started_at == inspection()["State"]["StartedAt"]
+    assert report.containers[ID].ports == ("8080/tcp",)
+    assert report.containers[ID].instances == (("default", "web", ID[:12]),)
+    assert not report.conditions
+    assert running.ledger().value.address(OWN.block, ID) == ADDRESS
+    assert running.kernel.plans[-1].translations() == {(ADDRESS, "172.17.0.2")}
+
+
+async def test_unchanged_report_shows_that_the_process_lives(running):
+    await running.full_round()
+    await until(StateFile(running.directory / overlay_files.REPORT, Report()).refresh)
+
+
+async def test_changes_do_not_wait_for_the_periodic_check(host, monkeypatch):
+    monkeypatch.setattr(main, "CHECK_INTERVAL_S", 3600)
+    container = host.engine.containers.pop(ID)
+    host.start()
+    await until(lambda: "/networks" in host.engine.requests and host.report().block)
+
+    host.engine.containers[ID] = container
+    await host.engine.emit("start", ID)
+    await until(host.address)
+
+    host.engine.error_statuses["/networks"] = 500
+    del host.engine.containers[ID]
+    await host.engine.emit("die", ID)
+    await until(lambda: not host.kernel.plans[-1].targets and host.address() is None)
+
+    host.membership.save(Membership(OWN, is_refused=True))
+    await until(lambda: not host.report().block)
+    assert not host.kernel.has_tunnel
+
+
+async def test_new_process_keeps_the_mappings_until_it_knows_the_containers(host):
+    host.kernel.has_tunnel = True
+    host.engine.error_statuses["/networks"] = 500
+    host.start()
+    await until(lambda: host.engine.requests.count("/networks") > 2)
+    host.engine.error_statuses.clear()
+    await until(host.address)
+    assert ADDRESS in host.kernel.plans[0].targets
+
+
+async def test_restarted_container_is_not_mapped_until_its_networks_are_listed(running):
+    running.engine.error_statuses["/networks"] = 403
+    running.engine.containers[ID]["State"]["StartedAt"] = "2026-11-25T12:00:00Z"
+    await running.engine.emit("start", ID)
+    await running.condition("networks")
+    await until(lambda: running.address() is None)
+
+    running.engine.error_statuses.clear()
+    await until(running.address)
+    assert not running.report().conditions
+
+
+async def test_new_internal_network_is_closed(running):
+    running.engine.overrides["/networks"] = [
+        {"Name": "bridge", "Driver": "bridge", "IPAM": {"Config": [{"Subnet": "172.17.0.0/16"}]}},
+        {"Name": "db", "Driver": "bridge", "IPAM": {"Config": [{"Subnet": "172.18.0.0/16"}]}, "Internal": True},
+    ]
+    running.kernel.links.append(Link("br1", "bridge", subnets={"172.18.0.1": IPv4Network("172.18.0.0/16")}))
+    assert await until(lambda: running.kernel.plans[-1].closed_bridges) == ("br1",)
+
+
+async def test_full_block_is_reported_until_a_quarantine_ends(host):
+    host.ledger().save(ledger.Ledger({f"stopped-{slot}": slot for slot in range(ledger.SIZE)}))
+    host.start()
+    await host.condition("overlay_full")
+    assert host.address() == ""
+
+    host.now += limits.OVERLAY_QUARANTINE_S
+    await until(host.address)
+    assert not host.report().conditions
+
+
+async def test_address_that_cannot_be_saved_is_not_used(host):
+    host.ledger().path.mkdir()
+    host.start()
+    await host.condition("cluster addresses")
+    await until(lambda: host.address() == "")
+    assert not host.kernel.plans[-1].targets
+
+
+async def test_only_a_lasting_failure_closes_the_tunnel(running):
+    for _ in range(2):
+        running.kernel.is_failing = True
+        await running.full_round()
+        assert running.address() == ADDRESS
+
+        running.now += main.FAILING_S_MAX
+        await running.condition("no VXLAN")
+        assert running.address() == ""
+        assert not running.kernel.has_tunnel
+
+        running.kernel.is_failing = False
+        await until(running.address)
+
+
+async def test_dropped_calls_are_reported_for_a_while(running):
+    running.kernel.new_drops.append(2)
+    await running.condition("overlay_firewall")
+    running.now += main.DROPS_REPORTED_S
+    await until(lambda: not running.report().conditions)
+
+
+async def test_problems_of_the_tunnel_are_reported(running):
+    silent = OverlayHost("silent-peer", "10.0.0.2", "10.210.2.0/24")
+    public = OverlayHost("public-peer", "198.51.100.3", "10.210.3.0/24")
+    running.membership.save(Membership(OWN, OverlayHosts(RANGE, (silent, public))))
+    await running.condition("silent-peer")
+    await running.condition("public-peer")
+
+    running.membership.save(Membership(public))
+    await until(lambda: not running.report().block)
+    await running.condition(public.address)
+
+
+@pytest.mark.parametrize(("uid", "address", "conditions"), [(0, ADDRESS, []), (1000, "", ["advice"])])
+async def test_containers_of_a_rootless_engine_get_no_address(host, monkeypatch, uid, address, conditions):
+    monkeypatch.setattr(engines, "os", SimpleNamespace(stat=lambda path: SimpleNamespace(st_uid=uid)))
+    monkeypatch.setattr("discovery.containers.linux.pidfd.is_local_engine", lambda path: False)
+    host.start(host.engine.url)
+    await until(lambda: host.report().containers)
+    assert host.address() == address
+    assert [each.kind for each in host.report().conditions] == conditions
+
+
+@pytest.mark.parametrize(("name", "is_unisolated"), [("Engine", False), ("Podman Engine", True)])
+async def test_podman_is_recognized(host, name, is_unisolated):
+    host.engine.overrides["/version"] = {"Version": "5", "ApiVersion": "1.41", "Components": [{"Name": name}]}
+    host.start()
+    await until(host.address)
+    assert host.kernel.plans[-1].targets[ADDRESS].is_unisolated == is_unisolated
