@@ -1,6 +1,6 @@
 """The brake delays mass expiry, visibly and for a bounded time (docs/guarantees.md, guarantee 9).
 
-The first tests run the real evictor and state machine in virtual time. The last ones use a real Raft member.
+The first tests run the real registry in virtual time. The last ones use a real Raft member.
 """
 
 from __future__ import annotations
@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, example, given, settings
@@ -17,30 +16,25 @@ from hypothesis import strategies as st
 from discovery.command import (
     Deregister,
     Evict,
-    Failure,
-    Meta,
     Register,
     SetService,
     SetStatus,
-    StartHistory,
     decode,
-    encode,
 )
 from discovery.errors import NotApplied
-from discovery.lease.evictions import WAIT_S_MAX, Evictor
-from discovery.lease.leadership import BackgroundTasks, Leadership
+from discovery.lease.evictions import WAIT_S_MAX
+from discovery.lease.leadership import TICK_S
 from discovery.model import Instance, Service
 from discovery.store import Store
 from harness.commands import leased
-from harness.sim.event_loop import SimLoop
-from harness.sim.network import World
+from harness.sim.scripted import ScriptedNode
 from harness.waiting import until
 
 TTL_S = 2.0
 BRAKE_S = 10.0
 STEP_S = 0.05
 LATE_S = 0.25
-CLOCK_READS_PER_STEP_MAX = 10_000  # a loop that never sleeps would otherwise stop virtual time
+STEPS_PER_HEARTBEAT = 10
 LEADERS: list[Leader] = []
 
 
@@ -51,51 +45,29 @@ def _stop_leaders():
         LEADERS.pop().loop.unwind()
 
 
-class Leader:
-    """The real evictor in virtual time. This class is its Raft, whose rounds and commits take no time."""
+class Leader(ScriptedNode):
+    """A leader whose service ``web`` has a brake. Instance ``iN`` has lease ``N``."""
 
     def __init__(self, fraction: float | None) -> None:
-        self.clock_reads = 0
-        self.world = World(seed=0)
-        self.loop: SimLoop = SimLoop(self.world, self.dispatch)
-        self.store = Store()
-        self.leadership = Leadership("n1", self.clock)
-        self.lessor = self.leadership.lessor
-        self.term, self.index = 0, 0
-        self.proposed: list[Evict] = []
+        super().__init__()
+        self.lessor = self.registry.lead.lessor
         self.expiries: list[tuple[set[str], set[str]]] = []  # by entry: the ready instances, and those that it removed
-        self.may_commit = asyncio.Event()
-        self.may_commit.set()
-        raft: Any = self
-        tasks = BackgroundTasks(lambda name, error: pytest.fail(f"{name}: {error!r}"))
-        self.evictor = Evictor(raft, self.leadership, tasks, lambda: round(self.now * 1000), lambda: self.store)
         LEADERS.append(self)
-        self.elected()
-        self.apply(StartHistory("h"))
         self.configure(fraction)
 
     @property
     def now(self) -> float:
         return self.world.now
 
-    def clock(self) -> float:
-        self.clock_reads += 1
-        assert self.clock_reads < CLOCK_READS_PER_STEP_MAX, "the evictor does not sleep"
-        return self.now
+    @property
+    def proposed(self) -> list[Evict]:
+        return [command for command in self.proposals if isinstance(command, Evict)]
 
-    def dispatch(self, event) -> None:
-        self.loop.run(event)
-
-    async def confirm(self) -> int:
-        return self.term
-
-    async def propose(self, data: bytes, timeout_s: float, term: int):
-        command = decode(data).command
-        if isinstance(command, Evict):
-            self.proposed.append(command)
-        await self.may_commit.wait()
+    def apply(self, command):
+        if not isinstance(command, Evict):
+            return super().apply(command)
         before = self.ready()
-        result = self.apply(command)
+        result = super().apply(command)
         self.expiries.append((before, before - self.ready()))
         return result
 
@@ -108,49 +80,23 @@ class Leader:
         spec = Service("default", "web", min_healthy_ppm=ppm, brake_timeout_ms=round(BRAKE_S * 1000))
         self.apply(SetService(spec))
 
-    def apply(self, command):
-        self.index += 1
-        outcome = self.store.apply(encode(command), Meta(self.index, self.term, round(self.now * 1000)))
-        assert not isinstance(outcome.result, Failure), outcome.result
-        for effect in outcome.leases:
-            if effect.kind == "started":
-                self.lessor.start(effect.id, effect.version, effect.ttl_ms, self.leadership.now())
-            elif effect.kind == "gone":
-                self.lessor.forget(effect.id)
-        return outcome.result
-
     def register(self, number: int, service: str = "web", status: str = "ready") -> None:
         id = f"i{number}"
         holder = number if self.store.instance("default", service, id) else 0
         self.apply(leased(id, round(TTL_S * 1000), service=service, status=status, holder=holder, new_lease=number))
 
-    def beat(self, number: int) -> bool:
-        if not self.lessor.renew(number, self.leadership.now()):
-            return False
-        if number in self.lessor.braked:
-            self.loop.run(self.evictor.unbrake, [number])
-        return True
-
-    def elected(self) -> None:
-        """Start a new term, which restarts all clocks."""
-        self.term += 1
-        self.leadership.update("n1", self.term, True)
-        self.lessor.promote(self.leadership.now(), self.store.lease_terms())
-        self.loop.run(self.evictor.promote, self.term)
-
-    def tick(self) -> None:
-        self.leadership.now()  # a long gap between two readings would count as a stall
-        self.clock_reads = 0
-        self.world.run_until(self.now + STEP_S)
-
     def ids(self, service: str = "web") -> set[int]:
         return {int(name[1:]) for name in self.store.instance_ids("default", service)}
 
-    def run(self, seconds: float, alive=()) -> None:
-        for _ in range(round(seconds / STEP_S)):
-            for number in alive:
-                assert self.beat(number), f"{number} was evicted despite heartbeats"
-            self.tick()
+    def run(self, seconds: float, alive=(), after_step=lambda: None) -> None:
+        """Let time pass while the instances in ``alive`` send heartbeats."""
+        for step in range(round(seconds / STEP_S)):
+            if step % STEPS_PER_HEARTBEAT == 0:
+                request = self.beat(*(f"i{number}" for number in alive))
+                assert self.finish(request, STEP_S).missing == [], "evicted despite heartbeats"
+            else:
+                self.wait(STEP_S)
+            after_step()
 
 
 def kinds(store: Store) -> list[str]:
@@ -317,14 +263,14 @@ def test_braked_lease_stays_held_while_eviction_is_pending() -> None:
     leader.register(1)
     leader.run(TTL_S + LATE_S)
     assert leader.lessor.braked == {1}
-    leader.may_commit.clear()
+    leader.commit_s = 2 * BRAKE_S
     leader.configure(None)
     leader.run(WAIT_S_MAX + LATE_S)
     for _ in range(round(BRAKE_S / STEP_S)):  # first it is releasable, then its brake has also timed out
         assert leader.lessor.held == {1}
-        leader.tick()
+        leader.wait(STEP_S)
     assert len(leader.proposed) == 2
-    leader.loop.run(leader.may_commit.set)
+    leader.wait(BRAKE_S)
     assert leader.ids() == set()
 
 
@@ -342,9 +288,31 @@ def test_leader_is_idle_after_brake_has_ended(ending: str) -> None:
     leader.run(BRAKE_S + TTL_S, alive)
     assert leader.ids() == alive
     timers = leader.world.events
-    leader.run(10 * WAIT_S_MAX, alive)
-    assert leader.world.events - timers <= 20
-    assert leader.evictor._brakes._overdue == set()
+    leader.wait(1.0)
+    assert leader.world.events - timers <= 1.0 / TICK_S + 5
+
+
+@pytest.mark.parametrize("ending", ["revive", "register", "timeout"])
+def test_second_brake_gets_the_full_timeout(ending: str) -> None:
+    leader = Leader(1.0)
+    leader.register(1)
+    leader.run(TTL_S + LATE_S)
+    alive: set[int] = set()
+    perform(leader, alive, ending, 1)
+    leader.run(BRAKE_S + TTL_S, alive)
+    leader.register(1)
+    leader.run(TTL_S + BRAKE_S - LATE_S)
+    assert leader.ids() == {1}
+
+
+def test_heartbeat_ends_a_brake_from_an_earlier_term() -> None:
+    leader = Leader(1.0)
+    leader.register(1)
+    leader.run(TTL_S + LATE_S)
+    leader.elect()
+    assert leader.store.braked_leases() == {1}
+    leader.run(LATE_S, alive=[1])
+    assert leader.store.braked_leases() == set()
 
 
 @pytest.mark.parametrize("fraction", [None, 0.0])
@@ -362,7 +330,7 @@ def test_election_extends_brake_by_at_most_one_ttl() -> None:
     leader = Leader(1.0)
     leader.register(1)
     leader.run(TTL_S + LATE_S)
-    leader.elected()
+    leader.elect()
     leader.run(BRAKE_S - TTL_S)
     assert leader.ids() == {1}
     leader.run(TTL_S + LATE_S)
@@ -397,7 +365,7 @@ def test_brake_survives_snapshot() -> None:
     loaded = Store.load(leader.store.snapshot().chunks())
     assert loaded.digest() == leader.store.digest()
     assert loaded.braked("default", "web") == 5
-    leader.store = loaded
+    leader.registry.store = loaded
     leader.run(BRAKE_S)
     assert leader.ids() == set()
 
@@ -425,10 +393,7 @@ def test_brake_keeps_minimum_and_live_instances_and_always_ends(fraction, steps)
         before = leader.ids()
         perform(leader, alive, action, number)
         checker.add(len(leader.ids() - before))
-        for _ in range(round(seconds / STEP_S)):
-            for id in alive:
-                assert leader.beat(id), f"{id} was evicted despite heartbeats"
-            checker.tick()
+        leader.run(seconds, alive, checker.check_new_entries)
     leader.run(BRAKE_S + TTL_S + 2 * LATE_S, alive)
     assert leader.ids() == alive, "exactly the renewed instances must remain"
     assert leader.store.braked("default", "web") == 0
@@ -437,7 +402,7 @@ def test_brake_keeps_minimum_and_live_instances_and_always_ends(fraction, steps)
 def perform(leader: Leader, alive: set[int], action: str, number: int) -> None:
     """Perform one step of a scenario."""
     if action == "elect":
-        leader.elected()
+        leader.elect()
     elif action == "storm":
         alive.intersection_update(range(number))
     elif action == "register":
@@ -469,9 +434,8 @@ class BrakeChecker:
                 self.lost.append((when, losses - count))
             count -= min(losses, count)
 
-    def tick(self) -> None:
-        """Check each entry by itself, because two deadlines can fall into one tick."""
-        self.leader.tick()
+    def check_new_entries(self) -> None:
+        """Check each entry by itself, because two deadlines can fall into one step."""
         while self.leader.expiries:
             self.check(*self.leader.expiries.pop(0))
 
