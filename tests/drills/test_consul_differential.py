@@ -8,7 +8,7 @@ import pytest
 from harness.consul import differential
 from harness.consul.deployment import deployment
 
-MANUAL = Path(__file__).parents[2] / "docs/guides/consul.md"
+MANUAL = Path(__file__).parents[2] / "docs/reference/consul.md"
 FAILURES_MAX = int(os.environ.get("DIFFERENTIAL_FAILURES_MAX", "5"))
 TIMEOUT_S = float(os.environ.get("DIFFERENTIAL_TIMEOUT_S", "30"))
 

@@ -13,7 +13,9 @@ from harness.dev.tree import ROOT
 from harness.guides import Page
 
 pytestmark = pytest.mark.timeout(600)
-ENVOY, MESH = Page("guides/envoy.md"), Page("guides/mesh.md")
+ENVOY = Page("guides/envoy.md")
+MESH = Page("guides/mesh.md")
+XDS = Page("reference/xds.md")
 EXAMPLES = ROOT / "docs/examples"
 
 
@@ -31,7 +33,7 @@ def test_envoy_guide(operator: Operator) -> None:
 
     operator.run("kill $!; wait $!; true")
     config = yaml.safe_load((EXAMPLES / "envoy-xds.yaml").read_text())
-    token, tls = (yaml.safe_load(block.text) for block in ENVOY.blocks("TLS and tokens", "yaml"))
+    token, tls = (yaml.safe_load(block.text) for block in XDS.blocks("TLS and tokens", "yaml"))
     metadata = json.dumps(token["grpc_services"][0]["initial_metadata"])
     metadata = metadata.replace("TOKEN", operator.path("envoy.token").read_text().strip())
     config["dynamic_resources"]["ads_config"]["grpc_services"][0]["initial_metadata"] = json.loads(metadata)
@@ -49,7 +51,7 @@ def test_envoy_polls_endpoints_over_rest(operator: Operator) -> None:
     token = operator.run("discovery tokens create envoy --allow read:default")
     config = yaml.safe_load((EXAMPLES / "envoy-eds.yaml").read_text().replace("TOKEN", token))
     if not operator.is_edge:
-        _, tls = (yaml.safe_load(block.text) for block in ENVOY.blocks("TLS and tokens", "yaml"))
+        _, tls = (yaml.safe_load(block.text) for block in XDS.blocks("TLS and tokens", "yaml"))
         del tls[0]["transport_socket"]["typed_config"]["common_tls_context"]["alpn_protocols"]
         config["static_resources"]["clusters"][1]["transport_socket"] = tls[0]["transport_socket"]
     operator.write("eds.json", json.dumps(config))

@@ -103,9 +103,11 @@ def test_consul_guide(operator: Operator) -> None:
     page = Page("guides/consul.md")
     require_client("consul")
     operator.follow(COMMANDS, "Other HTTP clients")
-    _, _, passing, answer, _, services = operator.follow(page, "Example")
+    _, _, passing, answer = operator.follow(page, "Example")
     assert [entry["Service"]["ID"] for entry in json.loads(passing)] == ["web-1"]
     assert answer == operator.localize("10.0.0.7")
+
+    _, services = operator.follow(page, "Connect an application")
     assert "web" in services.split()
 
     operator.run("discovery settings --consul-ids cluster")
@@ -168,9 +170,10 @@ def test_python_guide(operator: Operator) -> None:
     operator.run("kill $first; wait $first; true")
     operator.run("discovery tokens create web --allow register:default/web --allow read:default/db > web.token")
 
+    reference = Page("reference/python.md")
     titles = ("Many instances", "Finding instances", "Cache", "Keys", "Locks")
-    fragments = [block.text for title in titles for block in page.blocks(title, "python")]
-    [asynchronous] = page.blocks("asyncio", "python")
+    fragments = [block.text for title in titles for block in reference.blocks(title, "python")]
+    [asynchronous] = reference.blocks("asyncio", "python")
     program = [
         "import asyncio",
         "from discovery.client import AsyncClient, Client",

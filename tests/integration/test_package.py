@@ -39,6 +39,7 @@ ROOT = Path(__file__).parents[2]
 TIMEOUT_S = 100
 CLIENT = "discovery-registry-client"
 GUIDE = Page("guides/python.md")
+REFERENCE = Page("reference/python.md")
 REQUESTS = "requests certifi charset_normalizer idna urllib3"
 HTTPX = "httpx anyio certifi h11 httpcore idna typing_extensions.py"
 AIOHTTP = "aiohttp aiohappyeyeballs aiosignal attr frozenlist idna multidict propcache typing_extensions.py yarl"
@@ -419,11 +420,11 @@ def test_rest_of_the_guide_runs_with_the_client_wheel(
     variables = application(getattr(secured, role), tmp_path, "operate")
 
     titles = ("Many instances", "Finding instances", "Cache", "Keys", "Locks")
-    fragments = "\n".join(block.text for title in titles for block in GUIDE.blocks(title, "python"))
+    fragments = "\n".join(block.text for title in titles for block in REFERENCE.blocks(title, "python"))
     output = run(python, "-c", BLOCKING.format(fragments=fragments), folder=tmp_path, **variables)
     assert output.split() == ["one", "child", "registered"]
 
-    program = ADAPTERS.format(fragment=textwrap.indent(GUIDE.blocks("asyncio", "python")[0].text, "    "))
+    program = ADAPTERS.format(fragment=textwrap.indent(REFERENCE.blocks("asyncio", "python")[0].text, "    "))
     libraries = lend(tmp_path / "libraries", AIOHTTP, HTTPX)
     with providing(environment, tmp_path, variables):
         output = run(python, "-c", program, folder=tmp_path, PYTHONPATH=libraries, **variables)

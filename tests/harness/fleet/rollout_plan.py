@@ -1,6 +1,6 @@
 """Derive *rollouts* from a seed: services that start, are replaced and stop on hosts during an outage. No I/O.
 
-The expectations state "While the agent is cut off" in ``docs/guides/agents.md``, and share no code with the daemon.
+The expectations state "Writes during an outage" in ``docs/reference/agents.md``, and share no code with the daemon.
 """
 
 from __future__ import annotations
