@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 
 from discovery.drill.report.evaluation import Measure, Observations
 from discovery.drill.report.html import to_html
+from discovery.drill.report.impact import Absence, AtRisk, Impact, Resource
 from discovery.drill.report.model import Report, Result, Timeline, build_timeline, to_json
 from discovery.drill.report.observations import NO_ANSWER, SERVFAIL, LeaderTerm, Mark, Reply, Span, WriteAttempt
 from discovery.drill.report.plot import badge_rows, to_svg, x
@@ -213,6 +214,29 @@ def test_html_escapes_external_text(a: str, b: str, c: str, d: str) -> None:
     assert outline.open == []
     assert outline.active == []
     assert sorted(outline.tags) == sorted(Outline(plain).tags)
+
+
+def report_with_real_services_named(text):
+    resource = Resource(host=text, name=text)
+    absence = Absence(resource, reason=text, seconds=1.0, returned=False)
+    impact = Impact(left_dns=[absence], suspected=[absence], ended_sessions=[resource])
+    result = replace(passed(), impact=impact)
+    return replace(report(result), at_risk=AtRisk(unknown=[text]), edges=[text], unqueried_edges=[text])
+
+
+@pytest.mark.parametrize("name", EVIL)
+def test_html_shows_names_of_real_services_and_edges_as_text(name):
+    outline = Outline(to_html(report_with_real_services_named(name)))
+    plain = Outline(to_html(report_with_real_services_named("harmless")))
+    assert outline.tags == plain.tags
+    assert "".join(outline.words) == "".join(plain.words).replace("harmless", name)
+
+
+def test_summary_shows_names_of_real_services_and_edges_as_text():
+    text = summary(report_with_real_services_named("web\x1b[2J\nforged"))
+    assert "web" in text
+    assert "\x1b" not in text
+    assert "\nforged" not in text
 
 
 marks = st.lists(st.floats(0, 10), max_size=30).map(sorted)
