@@ -76,7 +76,8 @@ class Architecture:
 
     def wheel_platforms(self) -> list[str]:
         """Return the tags of the wheels that run with GLIBC, best first (PEP 600)."""
-        minors = range(int(GLIBC.split(".")[1]), 16, -1)
+        newest_minor = int(GLIBC.split(".")[1])
+        minors = range(newest_minor, 16, -1)  # down to glibc 2.17, whose older tag is manylinux2014
         return [*(f"manylinux_2_{minor}_{self.machine}" for minor in minors), f"manylinux2014_{self.machine}"]
 
 
@@ -186,18 +187,21 @@ def create_python(prefix: Path, architecture: Architecture, lock: Path) -> Pytho
 
 def copy_python(python: Python, builder: Python, wheel: Path, target: Path) -> Path:
     """Copy the interpreter, the used part of its library and the locked packages. Return the packages' directory."""
-    prefix, library = python.prefix, f"lib/{python.program.name}"
+    prefix = python.prefix
+    library = f"lib/{python.program.name}"
     options = [f"--target={prefix}/packages", "--no-build-isolation"]
     options += [f"--platform={tag}" for tag in python.architecture.wheel_platforms()]
     # pip would compile a source distribution for this machine. That of PySyncObj has only Python files.
     options += ["--only-binary=:all:", "--no-binary=pysyncobj"]
     builder.pip_install(*options, "--require-hashes", "-r", ROOT / "requirements/run.txt")
     builder.pip_install(*options, "--upgrade", wheel)
+
     shutil.copytree(prefix / library, target / library, ignore=UNUSED)
     shutil.copytree(prefix / "packages", target / "packages", ignore=SOURCES)
     for record in target.glob("packages/*.dist-info/RECORD"):  # it has hashes of scripts that name the build directory
         record.unlink()
     run("find", target, "-type", "d", "-empty", "-delete")
+
     put(target / "bin/python", python.program.read_bytes(), 0o755)
     # With this file, the interpreter ignores PYTHONPATH, PYTHONHOME and the user's packages, also in child processes.
     put(target / "bin/python._pth", f"../{library}\n../{library}/lib-dynload\n../packages\n".encode())
@@ -213,12 +217,14 @@ def strip(program: Path, architecture: Architecture) -> None:
 
 def copy_libraries(python: Python, target: Path) -> set[str]:
     """Copy the C libraries that the programs need, remove debugging data, and return the libraries' paths in conda."""
-    pending, copied = [target / "bin/python", *target.rglob("*.so")], set()
+    pending = [target / "bin/python", *target.rglob("*.so")]
+    copied = set()
     while pending:
         program = pending.pop()
         strip(program, python.architecture)
         for name in needed_libraries(program):
-            if not HOST_LIBRARIES.fullmatch(name) and (path := f"lib/{name}") not in copied:
+            path = f"lib/{name}"
+            if not HOST_LIBRARIES.fullmatch(name) and path not in copied:
                 copied.add(path)
                 pending.append(shutil.copy(python.prefix / path, target / path))
     return copied
@@ -405,7 +411,9 @@ def build_bundles(release: Release, python: Python, builder: Python) -> dict[Pat
 
 def describe_artifacts(release: Release, bundles: dict[Path, list[Component]]) -> None:
     """Write COMPONENTS, LICENSES and SHA256SUMS for the directory of the wheel."""
-    directory, own = release.wheel.parent, own_components(release.version)
+    directory = release.wheel.parent
+    own = own_components(release.version)
+    # Each later line overrides the earlier ones for the artifacts that it names.
     contents = dict.fromkeys(directory.glob(f"{PROJECT['name']}*-*"), own[:1])
     contents |= dict.fromkeys((release.wheel, directory / f"{PROJECT['name']}-{release.version}.tar.gz"), own)
     contents |= bundles

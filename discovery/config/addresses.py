@@ -73,7 +73,8 @@ def external_url(text: str) -> str:
     url = split_url(inputs.server_url(text, default_scheme="https"))
     host = inputs.name(url.hostname or "")
     has_only_host = not (url.path or url.query or url.fragment or "@" in text or "%" in text)
-    if not host or host not in text.lower() or not has_only_host:  # an omitted host has become 127.0.0.1
+    is_host_given = bool(host) and host in text.lower()  # server_url turns an omitted host into 127.0.0.1
+    if not (is_host_given and has_only_host):
         raise inputs.InvalidValue(rule)
     if address := parse_ip(host):
         host = str(address)

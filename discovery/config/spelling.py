@@ -141,7 +141,7 @@ _TEXT_PARSERS: Final[Mapping[str, Callable[[str], str]]] = {
     "edge.follow": _node_url,
     "containers.engines": engine_url,
     "http.anonymous": inputs.name,
-    "http.external_url": lambda text: text.strip() and external_url(text),
+    "http.external_url": lambda text: external_url(text) if text.strip() else "",
     "dns.txt_meta": partial(inputs.choice, choices=("filtered", "all", "none")),
     "log.format": partial(inputs.choice, choices=("text", "json")),
     "log.level": inputs.log_level,

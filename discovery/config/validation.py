@@ -520,7 +520,7 @@ def _check_encrypted_dns(config: Config, raw: RawConfig) -> None:
             raw.reject(key, "needs a certificate: --http-cert with --http-key", addresses[0])
 
 
-# Edges (read-only replicas that follow a node)
+# Edges
 
 
 def put_edge_defaults(raw: RawConfig, env: Mapping[str, str]) -> None:

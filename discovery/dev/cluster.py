@@ -24,17 +24,48 @@ def commands(data_dir: Path, port_offset: int) -> dict[str, list[str]]:
     peers = [word for number, id in enumerate(NODES) for word in ("--peer", f"{id}={address(RAFT_PORT, number)}")]
     processes = {
         id: [
-            *_PROGRAM, "serve", "--id", id, "--data-dir", str(data_dir / id), "--http", address(HTTP_PORT, number),
-            "--dns", address(DNS_PORT, number), "--raft", address(RAFT_PORT, number), "--dns-workers", "2", *peers,
+            *_PROGRAM,
+            "serve",
+            "--id",
+            id,
+            "--data-dir",
+            str(data_dir / id),
+            "--http",
+            address(HTTP_PORT, number),
+            "--dns",
+            address(DNS_PORT, number),
+            "--raft",
+            address(RAFT_PORT, number),
+            "--dns-workers",
+            "2",
+            *peers,
         ]
         for number, id in enumerate(NODES)
-    }  # fmt: skip
+    }
     servers = [word for number in range(len(NODES)) for word in ("--server", f"http://{address(HTTP_PORT, number)}")]
     port = str(SAMPLE_PORT + port_offset)
     processes["hello"] = [
-        *_PROGRAM, "run", "hello", "--address", HOST, "--port", f"http={port}", "--ttl", "3", *servers, "--",
-        sys.executable, "-P", "-m", "http.server", port, "--bind", HOST, "--directory", str(data_dir / "hello"),
-    ]  # fmt: skip
+        *_PROGRAM,
+        "run",
+        "hello",
+        "--address",
+        HOST,
+        "--port",
+        f"http={port}",
+        "--ttl",
+        "3",
+        *servers,
+        "--",
+        sys.executable,
+        "-P",
+        "-m",
+        "http.server",
+        port,
+        "--bind",
+        HOST,
+        "--directory",
+        str(data_dir / "hello"),
+    ]
     return processes
 
 

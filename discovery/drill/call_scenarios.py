@@ -34,7 +34,8 @@ async def quorum_loss(context: DrillContext) -> None:
     The nodes are not killed, because a service manager would restart them at once.
     """
     for _ in range(context.scale.rounds):
-        leader, nodes = await context.leader(), context.target.nodes
+        leader = await context.leader()
+        nodes = context.target.nodes
         followers = [node for node in nodes if node != leader]
         stopped = followers[: (len(nodes) + 1) // 2]
         service = CalledService(context, down=stopped)
@@ -120,7 +121,8 @@ async def _lose_host(
             raise
 
     async def has_returned() -> bool:
-        probe, now = context.probes.get(name), time.monotonic()
+        probe = context.probes.get(name)
+        now = time.monotonic()
         serves_dns = probe is None or probe.has_answered(since=now - 1.0)
         resolves = await service.victim_endpoint() is not None
         return serves_dns and resolves and name in await _live_agents(context)

@@ -134,6 +134,7 @@ class CalledService:
         if not endpoints:
             self.seen.calls.append(Call(sent, error="the name did not resolve"))
             return
+
         endpoint = random.choice(endpoints)  # noqa: S311 -- load balancing
         address = join_host_port(*endpoint)
         error = stranger = ""
@@ -144,4 +145,4 @@ class CalledService:
         else:
             if identity != self._steady.get(endpoint, self.victim):
                 stranger = f"{address} answered {identity!r}"
-        self.seen.calls.append(Call(sent, endpoint not in self._steady, error, stranger))
+        self.seen.calls.append(Call(sent, to_victim=endpoint not in self._steady, error=error, stranger=stranger))

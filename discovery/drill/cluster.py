@@ -259,7 +259,8 @@ async def discover_cluster(http: aiohttp.ClientSession, servers: Sequence[str], 
 
 def _node_address(member: Mapping[str, Any], instance: Mapping[str, Any] | None, plan: Plan) -> NodeAddress:
     """Return a member's addresses from the plan, or else from the member list and its own catalog entry."""
-    node, configured = member["id"], plan.nodes.get(member["id"])
+    node = member["id"]
+    configured = plan.nodes.get(member["id"])
     url = (configured.http if configured else "") or member["http"]
     if not url:
         raise ClusterError(f"the HTTP address of {node} is unknown: set nodes.{node}.http in the --config file")

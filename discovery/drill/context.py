@@ -106,7 +106,10 @@ class DrillContext:
         plan: Plan | None = None,
     ) -> None:
         self.plan = plan
-        self.target, self.injector, self.scale, self.run_id = target, injector, scale, run_id
+        self.target = target
+        self.injector = injector
+        self.scale = scale
+        self.run_id = run_id
         self._progress = progress
         self._started = time.monotonic()
         self._active_faults: dict[str, tuple[Fault, float]] = {}
@@ -117,7 +120,14 @@ class DrillContext:
         urls = target.urls
         self.writers = Writers(urls, scale.writes_per_second, f"{KEY_PREFIX}/{run_id}")
         self.live_instances = Instances(
-            urls, LIVE_INSTANCES, LIVE_SERVICES, scale.ttl_s, NAMESPACE, f"live-{run_id}-", target.zone, target.no_host
+            urls,
+            count=LIVE_INSTANCES,
+            services=LIVE_SERVICES,
+            ttl_s=scale.ttl_s,
+            namespace=NAMESPACE,
+            prefix=f"live-{run_id}-",
+            zone=target.zone,
+            fields=target.no_host,
         )
         self.expected = self.live_instances.names()
         names = list(self.expected)
@@ -161,8 +171,11 @@ class DrillContext:
         since = time.monotonic()
 
         def resolves(probe: DnsProbe, name: str) -> bool:
-            latest = probe.replies.get(name, [])[-1:]
-            return any(reply.sent >= since and reply.addresses == self.expected[name] for reply in latest)
+            replies = probe.replies.get(name)
+            if not replies:
+                return False
+            latest = replies[-1]
+            return latest.sent >= since and latest.addresses == self.expected[name]
 
         while time.monotonic() < since + self.scale.confirm_s:
             if all(resolves(probe, name) for probe in self.probes.values() for name in self.expected):
@@ -195,7 +208,8 @@ class DrillContext:
         """
         assert self.injector is not None
         self.progress(f"  {description}")
-        fault, since = Fault(action, node, self._observers(node)), time.monotonic()
+        fault = Fault(action, node, self._observers(node))
+        since = time.monotonic()
         self._active_faults[node] = fault, since
         try:
             await confirm(self.target, fault, self.scale.confirm_s, self.injector.perform(action, node))
@@ -331,35 +345,39 @@ class DrillContext:
 
         Nodes that could not be restored are skipped, because that failure has already been reported.
         """
-        log, span = self.log, Span(self.log.begin, time.monotonic())
+        log = self.log
+        span = Span(self.log.begin, time.monotonic())
         writes_sent = self.writers.started - log.earlier_writes
         acknowledged = self.writers.acknowledged()
         rejected = {attempt.key for attempt in self.writers.attempts if attempt.rejected}
         nodes = [node for node in self.target.nodes if node not in self._active_faults]
         stored = {node: await self.target.keys(node, f"{KEY_PREFIX}/{self.run_id}") for node in nodes}
+        evicted = await self._false_evictions(log)
+
+        lost: list[str] = []
+        applied_rejections: list[str] = []
+        for node, keys in stored.items():
+            lost += [f"{node}: {key}" for key, value in acknowledged.items() if keys.get(key) != value]
+            applied_rejections += [f"{node}: {key}" for key in rejected & keys.keys()]
+        stalls = [stall for moment, stall in self._stalls if span.begin <= moment <= span.end + stall]
         return Observations(
-            span,
-            self.writers.attempts,
-            {node: probe.replies for node, probe in self.probes.items()},
-            self.expected,
-            log.outages,
-            await self._false_evictions(log),
-            [
-                f"{node}: {key}"
-                for node, keys in stored.items()
-                for key, value in acknowledged.items()
-                if keys.get(key) != value
-            ],
-            [f"{node}: {key}" for node, keys in stored.items() for key in rejected & keys.keys()],
-            log.removals,
-            log.expiring,
-            max((stall for moment, stall in self._stalls if span.begin <= moment <= span.end + stall), default=0.0),
-            log.reads,
-            log.elections,
-            log.edges,
-            writes_sent,
-            int(span.seconds * self.writers.per_second),
-            log.calls,
+            span=span,
+            attempts=self.writers.attempts,
+            replies={node: probe.replies for node, probe in self.probes.items()},
+            expected=self.expected,
+            outages=log.outages,
+            evicted=evicted,
+            lost=lost,
+            applied_rejections=applied_rejections,
+            removals=log.removals,
+            expiring=log.expiring,
+            stall_s=max(stalls, default=0.0),
+            reads=log.reads,
+            elections=log.elections,
+            edges=log.edges,
+            writes_sent=writes_sent,
+            writes_planned=int(span.seconds * self.writers.per_second),
+            calls=log.calls,
         )
 
     async def _false_evictions(self, log: ScenarioLog) -> list[str]:
@@ -415,7 +433,8 @@ class DrillContext:
             ]
             acknowledged = sum(attempt.acknowledged for attempt in recent)
             unresponsive = [node for node, probe in self.probes.items() if probe.longest_gap(now - 1.0, now) >= 1.0]
-            rate, failed = acknowledged / PROGRESS_INTERVAL_S, len(recent) - acknowledged
+            rate = acknowledged / PROGRESS_INTERVAL_S
+            failed = len(recent) - acknowledged
             if unresponsive:
                 dns_status = f"no DNS response from {', '.join(unresponsive)}"
             else:

@@ -49,7 +49,8 @@ class _Agent:
     """A client of one node or edge."""
 
     def __init__(self, http: aiohttp.ClientSession, url: str) -> None:
-        self._http, self.url = http, url.rstrip("/")
+        self._http = http
+        self.url = url.rstrip("/")
 
     async def call(
         self, method: str, path: str, body: object = None, timeouts: aiohttp.ClientTimeout = READ_TIMEOUT
@@ -86,12 +87,16 @@ class _EdgePartition:
     def __init__(self, context: DrillContext, name: str) -> None:
         assert context.plan is not None
         assert context.plan.edge is not None
-        edge, target = context.plan.edge, context.target
-        self._context, self._name, self._edge_name = context, name, ""
+        edge = context.plan.edge
+        target = context.target
+        self._context = context
+        self._name = name
+        self._edge_name = ""
         self._injector = CommandInjector(
             Plan(Commands(partition=edge.partition, heal=edge.heal), timeout=context.plan.timeout)
         )
-        self._edge, self._node = _Agent(target.http, edge.http), _Agent(target.http, target.urls[0])
+        self._edge = _Agent(target.http, edge.http)
+        self._node = _Agent(target.http, target.urls[0])
         self._service_path = f"/api/v1/namespaces/{NAMESPACE}/services/{name}"
         self._dns_name = f"{name}.{NAMESPACE}.svc.{target.zone}"
         dns = split_address(edge.dns)
@@ -102,7 +107,8 @@ class _EdgePartition:
         self._seen = EdgeObservations("the edge", LIVE, DYING)
 
     async def run(self) -> None:
-        context, seen = self._context, self._seen
+        context = self._context
+        seen = self._seen
         self._edge_name = (await self._edge.call("GET", "/v1/agent/self"))["Config"]["NodeName"]
         if await self._agent_status() != "alive":
             raise ClusterError(f"{self._edge.url} is not a live edge of this cluster: set edge.http to one")
@@ -166,7 +172,8 @@ class _EdgePartition:
     @contextlib.asynccontextmanager
     async def _partition(self) -> AsyncIterator[None]:
         """Keep the edge cut off for the duration of the block, and heal it whatever happens."""
-        context, name = self._context, self._edge_name
+        context = self._context
+        name = self._edge_name
         self._seen.cut = time.monotonic()
         context.mark(f"isolate the edge {name}")
         try:
@@ -184,7 +191,9 @@ class _EdgePartition:
 
     async def _hold_partition(self) -> None:
         """Wait until the edge has failed as an agent, let two more instances die, and wait for the lock to move."""
-        context, seen, timeout_s = self._context, self._seen, AGENT_TTL_S + self._context.scale.confirm_s
+        context = self._context
+        seen = self._seen
+        timeout_s = AGENT_TTL_S + self._context.scale.confirm_s
 
         async def failed() -> bool:
             return await self._agent_status() == "failed"

@@ -25,6 +25,7 @@ async def find_edges(target: TargetCluster, plan: Plan) -> None:
     configured = [_name_server(name, address) for name, address in plan.edges.items()]
     published = sorted(dns_probe.name_servers(agents), key=lambda server: not server.is_local)
     failures = await asyncio.to_thread(dns_probe.failures, configured + published, TIMEOUT_S)
+
     edges: dict[str, tuple[str, int]] = {}
     for server in published:
         if server not in failures and len(edges) < EDGES_MAX:

@@ -51,7 +51,7 @@ class RealServices:
             await self._read_instances(url)
         except API_ERRORS as error:
             self._note_failure("instances", error)
-        await self.ended_sessions()
+        await self.ended_sessions()  # this also stores the current ones
         return AtRisk(self.history.published, sorted(self._sessions.values()), list(self.unknown.values()))
 
     async def ended_sessions(self) -> list[Resource]:
@@ -105,7 +105,9 @@ class RealServices:
                     if not change.get("more"):
                         self._revision = max(self._revision or 0, change["revision"])
             except aiohttp.ClientResponseError as error:
-                if error.status in (401, 403, 410) and since == self._revision:
+                is_refused = error.status in (401, 403, 410)
+                has_any_watch_advanced = since != self._revision
+                if is_refused and not has_any_watch_advanced:
                     self._note_failure("instances", error)
             except API_ERRORS:
                 pass  # the other nodes report the changes meanwhile

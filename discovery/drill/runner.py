@@ -141,11 +141,13 @@ def select_scenarios(options: DrillOptions, target: TargetCluster) -> Selection:
     wanted = [SCENARIOS[name] for name in names]
     injects = any(scenario.actions or scenario.section or (scenario.cuts_edge and options.plan) for scenario in wanted)
     injector, injector_error = _select_injector(options, target) if injects else (None, "")
+
     reasons = {name: _skip_reason(SCENARIOS[name], options, target, injector, injector_error) for name in names}
     if errors := [f"{name}: {reason}" for name, reason in reasons.items() if reason and name in options.names]:
         raise InvalidPlan("; ".join(errors))
     if injector is None and injector_error:
         raise InvalidPlan(injector_error)
+
     scenarios = [SCENARIOS[name] for name, reason in reasons.items() if not reason]
     skipped = [Result(n, SCENARIOS[n].title, "", skipped=reason) for n, reason in reasons.items() if reason]
     warnings = [scenario.warning for scenario in scenarios if scenario.warning and not _is_sandboxed(scenario, options)]
@@ -197,7 +199,8 @@ def _skip_reason(
 async def _run_scenarios(
     options: DrillOptions, selection: Selection, context: DrillContext, stop: asyncio.Event
 ) -> Report:
-    started_at, started = datetime.now(UTC), time.monotonic()
+    started_at = datetime.now(UTC)
+    started = time.monotonic()
     try:
         async with context.load():
             results = await _run_in_turn(selection.scenarios, context, options, stop)
@@ -229,7 +232,8 @@ async def _run_in_turn(
     scenarios: Sequence[Scenario], context: DrillContext, options: DrillOptions, stop: asyncio.Event
 ) -> list[Result]:
     """Run scenarios until one cannot complete, and add to each result what happened to real services."""
-    results, real = [], context.real
+    results = []
+    real = context.real
     begin = time.monotonic()
     for scenario in scenarios:
         if stop.is_set():
@@ -274,6 +278,7 @@ async def _run_scenario(
             return Result(scenario.name, scenario.title, "", skipped=failure)
         context.progress(f"  scenario did not complete: {failure}")
         await context.restore(CLEANUP_TIMEOUT_S)
+
     try:
         observations = await context.collect_observations()
     except ClusterError as error:
@@ -314,7 +319,8 @@ async def _becomes_healthy(target: TargetCluster) -> bool:
 
 async def _run_until(stop: asyncio.Event, work: Coroutine[Any, Any, T]) -> T:
     """Await ``work``. If ``stop`` is set first, cancel it and raise :class:`Interrupted`."""
-    work_task, stop_task = asyncio.ensure_future(work), asyncio.ensure_future(stop.wait())
+    work_task = asyncio.ensure_future(work)
+    stop_task = asyncio.ensure_future(stop.wait())
     try:
         await asyncio.wait((work_task, stop_task), return_when=asyncio.FIRST_COMPLETED)
         if not work_task.done():
@@ -375,7 +381,8 @@ async def _remove_writes(target: TargetCluster, progress: Callable[[str], None])
 
     A cluster at feature level 1 has no such limit and rejects the ``limit`` parameter with 409.
     """
-    path, more = f"/api/v1/kv/{KEY_PREFIX}/?prefix=true", True
+    path = f"/api/v1/kv/{KEY_PREFIX}/?prefix=true"
+    more = True
     while more:
         status, body = await target.request("DELETE", f"{path}&limit={DELETIONS_PER_COMMAND_MAX}")
         if status == 409:

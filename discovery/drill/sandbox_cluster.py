@@ -67,6 +67,7 @@ def _host() -> Host:
 
 
 def _container() -> Container:
+    """Return the commands for the container. The drill fills in ``{id}`` and ``{service}``, and printf the pid."""
     labels = {"service": "{service}", "namespace": NAMESPACE, "port.http": str(PORT), "ttl": "60"}
     annotations = json.dumps({f"discovery.{name}": value for name, value in labels.items()})
     state = '{"id": "{id}", "status": "running", "pid": %d, "annotations": ' + annotations + "}"
@@ -98,15 +99,18 @@ async def _drill(job: Job) -> Result:
     _start_daemon(*_PROGRAM, "serve", "--id", "sandbox", "--data-dir", "node", *listeners)
     if has_edge:
         _start_daemon(*_IN_GUEST, *_PROGRAM, "edge", "--id", EDGE, "--data-dir", "edge", "--follow", URL)
-    if not await poll(lambda: _is_ready(2 if has_edge else 1), RECOVERY_TIMEOUT_S):
+    agents = 2 if has_edge else 1
+    if not await poll(lambda: _is_ready(agents), RECOVERY_TIMEOUT_S):
         raise ClusterError(f"it did not start within {RECOVERY_TIMEOUT_S:g} s")
+
     plan = Plan(host=_host(), container=_container())
     options = DrillOptions([job.scenario], [URL], plan=plan, limits=job.limits, scale=job.scale)
-    report = await run_drill(options, lambda _: None, _print_event, asyncio.Event())
+    report = await run_drill(options, confirm=lambda _: None, progress=_print_event, stop=asyncio.Event())
     return report.results[0]
 
 
 def _exit_with_drill() -> None:
+    """End the sandbox when the outer drill closes stdin or dies."""
     os.read(sys.stdin.fileno(), 1)
     os._exit(1)
 
@@ -120,9 +124,10 @@ def _main() -> None:
     if subprocess.call(["/bin/sh", "-ec", _NETWORK]):  # noqa: S603
         sys.exit(1)
     try:
-        sys.stdout.buffer.write(msgspec.json.encode(asyncio.run(_drill(job))))
+        result = asyncio.run(_drill(job))
     except ClusterError as error:
         sys.exit(str(error))
+    sys.stdout.buffer.write(msgspec.json.encode(result))
 
 
 if __name__ == "__main__":

@@ -93,7 +93,8 @@ async def _mass_expiry(context: DrillContext) -> None:
 
 async def _read_storm(context: DrillContext) -> None:
     """Flood the leader, then a follower. A few instances die during each storm and must still be evicted."""
-    scale, target = context.scale, context.target
+    scale = context.scale
+    target = context.target
     service = LargeService(target, f"drill-storm-{context.run_id}", scale.storm_instances)
     async with service.registered():
         nodes = {"leader": await context.leader()}

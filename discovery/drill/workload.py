@@ -46,7 +46,8 @@ class Writers:
         await at_rate(self.per_second, lambda number: self._write(session, number))
 
     async def _write(self, session: aiohttp.ClientSession, number: int) -> None:
-        key, value = f"{self.prefix}/{number}", f"value-{number}".encode()
+        key = f"{self.prefix}/{number}"
+        value = f"value-{number}".encode()
         url = f"{self.urls[number % len(self.urls)]}/api/v1/txn"
         put = {"key": key, "value_base64": b64encode(value).decode()}
         sent = time.monotonic()

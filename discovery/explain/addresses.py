@@ -18,7 +18,10 @@ def diagnose(facts: Facts, resolves: bool | None) -> Iterator[Finding]:
         instance = f"{facts.target.path}/{facts.target.instance}"
         yield Finding("note", "cluster_address", f"{facts.cluster_address} is the cluster address of {instance}.")
     yield from _about_project_names(facts)
-    if (facts.service or {}).get("type") != "headless" and not (facts.target.host or facts.target.instance):
+
+    is_headless = (facts.service or {}).get("type") == "headless"
+    names_one_instance = facts.target.host or facts.target.instance
+    if not (is_headless or names_one_instance):
         return  # the name does not give the addresses of instances
     named = [each for each in instances.candidates(facts) if instances.is_named(facts, each)]
     own, others = _blocked(facts, named)
@@ -60,7 +63,8 @@ def _blocked(
             own.setdefault(here, []).append(view)
         for obstacle, host in facts.fleet.obstacles(instance).items():
             if obstacle != here:
-                others.setdefault(obstacle, (host, []))[1].append(view)
+                _, blocked = others.setdefault(obstacle, (host, []))
+                blocked.append(view)
     return own, others
 
 

@@ -254,7 +254,8 @@ def _is_pod(member: Mapping[str, Any]) -> bool:
 
 
 def _rejoin_remedy(member: Mapping[str, Any]) -> str:
-    id, raft = member["id"], member["raft"]
+    id = member["id"]
+    raft = member["raft"]
     commands = f"on another node, run `discovery members remove {id}`, then `discovery members add {id} --raft {raft}`"
     if _is_pod(member):
         return f"with TLS, it rejoins by itself, or the log of its container setup says why. Without TLS, {commands}"
@@ -280,9 +281,8 @@ def _not_bootstrapped(view: ClusterView) -> Finding:
         [own] = [member for member in view.members if member["id"] == view.cluster["node"]]
         remedy = f"{_rejoin_remedy(own)}. That needs a leader, so check `discovery status` on {peers[0]}"
         return Finding("problem", own["id"], _EMPTY, remedy)
-    if reason := next(
-        (text for node in view.reachable for name, text in node.readiness_failures if name == "bootstrap"), ""
-    ):
+    reasons = (text for node in view.reachable for name, text in node.readiness_failures if name == "bootstrap")
+    if reason := next(reasons, ""):
         remedy = "start all nodes; those that have --restore must name the same, intact backup file"
         return Finding("problem", "", f"has not formed yet: {reason}", remedy)
     missing = ", ".join(str(member["id"]) for member in view.members if not member["alive"])
@@ -302,7 +302,8 @@ def _cut_off(edge: NodeReport, view: ClusterView) -> Finding:
         )
         return Finding("problem", edge.id, what, remedy)
     if refusing := [node.id for node in view.reachable if node.error_status == 401]:
-        what += f"; {', '.join(refusing)} refuse{'s' * (len(refusing) == 1)} this host's token"
+        verb = "refuses" if len(refusing) == 1 else "refuse"
+        what += f"; {', '.join(refusing)} {verb} this host's token"
     remedy = (
         "see its log, and run `discovery status` on a node. If the nodes refuse its token, or were replaced, moved or "
         "rebuilt, run `discovery tokens join --edge` there, and the printed command on this edge's host"
@@ -354,7 +355,8 @@ def _check_reachability(view: ClusterView) -> Iterator[Finding]:
     alive = {member["id"] for member in view.members if member["alive"]} - _silent_members(view)
     pods = {member["id"] for member in view.members if _is_pod(member)}
     for node in view.nodes:
-        if not node.error or (node.is_missed and node.id in alive):
+        is_only_missed_by_balancer = node.is_missed and node.id in alive
+        if not node.error or is_only_missed_by_balancer:
             continue
         if CERTIFICATE_EXPIRED in node.error:
             pause = "While the leader's HTTPS certificate is invalid, leases do not expire, for at most 24 hours"
@@ -459,7 +461,8 @@ def _check_disks(view: ClusterView) -> Iterator[Finding]:
         if (disk_error := member.get("problem")) and disk_error not in reported:
             yield Finding("problem", str(member["id"]), f"cannot write: {disk_error}", REMEDIES["disk"])
     for node in view.reachable:
-        syncs, seconds = sum(node.values("disk_syncs_total")), sum(node.values("disk_sync_seconds_total"))
+        syncs = sum(node.values("disk_syncs_total"))
+        seconds = sum(node.values("disk_sync_seconds_total"))
         if syncs and seconds / max(syncs, SYNCS_MIN) > SYNC_S_MAX:
             what = f"has a slow disk: fsync takes {seconds / syncs:.2f} s on average"
             yield Finding("advice", node.id, what, "use a faster disk; every write waits for a majority of the disks")
@@ -602,7 +605,8 @@ def _check_versions(view: ClusterView) -> Iterator[Finding]:
 
 def _check_cluster_size(view: ClusterView) -> Iterator[Finding]:
     voters = [member for member in view.members if member["role"] != "learner"]
-    alive, majority = sum(bool(member["alive"]) for member in voters), len(voters) // 2 + 1
+    alive = sum(bool(member["alive"]) for member in voters)
+    majority = len(voters) // 2 + 1
     is_any_down = any(not member["alive"] and member not in view.empty_members for member in voters)
     if is_any_down and alive == majority and view.has_leader:
         yield Finding(
@@ -636,11 +640,13 @@ def _check_quotas(view: ClusterView) -> Iterator[Finding]:
             "reduce the rate of writes" if resource.startswith("idempotency") else "remove what is no longer needed"
         )
         remedy = f"{action}; writes that exceed the quota fail (docs/reference/quotas.md)"
-        used, limit = quota["used"], quota["limit"]
+        used = quota["used"]
+        limit = quota["limit"]
         if (percent := 100 * used // limit) >= QUOTA_PERCENT_ADVICE:
             what = f"uses {percent}% of its {resource} quota ({used:,} of {limit:,})"
             yield Finding("problem" if percent >= QUOTA_PERCENT_PROBLEM else "advice", "", what, remedy)
-        used, limit = quota["token_used"], quota["token_limit"]
+        used = quota["token_used"]
+        limit = quota["token_limit"]
         if 100 * used >= QUOTA_PERCENT_ADVICE * max(1, limit):
             token = quota["token"] or "name visible to operators only"
             what = f"has a token ({token}) that uses {used:,} of its share of {limit:,} {resource}"
@@ -655,11 +661,13 @@ def _check_tokens(view: ClusterView) -> Iterator[Finding]:
     """
     nodes = sorted(view.reachable, key=lambda node: -node.cluster.get("revision", 0))
     expiring = int(max((count for node in nodes for count in node.values("tokens_expiring")), default=0))
-    lists, now = [node.tokens for node in nodes if node.tokens], max((node.now for node in nodes), default=0.0)
+    lists = [node.tokens for node in nodes if node.tokens]
+    now = max((node.now for node in nodes), default=0.0)
     tokens = lists[0] if lists else ()
     due = sorted((token for token in tokens if token.get("state") == "expiring"), key=lambda token: token["expires"])
     for token in due[:TOKENS_SHOWN_MAX]:
-        name, left_s = token["name"], _left_s(token["expires"], now)
+        name = token["name"]
+        left_s = _left_s(token["expires"], now)
         remedy = f"run `discovery tokens rotate {name}`, or `discovery tokens extend {name} --ttl TIME`"
         yield Finding(
             _urgency(left_s, TOKEN_URGENT_S), "", f"has a token, {name}, that expires in {_time_left(left_s)}", remedy
@@ -736,11 +744,12 @@ def _check_calls(view: ClusterView) -> Iterator[Finding]:
     if lacking := fleet.lacking_overlay():
         what = f"has the overlay, but not on {brief(lacking)}, so calls between containers there and elsewhere may fail"
         yield Finding("advice", "", what, obstacles.REMEDIES["no_overlay"])
+
     blocked: dict[obstacles.Obstacle, dict[str, str]] = {}  # for each service, a host that cannot call it
     for instance in map(Instance.from_json, view.instances):
         for obstacle, host in fleet.obstacles(instance).items():
             blocked.setdefault(obstacle, {}).setdefault(f"{instance.namespace}/{instance.service}", host)
-    blocked.pop("no_overlay", None)
+    blocked.pop("no_overlay", None)  # reported above, by host
     blocked.pop("no_cluster_address", None)  # usually deliberate; a failing overlay raises a condition
     for obstacle, services in blocked.items():
         service, host = next(iter(services.items()))
@@ -770,7 +779,8 @@ def _check_sync_tokens(view: ClusterView) -> Iterator[Finding]:
             what = "has a token for the Helm chart's sync, which is not running or cannot connect"
             yield Finding("advice", "", what, "read the log of its pods; to remove it, upgrade with sync.enabled=false")
         for cluster in sync_tokens.clusters(token["allow"]):
-            importer, exporter = f"{sync_keys.KUBERNETES}/{cluster}", f"{sync_keys.EXPORT}/{cluster}"
+            importer = f"{sync_keys.KUBERNETES}/{cluster}"
+            exporter = f"{sync_keys.EXPORT}/{cluster}"
             if listed.isdisjoint((importer, exporter)):
                 what = f"has a token for the sync {importer}, which is not running or cannot connect"
                 remedy = f"read the log of its pods; if it was removed, run `discovery tokens revoke {token['name']}`"
@@ -779,7 +789,8 @@ def _check_sync_tokens(view: ClusterView) -> Iterator[Finding]:
 
 def _check_edges(view: ClusterView) -> Iterator[Finding]:
     for agent in view.agents:
-        name, lag = agent["name"], agent["lag_revisions"] or 0
+        name = agent["name"]
+        lag = agent["lag_revisions"] or 0
         if agent.get("in_maintenance") and agent["status"] != "alive":
             continue
         if agent["role"] == "edge" and agent["status"] != "alive":
@@ -817,7 +828,8 @@ def _edge_failure(edge: Mapping[str, Any]) -> tuple[str, str]:
 
 def stranding_warning(id: str, edge: Mapping[str, Any]) -> str:
     """Return a warning if an edge may depend on the member ``id``, otherwise an empty string."""
-    contacted, earlier = set(edge["contacted_nodes"]), set(edge["earlier_nodes"])
+    contacted = set(edge["contacted_nodes"])
+    earlier = set(edge["earlier_nodes"])
     if learns_members(edge["version"]) or contacted - {id} or id not in contacted | earlier:
         return ""
     if not earlier - {id}:

@@ -8,8 +8,6 @@ from __future__ import annotations
 import contextlib
 import os
 import socket
-import threading
-import time
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from http import HTTPStatus
@@ -33,7 +31,7 @@ from discovery.naming.zones import CONSUL_ZONE
 from discovery.reserved_keys import consul_names
 from discovery.retry import server_list
 from discovery.syntax import inputs, resolv_conf
-from discovery.system import dns_probe, user_files
+from discovery.system import dns_probe, threads, user_files
 from discovery.traffic import reach
 from discovery.traffic.selection import Position
 
@@ -131,12 +129,14 @@ class Collector:
 
     def _place_caller(self) -> None:
         """Set the viewpoint: that of the caller that the user has named, or else that of this host."""
-        facts, hosts = self._facts, self._facts.fleet.hosts
+        facts = self._facts
+        hosts = self._facts.fleet.hosts
         server = (facts.cluster or {}).get("node", "")
         facts.viewpoint = self._own_viewpoint
         if self._client_ip is not None:
             own = facts.viewpoint  # a server without a leader lists no agents, but it still knows its own host
-            if own is None or server not in own.agents or not own.is_here(self._client_ip):
+            is_on_server_host = own is not None and server in own.agents and own.is_here(self._client_ip)
+            if not is_on_server_host:
                 hosts.set_own(hosts.named(server))
                 facts.viewpoint = hosts.viewpoint_of_caller(self._client_ip)
         elif facts.position is not None and any(reach.CONTAINER_ID in each["meta"] for each in facts.instances):
@@ -158,8 +158,10 @@ class Collector:
 
     def _get(self, path: str, what: str = "", **query: object) -> Any:
         """Return the body of a successful response, or ``None``. A failure to read ``what`` is recorded."""
-        response, facts = self._send(http.with_query(path, query)), self._facts
-        self._status, facts.server = response.status, response.server
+        response = self._send(http.with_query(path, query))
+        facts = self._facts
+        self._status = response.status
+        facts.server = response.server
         staleness = response.headers.get("x-registry-staleness-ms", "")
         facts.staleness_ms = int(staleness) if staleness.isdecimal() else facts.staleness_ms
         if viewpoint := response.headers.get(reach.HEADER.lower()):
@@ -211,13 +213,15 @@ class Collector:
 
         The short name of an existing service takes precedence.
         """
-        facts, parsed = self._facts, self._facts.target
+        facts = self._facts
+        parsed = self._facts.target
         name = parsed.name if parsed.types == ("PTR",) else inputs.name(text)
         response = self._get(http.path("resolve"), name=name, type="A", client=self._client_ip) or {}
         found = target.free_form(text, parsed, response, facts.zone)
         is_short = parsed.typed and is_name(parsed.namespace) and is_name(parsed.service)
         if found != parsed and not (is_short and self._get(_service_path(parsed.namespace, parsed.service))):
-            facts.target, facts.source = found, response.get("source")
+            facts.target = found
+            facts.source = response.get("source")
 
     def _resolve(self) -> None:
         facts = self._facts
@@ -309,13 +313,15 @@ class Collector:
 
     def _find_service(self) -> None:
         """Read the service. Its name may stand for the label that the Consul API derived."""
-        facts, typed = self._facts, self._facts.target
+        facts = self._facts
+        typed = self._facts.target
         names: tuple[str, ...] = (typed.service,)
         if typed.consul_zone:
             names = consul_names.labels(typed.service)
         elif typed.namespace == consul_names.NAMESPACE:
             names = tuple(dict.fromkeys((typed.service, consul_names.label(typed.service))))
-        gaps, found = len(facts.gaps), names[0]
+        gaps = len(facts.gaps)
+        found = names[0]
         for name in names:
             if is_name(typed.namespace) and is_name(name):
                 facts.service = self._get(_service_path(typed.namespace, name), f"the service {typed.namespace}/{name}")
@@ -335,7 +341,8 @@ class Collector:
 
     def _sites(self, name: str) -> None:
         """Read the other sites of a service. If the name covers any, count their instances in the service."""
-        facts, namespace = self._facts, self._facts.target.namespace
+        facts = self._facts
+        namespace = self._facts.target.namespace
         entries = self._list(_service_path(namespace, name, "sites"), "sites")
         facts.sites = {entry["site"]: entry for entry in entries} or facts.sites
         named = [entry for entry in entries if entry["site"] in facts.named_sites]
@@ -349,7 +356,8 @@ class Collector:
 
     def _instances(self, site: str) -> None:
         """Read all instances at a site, or of a huge service the first ones and those most likely to matter."""
-        facts, found = self._facts, self._facts.target
+        facts = self._facts
+        found = self._facts.target
         namespace = sites.mirror_namespace(found.namespace, site) if site else found.namespace
         path = _service_path(namespace, found.service, "instances")
         page = self._get(path, "the instances", limit=INSTANCES_MAX)
@@ -366,14 +374,16 @@ class Collector:
 
     def _selection(self) -> None:
         """Read the instances that the policy selects, and then its effect on those that are listed."""
-        facts, query = self._facts, policy.filters(self._facts)
+        facts = self._facts
+        query = policy.filters(self._facts)
         if query is None:
             return
         if facts.position is not None:
             query |= {"host": facts.position.agent, "locality": self._locality(facts.position)}
         elif self._client_ip is not None and facts.viewpoint != self._own_viewpoint:
             host = facts.fleet.hosts.named(facts.caller_host)
-            query |= {} if host is None else {"host": host.name, "locality": host.locality}
+            if host is not None:
+                query |= {"host": host.name, "locality": host.locality}
         query["site"] = facts.other_site or None
         path = _service_path(facts.target.namespace, facts.target.service, "selection")
         facts.selection = self._get(path, "the selection", limit=INSTANCES_MAX, **query)
@@ -398,7 +408,8 @@ class Collector:
         return localities.get(position.agent, "")
 
     def _results(self, ids: list[str]) -> None:
-        facts, found = self._facts, self._facts.target
+        facts = self._facts
+        found = self._facts.target
         if not ids:
             return
         body = self._get(_service_path(found.namespace, found.service, "checks"), "the check results", id=",".join(ids))
@@ -512,9 +523,11 @@ def inspect_host(facts: Facts, resolver: Resolver, timeout_s: float = LOOKUP_TIM
     conf = resolv_conf.parse(text, os.environ)
     control_lookup = lookups.get(names["control"])
     has_failed = control_lookup is not None and not control_lookup.addresses
+
     nodes = {node["id"] for node in facts.nodes}
     known = dns_probe.name_servers(facts.agents)
-    external = server_list.external_urls(server_list.entries_of_json((facts.cluster or {}).get("members", ())))
+    members = (facts.cluster or {}).get("members", ())
+    external = server_list.external_urls(server_list.entries_of_json(members))
     own_edge = tuple(server for server in known if external and server.is_local and server.host not in nodes)
     may_use_nodes = not own_edge and facts.server not in external  # a load balancer passes on only the API
     servers = []
@@ -522,8 +535,11 @@ def inspect_host(facts: Facts, resolver: Resolver, timeout_s: float = LOOKUP_TIM
         may_be_behind_stub = server.is_local or (may_use_nodes and server.host in nodes)
         if server.ip in conf.nameservers or (has_failed and may_be_behind_stub):
             servers.append(server)
+
     return Host(
-        *conf,
+        nameservers=conf.nameservers,
+        search=conf.search,
+        ndots=conf.ndots,
         name=lookups.get(names["name"]),
         short=lookups.get(names["short"]),
         control=control_lookup,
@@ -533,7 +549,7 @@ def inspect_host(facts: Facts, resolver: Resolver, timeout_s: float = LOOKUP_TIM
 
 
 def _look_up(names: list[str], resolver: Resolver, timeout_s: float) -> dict[str, Lookup]:
-    """Resolve names concurrently. A lookup cannot be canceled, so it runs in a thread that does not delay the exit."""
+    """Resolve names concurrently."""
     results = {name: Lookup(name, error=f"no answer within {timeout_s:g} s", timed_out=True) for name in names}
 
     def run(name: str) -> None:
@@ -542,10 +558,5 @@ def _look_up(names: list[str], resolver: Resolver, timeout_s: float) -> dict[str
         except OSError as error:
             results[name] = Lookup(name, error=error.strerror or str(error))
 
-    threads = [threading.Thread(target=run, args=(name,), daemon=True) for name in names]
-    deadline = time.monotonic() + timeout_s
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join(max(deadline - time.monotonic(), 0))
-    return dict(results)
+    threads.run_each(run, names, timeout_s)
+    return dict(results)  # a copy, because a late lookup still writes its result

@@ -103,7 +103,8 @@ def diagnose(facts: Facts) -> Explanation:
     """Explain why a name does or does not resolve."""
     target = facts.target
     reports = [instances.report(facts, instance) for instance in instances.listed(facts)]
-    resolves, names = _resolves(facts), _similar(facts)
+    resolves = _resolves(facts)
+    names = _similar(facts)
     findings = [*_about_server(facts), *_about_name(facts, resolves, names), *_about_source(facts)]
     findings += [*_about_settings(facts), *_about_instances(facts, reports, resolves)]
     findings += _about_crashes(facts)
@@ -240,13 +241,15 @@ def _about_server(facts: Facts) -> Iterator[Finding]:
 def _about_hosts(facts: Facts, resolves: bool | None) -> list[Finding]:
     """Return the conditions of the server and the instances' hosts. A missing instance could be on any host."""
     own = {(facts.cluster or {}).get("node"), *(instance.get("host") for instance in facts.instances)}
-    findings = [
-        _about_condition(host, each)
-        for host in sorted(facts.conditions, key=lambda host: host not in own)
-        for each in facts.conditions[host]
-        if each["name"] != "token"  # see _about_server
-        if (host in own and each["kind"] == "problem") or (not resolves and each["name"] in _REGISTERING)
-    ]
+    findings = []
+    for host in sorted(facts.conditions, key=lambda host: host not in own):
+        for condition in facts.conditions[host]:
+            if condition["name"] == "token":  # see _about_server
+                continue
+            is_own_problem = host in own and condition["kind"] == "problem"
+            may_explain_absence = not resolves and condition["name"] in _REGISTERING
+            if is_own_problem or may_explain_absence:
+                findings.append(_about_condition(host, condition))
     return list(dict.fromkeys(findings))[:CONDITIONS_MAX]
 
 
@@ -299,7 +302,8 @@ def _about_name(facts: Facts, resolves: bool | None, names: list[str]) -> Iterat
 
 
 def _no_site(facts: Facts) -> Finding:
-    site, own = facts.other_site, (facts.cluster or {})["datacenter"]
+    site = facts.other_site
+    own = (facts.cluster or {})["datacenter"]
     message = f"The datacenter is {own}, and no instance of {facts.target.path} is mirrored from {site}."
     known = f"It is mirrored from {brief(facts.sites)}. " if facts.sites else ""
     return Finding("error", "datacenter", message, f"{known}Correct the name, or run: discovery sync status")
@@ -310,7 +314,8 @@ def _is_headless(facts: Facts) -> bool:
 
 
 def _outside(facts: Facts, resolves: bool | None) -> Finding:
-    name, lookup = facts.target.name, facts.host.name if facts.host else None
+    name = facts.target.name
+    lookup = facts.host.name if facts.host else None
     message = f"It is outside the zone {facts.zone}"
     if resolves is not False or lookup is None:
         return Finding("note", "outside", f"{message}, so the cluster answers only if it has --dns-forward.")
@@ -338,7 +343,8 @@ def _about_crashes(facts: Facts) -> Iterator[Finding]:
 
 
 def _no_instances(facts: Facts, guess: str) -> Finding:
-    target, removals = facts.target, instances.removals(facts)
+    target = facts.target
+    removals = instances.removals(facts)
     register = f"discovery register {target.service} -n {target.namespace}"
     if not removals:
         state = "has settings, but no instances" if facts.service else "is not registered"

@@ -34,13 +34,15 @@ def diagnose(facts: Facts) -> Iterator[Finding]:
         remedy = f"Allow UDP and TCP port {server.port} in the firewalls, and run `discovery status` on {server.host}."
         yield Finding("warning", "resolver_unanswered", message, remedy)
     zone = facts.target.consul_zone or facts.zone
-    ours, theirs = _our_addresses(facts), _canonical(host.name.addresses if host.name else ())
+    ours = _our_addresses(facts)
+    theirs = _canonical(host.name.addresses if host.name else ())
     nodes = _canonical(address for node in facts.nodes for address in node["addresses"])
     control = _canonical(host.control.addresses)
     is_ours = ours & theirs or (
         facts.policy_applies and theirs and _belong_to(facts, theirs, instances.candidates(facts))
     )
-    if not is_ours and not (control & nodes if nodes else control):
+    resolves_nodes = control & nodes if nodes else control
+    if not is_ours and not resolves_nodes:
         yield _not_connected(facts, host, host.control, zone)
         if not theirs:
             yield from _short_name(facts, host, is_connected=False)
@@ -79,7 +81,8 @@ def _agree(facts: Facts, ours: set[str], theirs: set[str]) -> bool:
         return bool(theirs) and _can_be_selected(facts, theirs - ours)
     registered = _addresses_of(facts, [instance for instance in facts.instances if instance["status"] == "ready"])
     is_partial = facts.service is not None and facts.service["ready"] > len(ours)
-    return bool(theirs) and (theirs <= ours or (is_partial and (theirs <= registered or not facts.instances_complete)))
+    may_be_another_part = is_partial and (theirs <= registered or not facts.instances_complete)
+    return bool(theirs) and (theirs <= ours or may_be_another_part)
 
 
 def _can_be_selected(facts: Facts, addresses: set[str]) -> bool:
@@ -182,7 +185,8 @@ def _not_connected(facts: Facts, host: Host, control: Lookup, zone: str) -> Find
 
 def _short_name(facts: Facts, host: Host, *, is_connected: bool) -> Iterator[Finding]:
     """Yield a finding if the name as typed does not lead to the full name on this host."""
-    target, short = facts.target, host.short
+    target = facts.target
+    short = host.short
     if short is None:
         return
     domain = target.name.removeprefix(f"{target.typed}.")

@@ -69,14 +69,16 @@ def label(instance: Json) -> str:
 
 def is_named(facts: Facts, instance: Json) -> bool:
     """Return whether the name is that of this instance or of its whole service."""
-    target, id = facts.target, stored_id(instance)
+    target = facts.target
+    id = stored_id(instance)
     unique_label = f"i-{hashlib.sha256(id.encode()).hexdigest()[:8]}"
     return target.instance in ("", id) and target.host in ("", label(instance), unique_label)
 
 
 def mismatch(facts: Facts, instance: Json) -> tuple[str, str] | None:
     """Return the cause and the reason if the name's port, tags or query filters exclude an instance."""
-    target, query = facts.target, (facts.subject or {}).get("Service", {})
+    target = facts.target
+    query = (facts.subject or {}).get("Service", {})
     ports = {(port["name"], port["protocol"]) for port in instance["ports"]}
     if target.port and (target.port, target.protocol) not in ports:
         return "no_port", f"has no {target.protocol} port named {target.port}"
@@ -166,15 +168,18 @@ def _mixed(ranked: list[Json], groups: list[Json]) -> list[Json]:
 
 def report(facts: Facts, instance: Json) -> InstanceReport:
     """Explain one instance."""
-    result, lease = facts.results.get(instance["id"], {}), instance["lease"] or {}
-    ttl_s, remaining_s = lease.get("ttl"), lease.get("remaining")
+    result = facts.results.get(instance["id"], {})
+    lease = instance["lease"] or {}
+    ttl_s = lease.get("ttl")
+    remaining_s = lease.get("remaining")
     excluded = mismatch(facts, instance)
     cause, reason = excluded or why(instance, result, facts.events)
     outcome = facts.outcomes.get(instance["id"], {})
     seen = reach(facts, instance)
     is_candidate = excluded is None and is_published(facts, instance)
     if is_candidate and seen.reason != "registered":
-        reason = "; ".join(filter(None, (reason, _describe_reach(facts, instance, seen))))
+        reason = _join_reasons(reason, _describe_reach(facts, instance, seen))
+
     rule = outcome.get("rule")
     if not seen.addresses:
         cause = cause or "withheld"
@@ -182,14 +187,15 @@ def report(facts: Facts, instance: Json) -> InstanceReport:
         reason += "; other instances get its traffic"
     elif rule:
         cause = cause or _EXCLUSIONS.get(rule, str(rule))
-        reason = "; ".join(filter(None, (reason, outcome["detail"])))
+        reason = _join_reasons(reason, outcome["detail"])
     elif is_candidate and cause.startswith("suspect_"):
         reason += "; it is still served"
         if facts.target.host or facts.target.instance:
             reason += " under its own name"
     if result.get("undelivered"):
         cause = cause or "undelivered"
-        reason = "; ".join(filter(None, (reason, "is declared on this host, but not delivered to the cluster yet")))
+        reason = _join_reasons(reason, "is declared on this host, but not delivered to the cluster yet")
+
     return InstanceReport(
         id=instance["id"],
         name=instance["dns"][1],
@@ -211,9 +217,14 @@ def report(facts: Facts, instance: Json) -> InstanceReport:
     )
 
 
+def _join_reasons(*reasons: str) -> str:
+    return "; ".join(reason for reason in reasons if reason)
+
+
 def why(instance: Json, result: Json, events: list[Json]) -> tuple[str, str]:
     """Return the cause and the reason of an instance's status, given its check results and its service's events."""
-    status, checks = instance["status"], result.get("checks", [])
+    status = instance["status"]
+    checks = result.get("checks", [])
     failing = [check for check in checks if check["status"] == "critical"]
     if status != "ready" and (instance.get("mirror") or instance.get("site")):
         return _why_in_source(instance)
@@ -228,7 +239,8 @@ def why(instance: Json, result: Json, events: list[Json]) -> tuple[str, str]:
         return _why_in_maintenance(checks)
     if status != "ready":
         return _why_not_ready(instance, checks, failing, events)
-    if (mark := instance.get("suspect")) in _MARKS:
+    mark = instance.get("suspect")
+    if mark in _MARKS:
         return f"suspect_{mark}", f"is suspect, because {_MARKS[mark]}"
     if result.get("braked"):
         return "braked", "has an expired lease, but min_healthy keeps it"
@@ -290,7 +302,8 @@ def _why_set_not_ready(instance: Json) -> str:
 
 
 def _describe(check: Json) -> str:
-    name, output = str(check["name"]), str(check["output"]).strip()
+    name = str(check["name"])
+    output = str(check["output"]).strip()
     if not output:
         can_report_without_output = check["type"] in ("ttl", "script", "external")
         return f"{name}: no output" if can_report_without_output else f"{name}: no result yet"

@@ -108,8 +108,10 @@ class Fleet:
 
     def obstacles(self, instance: Instance) -> dict[Obstacle, str]:
         """Return what keeps calls from an instance, each with one of the hosts that it affects."""
+        if not self.hosts.have_containers:
+            return {}
         found: dict[Obstacle, str] = {}
-        for host in self._sample(instance) if self.hosts.have_containers else ():
+        for host in self._sample(instance):
             obstacle = self.obstacle(self.hosts.viewpoint(host), instance)
             # A host without containers may be a dedicated node, which calls nothing.
             if obstacle and (host.network.has_containers or obstacle == "loopback_port"):
@@ -117,6 +119,7 @@ class Fleet:
         return found
 
     def _sample(self, instance: Instance) -> Iterator[Host]:
+        """Return a few other hosts of each kind, and a few whose bridge contains the instance's address."""
         groups = list(self._by_kind.values())
         for length in self._prefix_lengths:
             with contextlib.suppress(ValueError):  # a host name, or a length of the other address family

@@ -105,7 +105,8 @@ def diagnose(facts: Facts) -> Iterator[Finding]:
         message = f"There is no agent {facts.unknown_host}, so its locality is unknown."
         remedy = "Run discovery members to list the agents, or pass --from-locality."
         yield Finding("warning", "no_agent", message, remedy)
-    if facts.policy_applies and (limit := facts.policy.get("max_addresses")):
+    limit = facts.policy.get("max_addresses")
+    if facts.policy_applies and limit:
         message = f"The service has max_addresses {limit}, so its instances take turns in A and AAAA answers."
         yield Finding("note", "max_addresses", message)
     if facts.selection is not None:
@@ -127,7 +128,8 @@ def diagnose(facts: Facts) -> Iterator[Finding]:
 
 
 def _about_position(facts: Facts, position: Json) -> Iterator[Finding]:
-    prefer, locality = facts.policy.get("prefer", ()), position["locality"]
+    prefer = facts.policy.get("prefer", ())
+    locality = position["locality"]
     lacking = [
         tier for tier in prefer if (tier == "zone" and "/" not in locality) or (tier == "region" and not locality)
     ]

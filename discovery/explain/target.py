@@ -197,7 +197,8 @@ def may_be_free_form(text: str, parsed: Target, zone: str) -> bool:
 
 def free_form(text: str, parsed: Target, response: Mapping[str, Any], main_zone: str) -> Target:
     """Interpret a name by the ``source`` and ``zone`` in the response to ``GET /resolve``."""
-    source, zone = response.get("source") or {}, response.get("zone", "").removesuffix(".")
+    source = response.get("source") or {}
+    zone = response.get("zone", "").removesuffix(".")
     name = parsed.name if parsed.types == ("PTR",) else inputs.name(text)
     extra_zone = "" if zone == main_zone else zone
     if source.get("kind") == "alias":
@@ -212,7 +213,8 @@ def free_form(text: str, parsed: Target, response: Mapping[str, Any], main_zone:
 
 
 def _in_consul_zone(name: str, zone: str) -> Target:
-    labels, datacenter = name.removesuffix(f".{zone}").split("."), ""
+    labels = name.removesuffix(f".{zone}").split(".")
+    datacenter = ""
     if len(labels) > 3 and labels[-1] == "dc" and _is_consul_kind(labels[-3]):
         labels.pop()
     if len(labels) > 2 and not _is_consul_kind(labels[-1]) and _is_consul_kind(labels[-2]):
@@ -225,9 +227,11 @@ def _in_consul_zone(name: str, zone: str) -> Target:
         return target
     if kind == "node":
         return replace(target, kind="node", subject=".".join(labels))
-    subject, tag = labels[-1], ".".join(labels[:-1])
+    subject = labels[-1]
+    tag = ".".join(labels[:-1])
     if len(labels) == 2 and all(label.startswith("_") for label in labels):  # RFC 2782
-        subject, tag = labels[0][1:], "" if labels[1] == "_tcp" else labels[1][1:]
+        subject = labels[0][1:]
+        tag = "" if labels[1] == "_tcp" else labels[1][1:]
         target = replace(target, types=("SRV",))
     elif kind == "query":
         subject = ".".join(labels)

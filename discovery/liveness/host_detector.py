@@ -23,6 +23,7 @@ REPORT_S: Final = 0.5  # a report is also sent as soon as it changes
 VOUCH_S: Final = 0.8  # how long a report proves that its node and that node's edges live
 VOTE_S: Final = 1.5  # how long its results of probes count
 DOUBT_S: Final = 2.0  # after a network has healed, ARP lets its hosts return up to a second apart
+# A host that was marked FLAPS times within FLAP_WINDOW_S keeps its last mark for at least FLAP_HOLD_S.
 FLAPS: Final = 3
 FLAP_WINDOW_S: Final = 60.0
 FLAP_HOLD_S: Final = 10.0
@@ -95,18 +96,24 @@ class HostDetector:
         """
         for node in self._reports.keys() - members.keys():
             del self._reports[node], self._feeds[node]
-        connected = {address for address in set(peers).union(*self._feeds.values()) if not is_loopback(address)}
-        endpoints, unlocated = {}, {}
+        sources = set(peers).union(*self._feeds.values())
+        connected = {address for address in sources if not is_loopback(address)}
+        own_addresses = set(agents.get(self._node, ()))
+
+        endpoints = {}
+        unlocated = {}
         for name, addresses in agents.items():
             if name == self._node:
                 continue
             known = self._endpoints.get(name)
-            if address := next(filter(connected.__contains__, addresses), None):
+            address = next((each for each in addresses if each in connected), None)
+            if address:
                 endpoints[name] = Endpoint(address, members.get(name, self._edge_port))
             elif known is not None and known.address in addresses:
                 endpoints[name] = known
-            elif connected and set(addresses).isdisjoint(agents.get(self._node, ())) and self._is_alive(name):
+            elif connected and own_addresses.isdisjoint(addresses) and self._is_alive(name):
                 unlocated[name] = self._unlocated_since.get(name, now)
+
         self._unlocated_since = unlocated
         self._marked_at = {name: times for name, times in self._marked_at.items() if name in agents}
         if endpoints != self._endpoints:
@@ -152,8 +159,10 @@ class HostDetector:
         self.receive(self._node, own, now)
         self._find_missing(now)
         self._count_marks(frozenset(marked), now)
+
         silent = self._missing_names(lambda history: history.is_silent(now))
-        if silent - self._marked and self._are_most_failing(now):
+        newly_silent = silent - self._marked
+        if newly_silent and self._are_most_failing(now):  # this node's own network is the likelier cause
             self._doubts_until = now + DOUBT_S
         if now < self._doubts_until:
             silent = frozenset()
@@ -166,6 +175,7 @@ class HostDetector:
         return {node: report for node, (report, at) in self._reports.items() if now - at < age_s}
 
     def _find_missing(self, now: float) -> None:
+        """Update the endpoints for which no node vouches."""
         reports = self._recent_reports(VOUCH_S, now)
         vouched = (self.feeds_version, {node: report.overdue for node, report in reports.items()})
         if vouched == self._vouched:
@@ -246,6 +256,7 @@ class HostDetector:
         if now < self._doubts_until:
             what = "gets no response from most hosts, so it doubts its own network and reports none as suspect"
             yield Condition("silent_hosts", what, "check its network. Dead hosts leave DNS when their leases end")
+
         effect = "so the instances of such a host may stay in DNS until their leases end if it dies"
         filtered: dict[int, list[str]] = {}
         for name, endpoint in self._endpoints.items():
@@ -257,6 +268,7 @@ class HostDetector:
                 f"`ufw allow from NODE to any port {port} proto tcp`; nothing needs to listen there"
             )
             yield Condition("host_probes", f"cannot probe {_some(names)}, {effect}", remedy, "advice")
+
         names = [name for name, since in self._unlocated_since.items() if now - since >= UNLOCATED_S]
         if names and is_leader:  # the nodes share their connections, so all would report the same
             what = f"knows of no connection from an address of {_some(names)}, {effect}"

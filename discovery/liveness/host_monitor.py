@@ -97,9 +97,9 @@ class HostMonitor:
         marked = self._registry.store.suspect_hosts
         feeds, overdue = acknowledgments.read(now)
         renewed = frozenset(name for name in marked if self._registry.agents.has_reported(name, VOUCH_S))
-        report = self._detector.observe(
-            Report(feeds, overdue, renewed=renewed), self._prober.responses(now), marked, now
-        )
+        own = Report(feeds, overdue, renewed=renewed)
+        report = self._detector.observe(own, self._prober.responses(now), marked, now)
+
         self._probe(now)
         if report != self._reported or now >= self._report_at:
             self._send(report, now)
@@ -142,7 +142,8 @@ class HostMonitor:
         for peer in self._peers:
             has_feeds = self._feeds_at_peer.get(peer) == report.feeds
             payload = msgspec.msgpack.encode(without_feeds if has_feeds else report)
-            self._raft.request(peer, KIND, payload, REPORT_TIMEOUT_S).add_done_callback(partial(self._on_sent, peer))
+            response = self._raft.request(peer, KIND, payload, REPORT_TIMEOUT_S)
+            response.add_done_callback(partial(self._on_sent, peer))
         self._feeds_at_peer = dict.fromkeys(self._peers, report.feeds)
 
     def _on_sent(self, peer: str, response: asyncio.Future[bytes]) -> None:
@@ -161,7 +162,8 @@ class HostMonitor:
 
     def _propose_verdicts(self, now: float) -> None:
         verdicts = self._detector.verdicts(self._voters, now)
-        for host in islice(verdicts.keys() - self._proposing, PROPOSALS_MAX - len(self._proposing)):
+        room = PROPOSALS_MAX - len(self._proposing)
+        for host in islice(verdicts.keys() - self._proposing, room):
             self._proposing.add(host)
             command = MarkHost(host, verdicts[host], self._registry.store.revision)
             self._tasks.spawn("host mark", self._propose(command, self._registry.lead.term))

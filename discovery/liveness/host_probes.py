@@ -14,13 +14,13 @@ PROBES: Final = 5
 INTERVAL_S: Final = 0.2
 RESPONSE_S: Final = 0.4  # the wait for the last probe's response, beyond the known round trip
 ROUND_TRIP_S_MAX: Final = 1.0
-RECHECK_S: Final = 0.8
+RECHECK_S: Final = 0.8  # after an unanswered routine probe, and between probes of a missing host that responds
 SILENCE_S: Final = (PROBES - 1) * INTERVAL_S + RESPONSE_S
 RETURN_WAIT_S: Final = 60.0  # a host that stays silent or without its daemon for longer is probed less often
 RETURN_S: Final = 0.5  # so that the mark of such a host still ends within a second of its return
 RETURN_PROBES_PER_S: Final = 50  # for all such hosts together, because a fleet that has shrunk leaves hundreds
-SLOW_S: Final = 5.0
-ROUTINE_S: Final = 30.0
+SLOW_S: Final = 5.0  # the longest interval between probes of a missing host
+ROUTINE_S: Final = 30.0  # between probes of a host that is not missing
 _EARLY_S: Final = 0.02  # a timer that fires slightly early must not cost a whole tick
 
 

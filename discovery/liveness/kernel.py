@@ -114,8 +114,11 @@ class Acknowledgments:
             self._looks = sorted((planned.get(address, now), address) for address in addresses)
             self._addresses = addresses
             self._overdue &= addresses
-        while self._looks and self._looks[0][0] <= now:
-            _, address = self._looks[0]
+
+        while self._looks:
+            due_at, address = self._looks[0]
+            if due_at > now:
+                break
             remaining_s = max(map(_until_overdue_s, self._feeds.feed_transports(address)), default=0.0)
             if remaining_s:
                 self._overdue.discard(address)

@@ -65,11 +65,14 @@ class Child:
     def adopt(self, pid: int) -> None:
         """Take over the running process ``pid``. If ``pid`` is 0, the child stays due to start."""
         if pid:
-            self.popen, self.starts, self.due = AdoptedProcess(pid), 1, None
+            self.popen = AdoptedProcess(pid)
+            self.starts = 1
+            self.due = None
 
     def start(self, now: float) -> None:
         """Start the process. If that fails, for example for lack of memory, retry as after a crash."""
-        self.started, self.due = now, None
+        self.started = now
+        self.due = None
         try:
             self.popen = self._start(self)
         except OSError as error:

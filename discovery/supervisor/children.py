@@ -167,15 +167,19 @@ class Children:
 
     def restart_for_reload(self, *, helpers: bool = True) -> upgrade.Rollout:
         """Restart the helpers if their settings may be new, and return the rollout that replaces the workers."""
-        for helper in self.helpers if helpers else ():
-            helper.signal(upgrade.STOP_SIGNAL)
+        if helpers:
+            for helper in self.helpers:
+                helper.signal(upgrade.STOP_SIGNAL)
         self.udp_keeper.retire()
         old_workers = []
         for index, worker in enumerate(self.workers):
             if worker.popen is not None:
                 old = Child(f"{worker.name} (old)", self._start_worker)
-                old.popen, old.due = worker.popen, None
-                worker.popen, worker.due, worker.starts = None, None, 0
+                old.popen = worker.popen
+                old.due = None
+                worker.popen = None
+                worker.due = None
+                worker.starts = 0
                 old_workers.append((index, old))
         self.retiring.update({old: index for index, old in old_workers})
         return upgrade.Rollout(None, old_workers, self._start_successor)

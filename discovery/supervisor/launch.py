@@ -273,7 +273,8 @@ class Launcher:
                 fds += (listener.fileno(),)
         arguments += ["--settings", json.dumps(settings), "--join", join]
         arguments += ["--pulse", self._liveness_argument(NODE_SLOT + 1 + index)]  # the liveness slot, FD:SLOT
-        fds += () if keeper_fd is None else (keeper_fd,)
+        if keeper_fd is not None:
+            fds += (keeper_fd,)
         return arguments, (*fds, *parked_fds, self._cookie_fd, self._liveness.fd)
 
     def _liveness_argument(self, slot: int) -> str:
@@ -320,7 +321,8 @@ class Launcher:
 
     def _own_ca_file(self) -> str:
         """Return the file that vouches for this daemon's HTTPS certificate: its CA, or else the certificate itself."""
-        http, tls = self.config.http, self.config.tls
+        http = self.config.http
+        tls = self.config.tls
         if http.cert and http.cert == tls.cert:
             return tls.ca
         return "" if os.environ.get("DISCOVERY_CA_FILE") else http.cert

@@ -84,7 +84,9 @@ def run(startup: Startup) -> int:
     Returns:
         The exit code: 0 after SIGTERM or SIGINT, 1 after a fatal error, 2 for a configuration error.
     """
-    config, handover, directory = startup.config, startup.handover, startup.directory
+    config = startup.config
+    handover = startup.handover
+    directory = startup.directory
     process.set_name(startup.name)
     log.setup(config.log.format, config.log.level, process="supervisor")
     process.raise_file_limit()
@@ -274,7 +276,8 @@ class Supervisor:
 
     def _drain(self) -> None:
         """Stop the helpers and then the node, while the workers keep serving DNS."""
-        self._phase, self._deadline = "draining", time.monotonic() + DRAIN_TIMEOUT_S
+        self._phase = "draining"
+        self._deadline = time.monotonic() + DRAIN_TIMEOUT_S
         self._cancel_reading()
         self._children.cancel_successors()
         for child in self._children.all():
@@ -307,7 +310,8 @@ class Supervisor:
             self._children.node.signal(signal.SIGTERM)
 
     def _stop_workers(self) -> None:
-        self._phase, self._deadline = "stopping", time.monotonic() + STOP_TIMEOUT_S
+        self._phase = "stopping"
+        self._deadline = time.monotonic() + STOP_TIMEOUT_S
         self._cancel_reading()
         self._children.cancel_successors()
         self._children.udp_keeper.release()
@@ -344,7 +348,8 @@ class Supervisor:
 
     def _start_reading(self) -> None:
         if self._reload_requested:
-            self._reload_requested, reread = False, None
+            self._reload_requested = False
+            reread = None
         elif self._reread is not None:  # another reader may have finished since it was requested
             reread = replace(self._reread, contents=self._contents)
             self._reread = None
@@ -382,7 +387,8 @@ class Supervisor:
             return
         if has_new_records:
             change = change.with_new_records()
-        self._launcher.config, self._children.reload_error = change.config, ""
+        self._launcher.config = change.config
+        self._children.reload_error = ""
         log.setup(change.config.log.format, change.config.log.level, process="supervisor")
         logger.info("SIGHUP: %s; reloading TLS certificates, if configured", change)
         self._children.notify_node(reload=self._launcher.settings() if change.applied else {})

@@ -149,7 +149,8 @@ def open_sockets(config: Config, parked: Sequence[socket.socket] = ()) -> Socket
         undo.callback(sockets.close)
         sockets.http += [_listen_tcp("http.listen", address) for address in config.http.listen]
         sockets.dns += [_listen_dns(address, parked) for address in config.dns.listen]
-        sockets.raft += [] if config.edge.follow else [_listen_tcp("raft.listen", config.raft.listen)]
+        if not config.edge.follow:
+            sockets.raft.append(_listen_tcp("raft.listen", config.raft.listen))
         for group, key, addresses in _optional_groups(sockets, config):
             group += [_listen_tcp(key, address) for address in addresses]
         undo.pop_all()

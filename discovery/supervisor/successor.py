@@ -49,7 +49,8 @@ class Successor(Child):
 
     def start(self, now: float) -> None:
         """Start the process, without retries."""
-        self.started, self.due = now, None
+        self.started = now
+        self.due = None
         try:
             self.popen = self._start(self)
         except OSError as error:

@@ -178,7 +178,8 @@ class Preflight(Child):
 
     def start(self, now: float) -> None:
         """Start the process, without retries. Raises OSError."""
-        self.started, self.due = now, None
+        self.started = now
+        self.due = None
         self.popen = self._start(self)
 
     def deadline(self) -> float | None:
@@ -253,12 +254,14 @@ class Switch:
 
     def step(self) -> bool:
         """Advance as far as possible, and return whether all old processes have exited. Raises LoadError."""
-        can_give_up = self._node.pid in self._old_pids and self._stop.child is not self._node
-        if can_give_up and (failure := self._failure()):
-            self._schedule_helpers(time.monotonic())
-            raise LoadError(failure)
-        if can_give_up and self._load_by is not None and self._loading():
-            return False
+        old_node_serves = self._node.pid in self._old_pids and self._stop.child is not self._node
+        if old_node_serves:  # only then can the upgrade wait or be given up
+            if failure := self._failure():
+                self._schedule_helpers(time.monotonic())
+                raise LoadError(failure)
+            if self._load_by is not None and self._loading():
+                return False
+
         self._load_by = None
         for child in (*self._helpers, self._node):
             if child.pid in self._old_pids:
@@ -276,11 +279,13 @@ class Switch:
             if successor.failure:
                 return successor.failure
         is_overdue = self._load_by is not None and time.monotonic() >= self._load_by
-        if is_overdue and (loading := self._loading()):
+        loading = self._loading()
+        if is_overdue and loading:
             return f"{loading[0].name} did not load within {LOAD_TIMEOUT_S:g} s"
         return ""
 
     def _schedule_helpers(self, due: float | None) -> None:
+        """Set when the helpers that have exited start again. ``None`` keeps them stopped."""
         for helper in self._helpers:
             if helper.popen is None:
                 helper.due = due
@@ -324,6 +329,7 @@ class Rollout:
         if self._switch is not None and not self._switch.step():
             return
         self._switch = None
+
         if self._pair is not None:
             old, new = self._pair
             if old.popen is None:

@@ -77,12 +77,14 @@ class ProgressWriter:
 
     def reject(self, text: str) -> None:
         """Record that an upgrade was requested at a time when it is not possible."""
-        self._refused, self._last_error = self._refused + 1, text
+        self._refused += 1
+        self._last_error = text
         logger.warning("upgrade request rejected: %s", text)
 
     def fail(self, text: str) -> None:
         """Record that an upgrade failed before it changed anything."""
-        self._failed, self._last_error = self._failed + 1, text
+        self._failed += 1
+        self._last_error = text
         logger.error("upgrade failed, still running the current version: %s", text)
 
     def give_up(self, text: str) -> None:
@@ -95,8 +97,12 @@ class ProgressWriter:
 
         ``preflight`` and ``rollout`` are ``None`` unless they are in progress.
         """
-        checking = preflight is not None and preflight.popen
-        step = STEP_PREFLIGHT if checking else STEP_IDLE if rollout is None else STEP_REPLACING
+        if preflight is not None and preflight.popen:
+            step = STEP_PREFLIGHT
+        elif rollout is not None:
+            step = STEP_REPLACING
+        else:
+            step = STEP_IDLE
         pids = tuple(worker.pid or 0 for worker in workers)
         progress = Progress(self.version, step, *self.counts, self._last_error, node=node.pid or 0, workers=pids)
         if progress == self._last_written:
@@ -144,7 +150,8 @@ def find(data_dir: Path) -> Daemon:
             raise ValueError(settings)
         requires_client_cert = bool(settings["config"]["http"].get("client_ca"))
         directory = Path(settings["feed"]).parent
-        url, is_edge = _local_http_url(settings), b"discovery.edge" in command
+        url = _local_http_url(settings)
+        is_edge = b"discovery.edge" in command
         return Daemon(_parent_pid(node), directory, node, url, requires_client_cert, settings["http_url"], is_edge)
     except PermissionError as error:
         raise RegistryError(f"{error.filename}: not readable by this user; run this as the daemon's user") from error

@@ -22,17 +22,23 @@ def parse(text: str, environment: Mapping[str, str]) -> ResolvConf:
     search: list[str] = []
     options: list[str] = []
     for line in text.splitlines():
-        keyword, *values = line.partition("#")[0].partition(";")[0].split() or [""]
+        without_comment = line.partition("#")[0].partition(";")[0]
+        words = without_comment.split()
+        if not words:
+            continue
+        keyword, *values = words
         if keyword == "nameserver":
             nameservers += values[:1]
         elif keyword in ("search", "domain"):
             search = values
         elif keyword == "options":
             options += values
-    search = environment["LOCALDOMAIN"].split() if "LOCALDOMAIN" in environment else search
+
+    if "LOCALDOMAIN" in environment:
+        search = environment["LOCALDOMAIN"].split()
     ndots = 1
     for option in (*options, *environment.get("RES_OPTIONS", "").split()):
         name, _, value = option.partition(":")
         if name == "ndots" and value.isdecimal():
-            ndots = min(int(value[:9]), _NDOTS_MAX)
+            ndots = min(int(value[:9]), _NDOTS_MAX)  # int() rejects thousands of digits
     return ResolvConf(tuple(nameservers), tuple(domain.lower().removesuffix(".") for domain in search), ndots)

@@ -54,15 +54,20 @@ def _query_all(servers: Sequence[NameServer], timeout_s: float) -> dict[NameServ
                 continue
             selector.register(sock, selectors.EVENT_READ, server)
             pending[server] = sock
+
         for _ in range(ATTEMPTS):
             for sock in pending.values():
                 with contextlib.suppress(OSError):  # the query counts as lost
                     sock.send(query)
             retry_at = time.monotonic() + timeout_s / ATTEMPTS
-            while pending and (ready := selector.select(retry_at - time.monotonic())):
+            while pending:
+                ready = selector.select(retry_at - time.monotonic())
+                if not ready:
+                    break
                 for key, _events in ready:
                     selector.unregister(key.fileobj)
-                    reasons[key.data] = _read_failure(pending.pop(key.data), key.data.host)
+                    server = key.data
+                    reasons[server] = _read_failure(pending.pop(server), server.host)
     return reasons
 
 

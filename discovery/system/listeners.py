@@ -64,7 +64,8 @@ def _parse(family: int, data: bytes) -> frozenset[Endpoint]:
             bound.add((socket.inet_ntoa(address[-4:]), port))
         else:
             bound.add((socket.inet_ntop(family, address), port))
-            if not any(address) and _is_dual_stack(payload):
+            is_wildcard = not any(address)
+            if is_wildcard and _is_dual_stack(payload):
                 bound.add((_ANY_IPV4, port))
     return frozenset(bound)
 

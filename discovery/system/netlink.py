@@ -90,7 +90,8 @@ def request(protocol: int, kind: int, body: bytes, flags: int = _NLM_F_REQUEST_D
         sock.settimeout(1)
         sock.send(_HEADER.pack(_HEADER.size + len(body), kind, flags, 1, 0) + body)
         while True:
-            yield (data := sock.recv(_RECV_BYTES))
+            data = sock.recv(_RECV_BYTES)
+            yield data
             if is_last_message(data):
                 return
 

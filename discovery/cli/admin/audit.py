@@ -34,14 +34,20 @@ Examples:
 )
 @click.option("--actor", metavar="WHO", help="Show only changes by this token, from this address or through this edge")
 @click.option(
-    "--since", type=options.moment, metavar="WHEN",
+    "--since",
+    type=options.moment,
+    metavar="WHEN",
     help="Show only changes within a duration (10m), or since a time (2030-01-31T12:00Z)",
-)  # fmt: skip
+)
 @click.option("--until", type=options.moment, metavar="WHEN", help="Show only changes up to then")
 @click.option(
-    "--limit", type=click.IntRange(min=0), default=100, show_default=True, metavar="N",
+    "--limit",
+    type=click.IntRange(min=0),
+    default=100,
+    show_default=True,
+    metavar="N",
     help="Show only the newest N records; 0 shows all",
-)  # fmt: skip
+)
 @click.option("--before", type=click.IntRange(min=1), metavar="ID", help="Show only the records before this one")
 @options.client
 def audit(

@@ -38,9 +38,14 @@ def _days_option(default: int) -> Callable[[Callable[..., Any]], Callable[..., A
 
 
 _dir_option = click.option(
-    "--dir", "directory", type=UserPath(path_type=Path, file_okay=False), default=DEFAULT_DIRECTORY,
-    show_default=True, metavar="DIR", help="Directory of the CA and the certificates",
-)  # fmt: skip
+    "--dir",
+    "directory",
+    type=UserPath(path_type=Path, file_okay=False),
+    default=DEFAULT_DIRECTORY,
+    show_default=True,
+    metavar="DIR",
+    help="Directory of the CA and the certificates",
+)
 _names_option = click.option(
     "--dns-name", "names", multiple=True, metavar="NAME", help="Host name of the node (repeatable)"
 )

@@ -79,9 +79,14 @@ def list_(as_json: bool, client: Client) -> None:
 @click.option("--raft", required=True, metavar="HOST:PORT", help="Raft address that the other members connect to")
 @click.option("--http", default="", metavar="URL", help="URL of the node's API")
 @click.option(
-    "--wait", "wait_s", type=options.Duration(), default=60.0, show_default=True, metavar="TIME",
+    "--wait",
+    "wait_s",
+    type=options.Duration(),
+    default=60.0,
+    show_default=True,
+    metavar="TIME",
     help="Time to wait for the node to become a voter; 0 does not wait",
-)  # fmt: skip
+)
 @options.client
 def add(id: str, raft: str, http: str, wait_s: float, as_json: bool, client: Client) -> None:
     """Add a node to the cluster.
@@ -121,11 +126,15 @@ def remove(id: str, as_json: bool, client: Client) -> None:
     """
     for warning in stranding_warnings(id, client):
         output.warn(warning)
-    response, role = client.write("DELETE", path("cluster", "members", id)), "node"
+    response = client.write("DELETE", path("cluster", "members", id))
+    role = "node"
     if response.status == HTTPStatus.NOT_FOUND:
         edge = client.write("DELETE", path("agents", id))
-        response, role = response if edge.status == HTTPStatus.NOT_FOUND else edge, "edge"
-    revoked, own = response.headers.get("x-registry-revoked", ""), host_tokens.of_node(id.lower())
+        if edge.status != HTTPStatus.NOT_FOUND:
+            response = edge
+        role = "edge"
+    revoked = response.headers.get("x-registry-revoked", "")
+    own = host_tokens.of_node(id.lower())
     if response.status == HTTPStatus.UNAUTHORIZED and f"token {own} was revoked, because".encode() in response.body:
         revoked = own  # a repeat on the removed host
     else:
@@ -201,25 +210,30 @@ def leader(to: str | None, as_json: bool, client: Client) -> None:
 
 @click.command(cls=Command, epilog=SETTINGS_EPILOG)
 @click.option(
-    "--consul-ids", type=options.Choice(["agent", "cluster"]),
+    "--consul-ids",
+    type=options.Choice(["agent", "cluster"]),
     help="Make Consul service and check IDs unique per agent, or in the whole cluster",
-)  # fmt: skip
+)
 @click.option(
-    "--consul-zone/--no-consul-zone", default=None,
+    "--consul-zone/--no-consul-zone",
+    default=None,
     help="Serve the DNS zone .consul on nodes and edges that do not set --dns-consul-zone",
-)  # fmt: skip
+)
 @click.option(
-    "--edge-keys/--no-edge-keys", default=None,
+    "--edge-keys/--no-edge-keys",
+    default=None,
     help="Copy the key-value store to edges. Without it, they forward key reads, and their tokens cannot read keys",
-)  # fmt: skip
+)
 @click.option(
-    "--check-targets", type=options.Choice(["any", "instance"]),
+    "--check-targets",
+    type=options.Choice(["any", "instance"]),
     help="Let checks probe any allowed address, or only those of their instance unless an operator registers them",
-)  # fmt: skip
+)
 @click.option(
-    "--suspects/--no-suspects", default=None,
+    "--suspects/--no-suspects",
+    default=None,
     help="Leave instances out of answers while their host is silent or their port is closed",
-)  # fmt: skip
+)
 @options.client
 def settings(as_json: bool, client: Client, **values: Any) -> None:
     """Show or change the cluster-wide settings."""
@@ -240,7 +254,8 @@ def fetch_agents(node: Client, cluster: Mapping[str, Any]) -> Sequence[Mapping[s
 def stranding_warnings(id: str, client: Client) -> list[str]:
     """Return a warning for each older edge that the removal of a member may leave without a node to follow."""
     warnings: list[str] = []
-    servers, token = client.server_list.configured, client.token
+    servers = client.server_list.configured
+    token = client.token
     timeout_s = min(client.timeout_s, STRANDING_TIMEOUT_S)
     with contextlib.suppress(Unreachable, ValueError, LookupError, TypeError):  # they must not prevent the removal
         with Client(servers, token, timeout_s) as cluster:

@@ -30,17 +30,24 @@ Exit codes: 0 stopped by a signal; 1 a port is in use, or all processes have exi
 
 @click.command(cls=Command, epilog=EPILOG)
 @click.option(
-    "--data-dir", type=click.Path(file_okay=False, path_type=Path), metavar="DIR",
+    "--data-dir",
+    type=click.Path(file_okay=False, path_type=Path),
+    metavar="DIR",
     help="Keep the data in DIR  [default: a temporary directory that is removed at exit]",
-)  # fmt: skip
+)
 @click.option(
-    "--port-offset", type=click.IntRange(0, cluster.PORT_OFFSET_MAX), default=0, metavar="N",
+    "--port-offset",
+    type=click.IntRange(0, cluster.PORT_OFFSET_MAX),
+    default=0,
+    metavar="N",
     help="Add N to every port number",
-)  # fmt: skip
+)
 @click.option(
-    "--procfile", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE",
+    "--procfile",
+    type=click.Path(dir_okay=False, path_type=Path),
+    metavar="FILE",
     help="Run the processes of this Procfile instead",
-)  # fmt: skip
+)
 def dev(data_dir: Path | None, port_offset: int, procfile: Path | None) -> None:
     """Run three local nodes and a sample service."""
     if procfile is None:

@@ -85,9 +85,14 @@ Exit codes: 0 all scenarios passed; 1 a scenario failed, the cluster was not hea
 )
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation")
 @click.option(
-    "--json", "json_file", type=click.Path(path_type=Path), is_flag=False, flag_value="-", metavar="[FILE]",
+    "--json",
+    "json_file",
+    type=click.Path(path_type=Path),
+    is_flag=False,
+    flag_value="-",
+    metavar="[FILE]",
     help="Write the report as JSON; without FILE or with -, to stdout",
-)  # fmt: skip
+)
 @click.option("--html", "html_file", type=click.Path(path_type=Path), metavar="FILE", help="Write the report as HTML")
 @click.option("--short", is_flag=True, help="Use short waits and light load")
 @click.option(
@@ -207,7 +212,8 @@ def _run(drill_options: DrillOptions, yes: bool) -> Report:
     from discovery.drill.runner import run_drill
 
     async def main() -> Report:
-        stop, loop = asyncio.Event(), asyncio.get_running_loop()
+        stop = asyncio.Event()
+        loop = asyncio.get_running_loop()
 
         def interrupt() -> None:
             repeated = stop.is_set()
@@ -242,6 +248,7 @@ def _confirm(selection: Selection, yes: bool) -> None:
     click.echo(f"The cluster of {nodes} is healthy.", err=True)
     for result in selection.skipped:
         click.echo(f"Skipping {result.name}: {result.skipped}", err=True)
+
     is_disruptive = selection.injects_faults or selection.cuts_edge or selection.floods or selection.warnings
     if is_disruptive:
         for line in (*risk_lines(selection.at_risk), *blind_spots(selection.at_risk, selection.target.unqueried_edges)):

@@ -45,11 +45,14 @@ def issuers() -> None:
     help="CA of that URL  [default: the system's CAs]",
 )
 @click.option(
-    "--allow", multiple=True, required=True, metavar="RULE",
+    "--allow",
+    multiple=True,
+    required=True,
+    metavar="RULE",
     help="Permission to grant (repeatable), as for a token. {CLAIM} stands for the value of a claim, and {A/B} for a "
-         "nested one. Append 'as consul' to map the service's name as the Consul API does, and "
-         "'if CLAIM=VALUE and CLAIM is \"SOME VALUE\"' to limit the rule to some JWTs",
-)  # fmt: skip
+    "nested one. Append 'as consul' to map the service's name as the Consul API does, and "
+    "'if CLAIM=VALUE and CLAIM is \"SOME VALUE\"' to limit the rule to some JWTs",
+)
 @click.option("--ttl", type=options.Duration(), default="1h", show_default=True, metavar="TIME", help="Token lifetime")
 @options.client
 def add(
@@ -71,11 +74,13 @@ def add(
     if (keys is None) == (keys_url is None):
         raise click.UsageError("pass either --keys or --keys-url")
     body: dict[str, Any] = {"issuer": issuer, "audience": audience, "allow": list(allow), "ttl": ttl}
-    body |= {"keys_url": keys_url} if keys_url is not None else {}
+    if keys_url is not None:
+        body["keys_url"] = keys_url
     if keys is not None:
         body["keys"] = _read_public(keys, "--keys")
     if keys_ca is not None:
         body["keys_ca"] = _read_public(keys_ca, "--keys-ca")
+
     view = options.write(client, "PUT", http.path("issuers", name), body)
     output.show(view, f"trusted the issuer {view['name']}", as_json)
     for reason in view.get("ignored_keys", ()):  # nodes of release 0.9.0 report none
@@ -109,11 +114,15 @@ def show(as_json: bool, client: http.Client) -> None:
     body = options.read(client, http.path("issuers"))
     rows = (
         (
-            each["name"], each["issuer"], each["audience"], each["keys_url"] or len(each["key_ids"]),
-            f"{each['ttl']:g}s", ", ".join(each["allow"]),
+            each["name"],
+            each["issuer"],
+            each["audience"],
+            each["keys_url"] or len(each["key_ids"]),
+            f"{each['ttl']:g}s",
+            ", ".join(each["allow"]),
         )
         for each in body["issuers"]
-    )  # fmt: skip
+    )
     headings = ("NAME", "ISSUER", "AUDIENCE", "KEYS", "TTL", "ALLOW")
     output.show(body, output.table(headings, rows), as_json)
 

@@ -51,9 +51,11 @@ If the cluster is not from `discovery init`, start each other node on an empty d
     "--data-dir", metavar="DIR", help="Data directory of the node  [default: $STATE_DIRECTORY or ./discovery-data]"
 )
 @click.option(
-    "--copy-to", type=click.Path(path_type=Path), metavar="PATH",
+    "--copy-to",
+    type=click.Path(path_type=Path),
+    metavar="PATH",
     help="New directory for the copy of the data directory  [default: DIR/before-recovery-TIME]",
-)  # fmt: skip
+)
 @click.option("--unfence", is_flag=True, help="Return a node that was fenced off by mistake to its old cluster")
 @click.option("--live", is_flag=True, help="Recover a running node that has no leader. It keeps answering DNS")
 @click.option("--dry-run", is_flag=True, help="Only check the node and describe its data")
@@ -146,7 +148,8 @@ def _copy_path(path: Path, requested: Path | None) -> Path:
 
 
 def _describe(survivor: Survivor, path: Path, copy: Path) -> None:
-    identity, totals = survivor.identity, survivor.store.totals()
+    identity = survivor.identity
+    totals = survivor.store.totals()
     summary = {
         "node": identity.node,
         "data directory": path,

@@ -35,9 +35,14 @@ is interrupted, repeat it on any host to finish the rotation."""
 
 
 _wait_option = click.option(
-    "--wait", "wait_s", type=options.Duration(), default=120.0, show_default=True, metavar="TIME",
+    "--wait",
+    "wait_s",
+    type=options.Duration(),
+    default=120.0,
+    show_default=True,
+    metavar="TIME",
     help="Time to wait for each phase",
-)  # fmt: skip
+)
 
 
 @click.command("rotate", cls=Command, epilog=_EPILOG)
@@ -65,7 +70,8 @@ def distrust(wait_s: float, as_json: bool, force: bool, client: Client) -> None:
     After `discovery certs rotate`, services trust the old CA for another 72 hours, so that those which are cut off keep
     working. Run this if the old key may have leaked.
     """
-    display, request = _Display("ca", phases=()), {"credential": "ca", "replace": "", "force": force, "distrust": True}
+    display = _Display("ca", phases=())
+    request = {"credential": "ca", "replace": "", "force": force, "distrust": True}
     deadline = time.monotonic() + wait_s
     progress = _step(client, request, is_first=True)
     while progress.phase != "done":
@@ -96,18 +102,21 @@ class _Display:
     """The progress on stderr. Each line is printed once. ``since`` is when the last phase started."""
 
     def __init__(self, credential: Credential, phases: tuple[str, ...] = _PHASES) -> None:
-        self._name, self._phases = NAMES[credential], phases
+        self._name = NAMES[credential]
+        self._phases = phases
         self._printed: set[str] = set()
         self._started = 0
         self.since = self._unblocked_at = time.monotonic()
 
     def show(self, progress: Progress) -> None:
         """Print what is new, including any phase whose response was lost."""
-        now, started = time.monotonic(), _PHASES_STARTED[progress.phase]
+        now = time.monotonic()
+        started = _PHASES_STARTED[progress.phase]
         if started and started != self._started:  # it goes back if a node was removed during the rotation
             for line in self._phases[self._started if started > self._started else 0 : started]:
                 output.note(line.format(self._name))
-            self._started, self.since = started, now
+            self._started = started
+            self.since = now
         if not progress.waiting:
             self._unblocked_at = now
         lines = [f"note: {note}" for note in progress.notes]
@@ -123,7 +132,8 @@ def _describe(progress: Progress) -> list[str]:
 
 
 def _rotate(credential: Credential, wait_s: float, as_json: bool, client: Client, force: bool = False) -> None:
-    name, display = NAMES[credential], _Display(credential)
+    name = NAMES[credential]
+    display = _Display(credential)
     request = {"credential": credential, "replace": "", "force": force}
     progress = _step(client, request, is_first=True)
     while progress.phase != "done":

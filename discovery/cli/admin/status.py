@@ -63,12 +63,14 @@ LABEL: Final = re.compile(r'(\w+)="((?:[^"\\]|\\.)*)"')
 def status(as_json: bool, client: Client) -> None:
     """Check the cluster's health, and list services that are down."""
     response = options.get_cluster(client)
-    cluster, timeout_s = response.json(), min(client.timeout_s, NODE_TIMEOUT_S)
+    cluster = response.json()
+    timeout_s = min(client.timeout_s, NODE_TIMEOUT_S)
     balancer = _balancer(cluster, response.server, client.server_list.configured)
     view = _collect_view(cluster, response.server, cast(str, client.token), timeout_s, balancer)
     findings = [*diagnose(view), *_advice_for_this_host(view, client)]
     output.show(_to_json(view, findings), _format_status(view, findings), as_json)
-    sys.exit(any(finding.kind == "problem" for finding in findings))
+    has_problem = any(finding.kind == "problem" for finding in findings)
+    sys.exit(1 if has_problem else 0)
 
 
 # Collecting reports
@@ -107,9 +109,11 @@ def _collect_view(
 ) -> ClusterView:
     """Build the view from the node at ``server``. If that node has no leader but another does, use the other node."""
     nodes = _probe_members(cluster, server, token, timeout_s, balancer)
-    connected = None if cluster["leader"] else next((node for node in nodes if node.cluster.get("leader")), None)
-    if connected is not None:
-        return _collect_view(connected.cluster, connected.url, token, timeout_s, balancer)
+    if not cluster["leader"]:
+        for report in nodes:
+            if report.cluster.get("leader"):
+                return _collect_view(report.cluster, report.url, token, timeout_s, balancer)
+
     level = cluster.get("level") or 0
     with Client([server], token, timeout_s) as node:
         all_agents = fetch_agents(node, cluster) or ()
@@ -119,13 +123,31 @@ def _collect_view(
         outages = options.read_optional(node, f"{API}outages") if level >= feature_levels.SITES else None
         instances = _fetch_ready_instances(node) if Fleet(all_agents).may_have_obstacles else []
         held = options.read_optional(node, f"{API}holds") if level >= feature_levels.HOLDS else None
+
+    name_servers = dns_probe.name_servers(_agents_to_query(cluster, all_agents, balancer))
+    return ClusterView(
+        cluster=cluster,
+        nodes=nodes,
+        agents=all_agents,
+        tokens=tokens,
+        syncs=syncs,
+        outages=outages,
+        instances=instances,
+        holds=held,
+        dns_failures=dns_probe.failures(name_servers, timeout_s),
+    )
+
+
+def _agents_to_query(
+    cluster: Mapping[str, Any], agents: Sequence[Mapping[str, Any]], balancer: str
+) -> list[Mapping[str, Any]]:
+    """Return the agents whose name servers should answer this host."""
     down = {member["id"] for member in cluster["members"] if not member["alive"]}  # these are reported anyway
-    running = [agent for agent in all_agents if agent["name"] not in down]
-    if balancer:  # it passes on only the API
+    running = [agent for agent in agents if agent["name"] not in down]
+    if balancer:  # it passes on the nodes' API, but not their DNS
         running = [agent for agent in running if agent["role"] != "node"]
-    running.sort(key=lambda agent: agent["role"] != "node")  # a finding names only the first few
-    dns_failures = dns_probe.failures(dns_probe.name_servers(running), timeout_s)
-    return ClusterView(cluster, nodes, all_agents, tokens, syncs, outages, instances, held, dns_failures)
+    # Nodes come first, because a finding names only the first few.
+    return sorted(running, key=lambda agent: agent["role"] != "node")
 
 
 def _fetch_ready_instances(node: Client) -> list[Mapping[str, Any]]:
@@ -135,7 +157,8 @@ def _fetch_ready_instances(node: Client) -> list[Mapping[str, Any]]:
     for _ in range(INSTANCE_PAGES_MAX):
         page = options.read_optional(node, f"{API}instances", status="ready", after=after) or {}
         instances += page.get("instances", ())
-        if (after := page.get("next")) is None:
+        after = page.get("next")
+        if after is None:
             break
     return instances
 
@@ -187,7 +210,8 @@ def _probe_node(id: str, url: str, token: str, timeout_s: float) -> NodeReport:
     try:
         with Client([url], token, timeout_s) as node:
             ready = node.send("GET", "/readyz", failover_on=frozenset())
-            response, metrics = node.get(PATH), node.get("/metrics")
+            response = node.get(PATH)
+            metrics = node.get("/metrics")
             cluster = response.json() if response.ok else {}
             quotas = _fetch_list(node, "quotas") if b"discovery_quota_limit" in metrics.body else ()  # 0.1.0 has none
             tokens = _fetch_list(node, "tokens", "?limit=10000") if TOKENS_DUE.search(metrics.body) else ()
@@ -197,7 +221,8 @@ def _probe_node(id: str, url: str, token: str, timeout_s: float) -> NodeReport:
     if cluster.get("node", id) != id and "//127." in url:
         return NodeReport(id, url, f"{url} is a loopback address, reachable only on that node's host")
     return NodeReport(
-        id, url,
+        id,
+        url,
         readiness_failures=_readiness_failures(ready),
         cluster=cluster,
         metrics=_parse_metrics(metrics.body.decode(errors="replace")) if metrics.ok else {},
@@ -205,7 +230,7 @@ def _probe_node(id: str, url: str, token: str, timeout_s: float) -> NodeReport:
         now=time.time(),
         quotas=quotas,
         tokens=tokens,
-    )  # fmt: skip
+    )
 
 
 def _fetch_list(node: Client, name: str, query: str = "") -> Sequence[Mapping[str, Any]]:
@@ -285,7 +310,8 @@ def _format_outages(view: ClusterView) -> list[str]:
         notes.append("services: only those that this token may read are checked")
     if not view.cluster["leader"]:
         notes.append("services: their states may be out of date, because this node has no leader")
-    totals, shown = {state: view.outages[state] for state in OUTAGE_STATES}, view.outages["services"][:ROWS_MAX]
+    totals = {state: view.outages[state] for state in OUTAGE_STATES}
+    shown = view.outages["services"][:ROWS_MAX]
     if not shown:
         return notes
     names = [f"{each['namespace']}/{each['service']}" for each in shown]
@@ -322,14 +348,17 @@ def _format_suspects(view: ClusterView) -> list[str]:
 
 def _format_holds(view: ClusterView) -> list[str]:
     """Format the holds: first those of hosts, and then those without an instance, which no other list shows."""
-    hosts = view.holds["hosts"] if view.holds else []
-    instances = sorted(view.holds["instances"], key=lambda each: each["is_registered"]) if view.holds else []
+    if not view.holds:
+        return []
+    hosts = view.holds["hosts"]
+    instances = sorted(view.holds["instances"], key=lambda each: each["is_registered"])
     rows = [(f"host {host['name']}", "maintenance", host["since"]) for host in hosts]
     for each in instances:
         absence = "" if each["is_registered"] else " (not registered)"
         rows.append((output.instance_name(each) + absence, holds.describe(each), each["since"]))
     if not rows:
         return []
+
     lines = [f"holds: {len(rows):,}", output.table(("HELD", "HOLD", "SINCE"), rows[:ROWS_MAX])]
     if len(rows) > ROWS_MAX:
         lines.append(f"and {len(rows) - ROWS_MAX:,} more; --json has all")

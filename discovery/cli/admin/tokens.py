@@ -42,12 +42,14 @@ NO_TOKEN_FILE_HINT: Final = (
 WRONG_NODE_HINT: Final = f"{FILE} is valid only on the node that wrote it; pass that node's URL with --server"
 
 allow_option = click.option(
-    "--allow", multiple=True, metavar="RULE",
+    "--allow",
+    multiple=True,
+    metavar="RULE",
     help="Permission to grant (repeatable): read, register or operate. Limit it to services with "
-         "register:NAMESPACE/SERVICE or to keys with read:key:KEY; a trailing * is a wildcard. "
-         "'register:default/NAME as consul' maps the name as the Consul API does. "
-         "operate:alias:NAME or operate:alias:*.SUFFIX allows adding these aliases",
-)  # fmt: skip
+    "register:NAMESPACE/SERVICE or to keys with read:key:KEY; a trailing * is a wildcard. "
+    "'register:default/NAME as consul' maps the name as the Consul API does. "
+    "operate:alias:NAME or operate:alias:*.SUFFIX allows adding these aliases",
+)
 ttl_option = click.option(
     "--ttl", type=options.Duration(), metavar="TIME", help="Lifetime of the token  [default: no expiry]"
 )
@@ -94,7 +96,9 @@ def bootstrap(context: click.Context, /, name: str, data_dir: Path | None, as_js
     that node accepts this token, so the request goes to it unless --server is given. The command works at any time,
     even if all other tokens are lost.
     """
-    servers, token, failover_on = client.servers, client.token, NOT_APPLIED
+    servers = client.servers
+    token = client.token
+    failover_on = NOT_APPLIED
     # Ignore a token from the environment: it may be the one that was revoked.
     is_local = not token or context.get_parameter_source("token") is not ParameterSource.COMMANDLINE
     if is_local:
@@ -157,9 +161,11 @@ def _no_leader_reason(node: Client) -> str:
 @allow_option
 @ttl_option
 @click.option(
-    "--secret-file", type=options.UserPath(allow_dash=True), metavar="FILE",
+    "--secret-file",
+    type=options.UserPath(allow_dash=True),
+    metavar="FILE",
     help="Import the secret in this file, or - for stdin, instead of generating one",
-)  # fmt: skip
+)
 @login_option
 @options.client
 def create(
@@ -213,9 +219,12 @@ def _hint_at_consul_names(allow: Sequence[str]) -> None:
 @click.option("--edge", is_flag=True, help="Create a token for edges, which cannot add a node")
 @click.option("--containers", is_flag=True, help="Let the host register its containers")
 @click.option(
-    "--namespace", "namespaces", multiple=True, metavar="NAME",
+    "--namespace",
+    "namespaces",
+    multiple=True,
+    metavar="NAME",
     help="Limit an edge's containers to this namespace (repeatable); a trailing * is a wildcard  [default: all]",
-)  # fmt: skip
+)
 @click.option("--ttl", type=options.Duration(), metavar="TIME", help="Lifetime of the token  [default: 24h]")
 @options.client
 def join(
@@ -229,14 +238,16 @@ def join(
     if namespaces and not (edge and containers):
         raise click.UsageError("--namespace limits the containers of an edge, so it needs --edge and --containers")
     allowed = _container_namespaces(namespaces) if containers else []
-    systemd, ttl_s = join_tokens.uses_systemd(client), join_tokens.DEFAULT_TTL_S if ttl is None else ttl
+    systemd = join_tokens.uses_systemd(client)
+    ttl_s = join_tokens.DEFAULT_TTL_S if ttl is None else ttl
     overlay = join_tokens.overlay_flags(client) if containers else []
     token = join_tokens.create(client, "edge" if edge else "node", ttl_s, containers=allowed)
     if token.is_for_kubernetes and token.external:  # no node has a unit, but the edge's host needs one
         systemd = True
     if limitation := join_tokens.limitation(token):
         output.warn(limitation)
-    command, expires = join_tokens.command(token, systemd, overlay), output.timestamp(token.expires)
+    command = join_tokens.command(token, systemd, overlay)
+    expires = output.timestamp(token.expires)
     if as_json:
         text = join_token.encode(token)
         output.print_json(
@@ -330,13 +341,19 @@ def _label(text: str, parameter: str) -> str:
 @tokens.command()
 @click.argument("name")
 @click.option(
-    "--overlap", type=options.Duration(), default="1h", show_default=True, metavar="TIME",
+    "--overlap",
+    type=options.Duration(),
+    default="1h",
+    show_default=True,
+    metavar="TIME",
     help="How long the old secret keeps working",
-)  # fmt: skip
+)
 @click.option(
-    "--ttl", type=options.Duration(none=True), metavar="TIME",
+    "--ttl",
+    type=options.Duration(none=True),
+    metavar="TIME",
     help="New lifetime of the token, or none  [default: as long as before]",
-)  # fmt: skip
+)
 @login_option
 @options.client
 def rotate(name: str, overlap: float, ttl: float | str | None, login: bool, as_json: bool, client: Client) -> None:
@@ -368,9 +385,11 @@ def rotate(name: str, overlap: float, ttl: float | str | None, login: bool, as_j
     "--ttl", type=options.Duration(none=True), metavar="TIME", help="Time from now until the token expires, or none"
 )
 @click.option(
-    "--overlap", type=options.Duration(), metavar="TIME",
+    "--overlap",
+    type=options.Duration(),
+    metavar="TIME",
     help="Time from now until the old secrets of a rotation expire; 0 ends them at once",
-)  # fmt: skip
+)
 @options.client
 def extend(name: str, ttl: float | str | None, overlap: float | None, as_json: bool, client: Client) -> None:
     """Postpone the expiry of a token, and keep its secret.
@@ -517,7 +536,8 @@ def _profile_file() -> Path | None:
 
 def _update_files(token: Mapping[str, Any]) -> None:
     """Update the files that hold an old secret of a token that was just rotated. Exit with 1 if that fails."""
-    name, own_file = token["name"], options.connection_settings().token_file
+    name = token["name"]
+    own_file = options.connection_settings().token_file
     files = [own_file] if token["is_own"] and own_file else []
     if (in_profile := _profile_file()) and _holds(in_profile, name):
         files.append(in_profile)

@@ -79,38 +79,56 @@ Examples, for an agent that runs with --xds 127.0.0.1:8502:
 )
 @click.option("--grpc", is_flag=True, help="Print the file for GRPC_XDS_BOOTSTRAP instead of Envoy's bootstrap")
 @click.option(
-    "--xds", "servers", type=_server_address, multiple=True, default=[f"127.0.0.1:{XDS_PORT}"], show_default=True,
-    metavar="HOST[:PORT]", help="xDS address of a node or an edge (repeatable)",
-)  # fmt: skip
+    "--xds",
+    "servers",
+    type=_server_address,
+    multiple=True,
+    default=[f"127.0.0.1:{XDS_PORT}"],
+    show_default=True,
+    metavar="HOST[:PORT]",
+    help="xDS address of a node or an edge (repeatable)",
+)
 @click.option("--id", "node_id", metavar="ID", help="Name of the client in the server's log  [default: the host name]")
 @click.option(
-    "--listen", type=_listen_address, default="127.0.0.1:10000", show_default=True, metavar="IP:PORT",
+    "--listen",
+    type=_listen_address,
+    default="127.0.0.1:10000",
+    show_default=True,
+    metavar="IP:PORT",
     help="Address on which Envoy accepts requests for all services",
-)  # fmt: skip
+)
 @click.option(
     "--admin", type=_listen_address, metavar="IP:PORT", help="Address of Envoy's admin interface  [default: none]"
 )
 @click.option(
-    "--mesh-dir", type=options.UserPath(file_okay=False, readable=False), envvar=mesh.FOLDER_VARIABLE, metavar="DIR",
+    "--mesh-dir",
+    type=options.UserPath(file_okay=False, readable=False),
+    envvar=mesh.FOLDER_VARIABLE,
+    metavar="DIR",
     help=f"Folder of `discovery run --mesh`, for calls to mesh ports  [default: ${mesh.FOLDER_VARIABLE}]",
-)  # fmt: skip
+)
 @click.option(
-    "--tls/--no-tls", default=None,
+    "--tls/--no-tls",
+    default=None,
     help="Connect with TLS. --ca-file, --cert-file and --server-name imply it  [default: as the profile does]",
-)  # fmt: skip
+)
 @click.option(
-    "--ca-file", type=_FILE, metavar="FILE",
+    "--ca-file",
+    type=_FILE,
+    metavar="FILE",
     help=f"CA certificates that verify the servers  [default: ${client_tls.CA_VARIABLE}, the profile or the system's]",
-)  # fmt: skip
+)
 @click.option("--cert-file", type=_FILE, metavar="FILE", help="Client certificate, for servers that require one")
 @click.option("--key-file", type=_FILE, metavar="FILE", help="Key of the client certificate  [default: --cert-file]")
 @click.option(
     "--server-name", metavar="NAME", help="Name that Envoy verifies in the certificates  [default: the hosts in --xds]"
 )
 @click.option(
-    "--token-file", type=options.UserPath(path_type=Path, readable=False), metavar="FILE",
+    "--token-file",
+    type=options.UserPath(path_type=Path, readable=False),
+    metavar="FILE",
     help="File with an API token, which is copied into the output",
-)  # fmt: skip
+)
 @click.pass_context
 def bootstrap(
     context: click.Context,
@@ -199,7 +217,8 @@ def _tls(
     paths = [os.path.abspath(path) if path else "" for path in (ca, cert_file, key_file or cert_file)]
     for path in sorted(set(paths) - {""}):
         _warn_about_format(path)
-    return Tls(paths[0], paths[1], paths[2], (server_name or "").lower())
+    ca_path, cert_path, key_path = paths
+    return Tls(ca_path, cert_path, key_path, (server_name or "").lower())
 
 
 def _warn_about_format(path: str) -> None:

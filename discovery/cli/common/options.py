@@ -143,21 +143,33 @@ def _set_ca_file(ctx: click.Context, param: click.Parameter, value: str | Path |
 
 
 ca_file = click.option(
-    "--ca-file", type=UserPath(exists=True, dir_okay=False), callback=_set_ca_file, expose_value=False,
-    metavar="FILE", envvar=client_tls.CA_VARIABLE,
+    "--ca-file",
+    type=UserPath(exists=True, dir_okay=False),
+    callback=_set_ca_file,
+    expose_value=False,
+    metavar="FILE",
+    envvar=client_tls.CA_VARIABLE,
     help=f"CA certificate file used to verify HTTPS servers  [default: ${client_tls.CA_VARIABLE} or the system's CAs]",
-)  # fmt: skip
+)
 
 
 _jwt_file = click.option(
-    "--jwt-file", type=UserPath(path_type=Path, readable=False), metavar="FILE", expose_value=False,
+    "--jwt-file",
+    type=UserPath(path_type=Path, readable=False),
+    metavar="FILE",
+    expose_value=False,
     callback=lambda ctx, _, value: ctx.meta.update({_JWT_FILE: value}),
     help="File with a platform's JWT to log in with, in place of a token  [default: $DISCOVERY_JWT_FILE]",
-)  # fmt: skip
+)
 _timeout = click.option(
-    "--timeout", "timeout_s", type=Duration(), default=TIMEOUT_S, show_default=True, metavar="TIME",
+    "--timeout",
+    "timeout_s",
+    type=Duration(),
+    default=TIMEOUT_S,
+    show_default=True,
+    metavar="TIME",
     help="Time to wait for each server's response",
-)  # fmt: skip
+)
 json_flag = click.option("--json", "as_json", is_flag=True, help="Print the result and errors as JSON")
 
 
@@ -225,14 +237,21 @@ def _connection_options(command: Callback, token_parameter: str) -> Callback:
             output.fail(str(error))
 
     decorated = click.option(
-        "--token-file", token_parameter, type=UserPath(path_type=Path, readable=False), metavar="FILE",
+        "--token-file",
+        token_parameter,
+        type=UserPath(path_type=Path, readable=False),
+        metavar="FILE",
         help="File with an API token  [default: $DISCOVERY_TOKEN_FILE, $DISCOVERY_TOKEN or the profile]",
-    )(_jwt_file(cast(Callback, with_settings)))  # fmt: skip
+    )(_jwt_file(cast(Callback, with_settings)))
     return click.option(
-        "--server", "servers", multiple=True, envvar="DISCOVERY_SERVER", metavar="URL",
+        "--server",
+        "servers",
+        multiple=True,
+        envvar="DISCOVERY_SERVER",
+        metavar="URL",
         help="Server URL or HOST[:PORT] (repeatable; tried in order)  "
-             "[default: $DISCOVERY_SERVER, the profile or http://127.0.0.1:8500]",
-    )(ca_file(decorated))  # fmt: skip
+        "[default: $DISCOVERY_SERVER, the profile or http://127.0.0.1:8500]",
+    )(ca_file(decorated))
 
 
 def _resolve_settings(
@@ -340,18 +359,24 @@ namespace = click.option(
     "--namespace", "-n", default="default", show_default=True, metavar="NS", shell_complete=_complete, help="Namespace"
 )
 consistency = click.option(
-    "--strong", "consistency", is_flag=True, callback=lambda _context, _option, is_set: "strong" if is_set else None,
+    "--strong",
+    "consistency",
+    is_flag=True,
+    callback=lambda _context, _option, is_set: "strong" if is_set else None,
     help="Use a linearizable read, confirmed by the leader",
-)  # fmt: skip
+)
 lease = click.option("--lease", metavar="ID", help="Fail unless the instance is held by this lease")
 if_revision = click.option(
     "--if-revision", type=int, metavar="N", help="Fail unless the current revision is N; 0 means that it must not exist"
 )
 visible = click.option(
-    "--visible", type=Choice(["node", "cluster"]), default="node", show_default=True,
+    "--visible",
+    type=Choice(["node", "cluster"]),
+    default="node",
+    show_default=True,
     callback=lambda _context, _option, value: None if value == "node" else value,  # the API's default is not sent
     help="Wait until the change is visible in DNS on the responding node, or on all live nodes",
-)  # fmt: skip
+)
 limit = click.option("--limit", type=int, metavar="N", help="Maximum number of entries to list")
 after = click.option("--after", metavar="LAST", help="Continue a previous listing after this entry")
 

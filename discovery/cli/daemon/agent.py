@@ -59,9 +59,14 @@ takes them over, or their leases expire.""",
     },
 )
 @click.option(
-    "--engine", "engines", multiple=True, required=True, metavar="URL", envvar="DISCOVERY_ENGINE",
+    "--engine",
+    "engines",
+    multiple=True,
+    required=True,
+    metavar="URL",
+    envvar="DISCOVERY_ENGINE",
     help="Docker or Podman API, as unix:///PATH or tcp://HOST:PORT (repeatable)  [default: $DISCOVERY_ENGINE]",
-)  # fmt: skip
+)
 @click.option("--compose", is_flag=True, help=BY_KEY["containers.compose"].help)
 @click.option("--registrator", is_flag=True, help=BY_KEY["containers.registrator"].help)
 @click.option("--registrator-internal", is_flag=True, help=BY_KEY["containers.registrator_internal"].help)
@@ -95,9 +100,12 @@ takes them over, or their leases expire.""",
     help="Log format",
 )
 @click.option(
-    "--log-level", default="info", show_default=True, metavar="LEVEL",
+    "--log-level",
+    default="info",
+    show_default=True,
+    metavar="LEVEL",
     help="Minimum log level: debug, info, warning or error",
-)  # fmt: skip
+)
 @options.servers_with_token_file
 def agent(
     engines: Sequence[str],
@@ -133,13 +141,25 @@ def agent(
         )
     token = options.credentials()
     settings = TrackerSettings(
-        engines=urls, servers=tuple(servers) or (DEFAULT_SERVER,), host=host or default_host(),
-        host_address=host_address, network=network, namespace=namespace, ttl_s=ttl_s, listen=listen,
-        token=token if isinstance(token, str) else "", jwt_file="" if isinstance(token, str) else str(token.file),
-        token_file=str(token_file or ""), log_format=log_format, log_level=log_level,
-        compose=compose, registrator=registrator, registrator_internal=registrator_internal,
-        registrator_strict=registrator_strict, learns=True,
-    )  # fmt: skip
+        engines=urls,
+        servers=tuple(servers) or (DEFAULT_SERVER,),
+        host=host or default_host(),
+        host_address=host_address,
+        network=network,
+        namespace=namespace,
+        ttl_s=ttl_s,
+        listen=listen,
+        token=token if isinstance(token, str) else "",
+        jwt_file="" if isinstance(token, str) else str(token.file),
+        token_file=str(token_file or ""),
+        log_format=log_format,
+        log_level=log_level,
+        compose=compose,
+        registrator=registrator,
+        registrator_internal=registrator_internal,
+        registrator_strict=registrator_strict,
+        learns=True,
+    )
     if errors := validate_settings(settings):
         raise click.UsageError("; ".join(errors))
     log.setup(log_format, log_level, process="agent")

@@ -1,4 +1,4 @@
-"""``discovery edge``: run a read-only replica outside the Raft cluster, with the ``serve`` options that apply to it."""
+"""``discovery edge``: run a host's agent outside the Raft cluster, with the ``serve`` options that apply to it."""
 
 from __future__ import annotations
 

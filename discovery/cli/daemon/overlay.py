@@ -60,7 +60,8 @@ def add(cidr: str | None, overlay_public: bool, config_dir: Path | None, timeout
         if not runners.running_pid(daemon.layout):
             daemon.runner.start()
         daemon.wait_until_ready()
-        summary = setup.summary(setup.add(daemon, setup.OverlayOptions(cidr or "", overlay_public), progress))
+        daemon = setup.add(daemon, setup.OverlayOptions(cidr or "", overlay_public), progress)
+        summary = setup.summary(daemon)
     click.echo(summary)
 
 
@@ -127,7 +128,9 @@ def run(file: Path) -> None:
         output.fail("the overlay process is already running")
     except OSError as error:
         output.fail(str(error), hint="start the daemon first, and run this as root")
-    if asyncio.run(main.run(settings)):
+
+    must_restart = asyncio.run(main.run(settings))
+    if must_restart:
         arguments = overlay_runner.command(file)
         os.execv(arguments[0], arguments)  # noqa: S606
 

@@ -64,9 +64,14 @@ _SESSION_FAILURES: Final = (OSError, ValueError, KeyError, Unreachable, Unavaila
 @click.option("--config", type=click.Path(path_type=Path), metavar="FILE", help="TOML configuration file of the node")
 @click.option("--data-dir", metavar="DIR", help=health_target.DATA_DIR_HELP)
 @click.option(
-    "--wait", "wait_s", type=options.Duration(), default=120.0, show_default=True, metavar="TIME",
+    "--wait",
+    "wait_s",
+    type=options.Duration(),
+    default=120.0,
+    show_default=True,
+    metavar="TIME",
     help="Time to wait for the upgrade to complete",
-)  # fmt: skip
+)
 @options.json_flag
 def upgrade(config: Path | None, data_dir: str | None, wait_s: float, as_json: bool) -> None:
     """Switch the running daemon to the installed version.

@@ -108,9 +108,10 @@ class Baseline:
             raise Unavailable("this host has no contact with a leader")
         events = _get(client, f"{API}events?since={self._revision}&consistency=strong")["events"]
         expired = {"{namespace}/{service}/{id}".format(**event) for event in events if event["kind"] == "expired"}
+        agent_lease = self._read_agent_lease(client)
         return Losses(
             evicted=tuple(sorted(expired & self._instances)),
-            agent_failed=self._agent_lease not in (None, self._read_agent_lease(client)),
+            agent_failed=self._agent_lease is not None and agent_lease != self._agent_lease,
             ended_sessions=tuple(sorted(self._sessions - self._read_sessions(client))),
         )
 

@@ -40,32 +40,50 @@ SECTION: Final = {"Health checks": tuple(map(_flag, (*_TYPES, *_SETTINGS)))}
 
 
 check_options = options.combined(
-    click.option("--check-http", multiple=True, metavar="URL",
-                 help="Require a 2xx response (repeatable). Give a URL, or PORT/PATH or /PATH on the "
-                      "instance's address; PORT may be a port name"),
+    click.option(
+        "--check-http",
+        multiple=True,
+        metavar="URL",
+        help="Require a 2xx response (repeatable). Give a URL, or PORT/PATH or /PATH on the "
+        "instance's address; PORT may be a port name",
+    ),
     click.option("--check-https", multiple=True, metavar="URL", help="Like --check-http, over TLS"),
-    click.option("--check-tcp", multiple=True, metavar="PORT",
-                 help="Require a TCP connection to a port number, port name or HOST:PORT (repeatable)"),
-    click.option("--check-grpc", multiple=True, metavar="PORT[/SVC]",
-                 help="Require SERVING from grpc.health.v1 on PORT or HOST:PORT (repeatable)"),
-    click.option("--check-interval", type=options.Duration(), metavar="TIME",
-                 help="Time between probes  [default: 10]"),
-    click.option("--check-timeout", type=options.Duration(), metavar="TIME",
-                 help="Timeout of each probe  [default: 2]"),
-    click.option("--check-rise", type=int, metavar="N",
-                 help="Consecutive successes that make a check pass  [default: 1]"),
-    click.option("--check-fall", type=int, metavar="N",
-                 help="Consecutive failures that make a check fail  [default: 3]"),
-    click.option("--check-on-failure", type=options.Choice(ON_FAILURE),
-                 help="Action when a check fails  [default: not_ready]"),
+    click.option(
+        "--check-tcp",
+        multiple=True,
+        metavar="PORT",
+        help="Require a TCP connection to a port number, port name or HOST:PORT (repeatable)",
+    ),
+    click.option(
+        "--check-grpc",
+        multiple=True,
+        metavar="PORT[/SVC]",
+        help="Require SERVING from grpc.health.v1 on PORT or HOST:PORT (repeatable)",
+    ),
+    click.option(
+        "--check-interval", type=options.Duration(), metavar="TIME", help="Time between probes  [default: 10]"
+    ),
+    click.option(
+        "--check-timeout", type=options.Duration(), metavar="TIME", help="Timeout of each probe  [default: 2]"
+    ),
+    click.option(
+        "--check-rise", type=int, metavar="N", help="Consecutive successes that make a check pass  [default: 1]"
+    ),
+    click.option(
+        "--check-fall", type=int, metavar="N", help="Consecutive failures that make a check fail  [default: 3]"
+    ),
+    click.option(
+        "--check-on-failure", type=options.Choice(ON_FAILURE), help="Action when a check fails  [default: not_ready]"
+    ),
     click.option("--check-method", metavar="METHOD", help="HTTP request method  [default: GET]"),
     click.option("--check-header", multiple=True, metavar="NAME:VALUE", help="HTTP header (repeatable)"),
     click.option("--check-body", metavar="TEXT", help="HTTP request body"),
     click.option("--check-grpc-tls", is_flag=True, help="Use TLS for gRPC checks"),
-    click.option("--check-tls-server-name", metavar="NAME",
-                 help="Name to send and verify with TLS  [default: the probed host]"),
+    click.option(
+        "--check-tls-server-name", metavar="NAME", help="Name to send and verify with TLS  [default: the probed host]"
+    ),
     click.option("--check-tls-skip-verify", is_flag=True, help="Accept any TLS certificate"),
-)  # fmt: skip
+)
 """The ``--check-*`` options. The command receives them with names that start with ``check_``."""
 
 

@@ -125,12 +125,21 @@ To act on what it shows, see `discovery drain` and `discovery service split`."""
 @click.argument("instance_id", metavar="[ID]", required=False)
 @options.namespace
 @_site
-@click.option("--status", type=options.Choice(listing.STATUS_WORDS), metavar="STATUS",
-              help=f"List only instances with this status: {', '.join(listing.STATUS_WORDS)}")  # fmt: skip
+@click.option(
+    "--status",
+    type=options.Choice(listing.STATUS_WORDS),
+    metavar="STATUS",
+    help=f"List only instances with this status: {', '.join(listing.STATUS_WORDS)}",
+)
 @click.option("--tag", metavar="TAG", help="List only instances with this tag")
 @click.option("--host", metavar="NAME", help="List only instances on the host with this name or address")
-@click.option("--meta", type=options.pair, multiple=True, metavar="KEY=VALUE",
-              help="List only instances with this metadata (repeatable)")  # fmt: skip
+@click.option(
+    "--meta",
+    type=options.pair,
+    multiple=True,
+    metavar="KEY=VALUE",
+    help="List only instances with this metadata (repeatable)",
+)
 @options.limit
 @options.after
 @options.consistency
@@ -157,8 +166,13 @@ def instances(
     """
     query = {"status": status if status in STATUSES else None, "tag": tag, "limit": limit, "after": after}
     query["consistency"] = consistency
-    filters = [listing.UI_STATUSES[status]] if status and status not in STATUSES else []
-    filters += [lambda each: all(each["meta"].get(key) == value for key, value in meta)] if meta else []
+
+    # The filters decide what is listed. `narrowing` only saves pages, because older servers reject it.
+    filters: list[listing.Filter] = []
+    if status and status not in STATUSES:
+        filters.append(listing.UI_STATUSES[status])
+    if meta:
+        filters.append(lambda each: all(each["meta"].get(key) == value for key, value in meta))
     narrowing = {"host": host, "meta": "=".join(meta[0]) if meta else None}
     if status in ("warning", "critical", "drained"):
         narrowing["impaired"] = "true"
@@ -166,7 +180,8 @@ def instances(
     if service:
         target, instance_id = targets.instance_or_service(service, instance_id, namespace)
         target = target._replace(namespace=_at_site(client, target.namespace, site))
-        filters += [lambda each: each["id"] == instance_id] if instance_id else []
+        if instance_id:
+            filters.append(lambda each: each["id"] == instance_id)
         narrowing["id"] = instance_id
     elif targets.has_namespace_flag():
         only = _at_site(client, namespace.lower(), site)
@@ -176,7 +191,9 @@ def instances(
         only = sites.split(_at_site(client, "default", site))[1]
         filters.append(lambda each: sites.split(each["namespace"])[1] == only)
         narrowing["site"] = only or None
-    filters += [] if host is None else [listing.on_host(client, host)]
+    if host is not None:
+        filters.append(listing.on_host(client, host))
+
     body = _matching(client, target, query, narrowing, filters)
     if as_json:
         output.print_json(body)
@@ -201,7 +218,8 @@ def _matching(
 ) -> Any:
     """Return a page of the instances that pass the filters, which may take many pages of the API to fill."""
     path = service.path("instances") if service else http.path("instances")
-    body, found = listing.read_page(client, path, narrowing, **query), []
+    body = listing.read_page(client, path, narrowing, **query)
+    found = []
     limit = query["limit"] or limits.LIST_LIMIT_DEFAULT
     while True:
         found += [each for each in body["instances"] if all(passes(each) for passes in filters)]
@@ -283,7 +301,8 @@ def resolve(name: str, type: str, namespace: str, client_ip: str | None, as_json
         name = _dns_name_of(client, name, namespace)
     response = query(name)
     if _is_unknown(response) and (full_name := _complete_name(client, name, namespace)):
-        name, response = full_name, query(full_name)
+        name = full_name
+        response = query(full_name)
     body = output.require_success(response).json()
     if as_json:
         output.print_json(body)
@@ -357,9 +376,11 @@ Examples:
 @click.option("--namespace", "-n", metavar="NS", help="Show only events in this namespace")
 @click.option("--service", metavar="SVC", help="Show only events of this service")
 @click.option(
-    "--since", callback=_parse_since, metavar="WHEN",
+    "--since",
+    callback=_parse_since,
+    metavar="WHEN",
     help="Show only events after a revision (41), within a duration (10m), or after a time (2030-01-31T12:00Z)",
-)  # fmt: skip
+)
 @options.client
 def events(
     target: str | None,
@@ -375,7 +396,8 @@ def events(
     """
     if target and service:
         raise click.UsageError("give either SERVICE or --service")
-    service, instance_id = target or service, None
+    service = target or service
+    instance_id = None
     if service and is_qualified(service):
         (namespace, service), instance_id = targets.instance_or_service(service, None, namespace)
     revision, start = since

@@ -23,9 +23,12 @@ _ABSENT: Final = "not registered"
 _ENDED_BY: Final = {"draining": "discovery undrain", "maintenance": "discovery maintenance off"}
 
 resume_status = click.option(
-    "--status", type=options.Choice(("ready", "not_ready")), default="ready", show_default=True,
+    "--status",
+    type=options.Choice(("ready", "not_ready")),
+    default="ready",
+    show_default=True,
     help="Status to return to. With not_ready, the instance stays out of DNS until its checks pass",
-)  # fmt: skip
+)
 
 
 selection_options = options.combined(
@@ -33,14 +36,20 @@ selection_options = options.combined(
     click.argument("instance_id", metavar="[ID]", required=False),
     options.namespace,
     click.option("--all", "select_all", is_flag=True, help="Select every instance of SERVICE"),
-    click.option("--host", metavar="NAME",
-                 help="Select the instances on this host: of SERVICE, or else of every service"),
-    click.option("--address", "-a", type=options.address, metavar="IP",
-                 help="Select the instances with this address, or this host's on an interface or in a "
-                      "CIDR: of SERVICE, or else of every service"),
+    click.option(
+        "--host", metavar="NAME", help="Select the instances on this host: of SERVICE, or else of every service"
+    ),
+    click.option(
+        "--address",
+        "-a",
+        type=options.address,
+        metavar="IP",
+        help="Select the instances with this address, or this host's on an interface or in a "
+        "CIDR: of SERVICE, or else of every service",
+    ),
     options.visible,
     options.client,
-)  # fmt: skip
+)
 """The arguments and options that select instances, and the connection options."""
 
 
@@ -60,7 +69,7 @@ def drain(**selection: Any) -> None:
     They stay registered with the status draining. A drain also ends with the instance's process, and does not cover
     later instances. `discovery instances` shows their IDs and hosts.
     """
-    _change(_drain_kind(selection), None, **selection)
+    _change(_drain_kind(selection), resume=None, **selection)
 
 
 @click.command(
@@ -78,7 +87,7 @@ def undrain(status: str, **selection: Any) -> None:
     With --host, this ends what `drain --host` began, and otherwise the other drains. An instance stays out of DNS
     if it has another hold, is stopping, or is not ready.
     """
-    _change(_drain_kind(selection), status, **selection)
+    _change(_drain_kind(selection), resume=status, **selection)
 
 
 @click.group(
@@ -101,7 +110,7 @@ def on(**selection: Any) -> None:
     They stay registered with the status maintenance, which `drain` and `undrain` do not change. It lasts through
     restarts and reboots. With --host alone, it also covers later instances, and needs the permission operate.
     """
-    _change("maintenance", None, **selection)
+    _change("maintenance", resume=None, **selection)
 
 
 @maintenance.command()
@@ -112,7 +121,7 @@ def off(status: str, **selection: Any) -> None:
 
     The maintenance of a host and that of a single instance end separately. The instance need not be registered.
     """
-    _change("maintenance", status, **selection)
+    _change("maintenance", resume=status, **selection)
 
 
 @click.group(
@@ -134,7 +143,7 @@ def set_weight(**selection: Any) -> None:
 
     It lasts through restarts and new registrations. The weight of a Consul service comes only from its registration.
     """
-    _change("weight", None, **selection)
+    _change("weight", resume=None, **selection)
 
 
 @weight.command("reset")
@@ -144,7 +153,7 @@ def reset_weight(**selection: Any) -> None:
 
     The instance need not be registered now.
     """
-    _change("weight", "ready", **selection)
+    _change("weight", resume="ready", **selection)
 
 
 def _drain_kind(selection: Mapping[str, Any]) -> HoldKind:
@@ -165,15 +174,18 @@ def _change(
     """Start a hold, or end it with the status ``resume``. Each instance is printed at once, to show the progress."""
     _check_selection(select_all=select_all, **selection)
     held = _fetch_holds(client)
-    if kind == "weight" and not held:
+    supports_holds = held is not None
+    if kind == "weight" and not supports_holds:
         output.fail("this command needs 0.10.0 or later on all servers", hint="register the instance with the weight")
     is_one_namespace = targets.has_namespace_flag() and selection["namespace"] != ""
     is_whole_host = selection["host"] and selection["service"] is None and not is_one_namespace
     if kind == "maintenance" and is_whole_host and held:
         _change_host(client, held, resume, visible, as_json, selection)
         return
+
     absent = _absent(held, kind) if held and resume else []
-    results, skipped = [], 0
+    results = []
+    skipped = 0
     for instance in _select(client, absent=absent, **selection):
         name = output.instance_name(instance)
         if "mirror" in instance:
@@ -182,7 +194,7 @@ def _change(
             continue
         if new_weight is not None:
             after = _put(client, instance, "weight", new_weight, visible)
-        elif held:
+        elif supports_holds:
             after = _set_hold(client, instance, kind, resume, visible)
         else:
             after = _set_status(client, instance, kind, resume, visible, by_host=bool(selection["host"]))
@@ -192,11 +204,12 @@ def _change(
         results.append(after)
         if not as_json:
             click.echo(_describe(instance, after, kind, is_ending=bool(resume)))
+
     if skipped and not results:
         output.fail("a mirrored instance cannot be changed here", hint="change it in the source of the sync")
     if not results:
         output.fail("no instance matches", hint="`discovery instances` lists them")
-    if kind == "maintenance" and not (held or resume):
+    if kind == "maintenance" and not resume and not supports_holds:
         output.warn("this maintenance ends when an instance restarts, because not all servers run 0.10.0 or later")
     if as_json:
         output.print_json({"instances": [each for each in results if each["status"] != _ABSENT]})
@@ -228,10 +241,12 @@ def _change_host(
     """Start or end the maintenance of a host, and print what that did to its instances."""
     host = selection["host"].strip().lower()
     before = {output.instance_name(each): each for each in _select(client, **selection)}
-    if resume and not before and all(each["name"] != host for each in held["hosts"]):
+    is_in_maintenance = any(each["name"] == host for each in held["hosts"])
+    if resume and not before and not is_in_maintenance:
         output.fail(f"host {host} is not in maintenance and has no instances", hint="see `discovery status`")
     path = http.with_query(http.path("hosts", host, "maintenance"), {"visible": visible, "status": resume})
     output.require_success(client.write("DELETE" if resume else "PUT", path))
+
     instances = [each for each in _select(client, **selection) if "mirror" not in each]
     if as_json:
         output.print_json({"instances": instances})
@@ -246,12 +261,12 @@ def _set_hold(
     client: http.Client, instance: Mapping[str, Any], kind: HoldKind, resume: str | None, visible: str | None
 ) -> Mapping[str, Any] | None:
     """Start or end a hold, and return the instance; ``None`` if it has just been deregistered."""
-    if resume and instance["status"] not in _ENDED_BY and kind not in instance.get("holds", ()):
-        return instance  # it has no hold to end, and the token need not cover its service
+    may_have_hold = instance["status"] in _ENDED_BY or kind in instance.get("holds", ())
+    if resume and not may_have_hold:
+        return instance  # no request is sent, so the token need not cover its service
     path = _service_of(instance).path("instances", instance["id"], "holds", kind)
-    response = client.write(
-        "DELETE" if resume else "PUT", http.with_query(path, {"visible": visible, "status": resume})
-    )
+    method = "DELETE" if resume else "PUT"
+    response = client.write(method, http.with_query(path, {"visible": visible, "status": resume}))
     if response.status == HTTPStatus.NO_CONTENT:
         return {**instance, "status": _ABSENT}
     return None if response.status == HTTPStatus.NOT_FOUND else output.require_success(response).json()
@@ -267,7 +282,8 @@ def _set_status(
     by_host: bool,
 ) -> Mapping[str, Any] | None:
     """Do what :func:`_set_hold` does below feature level 14, where a hold replaces the instance's only status."""
-    current, status = instance["status"], STATUS_OF[kind]
+    current = instance["status"]
+    status = STATUS_OF[kind]
     would_end_another = current != status and (resume or current == "maintenance")
     has_reporter = instance["lease"] or instance.get("checks") or instance.get("node")
     would_become_ready = by_host and current == "not_ready" and not has_reporter  # at the end of the hold
@@ -286,14 +302,16 @@ def _put(
 
 def _describe(before: Mapping[str, Any], after: Mapping[str, Any], kind: HoldKind, *, is_ending: bool) -> str:
     """Describe the change of an instance, and what else keeps it out of service."""
-    name, status = output.instance_name(after), after["status"]
+    name = output.instance_name(after)
+    status = after["status"]
     if status == _ABSENT:
         return output.row([f"{name}: {_ABSENT}; its hold has ended"])
     if kind == "weight":
         return output.row([f"{name}: weight {_transition(before['weight'], after['weight'])}"])
     change = _transition(before["status"], status)
     others = [other for other in STATUS_OF if other in after.get("holds", ())]
-    if status not in _ENDED_BY or (status == STATUS_OF[kind] and not is_ending):
+    is_held_as_requested = status == STATUS_OF[kind] and not is_ending
+    if status not in _ENDED_BY or is_held_as_requested:
         remedy = ""
     elif others:
         remedy = f"; end it with `{end_command(others[0], after)}`"
@@ -323,7 +341,8 @@ def _check_selection(
             raise click.UsageError("give SERVICE ID, SERVICE --all, --host NAME or --address IP")
         return
     target, instance_id = targets.instance_or_service(service, instance_id, namespace)
-    if (instance_id is not None) + select_all + (address is not None) + (host is not None) != 1:
+    given = [instance_id is not None, select_all, address is not None, host is not None]
+    if given.count(True) != 1:
         choices = "ID, --all, --host and --address"
         raise click.UsageError(f"give exactly one of {choices}; see `discovery instances {target}`")
 
@@ -348,12 +367,8 @@ def _select(
     place = host or wanted
     if service is None:
         only = namespace.lower() if targets.has_namespace_flag() else None
-        instances = [
-            instance
-            for instance in (*_list(client, http.path("instances"), place), *absent)
-            if _service_of(instance) != OWN_SERVICE
-            and (instance["namespace"] == only if only else not sites.is_mirror(instance["namespace"]))
-        ]
+        listed = [*_list(client, http.path("instances"), place), *absent]
+        instances = [instance for instance in listed if _is_in_scope(instance, only)]
     else:
         target, instance_id = targets.instance_or_service(service, instance_id, namespace)
         absent = [each for each in absent if _service_of(each) == target and instance_id in (None, each["id"])]
@@ -370,11 +385,21 @@ def _select(
     return [instance for instance in instances if wanted is None or wanted in instance["addresses"]]
 
 
+def _is_in_scope(instance: Mapping[str, Any], namespace: str | None) -> bool:
+    """Return whether ``--host`` or ``--address`` without a service may select an instance."""
+    if _service_of(instance) == OWN_SERVICE:
+        return False
+    if namespace:
+        return bool(instance["namespace"] == namespace)
+    return not sites.is_mirror(instance["namespace"])
+
+
 def _list(client: http.Client, path: str, place: str | None) -> Iterator[Mapping[str, Any]]:
     """Yield the instances of a list. The server may leave out those without ``place`` as their host or address."""
     after = None
     while True:
         page = listing.read_page(client, path, {"host": place}, consistency="strong", after=after)
         yield from page["instances"]
-        if not (after := page.get("next")):
+        after = page.get("next")
+        if not after:
             return

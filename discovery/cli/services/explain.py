@@ -72,18 +72,25 @@ Examples:
 @options.service_argument("name", callback=_parse_name)
 @options.namespace
 @click.option(
-    "--from", "origin", metavar="IP|SERVICE", callback=_parse_client,
+    "--from",
+    "origin",
+    metavar="IP|SERVICE",
+    callback=_parse_client,
     help="Resolve as if the query came from this address, or tell whether this service may call NAME in the mesh; "
     "implies --skip-resolver  [default: your address]",
-)  # fmt: skip
+)
 @click.option(
-    "--from-host", metavar="AGENT", callback=_parse_place,
+    "--from-host",
+    metavar="AGENT",
+    callback=_parse_place,
     help="Apply the policy for a client of this agent; implies --skip-resolver  [default: the server]",
-)  # fmt: skip
+)
 @click.option(
-    "--from-locality", metavar="REGION/ZONE", callback=_parse_place,
+    "--from-locality",
+    metavar="REGION/ZONE",
+    callback=_parse_place,
     help="Apply the policy for a client in this locality; implies --skip-resolver  [default: that of the agent]",
-)  # fmt: skip
+)
 @click.option("--skip-resolver", is_flag=True, help="Do not examine or query this host's resolver")
 @options.client
 def explain(

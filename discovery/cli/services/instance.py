@@ -28,29 +28,50 @@ INSTANCE_SECTION: Final = {
 
 
 registration_options = options.combined(
-    click.option("--address", "-a", "addresses", multiple=True, type=options.address,
-                 metavar="IP[@NET]",
-                 help="IP address, or an interface or CIDR of this host, optionally limited to one network "
-                      "(repeatable); or one host name  [default: this host's address, as the server knows it]"),
-    click.option("--port", "-p", "ports", multiple=True, type=options.port, metavar="NAME=N",
-                 help="Port as NAME=N, NAME=N/udp or N (repeatable)"),
+    click.option(
+        "--address",
+        "-a",
+        "addresses",
+        multiple=True,
+        type=options.address,
+        metavar="IP[@NET]",
+        help="IP address, or an interface or CIDR of this host, optionally limited to one network "
+        "(repeatable); or one host name  [default: this host's address, as the server knows it]",
+    ),
+    click.option(
+        "--port",
+        "-p",
+        "ports",
+        multiple=True,
+        type=options.port,
+        metavar="NAME=N",
+        help="Port as NAME=N, NAME=N/udp or N (repeatable)",
+    ),
     options.namespace,
     click.option("--id", "instance_id", metavar="ID", help="Instance id  [default: HOST-PORT]"),
     click.option("--hostname", metavar="LABEL", help="DNS label of the instance within the service"),
     click.option("--weight", type=int, metavar="N", help="SRV weight  [default: 1]"),
     click.option("--priority", type=int, metavar="N", help="SRV priority  [default: 0]"),
     click.option("--dns-ttl", type=options.Duration(), metavar="TIME", help="TTL of its DNS records"),
-    click.option("--locality", metavar="REGION/ZONE",
-                 help="Region and zone of the instance  [default: those of its host, or else of the server]"),
-    click.option("--host", metavar="NAME",
-                 help="Name of the node or edge on the instance's host; empty for none  "
-                      "[default: the server, if it runs on this host]"),
+    click.option(
+        "--locality",
+        metavar="REGION/ZONE",
+        help="Region and zone of the instance  [default: those of its host, or else of the server]",
+    ),
+    click.option(
+        "--host",
+        metavar="NAME",
+        help="Name of the node or edge on the instance's host; empty for none  "
+        "[default: the server, if it runs on this host]",
+    ),
     click.option("--tag", "tags", multiple=True, metavar="TAG", help="Tag (repeatable)"),
-    click.option("--meta", multiple=True, type=options.pair, metavar="KEY=VALUE",
-                 help="Metadata entry (repeatable)"),
-    click.option("--status", type=options.Choice(STATUSES),
-                 help="Initial status. Only ready instances appear in DNS  [default: ready]"),
-)  # fmt: skip
+    click.option("--meta", multiple=True, type=options.pair, metavar="KEY=VALUE", help="Metadata entry (repeatable)"),
+    click.option(
+        "--status",
+        type=options.Choice(STATUSES),
+        help="Initial status. Only ready instances appear in DNS  [default: ready]",
+    ),
+)
 """The options that describe an instance."""
 
 

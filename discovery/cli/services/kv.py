@@ -190,10 +190,13 @@ def _confirm(prefix: str, stored: str, client: http.Client) -> None:
 def _delete_in_batches(prefix: str, client: http.Client) -> dict[str, Any]:
     """Delete a prefix in batches. Use this only after a 413, because feature level 1 rejects ``limit``."""
     path = http.with_query(key_path(prefix), {"prefix": "true", "limit": limits.DELETIONS_PER_COMMAND_MAX})
-    deleted, more, body = 0, True, {}
+    deleted = 0
+    more = True
+    body = {}
     while more:
         body = options.write(client, "DELETE", path)
-        deleted, more = deleted + body["deleted"], body.pop("more")
+        deleted += body["deleted"]
+        more = body.pop("more")
     return body | {"deleted": deleted}
 
 

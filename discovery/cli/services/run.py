@@ -96,29 +96,80 @@ The exit code is that of CMD, 128+N if signal N terminated it, or 126 or 127 if 
     metavar="TIME",
     help="Time for CMD to exit after the signal before it is killed  [default: no limit]",
 )
-@click.option("--mesh", is_flag=True,
-              help="Give CMD a certificate, and put its ports behind an Envoy that requires mutual TLS")  # fmt: skip
-@click.option("--upstream", "upstreams", multiple=True, metavar="[NS/]SERVICE[:PORT]=LOCAL",
-              help="Let CMD call a service of the mesh at 127.0.0.1:LOCAL (repeatable). PORT is a port name; "
-                   "without it, the port that is unnamed or named http")  # fmt: skip
-@click.option("--mesh-dir", type=options.UserPath(path_type=Path, file_okay=False), metavar="DIR",
-              help="Folder for the certificate and Envoy's files  [default: discovery-mesh/NS/SERVICE/ID in /var/lib "
-                   "for root, else in ~/.local/state]")  # fmt: skip
-@click.option("--mesh-signal", type=options.Choice(("HUP", "USR1", "USR2")),
-              help="Signal that makes CMD read the certificate again; it is sent after each renewal")  # fmt: skip
-@click.option("--check-http", "http_checks", multiple=True, metavar="URL",
-              help="Require a 2xx response to a GET request (repeatable). Give a URL, or PORT/PATH or /PATH "
-                   "on the instance's address; PORT may be a port name")  # fmt: skip
-@click.option("--check-tcp", "tcp_checks", multiple=True, metavar="PORT",
-              help="Require a TCP connection to a port number, port name or HOST:PORT (repeatable)")  # fmt: skip
-@click.option("--check-interval", "interval_s", type=options.Duration(), default=5, show_default=True,
-              metavar="TIME", help="Time between checks; at most 0.25 s until the instance is first ready")  # fmt: skip
-@click.option("--check-timeout", "timeout_s", type=options.Duration(), default=2, show_default=True,
-              metavar="TIME", help="Timeout of each check")  # fmt: skip
-@click.option("--check-rise", "rise", type=click.IntRange(1, 100), default=1, show_default=True,
-              metavar="N", help="Consecutive successes that make the instance ready")  # fmt: skip
-@click.option("--check-fall", "fall", type=click.IntRange(1, 100), default=3, show_default=True,
-              metavar="N", help="Consecutive failures that make the instance not ready")  # fmt: skip
+@click.option(
+    "--mesh", is_flag=True, help="Give CMD a certificate, and put its ports behind an Envoy that requires mutual TLS"
+)
+@click.option(
+    "--upstream",
+    "upstreams",
+    multiple=True,
+    metavar="[NS/]SERVICE[:PORT]=LOCAL",
+    help="Let CMD call a service of the mesh at 127.0.0.1:LOCAL (repeatable). PORT is a port name; "
+    "without it, the port that is unnamed or named http",
+)
+@click.option(
+    "--mesh-dir",
+    type=options.UserPath(path_type=Path, file_okay=False),
+    metavar="DIR",
+    help="Folder for the certificate and Envoy's files  [default: discovery-mesh/NS/SERVICE/ID in /var/lib "
+    "for root, else in ~/.local/state]",
+)
+@click.option(
+    "--mesh-signal",
+    type=options.Choice(("HUP", "USR1", "USR2")),
+    help="Signal that makes CMD read the certificate again; it is sent after each renewal",
+)
+@click.option(
+    "--check-http",
+    "http_checks",
+    multiple=True,
+    metavar="URL",
+    help="Require a 2xx response to a GET request (repeatable). Give a URL, or PORT/PATH or /PATH "
+    "on the instance's address; PORT may be a port name",
+)
+@click.option(
+    "--check-tcp",
+    "tcp_checks",
+    multiple=True,
+    metavar="PORT",
+    help="Require a TCP connection to a port number, port name or HOST:PORT (repeatable)",
+)
+@click.option(
+    "--check-interval",
+    "interval_s",
+    type=options.Duration(),
+    default=5,
+    show_default=True,
+    metavar="TIME",
+    help="Time between checks; at most 0.25 s until the instance is first ready",
+)
+@click.option(
+    "--check-timeout",
+    "timeout_s",
+    type=options.Duration(),
+    default=2,
+    show_default=True,
+    metavar="TIME",
+    help="Timeout of each check",
+)
+@click.option(
+    "--check-rise",
+    "rise",
+    type=click.IntRange(1, 100),
+    default=1,
+    show_default=True,
+    metavar="N",
+    help="Consecutive successes that make the instance ready",
+)
+@click.option(
+    "--check-fall",
+    "fall",
+    type=click.IntRange(1, 100),
+    default=3,
+    show_default=True,
+    metavar="N",
+    help="Consecutive failures that make the instance not ready",
+)
 @options.servers_with_token_file
 @click.argument("command", nargs=-1, required=True, metavar="-- CMD [ARG…]", type=click.UNPROCESSED)
 def run(
@@ -250,7 +301,8 @@ def _parse_checks(
     http: Sequence[str], tcp: Sequence[str], fields: dict[str, Any], default_address: Callable[[int], str]
 ) -> list[run_check.Check]:
     """Parse the ``--check-*`` options. ``default_address`` gets a port. Raises :class:`click.UsageError`."""
-    first, ports = next(iter(fields["addresses"]), ""), fields["ports"]
+    first = next(iter(fields["addresses"]), "")
+    ports = fields["ports"]
     address = validation.canonical_host(first["address"] if isinstance(first, dict) else first)
     try:
         checks: list[run_check.HttpCheck | run_check.TcpCheck] = [
@@ -269,8 +321,10 @@ def _parse_checks(
 
 def _validate_instance(service: Service, name: str, ttl: float | None, fields: dict[str, Any]) -> None:
     """Reject an instance that every server would reject, before CMD starts. Raises :class:`click.UsageError`."""
-    addresses = [(entry["address"], entry["network"].lower()) if isinstance(entry, dict) else (entry, None)
-              for entry in fields["addresses"] or (PLACEHOLDER_ADDRESS,)]  # fmt: skip
+    addresses = [
+        (entry["address"], entry["network"].lower()) if isinstance(entry, dict) else (entry, None)
+        for entry in fields["addresses"] or (PLACEHOLDER_ADDRESS,)
+    ]
     networks = tuple(network for _, network in addresses)
     spec = Instance(
         service.namespace,
@@ -312,9 +366,11 @@ class Shutdown:
 
         ``delivered`` means that CMD has already received the signal from the terminal.
         """
-        first, self.is_requested = not self.is_requested, True
+        first = not self.is_requested
+        self.is_requested = True
         if first and not delivered:
-            self._deferred_signal, self._forward_at = number, now + self._deregister_timeout_s
+            self._deferred_signal = number
+            self._forward_at = now + self._deregister_timeout_s
             return False, False
         self._start_grace(now)
         return not delivered, True
@@ -323,12 +379,14 @@ class Shutdown:
         """Return the deferred signal once it is due."""
         if self._deferred_signal is None or not (deregistered or now >= self._forward_at):
             return None
-        number, self._deferred_signal = self._deferred_signal, None
+        number = self._deferred_signal
+        self._deferred_signal = None
         self._start_grace(now)
         return number
 
     def _start_grace(self, now: float) -> None:
-        self._is_signaled, self.kill_at = True, min(self.kill_at, now + self._grace_s)
+        self._is_signaled = True
+        self.kill_at = min(self.kill_at, now + self._grace_s)
 
     @property
     def is_deferring(self) -> bool:

@@ -227,7 +227,8 @@ class Readiness:
         self._streak = 0 if passed == self.ready else self._streak + 1
         if self._streak < self._thresholds[passed]:
             return False
-        self.ready, self._streak = passed, 0
+        self.ready = passed
+        self._streak = 0
         return True
 
 

@@ -131,41 +131,97 @@ def show(name: str, namespace: str, consistency: str | None, as_json: bool, clie
 )
 @options.service_argument("name", metavar="SERVICE")
 @options.namespace
-@click.option("--type", type=options.Choice(("headless", "virtual", "external")),
-              help="What DNS returns: the instances, --virtual-ip, or a CNAME to --external-name")  # fmt: skip
-@click.option("--virtual-ip", "virtual_ips", multiple=True, metavar="IP",
-              help="Address of a virtual service (repeatable; replaces the list)")  # fmt: skip
-@click.option("--port", "-p", "ports", multiple=True, type=options.port, metavar="NAME=N",
-              help="Port of a virtual service (repeatable; replaces the list)")  # fmt: skip
+@click.option(
+    "--type",
+    type=options.Choice(("headless", "virtual", "external")),
+    help="What DNS returns: the instances, --virtual-ip, or a CNAME to --external-name",
+)
+@click.option(
+    "--virtual-ip",
+    "virtual_ips",
+    multiple=True,
+    metavar="IP",
+    help="Address of a virtual service (repeatable; replaces the list)",
+)
+@click.option(
+    "--port",
+    "-p",
+    "ports",
+    multiple=True,
+    type=options.port,
+    metavar="NAME=N",
+    help="Port of a virtual service (repeatable; replaces the list)",
+)
 @click.option("--external-name", metavar="NAME", help="CNAME target of an external service")
 @click.option("--dns-ttl", type=options.Duration(), metavar="TIME", help="TTL of the service's DNS records")
 @click.option("--default-ttl", type=options.Duration(), metavar="TIME", help="Lease TTL of registrations without one")
 @click.option("--publish-not-ready/--no-publish-not-ready", default=None, help="Also publish not_ready instances")
-@click.option("--min-healthy", type=click.FloatRange(0, 1), metavar="FRACTION",
-              help="Eviction brake: the fraction of ready instances to keep")  # fmt: skip
+@click.option(
+    "--min-healthy",
+    type=click.FloatRange(0, 1),
+    metavar="FRACTION",
+    help="Eviction brake: the fraction of ready instances to keep",
+)
 @click.option("--brake-timeout", type=options.Duration(), metavar="TIME", help="How long the brake delays evictions")
-@click.option("--prefer", multiple=True, type=_Tiers(), metavar="TIERS",
-              callback=lambda _context, _option, lists: tuple(tier for tiers in lists for tier in tiers),
-              help="Answer with the nearest instances: some of host,zone,region, in that order")  # fmt: skip
-@click.option("--prefer-min", type=click.IntRange(1), metavar="N",
-              help="Ready instances that a preferred tier needs; with fewer, the next tier is used")  # fmt: skip
-@click.option("--use-priority/--no-use-priority", default=None,
-              help="Answer only with the ready instances that have the lowest priority value")  # fmt: skip
-@click.option("--use-weight/--no-use-weight", default=None,
-              help="Choose the first address of a DNS answer by the weights of the instances")  # fmt: skip
-@click.option("--max-addresses", type=click.IntRange(0, limits.DNS_ANSWERS_MAX), metavar="N",
-              help="Most records in an A or AAAA answer, or 0 for no limit; 1 spreads the calls of clients that sort "
-              "addresses, such as glibc")  # fmt: skip
-@click.option("--failover", multiple=True, metavar="SITE", callback=_parse_sites,
-              help="Site to use when no local instance is ready, or '*' for any (repeatable, in order; "
-              "replaces the list)")  # fmt: skip
-@click.option("--alias", "aliases", multiple=True, metavar="NAME",
-              help="Further DNS name, or *.NAME for a wildcard (repeatable; replaces the list)")  # fmt: skip
-@click.option("--allow-from", multiple=True, metavar="SERVICE",
-              help="Service that may call this one in the mesh: a name in its namespace, NAMESPACE/SERVICE or "
-              "NAMESPACE/* (repeatable; replaces the list)")  # fmt: skip
-@click.option("--unset", multiple=True, type=options.Choice(tuple(_UNSET_NAMES)), metavar="SETTING",
-              help="Return a setting, such as dns-ttl, or all to the default (repeatable)")  # fmt: skip
+@click.option(
+    "--prefer",
+    multiple=True,
+    type=_Tiers(),
+    metavar="TIERS",
+    callback=lambda _context, _option, lists: tuple(tier for tiers in lists for tier in tiers),
+    help="Answer with the nearest instances: some of host,zone,region, in that order",
+)
+@click.option(
+    "--prefer-min",
+    type=click.IntRange(1),
+    metavar="N",
+    help="Ready instances that a preferred tier needs; with fewer, the next tier is used",
+)
+@click.option(
+    "--use-priority/--no-use-priority",
+    default=None,
+    help="Answer only with the ready instances that have the lowest priority value",
+)
+@click.option(
+    "--use-weight/--no-use-weight",
+    default=None,
+    help="Choose the first address of a DNS answer by the weights of the instances",
+)
+@click.option(
+    "--max-addresses",
+    type=click.IntRange(0, limits.DNS_ANSWERS_MAX),
+    metavar="N",
+    help="Most records in an A or AAAA answer, or 0 for no limit; 1 spreads the calls of clients that sort "
+    "addresses, such as glibc",
+)
+@click.option(
+    "--failover",
+    multiple=True,
+    metavar="SITE",
+    callback=_parse_sites,
+    help="Site to use when no local instance is ready, or '*' for any (repeatable, in order; replaces the list)",
+)
+@click.option(
+    "--alias",
+    "aliases",
+    multiple=True,
+    metavar="NAME",
+    help="Further DNS name, or *.NAME for a wildcard (repeatable; replaces the list)",
+)
+@click.option(
+    "--allow-from",
+    multiple=True,
+    metavar="SERVICE",
+    help="Service that may call this one in the mesh: a name in its namespace, NAMESPACE/SERVICE or "
+    "NAMESPACE/* (repeatable; replaces the list)",
+)
+@click.option(
+    "--unset",
+    multiple=True,
+    type=options.Choice(tuple(_UNSET_NAMES)),
+    metavar="SETTING",
+    help="Return a setting, such as dns-ttl, or all to the default (repeatable)",
+)
 @options.if_revision
 @options.visible
 @options.client
@@ -200,6 +256,8 @@ def set_(
     output.print_notes(view)
     if values["allow_from"]:
         _note_lost_callers(target, before.get("allow_from", []), view.get("allow_from", []))
+
+    # An older edge omits these settings from a read, so `--unset all` could not know that they needed clearing.
     overlooked = [setting for setting in _CLEARED_BY if view.get(setting) and setting not in before | changes]
     if overlooked and "all" in removed:
         output.fail(

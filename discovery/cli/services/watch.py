@@ -100,9 +100,11 @@ def _without_repeats(show: GroupHandler) -> GroupHandler:
 
     def handle(group: Group) -> None:
         news = [(line, change) for line, change in group if is_news(change)]
-        if news and news[-1][1].get("more"):  # it now ends the group
-            last = {field: value for field, value in news[-1][1].items() if field != "more"}
-            news[-1] = (f"{json.dumps(last)}\n".encode(), last)
+        if news:
+            _, last = news[-1]
+            if last.get("more"):  # the changes that followed it were omitted, so it now ends the group
+                last = {field: value for field, value in last.items() if field != "more"}
+                news[-1] = (f"{json.dumps(last)}\n".encode(), last)
         show(news)
 
     return handle

@@ -52,7 +52,9 @@ def move(
         peers: the new IP addresses of other nodes that have moved too, by ID.
     """
     layout, config = steps.existing(layout, is_moving=True)
-    is_edge, old, new = bool(config.edge.follow), _current_address(config), chosen.ip
+    is_edge = bool(config.edge.follow)
+    old = _current_address(config)
+    new = chosen.ip
     if not host.has_address(new):
         hint = "add it to an interface first; `ip address` lists the current ones"
         raise SetupError(f"{new} is not an address of this host", hint)
@@ -194,7 +196,8 @@ def _runs_elsewhere(layout: Layout, config: Config) -> bool:
 
 def _reissue(config: Config, change: Callable[[tuple[str, ...]], Collection[str]]) -> bool:
     """Change the addresses in the certificates that the cluster's CA issued. Return whether a file was replaced."""
-    tls, is_changed = config.tls, False
+    tls = config.tls
+    is_changed = False
     if not tls.ca_key:
         return False
     authority = ca.find_authority(*(user_files.read_pem(file).encode() for file in (tls.ca, tls.ca_key)))
@@ -215,7 +218,8 @@ def _update_member(daemon: LocalDaemon, peers: Mapping[str, str]) -> None:
 
     The request goes to the other nodes in turn. Those with lower IDs dial this one, and it tells them where.
     """
-    config, reasons = daemon.config, {}
+    config = daemon.config
+    reasons = {}
     body = {"raft": config.raft.advertise or config.raft.listen, "http": config.http.advertise}
     context = remote.trusting(user_files.read_pem(daemon.layout.client_ca))
     urls = [_url(config, member, peers) for member in daemon.members() if member["id"] != config.id]

@@ -146,37 +146,58 @@ def overlay_range(text: str) -> str:
 _NAME: Final = Parsed(inputs.name)
 _PORT: Final = Parsed(inputs.port)
 config_dir_option: Final = click.option(
-    "--config-dir", type=Parsed(_directory), metavar="DIR",
+    "--config-dir",
+    type=Parsed(_directory),
+    metavar="DIR",
     help="Directory of the configuration  [default: /etc/discovery for root, else ~/.config/discovery]",
-)  # fmt: skip
+)
 wait_option: Final = click.option(
-    "--wait", "timeout_s", type=options.Duration(), default=120.0, show_default=True, metavar="TIME",
+    "--wait",
+    "timeout_s",
+    type=options.Duration(),
+    default=120.0,
+    show_default=True,
+    metavar="TIME",
     help="Time to wait for the daemon at each step",
-)  # fmt: skip
+)
 overlay_public_option: Final = click.option(
     "--overlay-public", is_flag=True, help="Allow the overlay's unencrypted tunnel between public addresses"
 )
 _host_options: Final = options.combined(
     click.option("--systemd", is_flag=True, help="Install and start discovery.service; needs root"),
     click.option(
-        "--containers", is_flag=False, flag_value="", multiple=True, metavar="[URL]",
+        "--containers",
+        is_flag=False,
+        flag_value="",
+        multiple=True,
+        metavar="[URL]",
         help="Register this host's containers and serve them DNS. Without URL, finds Docker or Podman "
-             "(repeatable). Access to an engine's socket equals root access",
+        "(repeatable). Access to an engine's socket equals root access",
     ),
     click.option(
-        "--overlay", is_flag=False, flag_value="", default=None, metavar="[CIDR]",
+        "--overlay",
+        is_flag=False,
+        flag_value="",
+        default=None,
+        metavar="[CIDR]",
         help="Give registered containers addresses that other hosts reach; needs --containers and root. CIDR "
-             f"defaults to the cluster's range, or {overlay_blocks.DEFAULT_RANGE}",
+        f"defaults to the cluster's range, or {overlay_blocks.DEFAULT_RANGE}",
     ),
     overlay_public_option,
     click.option("--id", type=_NAME, metavar="ID", help="Unique name of this host  [default: the host name]"),
     click.option(
-        "--address", type=Parsed(_own_address), metavar="IP",
+        "--address",
+        type=Parsed(_own_address),
+        metavar="IP",
         help="Address at which other hosts reach this one, or its interface or CIDR  [default: the source address "
-             "of the default route, or for a join, of the route to the cluster]",
+        "of the default route, or for a join, of the route to the cluster]",
     ),
     click.option(
-        "--dns-name", "dns_names", type=_NAME, multiple=True, metavar="NAME",
+        "--dns-name",
+        "dns_names",
+        type=_NAME,
+        multiple=True,
+        metavar="NAME",
         help="Host name to add to a node's certificate (repeatable)",
     ),
     click.option("--locality", type=Parsed(_locality), metavar="REGION/ZONE", help="Region and zone of this host"),
@@ -185,12 +206,14 @@ _host_options: Final = options.combined(
     click.option("--raft-port", type=_PORT, metavar="PORT", help="Port for Raft on a node  [default: 8300]"),
     config_dir_option,
     click.option(
-        "--data-dir", type=Parsed(_directory), metavar="DIR",
+        "--data-dir",
+        type=Parsed(_directory),
+        metavar="DIR",
         help="Data directory  [default: /var/lib/discovery for root, else ~/.local/state/discovery]",
     ),
     wait_option,
     options.json_flag,
-)  # fmt: skip
+)
 """The options that ``init`` and ``join`` share."""
 
 
@@ -205,17 +228,25 @@ _host_options: Final = options.combined(
     help="URL of a TCP load balancer for edges and clients that cannot reach the nodes",
 )
 @click.option(
-    "--cert-lifetime", "cert_lifetime_s", type=options.Duration(), metavar="TIME",
+    "--cert-lifetime",
+    "cert_lifetime_s",
+    type=options.Duration(),
+    metavar="TIME",
     help="Lifetime of node certificates, which are renewed halfway  [default: 90d]",
-)  # fmt: skip
+)
 @click.option(
-    "--restore", type=Parsed(_directory), metavar="BACKUP",
+    "--restore",
+    type=Parsed(_directory),
+    metavar="BACKUP",
     help="Rebuild a lost cluster from this backup. The zone and the datacenter default to the cluster's",
-)  # fmt: skip
+)
 @click.option(
-    "--ca", type=Parsed(_directory), multiple=True, metavar="FILE",
+    "--ca",
+    type=Parsed(_directory),
+    multiple=True,
+    metavar="FILE",
     help="Use this CA: the file of `discovery certs save`, or ca.pem with ca-key.pem beside it (repeatable)",
-)  # fmt: skip
+)
 def init(as_json: bool, **flags: Any) -> None:
     """Start a secure cluster on this host, or rebuild one.
 
@@ -230,6 +261,7 @@ def init(as_json: bool, **flags: Any) -> None:
         profile_file = daemon.write_profile()
         summary = _summary(daemon, profile_file) + _next_steps(daemon, settings)
     click.echo(summary + (RESTORED if settings.restore else ""), err=as_json)
+
     label = "restore" if settings.restore else ""
     has_containers = bool(settings.engines or settings.overlay)
     namespaces = ["*"] if has_containers else []  # edges that join must be allowed to register theirs
@@ -240,6 +272,7 @@ def init(as_json: bool, **flags: Any) -> None:
         overlay = join_tokens.overlay_flags(client) if namespaces else []
         node = join_tokens.create(client, "node", join_tokens.DEFAULT_TTL_S, label, namespaces)
         edge = join_tokens.create(client, "edge", join_tokens.DEFAULT_TTL_S, label, namespaces)
+
     if as_json:
         invitations = {
             token.role: {"token": join_token.encode(token), "command": join_tokens.command(token, systemd, overlay)}
@@ -279,9 +312,12 @@ def join(token: str | None, edge: bool, token_file: str | None, as_json: bool, *
 
     for value in flags["containers"]:  # in `--containers TOKEN`, the option has taken the token for its value
         if token is None and _is_token(value):
-            token, flags["containers"] = value, ["" if each == value else each for each in flags["containers"]]
+            token = value
+            flags["containers"] = ["" if each == value else each for each in flags["containers"]]
     if token is None and _is_token(flags["overlay"] or ""):
-        token, flags["overlay"] = flags["overlay"], ""
+        token = flags["overlay"]
+        flags["overlay"] = ""
+
     parsed = join_tokens.read(token, token_file, TOKEN_VARIABLE)
     if parsed.role == "edge" and not edge:
         hint = "add --edge, or run `discovery tokens join` on a node for a node's token"
@@ -311,9 +347,13 @@ def _is_token(value: str) -> bool:
 @click.command("set-address", cls=Command, epilog=SET_ADDRESS_EPILOG)
 @click.argument("chosen", metavar="IP", type=Parsed(_own_address))
 @click.option(
-    "--peer", "peers", type=Parsed(_peer), multiple=True, metavar="ID=IP",
+    "--peer",
+    "peers",
+    type=Parsed(_peer),
+    multiple=True,
+    metavar="ID=IP",
     help="New address of another node, needed if half of the nodes or more have moved (repeatable)",
-)  # fmt: skip
+)
 @config_dir_option
 @wait_option
 def set_address(
@@ -327,7 +367,8 @@ def set_address(
     """
     from discovery.cli.setup import address, containers  # imported late to keep --help and completion quick
 
-    layout, ip = layout_of(config_dir, timeout_s), chosen.ip
+    layout = layout_of(config_dir, timeout_s)
+    ip = chosen.ip
     with running(layout) as progress:
         daemon, old = address.move(layout, chosen, dict(peers), timeout_s, progress)
         left = address.left_behind(daemon, old, ip)
@@ -376,10 +417,12 @@ def layout_of(config_dir: Path | None, timeout_s: float = 1) -> Layout:
 def _overlay_options(cidr: str | None, allows_public: bool) -> OverlayOptions | None:
     from discovery.cli.setup.overlay import OverlayOptions
 
-    if cidr is None and allows_public:
-        raise click.UsageError("--overlay-public needs --overlay")
+    if cidr is None:
+        if allows_public:
+            raise click.UsageError("--overlay-public needs --overlay")
+        return None
     try:
-        return None if cidr is None else OverlayOptions(overlay_range(cidr), allows_public)
+        return OverlayOptions(overlay_range(cidr), allows_public)
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--overlay") from None
 

@@ -132,7 +132,8 @@ def with_address(text: str, config: Config, old: str, new: str, peers: Mapping[s
     leaves_loopback = bool(old) and ip_address(old).is_loopback and not ip_address(new).is_loopback
 
     def change(key: toml_edit.Key, value: str) -> list[str]:
-        name, moved = ".".join(key), _moved(value, old, new)
+        name = ".".join(key)
+        moved = _moved(value, old, new)
         if name not in _OWN_ADDRESSES and key != ("peers", config.id):
             return [value]
         listed = getattr(getattr(config, key[0]), key[1]) if name in _LISTS else None

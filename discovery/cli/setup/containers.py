@@ -92,7 +92,8 @@ def find(urls: Sequence[str], systemd: bool) -> list[FoundEngine]:
         async with Engine(url) as engine:
             return await engine.version()
 
-    engines, failures = [], []
+    engines = []
+    failures = []
     for url in dict.fromkeys((*given, *usual)):
         try:
             engines.append(FoundEngine(url, "podman" in asyncio.run(version(url)).lower()))
@@ -114,7 +115,8 @@ def configure(layout: Layout, engines: Sequence[FoundEngine], address: str, runn
     Args:
         address: the address of this host, at which its containers then reach DNS.
     """
-    config, before = load(layout.config, {}, {}), user_files.read_text(layout.config)
+    config = load(layout.config, {}, {})
+    before = user_files.read_text(layout.config)
     known = {os.path.realpath(url.removeprefix(_UNIX)) for url in config.containers.engines}
     added = [engine.url for engine in engines if os.path.realpath(engine.socket or engine.url) not in known]
     values: dict[tuple[str, str], str | list[str]] = {}
@@ -178,14 +180,19 @@ def engine_settings(daemon: LocalDaemon, engines: Sequence[FoundEngine] = ()) ->
     config = daemon.config
     found = [name_servers.Podman() if engine.is_podman else name_servers.Docker() for engine in engines]
     kinds = list(dict.fromkeys(found)) or name_servers.engines_at(config.containers.engines)
-    if not (kinds and (server := name_servers.own(config, daemon.address()))):
+    if not kinds:
         return []
+    server = name_servers.own(config, daemon.address())
+    if not server:
+        return []
+
     others = [member for member in daemon.members() if member["id"] != config.id and member["http"]]
     if daemon.external_urls():  # this host reaches no node's DNS port
         others = []
     nodes = {member["id"]: urlsplit(member["http"]).hostname for member in others}
     second = name_servers.find_second(config.id, nodes)
     servers = [server, second] if second else [server]
+
     queries = [traffic for kind in kinds for traffic in kind.traffic]
     paragraphs = [firewall.instructions("the DNS queries of containers", queries)]
     if nodes and not second:
@@ -217,7 +224,9 @@ def advice(
         # Hooks or a separate tracker may register them.
         if labeled and not any(map(is_registered, labeled[:LOOKUPS_MAX])):
             yield config.id, _UNTRACKED
-    if not (server := name_servers.own(config, addresses[config.id])):
+
+    server = name_servers.own(config, addresses[config.id])
+    if not server:
         return
     # Any other engine has its settings in an unknown place.
     usual = {DOCKER_SOCKET, runners.PODMAN_SOCKET}

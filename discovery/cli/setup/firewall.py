@@ -105,8 +105,10 @@ def _has_port(ports: str, port: int | None) -> bool:
     """Return whether a list such as ``53,8000:8100`` includes a port."""
     if ports == _ANY:
         return True
+    if port is None:
+        return False
     ranges = [each.split(":") for each in ports.split(",")]
-    return port is not None and any(int(ends[0]) <= port <= int(ends[-1]) for ends in ranges)
+    return any(int(ends[0]) <= port <= int(ends[-1]) for ends in ranges)
 
 
 def _has_range(outer: str, inner: str) -> bool:

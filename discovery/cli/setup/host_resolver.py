@@ -30,8 +30,10 @@ def instructions(servers: Sequence[str], zone: str) -> str:
     with_servers = re.findall(r"(?m)^Link \d+ \((\S+)\): +\S", current)
     with_default_route = re.findall(r"(?m)^Link \d+ \((\S+)\): yes", _output("resolvectl", "default-route"))
     claims = [_claim_other_names(link) for link in with_servers if link in with_default_route]
-    if has_foreign_global_servers or not claims or not all(claims):
+    can_configure_links = bool(claims) and all(claims)
+    if has_foreign_global_servers or not can_configure_links:
         return _SEE_MANUAL
+
     # After `podman network connect`, the queries of a container can go to the host's resolver.
     domains = f"default.svc.{zone} svc.{zone} ~{zone} ~{SHORT_NAMES_DOMAIN}"
     commands = [command for claim in claims for command in claim]
@@ -45,7 +47,8 @@ def _claim_other_names(link: str) -> list[str]:
 
     ``networkctl reload`` and ``nmcli device reapply`` would remove the addresses and routes of other programs.
     """
-    if found := re.search(r'"NetworkFile":"([^"]+)"', _output("networkctl", "--json=short", "status", link)):
+    networkd_status = _output("networkctl", "--json=short", "status", link)
+    if found := re.search(r'"NetworkFile":"([^"]+)"', networkd_status):
         drop_in = Path("/etc/systemd/network", f"{Path(found[1]).name}.d", DROP_IN.name)
         domains = _output("resolvectl", "domain", link).partition("):")[2].split()
         apply_now = shlex.join(["resolvectl", "domain", link, *domains, "~."])

@@ -80,7 +80,8 @@ def create(node: Client, role: Role, ttl_s: float, label: str = "", containers: 
     Args:
         containers: the namespaces in which the host may register its containers. A node may do so in all.
     """
-    cluster, name = invitation(node), f"join-{role}-{label or secrets.token_hex(4)}"
+    cluster = invitation(node)
+    name = f"join-{role}-{label or secrets.token_hex(4)}"
     if label:
         node.write("DELETE", f"{API}tokens/{name}")
     rules = [f"{acl.CONTAINERS_PREFIX}{namespace}" for namespace in containers if role == "edge"]
@@ -112,7 +113,10 @@ def overlay_flags(node: Client) -> list[str]:
     if not overlay.get("hosts"):
         return []
     is_public = not any(overlay_blocks.is_private(host["address"]) for host in overlay["hosts"])
-    return [f"--overlay={overlay['range']}", *["--overlay-public"] * is_public]
+    flags = [f"--overlay={overlay['range']}"]
+    if is_public:
+        flags.append("--overlay-public")
+    return flags
 
 
 def _overlay(node: Client) -> dict[str, Any]:
@@ -124,7 +128,13 @@ def _overlay(node: Client) -> dict[str, Any]:
 
 def command(token: JoinToken, systemd: bool = False, overlay: Sequence[str] = ()) -> str:
     """Return the command that joins a host with a token. ``overlay`` has the :func:`overlay_flags`."""
-    flags = ["--edge"] * (token.role == "edge") + ["--systemd"] * systemd + ["--containers"] * token.containers
+    flags = []
+    if token.role == "edge":
+        flags.append("--edge")
+    if systemd:
+        flags.append("--systemd")
+    if token.containers:
+        flags.append("--containers")
     return " ".join(["discovery join", join_token.encode(token), *flags, *overlay])
 
 
@@ -139,7 +149,8 @@ def read(argument: str | None, file: str | None, variable: str, *, is_login: boo
         raise click.UsageError("pass either TOKEN or --token-file, not both")
     file = "-" if argument == "-" else file
     kind = join_token.LOGIN if is_login else "node"
-    noun, source = "login token" if is_login else "join token", f"`{join_token.SOURCES[kind]}` on a node prints one"
+    noun = "login token" if is_login else "join token"
+    source = f"`{join_token.SOURCES[kind]}` on a node prints one"
     try:
         text = argument or os.environ.get(variable, "")
         if file:

@@ -47,9 +47,12 @@ Without TOKEN or --token-file, the token is ${VARIABLE}. The profile is ${profil
 @click.argument("token", required=False)
 @click.option("--token-file", metavar="FILE", help="File with the login token; - is stdin")
 @click.option(
-    "--server", "servers", multiple=True, metavar="URL",
+    "--server",
+    "servers",
+    multiple=True,
+    metavar="URL",
     help="Server to use before the members, such as a TCP load balancer (repeatable)",
-)  # fmt: skip
+)
 def login(token: str | None, token_file: str | None, servers: tuple[str, ...]) -> None:
     """Give this user a client profile for a cluster.
 
@@ -110,8 +113,10 @@ def log_in(token: JoinToken, path: Path, preferred: tuple[str, ...] = ()) -> lis
     if server == token.external or server in known.external:  # this host may reach no member
         preferred = (*preferred, server)
         reachable = ()
-    servers = tuple(dict.fromkeys((*preferred, *(previous.servers if previous else reachable))))
-    if (current := profile.Profile(servers, ca_file, token_file)) != previous:
+    others = previous.servers if previous else reachable
+    servers = tuple(dict.fromkeys((*preferred, *others)))
+    current = profile.Profile(servers, ca_file, token_file)
+    if current != previous:
         profile.write(path, current)
     return kept
 

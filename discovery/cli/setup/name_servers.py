@@ -142,7 +142,10 @@ def engines_at(urls: Sequence[str]) -> list[Engine]:
 def own(config: Config, address: str) -> str:
     """Return the address at which containers reach the daemon's DNS, or an empty string. They use only port 53."""
     listeners = filter(None, (listen_address(text) for text in config.dns.listen if not is_loopback(text)))
-    return next((address if ip in WILDCARDS else ip for ip, port in listeners if port == DNS_PORT), "")
+    for ip, port in listeners:
+        if port == DNS_PORT:
+            return address if ip in WILDCARDS else ip
+    return ""
 
 
 def find_second(host: str, nodes: Mapping[str, str]) -> str:
@@ -157,7 +160,7 @@ def find_second(host: str, nodes: Mapping[str, str]) -> str:
     while names and time.monotonic() < deadline:
         for name in list(names):
             try:
-                address = str(socket.getaddrinfo(nodes[name], DNS_PORT)[0][4][0])  # an engine accepts no host name
+                address = _first_ip(nodes[name])  # an engine accepts no host name
                 if _answers_alike(name, (address, DNS_PORT)):
                     return address
             except ConnectionRefusedError:
@@ -166,6 +169,11 @@ def find_second(host: str, nodes: Mapping[str, str]) -> str:
                 continue  # a packet may have been lost
         time.sleep(SEARCH_INTERVAL_S)
     return ""
+
+
+def _first_ip(host: str) -> str:
+    *_, socket_address = socket.getaddrinfo(host, DNS_PORT)[0]
+    return str(socket_address[0])
 
 
 def _answers_alike(node: str, server: tuple[str, int]) -> bool:

@@ -90,15 +90,18 @@ def configure(layout: Layout, wanted: OverlayOptions) -> None:
 
 def add(daemon: LocalDaemon, wanted: OverlayOptions, progress: Progress) -> LocalDaemon:
     """Give the overlay to a daemon that is ready, wait until it works, and return the daemon."""
-    layout, current = daemon.layout, daemon.config.containers
+    layout = daemon.layout
+    current = daemon.config.containers
     wanted = OverlayOptions(_choose_range(daemon, wanted.range), wanted.allows_public or current.overlay_public)
     check(wanted, daemon.address(), bool(current.engines))
     with daemon.client() as client:
         check_bridges(client, daemon.config.id, wanted.range)
+
     runner = runners.installed(layout, daemon.is_edge)
     if wanted.range != current.overlay or not overlay_runner.directory_of(layout).exists():
         layout.restart_marker.touch()
     configure(layout, wanted)
+
     progress.label = "starting the overlay"
     overlay_runner.restart(layout, isinstance(runner, runners.Systemd))
     if layout.restart_marker.exists():
@@ -155,8 +158,12 @@ def _tunnel_traffic(address: str, saved: Membership) -> list[firewall.Traffic]:
     """Return the packets of the present peers, and of later ones in this host's subnet."""
     link = kernel.observe().link_with(address)
     subnet = link.subnets[address] if link else IPv4Network(address)
-    elsewhere = [host.address for host in saved.cluster.hosts if (ip := parse_ip(host.address)) and ip not in subnet]
-    return [firewall.Traffic(plan.PORT, source, "udp") for source in (str(subnet), *elsewhere)]
+    sources = [str(subnet)]
+    for host in saved.cluster.hosts:
+        ip = parse_ip(host.address)
+        if ip is not None and ip not in subnet:
+            sources.append(host.address)
+    return [firewall.Traffic(plan.PORT, source, "udp") for source in sources]
 
 
 def remove(daemon: LocalDaemon, progress: Progress) -> None:
@@ -170,9 +177,10 @@ def remove(daemon: LocalDaemon, progress: Progress) -> None:
         progress.label = f"restarting {daemon.config.id}"
         daemon = daemon.restarted(daemon.runner)
         progress.label = "waiting for cached answers to expire"
-        daemon.wait(lambda: (raised := daemon.conditions()) is not None and STARTING not in raised, DRAIN_S_MAX)
+        daemon.wait(lambda: _has_tracker_started(daemon), DRAIN_S_MAX)
         time.sleep(min(daemon.config.dns.ttl + 1, DRAIN_S_MAX))
     layout.restart_marker.unlink(missing_ok=True)
+
     # The peers must stop trusting this host before it stops filtering its containers' packets.
     failure = _release_block(daemon)
     overlay_runner.uninstall(layout)
@@ -181,6 +189,11 @@ def remove(daemon: LocalDaemon, progress: Progress) -> None:
     if failure:
         hint = "unless this host has left the cluster, run this command again when the daemon reaches a quorum"
         raise SetupError(f"removed the overlay from this host, but could not tell the cluster: {failure}", hint)
+
+
+def _has_tracker_started(daemon: LocalDaemon) -> bool:
+    raised = daemon.conditions()
+    return raised is not None and STARTING not in raised
 
 
 def _release_block(daemon: LocalDaemon) -> str:

@@ -32,7 +32,8 @@ def command(config: Path) -> list[str]:
 
 def restart(layout: Layout, systemd: bool) -> None:
     """Start a new overlay process in place of any that runs. Calls continue meanwhile."""
-    directory, owner = directory_of(layout), layout.data_dir.stat()
+    directory = directory_of(layout)
+    owner = layout.data_dir.stat()
     directory.mkdir(0o700, exist_ok=True)
     os.chown(directory, owner.st_uid, owner.st_gid, follow_symlinks=False)
     if systemd:

@@ -7,7 +7,6 @@ import http.client
 import json
 import socket
 import ssl
-import threading
 import time
 from collections.abc import Mapping, Sequence
 from http import HTTPStatus
@@ -28,6 +27,7 @@ from discovery.errors import InvalidInput
 from discovery.retry import server_list
 from discovery.security import client_tls
 from discovery.security.node_only import refuse_services
+from discovery.system import threads
 from discovery.text import printable
 
 CA_TIMEOUT_S: Final = 5.0
@@ -81,13 +81,7 @@ def _candidates(token: JoinToken) -> Sequence[str]:
             socket.create_connection((url.hostname, url.port or 443), REACH_TIMEOUT_S).close()
             reachable.add(server)
 
-    # A lookup cannot be canceled, so it runs in a thread that does not delay the exit.
-    threads = [threading.Thread(target=connect, args=(server,), daemon=True) for server in members]
-    deadline = time.monotonic() + REACH_TIMEOUT_S
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join(max(deadline - time.monotonic(), 0))
+    threads.run_each(connect, members, REACH_TIMEOUT_S)
     preferred = [server for server in members if server in reachable]
     others = [server for server in members if server not in preferred]  # they may only have been slow
     return [*preferred, token.external, *others]
@@ -162,7 +156,8 @@ class Remote:
 
     def describe(self) -> tuple[trust.Bundle, list[str]]:
         """Return the cluster's CAs and the URLs of its members. This needs a valid token, but no particular rule."""
-        cluster, published = self._send("GET", f"{API}cluster"), self._send("GET", trust.PATH)
+        cluster = self._send("GET", f"{API}cluster")
+        published = self._send("GET", trust.PATH)
         try:
             members = server_list.entries_of_json(cluster.json()["members"])
             return trust.read_bundle({"trusted": self._ca, **published.json()}), members  # 0.7.0 lacks the field

@@ -45,11 +45,15 @@ def repair_edge(daemon: LocalDaemon, token: JoinToken, ca: str, progress: Progre
         return daemon
     progress.label = f"repairing {daemon.config.id}"
     _check_keeps_containers(daemon, token)
-    server = remote.fetch_pinned_ca(token)[1] if token.external else token.servers[0]
-    if (cluster := _enroll_edge(daemon, remote.Remote(token, ca, server))) is None:
+    server = token.servers[0]
+    if token.external:  # this host may reach the members, or only the external URL
+        _, server = remote.fetch_pinned_ca(token)
+    cluster = _enroll_edge(daemon, remote.Remote(token, ca, server))
+    if cluster is None:
         return daemon
     rewrite(daemon.token_file, cluster.token + "\n")
-    follow, layout = remote.to_follow(token, server, cluster), daemon.layout
+    follow = remote.to_follow(token, server, cluster)
+    layout = daemon.layout
     if not follow or any(url in follow or _is_ready(url, ca) for url in daemon.config.edge.follow):
         return daemon
     _set_follow(layout.config, follow)
@@ -127,7 +131,8 @@ def recognize_cluster(daemon: LocalDaemon, token: JoinToken) -> str | None:
 
 def repair_node(daemon: LocalDaemon, nodes: remote.Remote) -> LocalDaemon:
     """Give a running node that does not vote the cluster's credentials, restart it if they are new, and return it."""
-    layout, config = daemon.layout, daemon.config
+    layout = daemon.layout
+    config = daemon.config
     try:
         cluster = nodes.enroll_node(config.id, config.raft.advertise or config.raft.listen, config.http.advertise)
     except SetupError:  # a voter is refused and needs nothing; for any other node, adding it reports the cause
@@ -158,7 +163,8 @@ def _secret_writes(config: Config, cluster: Cluster) -> Iterator[tuple[str, byte
 
 def _ca_writes(layout: Layout, config: Config, cluster: Cluster) -> Iterator[tuple[str, bytes]]:
     """Yield the writes that replace the CA, and the keys and certificates that it issued."""
-    tls, trusted = config.tls, cluster.ca.encode()
+    tls = config.tls
+    trusted = cluster.ca.encode()
     old = ca.find_authority(_read(tls.ca), _read(tls.ca_key))
     new = ca.find_authority(trusted, cluster.ca_key.encode())
     if old.key != new.key:
@@ -168,7 +174,9 @@ def _ca_writes(layout: Layout, config: Config, cluster: Cluster) -> Iterator[tup
             if cert and any(ca.is_issued_by(_read(cert), issuer) for issuer in (old, new)):
                 pairs.setdefault(key_path, []).append(cert)
         for key_path, certs in pairs.items():
-            key, days, links = ca.new_key(), tls.cert_lifetime / ca.DAY_S, cluster.links.encode()
+            key = ca.new_key()
+            days = tls.cert_lifetime / ca.DAY_S
+            links = cluster.links.encode()
             files = {cert: ca.reissue(new, _read(cert), key, days, time.time()) + links for cert in certs}
             yield from keyrings.key_writes(key_path, key, files)
         yield tls.ca_key, cluster.ca_key.encode()
@@ -183,7 +191,8 @@ def _write(layout: Layout, path: Path, content: bytes) -> None:
     if not path.is_relative_to(layout.data_dir):
         rewrite(path, content.decode())
         return
-    owner, is_public = layout.data_dir.stat(), path in (layout.ca, layout.cert, layout.former_ca)
+    owner = layout.data_dir.stat()
+    is_public = path in (layout.ca, layout.cert, layout.former_ca)
     atomic_file.write(path, content, PUBLIC if is_public else PRIVATE, owner=(owner.st_uid, owner.st_gid))
 
 

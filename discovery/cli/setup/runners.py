@@ -278,7 +278,10 @@ class Systemd:
         if self._installed:
             with contextlib.suppress(SetupError):
                 _systemctl("disable", "--now")
-            self._previous_unit.replace(UNIT) if self._previous_unit else UNIT.unlink(missing_ok=True)
+            if self._previous_unit:
+                self._previous_unit.replace(UNIT)
+            else:
+                UNIT.unlink(missing_ok=True)
             DROP_IN.unlink(missing_ok=True)
             shutil.rmtree(self._layout.config_dir / MANAGED_DIR, ignore_errors=True)
             with contextlib.suppress(SetupError):
@@ -306,12 +309,14 @@ def _share_ca_file(ca_file: Path, is_running: bool) -> None:
 
     The two files move to a directory that the daemon owns, and a relative link takes the place of the CA file.
     """
-    directory, user = ca_file.parent / MANAGED_DIR, _service_user()
+    directory = ca_file.parent / MANAGED_DIR
+    user = _service_user()
     directory.mkdir(exist_ok=True)
     directory.chmod(0o755)
     os.chown(directory, user.pw_uid, user.pw_gid)
     if not ca_file.is_symlink():
-        shared, record = directory / ca_file.name, known_cluster.record_path(ca_file)
+        shared = directory / ca_file.name
+        record = known_cluster.record_path(ca_file)
         atomic_file.write(shared, ca_file.read_bytes(), PUBLIC)
         with contextlib.suppress(FileNotFoundError):
             record.replace(directory / record.name)

@@ -44,11 +44,15 @@ def of_node(layout: Layout, config: Config) -> Cluster:
     bundle, key, chain = map(user_files.read_pem, (config.tls.ca, config.tls.ca_key, config.tls.cert))
     authority = ca.find_authority(bundle.encode(), key.encode())
     return Cluster(
-        authority.cert.decode(), config.zone, config.datacenter, ca_key=key, cert_lifetime=config.tls.cert_lifetime,
+        authority.cert.decode(),
+        config.zone,
+        config.datacenter,
+        ca_key=key,
+        cert_lifetime=config.tls.cert_lifetime,
         secret=(read_secret(config) or b"").decode(errors="surrogateescape"),
         links="".join(join_token.certificates(chain)[1:]),
         former=user_files.read_pem(layout.former_ca) if layout.former_ca.exists() else "",
-    )  # fmt: skip
+    )
 
 
 def save(cluster: Cluster, file: Path) -> None:
@@ -83,15 +87,21 @@ def decode(text: str) -> Cluster:
     if len(keys) != 1:
         raise ValueError(f"there is {'more than one' if keys else 'no'} private key")
     key = keys.pop()
-    authority, fields = ca.find_authority(bundle.encode(), key.encode()), dict(_FIELD.findall(text))
+    authority = ca.find_authority(bundle.encode(), key.encode())
+    fields = dict(_FIELD.findall(text))
     if not ca.describe(authority.cert)[0].authority:
         raise ValueError("the certificate is not that of a CA")
     texts = {name: base64.b64decode(fields.get(name, "")).decode(errors="surrogateescape") for name in _BASE64}
     return Cluster(
-        authority.cert.decode(), fields.get("zone", ""), fields.get("datacenter", ""), ca_key=key,
-        cert_lifetime=int(fields.get("cert-lifetime", 0)), secret=texts["secret"], links=texts["links"],
+        authority.cert.decode(),
+        fields.get("zone", ""),
+        fields.get("datacenter", ""),
+        ca_key=key,
+        cert_lifetime=int(fields.get("cert-lifetime", 0)),
+        secret=texts["secret"],
+        links=texts["links"],
         former=texts["former"],
-    )  # fmt: skip
+    )
 
 
 def read(paths: Sequence[Path]) -> Cluster:

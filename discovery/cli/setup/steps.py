@@ -163,7 +163,8 @@ def _add_containers(daemon: LocalDaemon, options: Options, progress: Progress) -
     """Make a running daemon track the engines on the command line, and return it."""
     if not options.engines:
         return daemon
-    layout, runner = daemon.layout, runners.installed(daemon.layout, daemon.is_edge)
+    layout = daemon.layout
+    runner = runners.installed(daemon.layout, daemon.is_edge)
     daemon.wait_until_ready()  # an edge finds its address only then
     was_pending = layout.restart_marker.exists()
     layout.restart_marker.touch()
@@ -205,7 +206,8 @@ def _first_setup(
 ) -> Iterator[LocalDaemon]:
     """Write the host's files. If that or the block fails, stop the daemon and remove them, but not on Ctrl-C."""
     layout = options.layout
-    files, runner = NewFiles(layout), _runner(options, layout, is_edge)
+    files = NewFiles(layout)
+    runner = _runner(options, layout, is_edge)
     try:
         files.create_directories()
         files.write(layout.client_ca, cluster.ca, PUBLIC)
@@ -329,7 +331,8 @@ def _wait_for_vote(daemon: LocalDaemon, nodes: remote.Remote, progress: Progress
     config = daemon.config
     raft = config.raft.advertise or config.raft.listen
     progress.label = f"waiting for {config.id} to catch up and become a voter"
-    is_added, reason = False, ""
+    is_added = False
+    reason = ""
 
     def votes() -> bool:
         nonlocal is_added, reason
@@ -338,7 +341,8 @@ def _wait_for_vote(daemon: LocalDaemon, nodes: remote.Remote, progress: Progress
         if not is_added:
             try:
                 nodes.add_member(config.id, raft, config.http.advertise)
-                is_added, reason = True, ""
+                is_added = True
+                reason = ""
             except Refused:
                 raise
             except SetupError as error:
@@ -389,7 +393,8 @@ def choose_cluster(layout: Layout, id: str, given: Cluster, paths: Sequence[Path
     if zone and saved.zone and zone != saved.zone and not given.zone:
         message = f"the backup is of the zone {zone}, but the CA was saved from a cluster of the zone {saved.zone}"
         raise SetupError(message, "check that both files are of one cluster, or choose the zone with --zone")
-    defaults, datacenter = Config(), given.datacenter or datacenter or saved.datacenter
+    defaults = Config()
+    datacenter = given.datacenter or datacenter or saved.datacenter
     if header is not None and not datacenter:
         output.note(
             f"note: neither file names the datacenter, so it is {defaults.datacenter}. If the edges have another, "
@@ -405,7 +410,8 @@ def choose_cluster(layout: Layout, id: str, given: Cluster, paths: Sequence[Path
 
 def _restore_files(layout: Layout) -> tuple[Path, Path, Path, Path]:
     """Return the files that :func:`stage_restore` writes."""
-    directory, backup = layout.data_dir, layout.backup
+    directory = layout.data_dir
+    backup = layout.backup
     return backup.with_suffix(".part"), backup, directory / bootstrap.PENDING_FILE, directory / bootstrap.REBUILT_FILE
 
 

@@ -58,13 +58,22 @@ For high availability, run two copies with the same options.""",
     option_sections={"What to mirror": ("--namespace", "--site"), **shared.SOURCE_SECTION, **shared.SECTIONS},
 )
 @click.option(
-    "--namespace", "-n", "namespaces", multiple=True, default=("default",), show_default=True,
-    callback=_parse_namespaces, metavar="NS", help="Namespace to mirror (repeatable)",
-)  # fmt: skip
+    "--namespace",
+    "-n",
+    "namespaces",
+    multiple=True,
+    default=("default",),
+    show_default=True,
+    callback=_parse_namespaces,
+    metavar="NS",
+    help="Namespace to mirror (repeatable)",
+)
 @click.option(
-    "--site", callback=_parse_site, metavar="NAME",
+    "--site",
+    callback=_parse_site,
+    metavar="NAME",
     help="Name of the other site. With it, the sync can start while the source is down  [default: its datacenter]",
-)  # fmt: skip
+)
 @shared.source_options("URL of a node of the other cluster (repeatable; required)")
 @shared.sync_options()
 def cluster(

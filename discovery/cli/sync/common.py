@@ -141,10 +141,13 @@ def _decorate(command: Callback, decorators: Sequence[Decorator]) -> Callback:
 def name_option(default: str) -> Decorator:
     """Add ``--name``."""
     return click.option(
-        "--name", default=default, show_default=True, metavar="NAME",
+        "--name",
+        default=default,
+        show_default=True,
+        metavar="NAME",
         callback=lambda ctx, param, value: validate_label(ctx, param, inputs.name(value)),
         help="Name of this sync. Its replicas share it; each source needs its own",
-    )  # fmt: skip
+    )
 
 
 def source_options(help: str, *, default: Sequence[str] = (), token_help: str = _SECRET_HELP) -> Decorator:
@@ -218,33 +221,52 @@ def _flags(keep_stale: str) -> list[Decorator]:
         click.option("--once", is_flag=True, help="Exit when the registry matches the source. Data lasts for --ttl"),
         click.option("--dry-run", is_flag=True, help="Print the writes that a sync would send now, and exit"),
         click.option(
-            "--ttl", "ttl_s", type=options.Duration(), default=TTL_S, show_default=True, callback=_validate_ttl,
-            metavar="TIME", help="How long mirrored services outlive the last replica of the sync",
+            "--ttl",
+            "ttl_s",
+            type=options.Duration(),
+            default=TTL_S,
+            show_default=True,
+            callback=_validate_ttl,
+            metavar="TIME",
+            help="How long mirrored services outlive the last replica of the sync",
         ),
         click.option(
-            "--keep-stale", "keep_stale_s", default=keep_stale, show_default=True, callback=_parse_keep_stale,
-            metavar="TIME", help="How long to keep the last state of an unreachable source, or 'forever'",
+            "--keep-stale",
+            "keep_stale_s",
+            default=keep_stale,
+            show_default=True,
+            callback=_parse_keep_stale,
+            metavar="TIME",
+            help="How long to keep the last state of an unreachable source, or 'forever'",
         ),
         click.option(
-            "--listen", default="", callback=_parsed_by(inputs.listen_address), metavar="HOST:PORT",
+            "--listen",
+            default="",
+            callback=_parsed_by(inputs.listen_address),
+            metavar="HOST:PORT",
             help="Address for /metrics, /healthz and /readyz",
         ),
         click.option(
             "--log-format", type=options.Choice(["text", "json"]), default="text", show_default=True, help="Log format"
         ),
         click.option(
-            "--log-level", default="info", show_default=True, callback=_parsed_by(inputs.log_level), metavar="LEVEL",
+            "--log-level",
+            default="info",
+            show_default=True,
+            callback=_parsed_by(inputs.log_level),
+            metavar="LEVEL",
             help="Minimum log level: debug, info, warning or error",
         ),
         options.servers_with_token_file,
-    ]  # fmt: skip
+    ]
 
 
 def run(kind: str, name: str, adapter: Adapter | None, common: SyncOptions, tasks: Sequence[Task] = ()) -> None:
     """Run the sync ``KIND/NAME``. Without an adapter, only the tasks run."""
     from discovery.sync.engine.adapter_source import AdapterSource
 
-    owner, queue = Owner(name, kind=kind), WorkQueue()
+    owner = Owner(name, kind=kind)
+    queue = WorkQueue()
     run_source(owner, None if adapter is None else AdapterSource(adapter, owner, queue), queue, common, tasks)
 
 
@@ -264,9 +286,11 @@ def login_options(command: Callback) -> Callback:
     """Add ``--source-user`` and ``--source-password-file``."""
     user = click.option("--source-user", default="", metavar="NAME", help="User name for the source")
     password = click.option(
-        "--source-password-file", type=options.UserPath(dir_okay=False, path_type=Path), metavar="FILE",
+        "--source-password-file",
+        type=options.UserPath(dir_okay=False, path_type=Path),
+        metavar="FILE",
         help="File with the password of --source-user",
-    )  # fmt: skip
+    )
     return user(password(command))
 
 

@@ -75,19 +75,29 @@ options. See docs/guides/migration.md.""",
 @source_options
 @name_option(NAME)
 @click.option(
-    "--direction", type=options.Choice(["from-consul", "to-consul", "both"]), default="from-consul", show_default=True,
+    "--direction",
+    type=options.Choice(["from-consul", "to-consul", "both"]),
+    default="from-consul",
+    show_default=True,
     help="Mirror Consul's services, copy the registry's own services to Consul, or both",
-)  # fmt: skip
+)
 @click.option(
-    "--service", "names", multiple=True, callback=_names, metavar="NAME",
+    "--service",
+    "names",
+    multiple=True,
+    callback=_names,
+    metavar="NAME",
     help="Service to copy (repeatable)  [default: all]",
-)  # fmt: skip
+)
 @click.option("--exclude", multiple=True, callback=_names, metavar="NAME", help="Service to skip (repeatable)")
 @click.option("--tag", "tags", multiple=True, metavar="TAG", help="Copy only instances with this tag (repeatable)")
 @click.option(
-    "--kv", "prefixes", multiple=True, metavar="PREFIX",
+    "--kv",
+    "prefixes",
+    multiple=True,
+    metavar="PREFIX",
     help="Also copy the keys with this prefix (repeatable); / means all keys",
-)  # fmt: skip
+)
 @click.option("--remove", is_flag=True, help="Delete the services and nodes that this sync wrote to Consul, and exit")
 @sync_options()
 def consul(
@@ -114,7 +124,8 @@ def consul(
         once = dataclasses.replace(common, settings=replace(common.settings, once=True))
         shared.run("consul", name, None, once, [CatalogCleaner(client)])
         return
-    inbound, outbound = direction != "to-consul", direction != "from-consul"
+    inbound = direction != "to-consul"
+    outbound = direction != "from-consul"
     selection = Selection(names, exclude, tags)
     tasks: list[Task] = []
     if outbound:
@@ -141,15 +152,25 @@ docs/guides/migration.md.""",
 @name_option(NAME)
 @click.option("--back", is_flag=True, help="Hand the services back to the Consul agent")
 @click.option(
-    "--grace", "grace_s", type=options.Duration(), default="15m", show_default=True, metavar="TIME",
+    "--grace",
+    "grace_s",
+    type=options.Duration(),
+    default="15m",
+    show_default=True,
+    metavar="TIME",
     help="TTL of the copied checks. Their applications must report to them or register them again within this time",
-)  # fmt: skip
+)
 @click.option("--one-way", is_flag=True, help="Do not wait for copies in Consul, because the sync writes none")
 @click.option("--ignore-sessions", is_flag=True, help="Continue although the old agent has sessions")
 @click.option(
-    "--wait", "wait_s", type=options.Duration(), default="2m", show_default=True, metavar="TIME",
+    "--wait",
+    "wait_s",
+    type=options.Duration(),
+    default="2m",
+    show_default=True,
+    metavar="TIME",
     help="Time to wait for the services to appear on the other side",
-)  # fmt: skip
+)
 @click.option("--dry-run", is_flag=True, help="Print what would be copied, and exit")
 @options.servers
 def handover(

@@ -76,13 +76,21 @@ may also come from $ETCDCTL_USER and $ETCDCTL_PASSWORD. For high availability, r
 )
 @login_options
 @click.option(
-    "--prefix", default="/skydns", show_default=True, callback=_validate_prefix, metavar="PATH",
+    "--prefix",
+    default="/skydns",
+    show_default=True,
+    callback=_validate_prefix,
+    metavar="PATH",
     help="Prefix of the keys, as in the path option of CoreDNS",
-)  # fmt: skip
+)
 @click.option(
-    "--domain", default="skydns.local", show_default=True, callback=_validate_domain, metavar="NAME",
+    "--domain",
+    default="skydns.local",
+    show_default=True,
+    callback=_validate_domain,
+    metavar="NAME",
     help="Domain to mirror. Each name directly below it becomes a service",
-)  # fmt: skip
+)
 @click.option("--namespace", "-n", metavar="NS", help="Namespace to write the services to  [default: default]")
 @click.option("--namespace-from-key", is_flag=True, help="Read the names as SERVICE.NAMESPACE.DOMAIN")
 @name_option("etcd")

@@ -133,7 +133,7 @@ COMMANDS = (
     zookeeper.zookeeper,
     status,
     remove,
-)  # fmt: skip
+)
 
 
 @click.group(cls=Group, commands=COMMANDS)

@@ -79,7 +79,8 @@ def _use_login_file(file: Path, secret: str, cluster: str) -> None:
         if os.environ.get(variable):
             raise click.UsageError(f"--login-file provides the servers, the CA and the token; unset {variable}")
     try:
-        os.environ[profile.VARIABLE] = str(context.with_resource(logged_in(file, cluster, secret)))
+        profile_file = context.with_resource(logged_in(file, cluster, secret))
+        os.environ[profile.VARIABLE] = str(profile_file)
     except SetupError as error:
         output.fail(str(error), hint=error.hint)
 
@@ -160,13 +161,22 @@ and changes only objects that it has created. They stay while the registry is un
     help="What a Service's name resolves to: its pods, its cluster IP, or its load balancer",
 )
 @click.option(
-    "--export", "exports", multiple=True, callback=_validate_namespaces, metavar="NS",
+    "--export",
+    "exports",
+    multiple=True,
+    callback=_validate_namespaces,
+    metavar="NS",
     help="Namespace of the registry to write to the Kubernetes namespace of the same name (repeatable)",
-)  # fmt: skip
+)
 @click.option(
-    "--export-grace", "grace_s", type=options.Duration(), default="10m", show_default=True, metavar="TIME",
+    "--export-grace",
+    "grace_s",
+    type=options.Duration(),
+    default="10m",
+    show_default=True,
+    metavar="TIME",
     help="How long an exported Service keeps its cluster IP and ports after its last instance has gone",
-)  # fmt: skip
+)
 @click.option("--no-import", is_flag=True, help="Only export; mirror nothing into the registry")
 @click.option(
     "--login-file",

@@ -117,7 +117,8 @@ class _Session:
             token_error = _error_of(self._adopt_new_token)
             if token_error and token_error != last_token_error:
                 logger.warning("ignoring the changed login token: %s", token_error)
-            last_save_error, last_token_error = save_error, token_error
+            last_save_error = save_error
+            last_token_error = token_error
 
     def _own_state(self, text: str) -> State | None:
         try:

@@ -40,7 +40,8 @@ def _znode(text: str, flag: str) -> str:
 
 def _servers(values: Sequence[str]) -> tuple[list[str], str]:
     """Return the servers and the chroot of a connection string, which was split at its commas."""
-    hosts, chroots = [], set()
+    hosts = []
+    chroots = set()
     for value in values:
         address, _, chroot = value.removeprefix("zk://").removeprefix("zookeeper://").partition("/")
         if "@" in address:
@@ -48,7 +49,8 @@ def _servers(values: Sequence[str]) -> tuple[list[str], str]:
         try:
             host, port = inputs.host_port(address, PORT)
         except inputs.InvalidValue:
-            host, port = "", 0
+            host = ""
+            port = 0
         if not (host and port):
             raise click.BadParameter("must be HOST[:PORT],...[/CHROOT], such as zk-1:2181", param_hint="--source")
         hosts.append(inputs.join_host_port(host, port))
@@ -91,9 +93,14 @@ Python package kazoo. For high availability, run two copies with the same option
 @click.option("--source-tls", is_flag=True, help="Use TLS. --source-ca and --source-cert imply it")
 @login_options
 @click.option(
-    "--path", "paths", multiple=True, default=["/services"], show_default=True, metavar="PATH",
+    "--path",
+    "paths",
+    multiple=True,
+    default=["/services"],
+    show_default=True,
+    metavar="PATH",
     help="Curator base path, serverset, or any znode above them (repeatable)",
-)  # fmt: skip
+)
 @click.option("--exclude", multiple=True, metavar="PATH", help="Znode to skip, with its descendants (repeatable)")
 @click.option(
     "--namespace", "-n", default="default", show_default=True, metavar="NS", help="Namespace to write the services to"

@@ -220,7 +220,8 @@ def is_wrong(name: str, reply: Reply, expected: Mapping[str, frozenset[str]]) ->
 
 
 def _write_gap(scenario: str, observations: Observations, limits: Limits) -> Measure:
-    span, goal = observations.span, WRITE_GAP_S_GOALS[scenario]
+    span = observations.span
+    goal = WRITE_GAP_S_GOALS[scenario]
     inside = [attempt for attempt in observations.attempts if span.contains(attempt.answered)]
     acknowledged = [attempt.answered for attempt in inside if attempt.acknowledged]
     detail = f"{len(acknowledged):,} of {len(inside):,} writes acknowledged"
@@ -272,7 +273,8 @@ def _storm_measures(observations: Observations) -> list[Measure]:
 
 def _edge_measures(edges: Sequence[EdgeObservations], limits: Limits) -> list[Measure]:
     delays = [delay for edge in edges if (delay := edge.return_delay_s()) is not None]
-    slowest, limit = max(delays) if len(delays) == len(edges) else None, limits.resolve(None, RETURN_S_GOAL)
+    slowest = max(delays) if len(delays) == len(edges) else None
+    limit = limits.resolve(None, RETURN_S_GOAL)
     missing = [name for edge in edges for name in edge.missing_at_edge()]
     overlaps = ["the first holder had not stopped when the second started" for edge in edges if edge.two_holders()]
     return [
@@ -295,21 +297,33 @@ def _call_measures(scenario: str, observations: Observations, limits: Limits) ->
         _must_be_zero("misdirected_calls", "Misdirected calls", [call.stranger for call in calls if call.stranger]),
     ]
     if deaths := [seen for seen in rounds if seen.victim_left is not None]:
-        goal = FAILOVER_S_GOALS[scenario]
-        slowest, detail = None, "it stayed in DNS; see `discovery status` and the cluster setting `suspects`"
-        if all(seen.victim_left for seen in deaths):
-            slowest, detail = max(seen.failover_s() for seen in deaths), ""
-        label = "Time until calls avoided the dead provider"
-        measures.append(Measure("failover", label, slowest, "s", goal, limits.resolve(None, goal), detail))
+        measures.append(_failover(scenario, deaths, limits))
     if spans := [seen.no_quorum for seen in rounds if seen.no_quorum]:
-        keys = [
-            attempt.key
-            for span in spans
-            for attempt in observations.attempts
-            if attempt.acknowledged and span.contains(attempt.sent) and span.contains(attempt.answered)
-        ]
-        measures.append(_must_be_zero("minority_writes", "Writes acknowledged without a quorum", keys))
+        measures.append(_minority_writes(observations.attempts, spans))
     return measures
+
+
+def _failover(scenario: str, deaths: Sequence[CallObservations], limits: Limits) -> Measure:
+    slowest: float | None
+    if all(seen.victim_left for seen in deaths):
+        slowest = max(seen.failover_s() for seen in deaths)
+        detail = ""
+    else:
+        slowest = None
+        detail = "it stayed in DNS; see `discovery status` and the cluster setting `suspects`"
+    goal = FAILOVER_S_GOALS[scenario]
+    label = "Time until calls avoided the dead provider"
+    return Measure("failover", label, slowest, "s", goal, limits.resolve(None, goal), detail)
+
+
+def _minority_writes(attempts: Sequence[WriteAttempt], without_quorum: Sequence[Span]) -> Measure:
+    keys = []
+    for span in without_quorum:
+        for attempt in attempts:
+            # A write that began earlier or ended later may have had a quorum.
+            if attempt.acknowledged and span.contains(attempt.sent) and span.contains(attempt.answered):
+                keys.append(attempt.key)
+    return _must_be_zero("minority_writes", "Writes acknowledged without a quorum", keys)
 
 
 def _must_be_zero(key: str, label: str, violations: Sequence[str]) -> Measure:
@@ -335,7 +349,8 @@ def _lateness(scenario: str, observations: Observations, limits: Limits) -> list
     detail = f"{observations.expiring:,} instances expired; median delay per service {median(delays or [0]):.2f} s"
     if remaining:
         detail = f"still in DNS: {_summarize(remaining)}"
-    last, limit = None if remaining else max(delays), limits.resolve(limits.lateness_s, goal)
+    last = None if remaining else max(delays)
+    limit = limits.resolve(limits.lateness_s, goal)
     return [
         _must_be_zero("early_evictions", "Services evicted before their TTL", early_evictions),
         Measure("lateness", "Longest eviction delay after the TTL", last, "s", goal, limit, detail),

@@ -123,7 +123,8 @@ def to_html(report: Report) -> str:
 
 
 def _header(report: Report) -> Iterator[str]:
-    total, passed = len(report.executed), sum(result.verdict == PASSED for result in report.executed)
+    total = len(report.executed)
+    passed = sum(result.verdict == PASSED for result in report.executed)
     yield '<p class="kicker">Failure drill</p>'
     scenarios = f"all {total} scenarios" if total > 1 else "the scenario"
     if report.interrupted:
@@ -256,9 +257,10 @@ def _table(result: Result) -> Iterator[str]:
         kind = "" if measure.limit is None else _measure_class(measure)
         goal = NO_VALUE if measure.goal is None else f"{measure.goal:g} {measure.unit}".strip()
         marker = "" if measure.ok else "✗ "  # so that color is not the only indication
-        cells = (marker + format_value(measure), format_limit(measure).replace("-", NO_VALUE), goal)
-        yield f'<tr><td>{escape(measure.label)}</td><td class="n {kind}">{escape(cells[0])}</td>'
-        yield f'<td class="n">{escape(cells[1])}</td><td class="n">{escape(cells[2])}</td>'
+        value = marker + format_value(measure)
+        limit = format_limit(measure).replace("-", NO_VALUE)
+        yield f'<tr><td>{escape(measure.label)}</td><td class="n {kind}">{escape(value)}</td>'
+        yield f'<td class="n">{escape(limit)}</td><td class="n">{escape(goal)}</td>'
         yield f"<td>{escape(measure.detail)}</td></tr>"
     yield "</tbody></table></div>"
 

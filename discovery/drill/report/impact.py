@@ -65,6 +65,10 @@ class _Period:
     begin: float
     end: float | None = None
 
+    def to_absence(self, now: float) -> Absence:
+        seconds = (self.end or now) - self.begin
+        return Absence(self.instance, self.reason, seconds, returned=self.end is not None)
+
 
 class InstanceHistory:
     """The absences of real instances, from the watches of several nodes. The first report of a change counts."""
@@ -96,6 +100,7 @@ class InstanceHistory:
         if change["revision"] <= self._revisions.get(name, -1):
             return
         self._revisions[name] = change["revision"]
+
         if change["resource"] == "service":
             settings = change.get("settings") or {}
             self._publishes_not_ready[service] = bool(settings.get("publish_not_ready"))
@@ -108,11 +113,7 @@ class InstanceHistory:
 
     def impact(self, span: Span, ended_sessions: Sequence[Resource], now: float) -> Impact:
         """Return the absences that began in ``span``, the longest first."""
-        absences = [
-            Absence(period.instance, period.reason, (period.end or now) - period.begin, period.end is not None)
-            for period in self._periods
-            if span.contains(period.begin)
-        ]
+        absences = [period.to_absence(now) for period in self._periods if span.contains(period.begin)]
         absences.sort(key=lambda absence: -absence.seconds)
         left_dns = [absence for absence in absences if absence.reason != SUSPECT]
         suspected = [absence for absence in absences if absence.reason == SUSPECT]
@@ -133,7 +134,8 @@ class InstanceHistory:
             self._begin_period(instance, reason, now)
 
     def _begin_period(self, instance: Resource, reason: str, now: float) -> None:
-        period = self._open[instance.name] = _Period(instance, reason, now)
+        period = _Period(instance, reason, now)
+        self._open[instance.name] = period
         self._periods.append(period)
 
     def _end_period(self, name: str, now: float) -> None:

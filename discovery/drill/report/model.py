@@ -194,7 +194,8 @@ def build_timeline(observations: Observations, marks: Sequence[Mark], terms: Seq
     span = observations.span
     step = max(BUCKET_S_MIN, span.seconds / BUCKETS_MAX)
     count = max(1, int(span.seconds / step) + 1)
-    acknowledged, failed = [0] * count, [0] * count
+    acknowledged = [0] * count
+    failed = [0] * count
     for attempt in observations.attempts:
         if span.contains(attempt.answered):
             row = acknowledged if attempt.acknowledged else failed

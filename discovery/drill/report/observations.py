@@ -105,7 +105,8 @@ class LeaderTerm:
 
 def subtract_spans(span: Span, holes: Iterable[Span]) -> list[Span]:
     """Return the parts of ``span`` that are outside ``holes``."""
-    parts, begin = [], span.begin
+    parts = []
+    begin = span.begin
     for hole in sorted(holes, key=lambda hole: hole.begin):
         if hole.end <= begin or hole.begin >= span.end:
             continue
@@ -151,7 +152,8 @@ class EdgeObservations:
 
     def return_delay_s(self) -> float | None:
         """Return the time from the heal until every server kept resolving the live instances, or ``None`` if never."""
-        live, delays = set(self.live.values()), []
+        live = set(self.live.values())
+        delays = []
         for server in self.replies:
             answers = self._answers(server, self.healing)
             missing = [number for number, reply in enumerate(answers) if not live <= reply.addresses]
@@ -232,7 +234,12 @@ class CallObservations:
     def unexpected_errors(self) -> list[str]:
         """Return the errors of the calls that the victim's death does not explain."""
         death = float("inf") if self.fault is None else min(self._last_answer(), self.fault)
-        return [call.error for call in self.calls if call.error and not (call.to_victim and call.sent >= death)]
+        errors = []
+        for call in self.calls:
+            went_to_dead_victim = call.to_victim and call.sent >= death
+            if call.error and not went_to_dead_victim:
+                errors.append(call.error)
+        return errors
 
     def _last_answer(self) -> float:
         answered = (call.sent for call in self.calls if call.to_victim and not call.error and not call.stranger)

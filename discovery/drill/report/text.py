@@ -30,7 +30,8 @@ def summary(report: Report) -> str:
 
 def verdict(report: Report) -> str:
     """Return the overall verdict as one sentence."""
-    total, passed = len(report.executed), sum(result.verdict == PASSED for result in report.executed)
+    total = len(report.executed)
+    passed = sum(result.verdict == PASSED for result in report.executed)
     if not total:
         return "Interrupted before any scenario ran." if report.interrupted else "No scenario ran."
     tally = f"{passed} of {total} scenarios passed"

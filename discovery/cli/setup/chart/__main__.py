@@ -33,7 +33,9 @@ def _report(node: Client, errors: list[str]) -> None:
     meta = {"error": printable(errors[0])[: limits.META_VALUE_CHARS_MAX]} if errors else {}
     meta["ca"] = trust.digest(LAYOUT.ca.read_text())  # for a restore, which checks its CA file against the backup
     state = {"status": "not_ready" if errors else "ready", "meta": meta}
-    if not state.items() <= node.get(target).json().items():
+    stored = node.get(target).json()
+    is_current = state.items() <= stored.items()
+    if not is_current:
         registry(node, "PUT", target, state | {"address": LOOPBACK, "host": "", "ttl": None})
 
 
@@ -41,6 +43,10 @@ def _is_leader(node: Client, id: str) -> bool:
     with contextlib.suppress(Unreachable):
         return node.get("/readyz").ok and registry(node, "GET", path("cluster"))["leader"] == id
     return False
+
+
+def _read_settings(settings_path: str) -> Any:
+    return json.loads(Field(settings_path, "settings").text)
 
 
 def _pods(settings: dict[str, Any]) -> list[members.Pod]:
@@ -68,20 +74,22 @@ def main(settings_path: str, id: str, *names: str) -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())  # PID 1 has no default action
     while not LAYOUT.cert.exists():
         with updating(str(LAYOUT.tls_dir), []):
-            settings = json.loads(Field(settings_path, "settings").text)
+            settings = _read_settings(settings_path)
             secret = Field(settings["ca"], CA_FIELD)
-            write_certificates(secret, Host(id, LOOPBACK, 0, 0, 0, names), settings.get("restore", False))
+            host = Host(id, LOOPBACK, http_port=0, dns_port=0, raft_port=0, dns_names=names)
+            write_certificates(secret, host, is_restore=settings.get("restore", False))
         time.sleep(1)
+
     node = Client([os.environ["DISCOVERY_SERVER"]], token_file=Path(os.environ["DISCOVERY_TOKEN_FILE"]))
     while True:
         with updating("the members", []):
             if members.is_empty(node):
-                _join(id, json.loads(Field(settings_path, "settings").text))
+                _join(id, _read_settings(settings_path))
         errors: list[str] = []
         with updating("the service system/chart-setup", []):
             if _is_leader(node, id):
                 with updating("the chart's objects", errors):
-                    _lead(node, json.loads(Field(settings_path, "settings").text), errors)
+                    _lead(node, _read_settings(settings_path), errors)
                 _report(node, errors)
         time.sleep(5)
 

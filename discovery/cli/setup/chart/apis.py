@@ -21,6 +21,7 @@ logger: Final = logging.getLogger(__name__)
 
 
 def kubernetes(method: str, target: str, body: object = None) -> Any:
+    """Send a request to the Kubernetes API server, and return the decoded response."""
     api = kubeconfig.find(None, None, None, None)
     try:
         return json.loads(Transport(api).request(method, target, timeout_s=10, body=body))
@@ -29,7 +30,10 @@ def kubernetes(method: str, target: str, body: object = None) -> Any:
 
 
 def registry(node: Client, method: str, target: str, body: object = None) -> Any:
-    if not (response := node.send(method, target, None if body is None else json.dumps(body).encode())).ok:
+    """Send a request to a node, and return the decoded response. Raises SetupError or Unreachable."""
+    encoded = None if body is None else json.dumps(body).encode()
+    response = node.send(method, target, encoded)
+    if not response.ok:
         raise SetupError(format_problem(response))
     return response.json()
 
@@ -38,15 +42,17 @@ class Field:
     """A field of a Secret or a ConfigMap. Writing it fails if the object has changed since it was read."""
 
     def __init__(self, target: str, name: str) -> None:
-        self._target, self._name, self._object = target, name, kubernetes("GET", target)
+        self._target = target
+        self._name = name
+        self._object = kubernetes("GET", target)
         self._is_secret = self._object["kind"] == "Secret"
         stored = self._object.get("data", {}).get(name, "")
         self.text: str = base64.b64decode(stored).decode() if self._is_secret else stored
 
     def write(self, text: str) -> None:
         if text != self.text:
-            data = {"stringData" if self._is_secret else "data": {self._name: text}}
-            kubernetes("PUT", self._target, self._object | data)
+            section = "stringData" if self._is_secret else "data"
+            kubernetes("PUT", self._target, self._object | {section: {self._name: text}})
             self.text = text
             logger.info("updated %s", self._target)
 

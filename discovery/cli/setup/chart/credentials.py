@@ -22,6 +22,7 @@ CA_FIELD: Final = "cluster-ca.pem"
 
 
 def write_certificates(secret: Field, host: Host, is_restore: bool) -> None:
+    """Issue this pod's certificates with the CA in a Secret. The first pod puts the CA there."""
     if not secret.text:  # of pods that race here, one succeeds and the others try again
         secret.write(restore.first_ca(LAYOUT, host.id, is_restore))
     (LAYOUT.data_dir / restore.CA_FILE).unlink(missing_ok=True)
@@ -29,22 +30,31 @@ def write_certificates(secret: Field, host: Host, is_restore: bool) -> None:
 
 
 def _update_token(node: Client, name: str, secret: Field, allow: list[str]) -> None:
+    """Replace the token in a Secret, unless it works and has exactly these rules."""
     with Client(node.servers, secret.text) as holder:
-        if holder.get(path("whoami")).status == 401 or registry(holder, "GET", path("whoami"))["allow"] != allow:
+        is_rejected = holder.get(path("whoami")).status == 401
+        if is_rejected or registry(holder, "GET", path("whoami"))["allow"] != allow:
             node.write("DELETE", path("tokens", name))
-            secret.write(registry(node, "POST", path("tokens"), {"name": name, "allow": allow})["token"])
+            created = registry(node, "POST", path("tokens"), {"name": name, "allow": allow})
+            secret.write(created["token"])
 
 
 def _update_issuer(node: Client, name: str, login: dict[str, Any]) -> None:
-    stored = {each["name"]: each for each in registry(node, "GET", path("issuers"))["issuers"]}.get(name, {})
-    if login["enabled"]:
-        issuer = kubernetes("GET", "/.well-known/openid-configuration")["issuer"]
-        keys, ttl_s = kubernetes("GET", "/openid/v1/jwks"), duration_s(login["ttl"])
-        new = {"issuer": issuer, "audience": login["audience"], "allow": login["allow"], "ttl": ttl_s}
-        if stored | new != stored or set(stored["key_ids"]) != {key["kid"] for key in keys["keys"]}:
-            registry(node, "PUT", path("issuers", name), new | {"keys": json.dumps(keys)})
-    elif stored:
-        registry(node, "DELETE", path("issuers", name))
+    """Trust the keys that sign service account tokens, or stop that if the chart's login is off."""
+    issuers = {each["name"]: each for each in registry(node, "GET", path("issuers"))["issuers"]}
+    stored = issuers.get(name, {})
+    if not login["enabled"]:
+        if stored:
+            registry(node, "DELETE", path("issuers", name))
+        return
+
+    issuer = kubernetes("GET", "/.well-known/openid-configuration")["issuer"]
+    keys = kubernetes("GET", "/openid/v1/jwks")
+    wanted = {"issuer": issuer, "audience": login["audience"], "allow": login["allow"], "ttl": duration_s(login["ttl"])}
+    has_settings = wanted.items() <= stored.items()
+    is_current = has_settings and set(stored["key_ids"]) == {key["kid"] for key in keys["keys"]}
+    if not is_current:
+        registry(node, "PUT", path("issuers", name), wanted | {"keys": json.dumps(keys)})
 
 
 def _revoke(node: Client, names: list[str]) -> None:
@@ -54,9 +64,12 @@ def _revoke(node: Client, names: list[str]) -> None:
 
 
 def publish(node: Client, settings: dict[str, Any], errors: list[str]) -> None:
+    """Update the CA's Secret and bundles, the issuer and the tokens. Add their failures to ``errors``."""
     # A rotation is routine, and `discovery status` reports one that is unfinished.
     with updating(settings["ca"], errors), contextlib.suppress(saved_ca.RotationInProgress):
-        Field(settings["ca"], CA_FIELD).write(saved_ca.encode(saved_ca.of_node(LAYOUT, load(None, os.environ, {}))))
+        secret = Field(settings["ca"], CA_FIELD)
+        config = load(None, os.environ, {})
+        secret.write(saved_ca.encode(saved_ca.of_node(LAYOUT, config)))
     for target in settings["bundles"]:
         with updating(target, errors):
             Field(target, LAYOUT.ca.name).write(LAYOUT.ca.read_text())

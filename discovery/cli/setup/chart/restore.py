@@ -39,11 +39,13 @@ _INPUT_HINT: Final = "pipe `cat cluster-ca.pem last.snapshot` into `kubectl exec
 
 def first_ca(layout: Layout, id: str, is_restore: bool) -> str:
     """Return the text for the chart's empty Secret. Raises SetupError while a restore waits for its files."""
-    if (staged := layout.data_dir / CA_FILE).exists():
+    staged = layout.data_dir / CA_FILE
+    if staged.exists():
         return staged.read_text("ascii")
     if is_restore:
         raise SetupError(f"waiting for a backup and its CA, because the value restore is set ({_PROCEDURE})")
-    return saved_ca.encode(steps.choose_cluster(layout, id, Cluster("", "", ""), (), None))
+    unspecified = Cluster(ca="", zone="", datacenter="")
+    return saved_ca.encode(steps.choose_cluster(layout, id, unspecified, paths=(), header=None))
 
 
 def stage(layout: Layout, source: BinaryIO, zone: str, force: bool) -> backup.Header:
@@ -52,7 +54,8 @@ def stage(layout: Layout, source: BinaryIO, zone: str, force: bool) -> backup.He
         hint = f"run `discovery snapshot restore --force`, or install again with restore=true ({_PROCEDURE})"
         raise SetupError("this pod does not wait for a backup, because it already has a CA", hint)
     with tempfile.TemporaryDirectory(dir=layout.data_dir) as directory:
-        ca_file, backup_file = Path(directory, "ca"), Path(directory, "backup")
+        ca_file = Path(directory, "ca")
+        backup_file = Path(directory, "backup")
         _split(source, ca_file, backup_file)
         try:
             saved = saved_ca.decode(user_files.read_pem(ca_file))
@@ -66,7 +69,9 @@ def stage(layout: Layout, source: BinaryIO, zone: str, force: bool) -> backup.He
         if not force:
             _check_zone(header, zone)
             _check_ca(store, saved)
-        cluster = steps.choose_cluster(layout, header.node, Cluster("", zone, ""), [ca_file], header)
+
+        given = Cluster(ca="", zone=zone, datacenter="")
+        cluster = steps.choose_cluster(layout, header.node, given, [ca_file], header)
         steps.stage_restore(layout, backup_file, header)
     write(layout.data_dir / CA_FILE, saved_ca.encode(cluster), PRIVATE)  # last, because it lets the nodes start
     return header
@@ -99,7 +104,8 @@ def _check_ca(store: Store, saved: Cluster) -> None:
         digests.add(dict(setup.spec.meta).get("ca", ""))
     authorities = trust.fingerprints(saved.ca + saved.former)
     bundles = itertools.combinations_with_replacement(authorities, 2)  # a bundle has two CAs during a rotation
-    if digests - {"", trust.UNWRITABLE, *map(trust.digest_of, bundles)}:
+    foreign_digests = digests - {"", trust.UNWRITABLE, *map(trust.digest_of, bundles)}
+    if foreign_digests:
         raise SetupError(
             "the CA file does not match the backup: it is from another cluster, or from before a rotation",
             "use this cluster's latest CA file, or pass --force; edges that do not trust the CA must then join again",
