@@ -56,7 +56,9 @@ else:
     _MODULES = ("errors", "instance", "operations", "service_state", "base", "sync_client")
 
     def _lacks_extra(name: str) -> bool:
-        return name.startswith("Async") and not (sys.modules.get("aiohttp") or importlib.util.find_spec("aiohttp"))
+        if not name.startswith("Async"):
+            return False
+        return sys.modules.get("aiohttp") is None and importlib.util.find_spec("aiohttp") is None
 
     def __getattr__(name: str) -> object:
         if name not in _EXPORTED:
@@ -74,13 +76,45 @@ else:
 
 
 __all__ = [
-    "KV", "AsyncClient", "AsyncInstanceCache", "AsyncKV", "AsyncKeyCache", "AsyncLock", "AsyncRegistrationGroup",
-    "AsyncServiceRegistration", "Client", "ClientClosed", "Conflict", "DiscoveryError", "Forbidden", "Instance",
-    "InstanceCache", "InstanceSpec", "InvalidArgument", "InvalidRequest", "KeyCache", "KeyValue", "Lock", "LockLost",
-    "LockTimeout", "Mirror", "NoInstances", "NotFound", "OutcomeUnknown", "RegisterOptions", "RegistrationGroup",
-    "RequestRejected", "RevisionMismatch", "Selection", "SelectionGroup", "ServiceRegistration", "Status",
-    "Unauthorized", "Unavailable", "UnexpectedResponse",
-]  # fmt: skip
+    "KV",
+    "AsyncClient",
+    "AsyncInstanceCache",
+    "AsyncKV",
+    "AsyncKeyCache",
+    "AsyncLock",
+    "AsyncRegistrationGroup",
+    "AsyncServiceRegistration",
+    "Client",
+    "ClientClosed",
+    "Conflict",
+    "DiscoveryError",
+    "Forbidden",
+    "Instance",
+    "InstanceCache",
+    "InstanceSpec",
+    "InvalidArgument",
+    "InvalidRequest",
+    "KeyCache",
+    "KeyValue",
+    "Lock",
+    "LockLost",
+    "LockTimeout",
+    "Mirror",
+    "NoInstances",
+    "NotFound",
+    "OutcomeUnknown",
+    "RegisterOptions",
+    "RegistrationGroup",
+    "RequestRejected",
+    "RevisionMismatch",
+    "Selection",
+    "SelectionGroup",
+    "ServiceRegistration",
+    "Status",
+    "Unauthorized",
+    "Unavailable",
+    "UnexpectedResponse",
+]
 _EXPORTED = frozenset(__all__)
 if not TYPE_CHECKING and _lacks_extra("AsyncClient"):  # `import *` and `help` load every listed name
     __all__ = [name for name in __all__ if not name.startswith("Async")]

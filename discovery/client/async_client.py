@@ -80,7 +80,8 @@ class AsyncClient(base.BaseClient):
     ) -> list[Instance]:
         """Return this site's instances that have the status (any if ``None``), the tags and the metadata."""
         operation = self._operations.service(namespace or self.namespace, base.valid_name("service", service), strong)
-        return base.matching((await self._requests.run(operation)).instances, status, tags, meta)
+        state = await self._requests.run(operation)
+        return base.matching(state.instances, status, tags, meta)
 
     async def pick(
         self,
@@ -92,7 +93,9 @@ class AsyncClient(base.BaseClient):
         exclude: Instance | Iterable[Instance] = (),
     ) -> Instance:
         """Choose a ready instance by the service's policy, priority and weight. Raises :class:`NoInstances`."""
-        name, tags, keys = base.valid_name("service", service), tag_set(tags), excluded(exclude)
+        name = base.valid_name("service", service)
+        tags = tag_set(tags)
+        keys = excluded(exclude)
         operation = self._operations.service_with_failover(namespace or self.namespace, name, tags, meta, exclude=keys)
         return base.pick(await self._requests.run(operation), tags, meta, keys)
 
@@ -106,9 +109,11 @@ class AsyncClient(base.BaseClient):
         strong: bool = False,
     ) -> Selection:
         """Return the groups that :meth:`pick` chooses from, and the effect of each rule of the policy."""
-        name, tags = base.valid_name("service", service), tag_set(tags)
+        name = base.valid_name("service", service)
+        tags = tag_set(tags)
         operation = self._operations.service_with_failover(namespace or self.namespace, name, tags, meta, strong)
-        return (await self._requests.run(operation)).select(tags, meta)
+        state = await self._requests.run(operation)
+        return state.select(tags, meta)
 
     def watch(
         self,
@@ -196,7 +201,8 @@ class AsyncClient(base.BaseClient):
             cache._follow()
         called[service] = cache  # the last one is the most recently used
         if len(called) > base.CALLED_SERVICES_MAX:
-            eviction = asyncio.create_task(called.pop(next(iter(called))).close())
+            least_recent = called.pop(next(iter(called)))
+            eviction = asyncio.create_task(least_recent.close())
             self._evictions.add(eviction)
             eviction.add_done_callback(self._evictions.discard)
         return cache
@@ -275,7 +281,7 @@ class _Background(Owned, abc.ABC):
 
     async def __aenter__(self) -> Self:
         self._require_own()
-        if not self._pid:
+        if not self._pid:  # not started yet
             self._client._adopt(self.close)
             self._own()
             try:
@@ -323,7 +329,8 @@ class AsyncServiceRegistration(base.BaseRegistration, _Background):
     async def _stop(self) -> None:
         self._leave(self._runner.wake)
         try:
-            self._task = self._task or self._runner.start("discovery-registration", self._state.remove())
+            if self._task is None:  # a failed start may still have registered the instance
+                self._task = self._runner.start("discovery-registration", self._state.remove())
             await asyncio.wait([self._task], timeout=stop_signal.remaining_s())
         finally:
             default_stop.discard(self)
@@ -349,7 +356,8 @@ class AsyncRegistrationGroup(base.BaseGroup, _Background):
         self._state.leave()
         self._runner.wake()
         try:
-            self._task = self._task or self._runner.start("discovery-group", self._state.remove())
+            if self._task is None:  # a failed start may still have registered some instances
+                self._task = self._runner.start("discovery-group", self._state.remove())
             await asyncio.wait([self._task])
         finally:
             default_stop.discard(self)
@@ -467,10 +475,12 @@ class AsyncLock(base.BaseLock):
     async def _release(self, state: LockState) -> None:
         if self._state is not state or self._runner is None:
             return
-        runner, self._runner = self._runner, None
+        runner = self._runner
+        self._runner = None
         state.stop()
         self._client._forget(self.release)
         await runner.stop()
+
         revoker = self._client._runner()
         try:
             await revoker.run(state.revoke())

@@ -53,7 +53,8 @@ class Response:
         """Return the status and the server's error message."""
         document = self.value if isinstance(self.value, dict) else {}
         rules = "; ".join(f"{error.get('field')} {error.get('rule')}" for error in document.get("errors") or ())
-        return f"{self.status} {rules or document.get('detail') or document.get('title') or ''}".strip()
+        message = rules or document.get("detail") or document.get("title") or ""
+        return f"{self.status} {message}".strip()
 
 
 class Queued(Unreachable):
@@ -96,9 +97,12 @@ async def _read_lines(response: aiohttp.ClientResponse, stream: Stream) -> None:
         while len(rest) <= protocol.LINE_BYTES_MAX:
             async with asyncio.timeout(stream.quiet_s):
                 data = await response.content.readany()
-            *lines, rest = (rest + data).split(b"\n")
-            if not data or not all(stream.on_line(line + b"\n") for line in lines):
+            if not data:
                 return
+            *lines, rest = (rest + data).split(b"\n")
+            for line in lines:
+                if not stream.on_line(line + b"\n"):
+                    return
 
 
 class AsyncClient:
@@ -122,7 +126,8 @@ class AsyncClient:
     ) -> None:
         self._connect_timeout_s = connect_timeout_s
         self._servers = to_list(servers)
-        self._token, self._token_file = token, token_file
+        self._token = token
+        self._token_file = token_file
         self._tls_context = tls_context
         self._session: aiohttp.ClientSession | None = None
         self.reachable = False
@@ -178,8 +183,9 @@ class AsyncClient:
 
         async def perform(step: Request | Sleep | str) -> protocol.Response | None:
             if isinstance(step, Sleep):
-                return await asyncio.sleep(step.seconds, None)
-            if isinstance(step, Request):
+                await asyncio.sleep(step.seconds)
+                return None
+            if isinstance(step, Request):  # a login; any other step is the token for the caller's request
                 return await self._send("", step, expect_json=True)
             return await self._send(step, request, expect_json)
 
@@ -194,13 +200,15 @@ class AsyncClient:
         for url in route(self._servers):
             try:
                 response = await self._exchange(token, url, request)
-                if expect_json and response.ok and response.body and not isinstance(_decode(response).value, dict):
+                must_be_json = expect_json and response.ok and bool(response.body)
+                if must_be_json and not isinstance(_decode(response).value, dict):
                     raise aiohttp.ClientPayloadError("the response is not a JSON object; is this a discovery server?")
                 if response.status not in FAILOVER_STATUSES:
                     self.reachable = True
                     return response
-                reasons.append(f"{url}: {_decode(response).error_text()}")
-                if _is_queued(_decode(response)):
+                problem = _decode(response)
+                reasons.append(f"{url}: {problem.error_text()}")
+                if _is_queued(problem):
                     failure = Queued
             except (aiohttp.ClientError, OSError, TimeoutError, InvalidServer) as error:
                 reasons.append(f"{url}: {describe_error(error)}")
@@ -214,18 +222,24 @@ class AsyncClient:
         return token
 
     def _headers(self, token: str) -> dict[str, str]:
-        return self._servers.request_headers() | ({"Authorization": f"Bearer {token}"} if token else {})
+        headers = self._servers.request_headers()
+        if token:
+            return headers | {"Authorization": f"Bearer {token}"}
+        return headers
 
     async def _exchange(self, token: str, url: str, request: Request | Stream) -> protocol.Response:
         """Send a request to one server.
 
-        If an edge (a read-only replica) redirects it to a node with 307, repeat it there, with the token. Also
-        repeat it if the token file has changed since it was sent, as happens when the daemon that writes it restarts.
+        If an edge redirects it to a node with 307, repeat it there, with the token. Also repeat it if the token file
+        has changed since it was sent, as happens when the daemon that writes it restarts.
         """
-        token = sent_with = self._reread(token)
+        token = self._reread(token)
         response = await self._request(token, url, url, request)
-        if response.status == HTTPStatus.UNAUTHORIZED and (token := self._reread(token)) != sent_with:
-            response = await self._request(token, url, url, request)
+        if response.status == HTTPStatus.UNAUTHORIZED:
+            rejected = token
+            token = self._reread(token)
+            if token != rejected:
+                response = await self._request(token, url, url, request)
         if response.status == HTTPStatus.TEMPORARY_REDIRECT:
             node = redirect_origin(url, response.headers.get("location", ""))
             return await self._request(token, url, node, request)
@@ -233,7 +247,8 @@ class AsyncClient:
 
     async def _request(self, token: str, server: str, url: str, request: Request | Stream) -> protocol.Response:
         """Send a request to ``url`` on behalf of ``server``. aiohttp follows no redirect: it would drop the token."""
-        timeout_s = request.timeout_s or (FAILOVER_TIMEOUT_S if len(self._servers.regular) > 1 else TIMEOUT_S)
+        default_timeout_s = FAILOVER_TIMEOUT_S if len(self._servers.regular) > 1 else TIMEOUT_S
+        timeout_s = request.timeout_s or default_timeout_s
         plain = request if isinstance(request, Request) else Request("GET", request.path, headers=request.headers)
         delay_s = await _loop_delay_s()
         async with (
@@ -251,12 +266,14 @@ class AsyncClient:
             self._servers.admit(url, response.status, headers)
             if isinstance(request, Request) or response.status != HTTPStatus.OK:
                 return protocol.Response(response.status, headers, await response.read(), server)
-            timeout.reschedule(None)
+
+            timeout.reschedule(None)  # from here on, only `quiet_s` limits the stream
             try:
                 if request.on_headers(headers):
                     await _read_lines(response, request)
             finally:
-                if response.connection is not None and (transport := response.connection.transport):
+                transport = None if response.connection is None else response.connection.transport
+                if transport:
                     transport.abort()  # closing would wait for the server's close_notify, beyond the end of the loop
             return protocol.Response(response.status, headers, b"", server)
 

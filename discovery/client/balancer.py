@@ -78,7 +78,8 @@ class Balancer:
         def pick_without(absent: Excluded) -> Instance | None:
             shares = state.shares(absent)
             confined = [share for share in shares if share.keys & tried.slow]
-            remaining = [rest for share in confined or shares if (rest := self._narrow(share, tried))]
+            narrowed = [self._narrow(share, tried) for share in confined or shares]
+            remaining = [share for share in narrowed if share is not None]
             return draw(remaining, fraction) if remaining else None
 
         choice = pick_without(tried.absent.union(self.unreachable.current()))
@@ -124,7 +125,8 @@ class Call:
 
     def __init__(self, balancer: Balancer, state: Callable[[], ServiceState]) -> None:
         self.may_repeat = False
-        self._balancer, self._state = balancer, state
+        self._balancer = balancer
+        self._state = state
         self._tried = _Tried()
         self._deliveries = 0
         if not self._choose():
@@ -142,8 +144,9 @@ class Call:
     def endpoint(self, scheme: str, url_port: int | None) -> tuple[str, int]:
         """Return the address and port of the current attempt. A port in the URL applies to every instance."""
         instance = self._instance
-        port = url_port or instance.ports.get(scheme) or instance.port
-        return instance.address, port or (443 if scheme == "https" else 80)
+        default_port = 443 if scheme == "https" else 80
+        port = url_port or instance.ports.get(scheme) or instance.port or default_port
+        return instance.address, port
 
     def should_buffer(self, headers: Mapping[str, str]) -> bool:
         """Return whether to receive a response's body within the attempt, so that its loss is retried too."""
@@ -152,7 +155,8 @@ class Call:
 
     def retry(self, *, was_sent: bool, timed_out: bool) -> bool:
         """Note that the attempt has failed. Turn to another instance if that is safe, and return whether it was."""
-        key, tried = key_of(self._instance), self._tried
+        key = key_of(self._instance)
+        tried = self._tried
         failures = self._balancer.unresponsive if was_sent else self._balancer.unreachable
         failures.add(key, AVOID_SILENT_S if timed_out else AVOID_S)
         if was_sent and timed_out:
@@ -161,6 +165,7 @@ class Call:
             tried.absent |= {key}
         if was_sent:
             self._deliveries += 1
+
         deliveries_max = DELIVERIES_MAX if self.may_repeat else 1
         if self._deliveries >= deliveries_max or len(tried.absent | tried.slow) >= ATTEMPTS_MAX:
             return False

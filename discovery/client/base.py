@@ -186,18 +186,31 @@ class RegistrationPlan:
         logger.log(level, "registration of instance %s: %s", self.id, text)
 
 
+def _requested_ports(options: RegisterOptions) -> list[dict[str, Any]]:
+    """Return the ports for the body of a registration, the unnamed one first. Raises :class:`InvalidArgument`."""
+    ports: list[dict[str, Any]] = []
+    unnamed = options.get("port")
+    with _argument("port"):
+        if unnamed is not None:
+            ports.append({"port": inputs.port(unnamed)})
+        for name, number in (options.get("ports") or {}).items():
+            port: dict[str, Any] = {"port": inputs.port(number)}
+            if name:
+                port["name"] = name
+            ports.append(port)
+    return ports
+
+
 def plan_registration(service: str, namespace: str, options: RegisterOptions) -> RegistrationPlan:
     """Validate the arguments of ``register``. Raises :class:`InvalidArgument`."""
     if unknown := options.keys() - RegisterOptions.__optional_keys__:
         raise TypeError(f"register() got an unexpected keyword argument {min(unknown)!r}")
-    port, ttl, status, drain = options.get("port"), options.get("ttl"), options.get("status"), options.get("drain")
-    named = [*([] if port is None else [(None, port)]), *(options.get("ports") or {}).items()]
-    with _argument("port"):
-        numbers = [inputs.port(number) for _, number in named]
+
+    ports = _requested_ports(options)
     addresses = [str(address) for address in inputs.one_or_many(options.get("address") or None)]
     fields: dict[str, object] = {
         "addresses": addresses or None,
-        "ports": [{"port": n} | ({"name": name} if name else {}) for (name, _), n in zip(named, numbers, strict=True)],
+        "ports": ports,
         "tags": inputs.one_or_many(options.get("tags")) or None,
         "meta": dict(options.get("meta") or {}) or None,
         "weight": options.get("weight"),
@@ -211,7 +224,16 @@ def plan_registration(service: str, namespace: str, options: RegisterOptions) ->
         json.dumps(body)
     except TypeError as error:
         raise errors.InvalidArgument(f"cannot encode the registration as JSON: {error}") from None
-    id = options.get("id") or unique_id(addresses[0] if addresses else socket.gethostname(), next(iter(numbers), None))
+
+    numbers = [port["port"] for port in ports]
+    id = options.get("id")
+    if not id:
+        address = addresses[0] if addresses else socket.gethostname()
+        id = unique_id(address, numbers[0] if numbers else None)
+
+    status = options.get("status")
+    drain = options.get("drain")
+    ttl = options.get("ttl")
     if ttl is None and "checks" in body:  # without a TTL, an instance with checks would get no lease
         ttl = limits.LEASE_TTL_MS_DEFAULT / 1000
     return RegistrationPlan(
@@ -230,8 +252,10 @@ def _group_item(namespace: str, spec: InstanceSpec) -> tuple[bulk.Item, Sequence
         raise errors.InvalidArgument(f"an item of register_many() has the unexpected key {min(unknown)!r}")
     options = cast(RegisterOptions, {name: value for name, value in spec.items() if name != "service"})
     plan = plan_registration(spec.get("service", ""), namespace, options)
-    key = plan.key[0].lower(), plan.key[1].lower(), plan.id  # as a heartbeat response spells it
-    return bulk.Item(key, plan.body if plan.status is None else {**plan.body, "status": plan.status}), plan.ports
+    namespace, service, id = plan.key
+    key = (namespace.lower(), service.lower(), id)  # as a heartbeat response spells it
+    body = plan.body if plan.status is None else {**plan.body, "status": plan.status}
+    return bulk.Item(key, body), plan.ports
 
 
 class BaseClient:
@@ -265,6 +289,7 @@ class BaseClient:
         timeout_s = seconds("timeout", timeout)
         if not 0 < timeout_s <= TIMEOUT_S_MAX:
             raise errors.InvalidArgument(f"timeout must be more than 0 and at most {TIMEOUT_S_MAX:g} seconds")
+
         servers = split_servers(servers)
         try:
             settings = profile.resolve(servers, token=token, token_file=token_file, jwt_file=jwt_file, ca_file=ca_file)
@@ -276,16 +301,19 @@ class BaseClient:
             raise errors.InvalidArgument(str(error)) from error
         if not settings.token.isascii() or not settings.token.isprintable():
             raise errors.InvalidArgument("the token must contain only printable ASCII characters")
+
         self.servers = settings.servers
         # Workers that start at different times must agree on this, although the servers of a profile change.
         self._cluster_name = servers or os.environ.get(profile.SERVER_VARIABLE) or str(profile.find())
         self.namespace = valid_name("namespace", namespace)
-        self._token_file = settings.token_file and settings.token_file.absolute()  # a server may change its directory
+        # A server may change its working directory.
+        self._token_file = None if settings.token_file is None else settings.token_file.absolute()
         self._servers = to_list(self.servers, learns=True, clock=clock)
         self._operations = Operations(clock, timeout_s, SERVER_TIMEOUT_S, settings.token_note, self._servers)
         self._balancer = Balancer(clock, random.random)
         self._overdue: Service | None = None  # the last service for which an adapter has waited in vain
         self._closed = False
+
         if settings.login_profile is not None:
             follower.shared(settings.login_profile.absolute()).follow(self)
         if isinstance(self._token, Login):
@@ -317,10 +345,12 @@ class BaseClient:
         for spec in specs:
             item, numbers = _group_item(self.namespace, spec)
             ports.update(numbers)
-            if items.setdefault(item.key, item) is not item:
+            if item.key in items:
                 raise errors.InvalidArgument(f"instance {'/'.join(item.key)} is given twice; give each item its own id")
+            items[item.key] = item
         if len(items) > limits.LEASE_ATTACHMENTS_MAX:
             raise errors.InvalidArgument(f"register_many() takes at most {limits.LEASE_ATTACHMENTS_MAX} instances")
+
         identity = [(key, items[key].body.get("addresses"), items[key].body.get("ports")) for key in sorted(items)]
         workers = WorkerFile([self._cluster_name, identity], ports)
         return GroupState(self._operations, list(items.values()), seconds("ttl", ttl), workers, host.has_address)
@@ -342,6 +372,7 @@ class BaseRegistration(Owned):
             state.set_status(plan.status)
 
     def _guard_stop(self, exit: default_stop.Exit) -> None:
+        """Make SIGTERM end the registration, after a drain if the plan has one."""
         if self._plan.drain_s is None:
             default_stop.add(self, exit)
         else:
@@ -366,7 +397,9 @@ class BaseRegistration(Owned):
     @property
     def error(self) -> str | None:
         """The reason why the state is ``retrying`` or ``superseded``, or has become ``closed`` by itself."""
-        return str(self._fork_error()) if self._is_inherited else self._state.error or None
+        if self._is_inherited:
+            return str(self._fork_error())
+        return self._state.error or None
 
     @property
     def instance(self) -> Instance | None:
@@ -393,7 +426,9 @@ class BaseGroup(Owned):
     @property
     def error(self) -> str | None:
         """The reason why the last heartbeat, or the registration of a lost instance, failed."""
-        return str(self._fork_error()) if self._is_inherited else self._state.error or None
+        if self._is_inherited:
+            return str(self._fork_error())
+        return self._state.error or None
 
 
 class BaseWatch(Owned, Generic[W]):
@@ -424,6 +459,7 @@ class BaseWatch(Owned, Generic[W]):
         return not self._is_inherited
 
     def _followed(self, deadline: float = math.inf) -> W:
+        """Return the state, which a watch of this process keeps current. Raises :class:`ClientClosed`."""
         if not self._revive(deadline):
             raise self._fork_error()
         return self._state
@@ -434,7 +470,10 @@ class BaseWatch(Owned, Generic[W]):
 
     def _report(self, contents: Callable[[], Sequence[object]]) -> None:
         """Give the contents to the callback, unless it has seen them."""
-        if self._on_change is not None and (current := tuple(contents())) != self._reported:
+        if self._on_change is None:
+            return
+        current = tuple(contents())
+        if current != self._reported:
             self._reported = current
             try:
                 _call_back(self._on_change, list(current))

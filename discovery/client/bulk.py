@@ -18,7 +18,7 @@ from discovery.client.protocol import API, Operation, Response, instance_path, w
 PATH: Final = f"{API}registrations"
 ITEMS_MAX: Final = 500  # per request; a busy node responds well before the client tries the next one
 _BYTES_MAX: Final = limits.HTTP_BODY_BYTES_MAX
-_COMMAS_MAX: Final = limits.JSON_VALUES_MAX - ITEMS_MAX
+_COMMAS_MAX: Final = limits.JSON_VALUES_MAX - ITEMS_MAX  # leaves room for the commas between the items
 
 
 @dataclass(frozen=True)
@@ -62,10 +62,16 @@ def _encoded_batches(items: Iterable[Item]) -> Iterator[tuple[list[Item], list[b
     size = commas = 0
     for item in items:
         text = item.encode()
-        size, commas = size + len(text), commas + text.count(b",")
-        if batch and (len(batch) == ITEMS_MAX or size > _BYTES_MAX or commas > _COMMAS_MAX):
+        item_size = len(text)
+        item_commas = text.count(b",")
+        fits = len(batch) < ITEMS_MAX and size + item_size <= _BYTES_MAX and commas + item_commas <= _COMMAS_MAX
+        if batch and not fits:
             yield batch, texts
-            batch, texts, size, commas = [], [], len(text), text.count(b",")
+            batch = []
+            texts = []
+            size = commas = 0
+        size += item_size
+        commas += item_commas
         batch.append(item)
         texts.append(text)
     if batch:
@@ -106,10 +112,13 @@ def register(
     """
     responses: list[Response] = []
     for batch, texts in _encoded_batches(items):
-        response = (yield from send("POST", PATH, b'{"instances":[%b]}' % b",".join(texts))) if batch[1:] else None
+        response = None
+        if len(batch) > 1:
+            response = yield from send("POST", PATH, b'{"instances":[%b]}' % b",".join(texts))
         if response is None or is_refusal(response.status):
             for item in batch:
-                responses.append((yield from send("PUT", item.target, json.dumps(item.body).encode())))
+                single = yield from send("PUT", item.target, json.dumps(item.body).encode())
+                responses.append(single)
         elif response.ok:
             with errors.parsing(response):
                 parts = split(response.body)

@@ -24,7 +24,7 @@ from discovery.client.service_state import (
     parse_position,
     parse_viewpoint,
 )
-from discovery.client.watch_cursor import Group, WatchCursor
+from discovery.client.watch_cursor import Group, WatchCursor, is_progress
 from discovery.client.watch_state import WatchState
 from discovery.naming import sites
 from discovery.traffic.reach import Viewpoint
@@ -61,7 +61,7 @@ class CacheState(WatchState):
         self._default_min_healthy_ppm = 0
         self._own_agent = ""  # that of the client's host
         self._own_agent_heard_at = -math.inf
-        self._server_has_callers = False
+        self._server_has_callers = False  # the server of the current stream reports `allow_from`
         self._with_sites = False
         self._is_local = not sites.is_mirror(namespace)
         super().__init__(operations, f"the instances of {service}", on_loaded, on_change)
@@ -76,7 +76,8 @@ class CacheState(WatchState):
         self._cursor = WatchCursor(query, None, self._on_group)
 
     def _fall_back(self) -> bool:
-        had_sites, self._with_sites = self._with_sites, False
+        had_sites = self._with_sites
+        self._with_sites = False
         return had_sites
 
     def _on_headers(self, headers: Mapping[str, str]) -> bool:
@@ -114,17 +115,23 @@ class CacheState(WatchState):
             elif message.get("resource") == "service" and not self._site_of(message):
                 self._settings = ServiceSettings.from_json(message.get("settings", {}))
                 self._may_lack_callers = not self._server_has_callers
-        if not self._synced or group[-1][1]["kind"] == "progress":
+        if not self._synced or is_progress(group):
             return
+
         needs_sites = self._is_local and bool(self._settings.failover)
-        if self.loaded or needs_sites == self._with_sites:
+        has_right_query = needs_sites == self._with_sites
+        if self.loaded or has_right_query:  # the first state must already be able to fail over
             self._publish()
-        if needs_sites != self._with_sites or (self._may_lack_callers and self._server_has_callers):
+        can_learn_callers = self._may_lack_callers and self._server_has_callers
+        if not has_right_query or can_learn_callers:
             self._with_sites = needs_sites
             self._restart()
 
     def _site_of(self, message: Mapping[str, Any]) -> str:
-        return sites.split(message["namespace"])[1] if self._with_sites else ""
+        if not self._with_sites:
+            return ""
+        _, site = sites.split(message["namespace"])
+        return site
 
     def _on_instance(self, message: Mapping[str, Any]) -> None:
         site = self._site_of(message)

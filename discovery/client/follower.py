@@ -92,8 +92,10 @@ class Follower:
         while self._users:
             time.sleep(CHECK_S)
             with contextlib.suppress(RuntimeError):  # another thread has added a user
-                if (learned := learned_members(self._listed)) and learned != self._learned:
-                    self._learned, self._started_at = learned, -math.inf
+                learned = learned_members(self._listed)
+                if learned and learned != self._learned:
+                    self._learned = learned
+                    self._started_at = -math.inf  # an update is due at once
                 if not all(user._closed for user in self._users):
                     self._start_update()
 
@@ -122,13 +124,16 @@ class Follower:
         if not servers or current.ca_file is None:
             return
         context = functools.partial(client_tls.context, current.ca_file)
-        members, bundle = [], None
+        bundle = None
         with Client(servers, "", TIMEOUT_S, current.token_file, context) as client:
             with contextlib.suppress(ValueError):
                 bundle = trust.read_bundle(client.get(trust.PATH).json())
             response = client.get(f"{API}cluster")
-        if response.ok and (cluster := response.json())["leader"]:  # without a leader, the list may be outdated
-            members = server_list.entries_of_json(cluster["members"])
+        members = []
+        if response.ok:
+            cluster = response.json()
+            if cluster["leader"]:  # without a leader, the list may be outdated
+                members = server_list.entries_of_json(cluster["members"])
         known_cluster.update(current.ca_file, members, bundle)
 
 

@@ -34,7 +34,9 @@ class PerProcess(Generic[T]):
     def get(self) -> T:
         """Return the value of this process."""
         pid = os.getpid()
-        return self._values[pid] if pid in self._values else self._values.setdefault(pid, self._create())
+        if pid in self._values:
+            return self._values[pid]
+        return self._values.setdefault(pid, self._create())  # another thread may have been faster
 
 
 class Owned:

@@ -90,7 +90,8 @@ class GroupState(Renewal):
 
     def _renew_until_left(self) -> Operation[None]:
         while not self._leaving:
-            if (now := self._operations.clock()) < self.due_at:
+            now = self._operations.clock()
+            if now < self.due_at:
                 yield Sleep(self.due_at - now)
                 continue
             try:
@@ -108,7 +109,10 @@ class GroupState(Renewal):
         is_last = False
         try:
             is_last = yield from leave_as_last(self._workers)
-            if is_last and (lease := self._workers.read().lease or self.lease):
+            if not is_last:
+                return
+            lease = self._workers.read().lease or self.lease
+            if lease:
                 yield Request("DELETE", path("leases", lease), timeout_s=LEAVE_TIMEOUT_S, route=ServerList.local_first)
         except Unreachable as error:
             logger.warning("cannot deregister %d instances, which will expire: %s", len(self._items), error)
@@ -118,8 +122,10 @@ class GroupState(Renewal):
 
     def _follow_workers(self) -> None:
         """Take the lease that another worker has obtained."""
-        if (lease := self._workers.read().lease) not in (None, self.lease, self.lost_lease):
-            self.lease, self.due_at = lease, -math.inf
+        lease = self._workers.read().lease
+        if lease not in (None, self.lease, self.lost_lease):
+            self.lease = lease
+            self.due_at = -math.inf
 
     def _heartbeat(self) -> Operation[str]:
         """Renew the instances and register the missing and moved ones. Return why that failed, if it did."""
@@ -129,6 +135,7 @@ class GroupState(Renewal):
         response = yield Request("POST", path("heartbeats"), body, timeout_s=self.timeout_s)
         if not response.ok:
             return format_problem(response)
+
         with errors.parsing(response):
             missing = {tuple(key) for key in response.json()["missing"]}
             taken = {tuple(key) for key in response.json().get("conflict", ())}
@@ -137,6 +144,7 @@ class GroupState(Renewal):
             self._holders |= dict.fromkeys(self._holders.keys() - missing, self.lease)
         if not missing and not moved and self._workers.is_intact():
             return ""
+
         items = [item for item in self._items if item.key in missing or item.key in moved]
         responses = yield from self._register(items, self.timeout_s, moved)
         return next((format_problem(response) for response in responses if not response.ok), "")
@@ -158,16 +166,22 @@ class GroupState(Renewal):
             self._follow_workers()
             previous = self.lease or self.lost_lease
             yield from self._renew_if_due()
-            is_joining = self.lease is not None and not self.results
-            lease = self.lease or (yield from self._grant())
+            is_joining = self.lease is not None and not self.results  # a first registration, under the others' lease
+            lease = self.lease
+            if not lease:
+                lease = yield from self._grant()
             self._workers.write(Record(lease))
             if is_joining:  # this changes nothing, so the other workers need not wait
                 self._workers.end_turn()
+
             attached = []
-            for item in items:  # name the last lease, so that the server keeps a status that an operator set
-                keeps_status = is_joining or (item.key in existing and lease == previous)
-                body = {name: value for name, value in item.body.items() if not (keeps_status and name == "status")}
-                attached.append(bulk.Item(item.key, body | {"lease": lease}, self._holders.get(item.key, previous)))
+            for item in items:
+                body = {**item.body, "lease": lease}
+                is_still_attached = item.key in existing and lease == previous
+                if is_joining or is_still_attached:
+                    body.pop("status", None)
+                # Name the last lease, so that the server keeps a status that an operator set.
+                attached.append(bulk.Item(item.key, body, lease=self._holders.get(item.key, previous)))
             return (yield from self._attach(attached, lease))
         finally:
             self._workers.end_turn()
@@ -201,7 +215,8 @@ class GroupState(Renewal):
         return (yield from self._operations.call(method, target, body, allow=_REFUSALS, keyed=False))
 
     def _renew_if_due(self) -> Operation[None]:
-        if self.lease and (now := self._operations.clock()) >= self.due_at:
+        now = self._operations.clock()
+        if self.lease and now >= self.due_at:
             response = yield from self._operations.call("PUT", path("leases", self.lease), allow=(404,))
             with errors.parsing(response):
                 self.on_renewal(response, now)

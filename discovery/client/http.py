@@ -2,8 +2,8 @@
 
 A request moves to the next server after a connection error or status 429, 502, 503 or 504. Writes carry an
 ``Idempotency-Key``, so retrying after an unknown outcome is safe (guarantee 7 in docs/guarantees.md). If an edge
-(a read-only replica) redirects a request to a node with 307, the request is repeated there, with the token. A
-redirect from HTTPS to HTTP is refused.
+redirects a request to a node with 307, the request is repeated there, with the token. A redirect from HTTPS to HTTP is
+refused.
 """
 
 from __future__ import annotations
@@ -153,7 +153,8 @@ class Connection:
 
     def _open(self, timeout_s: float) -> http.client.HTTPConnection:
         if self._http is None and not self._aborted:
-            host, port = self._parts.hostname or "", self._parts.port
+            host = self._parts.hostname or ""
+            port = self._parts.port
             connect_s = min(timeout_s, CONNECT_TIMEOUT_S)
             if self._parts.scheme == "https":
                 context = self._tls_context()
@@ -236,9 +237,9 @@ class Client:
         limit_s = timeout_s or self.timeout_s
 
         def perform(step: Request | Sleep | str) -> Response | None:
-            if isinstance(step, str):
+            if isinstance(step, str):  # the token for the caller's request
                 return self._send(step, method, path, body, headers, limit_s, failover_on, read_body, route)
-            if isinstance(step, Request):
+            if isinstance(step, Request):  # a login
                 return self._send("", step.method, step.path, step.body, None, step.timeout_s or limit_s)
             if self._aborted:
                 raise Unreachable("the request was aborted")
@@ -279,10 +280,12 @@ class Client:
             request_headers["Content-Type"] = content_type(path)
         if token:
             request_headers["Authorization"] = f"Bearer {token}"
+
         last_error: Response | None = None
         reasons = []
         arguments = (method, path, body, request_headers, timeout_s, read_body)
-        for url in [self.only] if self.only else route(self.server_list):
+        urls = [self.only] if self.only else route(self.server_list)
+        for url in urls:
             connection = self._connection(url, url)
             try:
                 response = connection.request(*arguments)
@@ -296,6 +299,7 @@ class Client:
                 reasons.append(f"{url}: {connection.https_hint(error) or client_tls.describe_error(error)}")
             if not self._aborted:
                 self.server_list.failed(url)
+
         if last_error is not None:
             return last_error
         raise Unreachable("no server answered\n" + "\n".join(f"  {reason}" for reason in reasons))

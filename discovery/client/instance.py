@@ -49,7 +49,13 @@ class Mirror:
     @classmethod
     def from_json(cls, view: Mapping[str, Any]) -> Self:
         """Convert the ``mirror`` field of an instance."""
-        return cls(view["sync"], *(view.get(name, "") for name in ("node", "node_address", "id", "name")))
+        return cls(
+            sync=view["sync"],
+            node=view.get("node", ""),
+            node_address=view.get("node_address", ""),
+            id=view.get("id", ""),
+            name=view.get("name", ""),
+        )
 
 
 @dataclass(frozen=True)
@@ -85,7 +91,7 @@ class Instance:
     @classmethod
     def from_json(cls, view: Mapping[str, Any]) -> Self:
         """Convert an instance from the API. Its mappings are read-only, because a cache shares it between callers."""
-        ports = sorted(view["ports"], key=lambda port: bool(port.get("name")))
+        ports = sorted(view["ports"], key=lambda port: bool(port.get("name")))  # the unnamed port first
         return cls(
             namespace=view["namespace"],
             service=view["service"],
@@ -109,7 +115,8 @@ class Instance:
     @property
     def site(self) -> str:
         """The site that it was mirrored from, or an empty string if it belongs to this site."""
-        return sites.split(self.namespace)[1]
+        _, site = sites.split(self.namespace)
+        return site
 
     @property
     def agent(self) -> str:
@@ -181,5 +188,7 @@ def unique_id(host: str, port: int | None) -> str:
     name = re.sub(r"[^a-z0-9-]", "-", host.lower()).strip("-")
     suffix = "" if port is None else f"-{port}"
     if not name or not host.isascii() or len(name + suffix) > limits.LABEL_CHARS_MAX:
-        suffix = f"-{hashlib.sha256(host.encode(errors='replace')).hexdigest()[:8]}{suffix}"
-    return (name[: limits.LABEL_CHARS_MAX - len(suffix)] or "host") + suffix
+        digest = hashlib.sha256(host.encode(errors="replace")).hexdigest()[:8]
+        suffix = f"-{digest}{suffix}"
+    prefix = name[: limits.LABEL_CHARS_MAX - len(suffix)] or "host"
+    return prefix + suffix

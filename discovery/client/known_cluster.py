@@ -56,7 +56,8 @@ class KnownCluster:
     def with_members(self, entries: Iterable[str]) -> KnownCluster:
         """Return the record for the current members. Only HTTPS URLs count, and a list without any changes nothing."""
         entries = list(entries)
-        if not (members := _secure_urls(entries)):
+        members = _secure_urls(entries)
+        if not members:
             return self
         external = _secure_urls(server_list.external_urls(entries))
         return dataclasses.replace(
@@ -96,9 +97,9 @@ def load(ca_file: Path) -> KnownCluster:
     """Return the record of a CA file. A missing or damaged one is empty."""
     try:
         document = json.loads(user_files.read_bytes(record_path(ca_file)))
-        members, departed, authorities = (
-            tuple(map(str, document[key])) for key in ("members", "departed", "authorities")
-        )
+        members = tuple(map(str, document["members"]))
+        departed = tuple(map(str, document["departed"]))
+        authorities = tuple(map(str, document["authorities"]))
         external = _secure_urls(map(str, document.get("external", ())))  # both are absent before release 0.10.0
         former_external = tuple(map(str, document.get("former_external", ())))
     except (ValueError, KeyError, TypeError, RecursionError):

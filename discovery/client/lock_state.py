@@ -43,7 +43,8 @@ class LockState:
         self.token = 0
         self.key = ""
         pace = Renewal(ttl_s)
-        self._interval_s, self._timeout_s = pace.interval_s, pace.timeout_s
+        self._interval_s = pace.interval_s
+        self._timeout_s = pace.timeout_s
         self._operations = operations
         self._clock = operations.clock
         self._prefix = f"{PREFIX}{name}/"
@@ -57,12 +58,15 @@ class LockState:
     @property
     def _remaining_s(self) -> float:
         lease, sent = self._renewal
-        return sent + self._ttl_s * SAFE_TTL_FRACTION - self._clock() if lease == self._lease else -math.inf
+        if lease != self._lease:
+            return -math.inf
+        return sent + self._ttl_s * SAFE_TTL_FRACTION - self._clock()
 
     @property
     def loss(self) -> str:
         """The reason why the lock may have been lost, or an empty string. Once set, it stays."""
-        if self.token and not self._loss and not self._released and self._remaining_s <= 0:
+        was_held = bool(self.token) and not self._loss and not self._released
+        if was_held and self._remaining_s <= 0:
             self._loss = "its lease was not renewed in time"
         return self._loss
 
@@ -79,14 +83,16 @@ class LockState:
             RequestRejected: the request is invalid or not permitted.
         """
         deadline = math.inf if timeout_s is None else self._clock() + timeout_s
-        failures, reason = 0, ""
+        failures = 0
+        reason = ""
         while True:
             limit_s = min(max(deadline - self._clock(), 1.0), self._operations.timeout_s)
             try:
                 yield from self._advance(replace(self._operations, timeout_s=limit_s), deadline)
                 failures = 0
             except (errors.Unavailable, Unreachable) as error:
-                failures, reason = failures + 1, str(error)
+                failures += 1
+                reason = str(error)
                 yield Sleep(min(retry_delay_s(failures), deadline - self._clock()))
             if self.token:
                 return
@@ -105,12 +111,19 @@ class LockState:
         own = next((item for item in queue if item.key == self.key), None)
         if own is None:  # the lease has expired, or the key was deleted
             self.key = ""
-        elif ahead := [item for item in queue if item.create_revision < own.create_revision]:
-            yield from self._wait_for(max(ahead, key=lambda item: item.create_revision), deadline)
-        elif self._remaining_s > self._interval_s or (yield from self._renew()):
-            self.token = own.create_revision
-        else:
-            raise errors.Unavailable("cannot renew the lease")
+            return
+
+        ahead = [item for item in queue if item.create_revision < own.create_revision]
+        if ahead:
+            previous = max(ahead, key=lambda item: item.create_revision)
+            yield from self._wait_for(previous, deadline)
+            return
+
+        if self._remaining_s <= self._interval_s:  # the lock would be lost before its next renewal
+            is_renewed = yield from self._renew()
+            if not is_renewed:
+                raise errors.Unavailable("cannot renew the lease")
+        self.token = own.create_revision
 
     def _join(self, operations: Operations) -> Operation[None]:
         if self._lease is None:
@@ -140,14 +153,15 @@ class LockState:
 
     def _renew(self) -> Operation[bool]:
         """Renew the lease once, and return whether that succeeded."""
-        lease, sent = self._lease, self._clock()
+        lease = self._lease
+        sent = self._clock()
         if lease is None:
             return False
         try:
             response: Response = yield Request("PUT", path("leases", lease), timeout_s=self._timeout_s)
         except Unreachable:
             return False
-        if lease != self._lease:
+        if lease != self._lease:  # it was replaced or revoked during the request
             return False
         if response.status == 404 and self.token:
             self._loss = self.loss or "its lease has expired or was revoked"
@@ -169,7 +183,8 @@ class LockState:
         yield Sleep(self._interval_s)
         while not self.loss and not self._released:
             started = self._clock()
-            failures = 0 if (yield from self._renew()) else failures + 1
+            is_renewed = yield from self._renew()
+            failures = 0 if is_renewed else failures + 1
             if self.held and not failures:
                 yield from self._check_key()
             if not self.loss:
@@ -192,7 +207,8 @@ class LockState:
 
     def revoke(self) -> Operation[None]:
         """Pass the lock on by revoking the lease. If that fails, the lease expires."""
-        lease, self._lease = self._lease, None
+        lease = self._lease
+        self._lease = None
         if lease is not None:
             limit_s = min(RELEASE_TIMEOUT_S, self._operations.timeout_s)
             operations = replace(self._operations, timeout_s=limit_s, server_timeout_s=self._timeout_s)

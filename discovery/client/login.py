@@ -34,7 +34,8 @@ HELD_TOKENS_MAX: Final = 4  # older ones are left to expire
 
 def read_jwt(file: Path) -> str:
     """Return the JWT in a file. Raises InvalidFile, without the content."""
-    if not (jwt := user_files.read_token(file)):
+    jwt = user_files.read_token(file)
+    if not jwt:
         raise user_files.InvalidFile(file, "is empty")
     return jwt
 
@@ -56,7 +57,8 @@ class Login:
         self._busy_since = math.inf
         self._held: deque[tuple[str, forks.Share]] = deque(maxlen=HELD_TOKENS_MAX)  # includes replaced tokens
         self._unused: list[str] = []  # kept until a logout ends, so that an interrupted one can be repeated
-        self._renew_at = self._retry_at = -math.inf
+        self._renew_at = -math.inf  # the time of the next login while the token works
+        self._retry_at = -math.inf  # the earliest time of the next login while it does not
         self._failure: Response | str = ""  # of the last login: a refusal, or the reason why there was no decision
         self._failures = 0
         self._replacements = 0  # consecutive logins that a 401 has caused
@@ -79,7 +81,8 @@ class Login:
             if not self._failure:  # a renewal may have extended the same token
                 response = yield self.token
                 return response
-        if isinstance(failure := self._failure, str):
+        failure = self._failure
+        if isinstance(failure, str):
             raise Unreachable(failure)
         return failure
 
@@ -90,10 +93,15 @@ class Login:
         """
         held = list(self._held)
         self._held.clear()
-        self._unused += [token for token, share in reversed(held) if share.release()]
+        for token, share in reversed(held):
+            was_last_holder = share.release()
+            if was_last_holder:
+                self._unused.append(token)
+
         deadline = self._clock() + LOGOUT_TIMEOUT_S
         for token in self._unused:
-            if not (yield from failing_over_until(lambda: self._clock() >= deadline, _revoke(token))):
+            is_gone = yield from failing_over_until(lambda: self._clock() >= deadline, _revoke(token))
+            if not is_gone:
                 self.log("cannot log out, because no server confirmed it; the token stays valid until it expires")
                 break
         self._unused = []
@@ -104,8 +112,12 @@ class Login:
         Args:
             rejected: a token that a server has just refused.
         """
-        while self._clock() >= (self._retry_at if rejected == self.token else self._renew_at):
-            is_usable = rejected != self.token
+        while True:
+            is_usable = self.token != rejected  # before the first login, both are empty
+            due_at = self._renew_at if is_usable else self._retry_at
+            if self._clock() < due_at:
+                return
+
             limit_s = min(timeout_s, TIMEOUT_S) if is_usable else min(max(timeout_s, TIMEOUT_S), TIMEOUT_S_MAX)
             if self._clock() - self._busy_since > TIMEOUT_S_MAX:  # a greenlet in gunicorn's master may never resume
                 self._busy_since = math.inf
@@ -114,7 +126,8 @@ class Login:
             if busy.acquire(blocking=False):
                 self._busy_since = self._clock()
                 try:
-                    return (yield from self._log_in(limit_s, rejected))
+                    yield from self._log_in(limit_s, rejected)
+                    return
                 finally:
                     self._busy_since = math.inf
                     busy.release()
@@ -123,25 +136,34 @@ class Login:
             yield Sleep(POLL_S)
 
     def _log_in(self, timeout_s: float, rejected: str) -> Generator[Request, Response, None]:
-        started, jwt = self._clock(), ""
+        started = self._clock()
+        jwt = ""
         try:
             jwt = read_jwt(self.file)
-            body = {"jwt": jwt} | ({"token": self.token} if self.token else {})
+            body = {"jwt": jwt}
+            if self.token:
+                body["token"] = self.token
             response = yield Request("POST", path("login"), json.dumps(body).encode(), timeout_s=timeout_s)
             if not response.ok:
                 reason = _reason(response).replace(jwt, "[redacted]")
-                return self._fail(reason, "" if errors.is_temporary(response) else response.server)
+                self._fail(reason, refused_by="" if errors.is_temporary(response) else response.server)
+                return
             with errors.parsing(response):
                 grant = response.json()
                 token = str(grant["token"])
                 if token != self.token:
                     self._held.append((token, forks.Share()))
-                self.token, self._renew_at = token, started + float(grant["renew_after"])
+                renew_at = started + float(grant["renew_after"])
+                self.token = token
+                self._renew_at = renew_at
         except (Unreachable, user_files.InvalidFile, errors.UnexpectedResponse) as error:
-            return self._fail(str(error).replace(jwt, "[redacted]") if jwt else str(error))
+            self._fail(str(error).replace(jwt, "[redacted]") if jwt else str(error))
+            return
+
         if self._failure:
             self.log(f"logged in with the JWT in {self.file}")
-        self._failure, self._failures = "", 0
+        self._failure = ""
+        self._failures = 0
         self._replacements = self._replacements + 1 if rejected else 0
         self._retry_at = self._clock() + _refusal_delay_s(self._replacements)  # a server may reject every new token
 
@@ -150,17 +172,20 @@ class Login:
         text = f"cannot log in with the JWT in {self.file}: {reason}"
         refusal = Response(HTTPStatus.UNAUTHORIZED, {}, json.dumps({"detail": text}).encode(), refused_by)
         failure = refusal if refused_by else text
-        if self.token and (not self._failure or type(failure) is not type(self._failure)):
+        is_new_kind = not self._failure or type(failure) is not type(self._failure)
+        if self.token and is_new_kind:
             self.log(f"{text}; retrying")
-        self._failure, self._failures = failure, self._failures + 1
+        self._failure = failure
+        self._failures += 1
         delay_s = _refusal_delay_s(self._failures) if refused_by else retry_delay_s(self._failures)
         self._renew_at = self._retry_at = self._clock() + delay_s
 
 
 def _revoke(token: str) -> Operation[bool]:
     """Return whether the token is gone. A server refuses one that has expired or was revoked."""
+    headers = {"Authorization": f"Bearer {token}"}
     try:
-        response = yield Request("POST", "/v1/acl/logout", None, {"Authorization": f"Bearer {token}"}, LOGOUT_TIMEOUT_S)
+        response = yield Request("POST", "/v1/acl/logout", headers=headers, timeout_s=LOGOUT_TIMEOUT_S)
     except Unreachable:
         return False
     return not errors.is_temporary(response)

@@ -99,7 +99,7 @@ class Operations:
     timeout_s: float
     server_timeout_s: float = SERVER_TIMEOUT_S
     token_note: str = ""
-    servers: ServerList = field(default_factory=lambda: ServerList((), float))
+    servers: ServerList = field(default_factory=lambda: ServerList((), clock=lambda: 0.0))
 
     @property
     def attempt_s(self) -> float:
@@ -125,7 +125,8 @@ class Operations:
         headers = {"Idempotency-Key": new_idempotency_key()} if keyed and method != "GET" else {}
         headers.update(extra_headers or {})
         request = Request(method, target, body, headers, self.attempt_s)
-        deadline, failures = self.clock() + self.timeout_s, 0
+        deadline = self.clock() + self.timeout_s
+        failures = 0
         while True:
             try:
                 response: Response = yield request
@@ -137,6 +138,7 @@ class Operations:
                 if not errors.is_temporary(response):
                     raise errors.rejection(response, self.token_note)
                 reason = format_problem(response)
+
             failures += 1
             delay_s = retry_delay_s(failures, RETRY_S_MAX)
             if self.clock() + delay_s >= deadline:
@@ -193,11 +195,14 @@ class Operations:
         state = yield from self.service(namespace, service, strong)
         if not state.settings.failover or state.select(tags, meta, exclude).groups:
             return state
+
         target = with_query(path("namespaces", namespace, "services", service, "sites"), _consistency(strong))
         response = yield from self.call("GET", target, allow=(404,))  # the next server may be of an earlier release
         with errors.parsing(response):
             entries = response.json()["sites"] if response.ok else []
-            mirrored, stale = {each["site"] for each in entries}, {each["site"] for each in entries if each["stale"]}
+            mirrored = {entry["site"] for entry in entries}
+            stale = {entry["site"] for entry in entries if entry["stale"]}
+
         for site in selection.failover_order(state.settings.failover, mirrored, stale):
             target = path("namespaces", sites.mirror_namespace(namespace, site), "services", service, "instances")
             listing = yield from self._pages(target, _consistency(strong), "instances", Instance.from_json)
@@ -212,13 +217,19 @@ class Operations:
         if not response.ok:
             return None
         with errors.parsing(response):
-            numbers = [int(response.headers[f"x-key-{name}"]) for name in ("revision", "create-revision", "version")]
-        return KeyValue(key, response.body, *numbers)
+            return KeyValue(
+                key,
+                response.body,
+                revision=int(response.headers["x-key-revision"]),
+                create_revision=int(response.headers["x-key-create-revision"]),
+                version=int(response.headers["x-key-version"]),
+            )
 
     def items(self, prefix: str, strong: bool) -> Operation[list[KeyValue]]:
         """List the keys with a prefix."""
         query = {"prefix": "true", **_consistency(strong)}
-        return (yield from self._pages(path("kv", prefix), query, "items", KeyValue.from_json)).items
+        listing = yield from self._pages(path("kv", prefix), query, "items", KeyValue.from_json)
+        return listing.items
 
     def put(self, key: str, value: bytes | str, if_revision: int | None, lock: Fence | None = None) -> Operation[int]:
         """Set a key and return its new revision."""

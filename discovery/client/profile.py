@@ -65,7 +65,7 @@ class ConnectionSettings:
     def credentials(self, log: Callable[[str], object]) -> str | login.Login:
         """Return the token, or a new login that reports to ``log``. Raises InvalidFile."""
         if self.jwt_file is not None:
-            login.read_jwt(self.jwt_file)
+            login.read_jwt(self.jwt_file)  # report an unusable file now, not at the first request
             return login.Login(self.jwt_file, log)
         return user_files.read_token(self.token_file) if self.token_file else self.token
 
@@ -113,12 +113,18 @@ def _parse(document: Mapping[str, object], directory: Path) -> Profile:
     texts: list[Any] = servers if isinstance(servers, list) else [servers]
     if not all(isinstance(text, str) for text in texts):
         raise ValueError("servers must be a URL or a list of URLs")
-    files = []
-    for key in ("ca_file", "token_file"):
-        if not isinstance(text := document.get(key, ""), str):
-            raise ValueError(f"{key} must be a path in quotes")
-        files.append(directory / path if (path := _path(text.strip())) else None)
-    return Profile(tuple(map(server_url, split_servers(texts))) or (DEFAULT_SERVER,), *files)
+    ca_file = _parse_file(document, "ca_file", directory)
+    token_file = _parse_file(document, "token_file", directory)
+    urls = tuple(map(server_url, split_servers(texts)))
+    return Profile(urls or (DEFAULT_SERVER,), ca_file, token_file)
+
+
+def _parse_file(document: Mapping[str, object], key: str, directory: Path) -> Path | None:
+    text = document.get(key, "")
+    if not isinstance(text, str):
+        raise ValueError(f"{key} must be a path in quotes")
+    path = _path(text.strip())
+    return None if path is None else directory / path
 
 
 def write(path: Path, profile: Profile) -> None:
@@ -161,11 +167,14 @@ def resolve(
     entries = split_servers(servers) or split_servers(environ.get(SERVER_VARIABLE, ""))
     urls = tuple(dict.fromkeys(_complete(entry, profile) for entry in entries)) or profile.servers
     foreign = [url for url in urls if url not in profile.servers]
+    uses_profile = len(foreign) < len(urls)
+
     ca = _path(ca_file or environ.get(client_tls.CA_VARIABLE))
-    if ca is None and len(foreign) < len(urls):
+    if ca is None and uses_profile:
         ca = profile.ca_file
-    is_login = path and len(foreign) < len(urls) and profile.ca_file and _is_login(path, profile.ca_file)
+    is_login = uses_profile and _is_written_by_login(path, profile)
     settings = ConnectionSettings(urls, ca, login_profile=path if is_login else None)
+
     variables = environ.get(TOKEN_VARIABLE, ""), environ.get(TOKEN_FILE_VARIABLE), environ.get(JWT_FILE_VARIABLE)
     for text, file, jwt in ((token, token_file, jwt_file), variables):
         if file:
@@ -174,6 +183,7 @@ def resolve(
             return dataclasses.replace(settings, jwt_file=_path(jwt))
         if text.strip():
             return dataclasses.replace(settings, token=text.strip())
+
     if profile.token_file is None:
         return settings
     if foreign:
@@ -185,8 +195,11 @@ def resolve(
     return dataclasses.replace(settings, token_note=f"no token was sent, because {reason}")
 
 
-def _is_login(path: Path, ca_file: Path) -> bool:
-    return os.path.realpath(ca_file) == os.path.realpath(login_files(path)[0])
+def _is_written_by_login(path: Path | None, profile: Profile) -> bool:
+    if path is None or profile.ca_file is None:
+        return False
+    login_ca_file, _ = login_files(path)
+    return os.path.realpath(profile.ca_file) == os.path.realpath(login_ca_file)
 
 
 def _complete(entry: str, profile: Profile) -> str:
@@ -202,7 +215,8 @@ def _complete(entry: str, profile: Profile) -> str:
         hosts = {given.hostname, listed.hostname}
         is_host = len(hosts) == 1 or ("localhost" in hosts and hosts <= set(_LOOPBACK))
         is_port = given.port == listed.port or entry.lower() == "localhost"
-        if is_host and is_port and given.path == listed.path and ("://" not in entry or given.scheme == listed.scheme):
+        is_scheme = "://" not in entry or given.scheme == listed.scheme
+        if is_scheme and is_host and is_port and given.path == listed.path:
             return server
     return url
 

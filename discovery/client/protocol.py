@@ -158,7 +158,8 @@ def failing_over_until(is_late: Callable[[], bool], operation: Operation[T]) -> 
             if isinstance(step, Request):
                 step = replace(step, route=partial(shortened, step.route))
             try:
-                resume = partial(operation.send, (yield step))
+                response = yield step
+                resume = partial(operation.send, response)
             except Unreachable as error:
                 resume = partial(operation.throw, error)
     return None
@@ -171,7 +172,8 @@ def path(*segments: str) -> str:
 
 def instance_path(key: tuple[str, str, str]) -> str:
     """Return the API path of an instance, given its namespace, service and id."""
-    return path("namespaces", key[0], "services", key[1], "instances", key[2])
+    namespace, service, id = key
+    return path("namespaces", namespace, "services", service, "instances", id)
 
 
 def with_query(path: str, query: Mapping[str, object]) -> str:

@@ -5,6 +5,19 @@ registers again at once. A 409 means that another lease holds the id. The client
 registers again once the other holder is gone and a heartbeat returns 404.
 
 To *drain* an instance is to give it the status ``draining`` or ``maintenance``: it stays registered but leaves DNS.
+
+A response can be lost, and an operator can change the status too. Four fields therefore track it:
+
+* ``_wanted_status`` is what the application asks for. ``None`` leaves the status to the body or the server.
+* ``_reported_status`` is what the registry is taken to have. Each step sends a report while it differs from the
+  wanted status, so setting it to ``None`` makes the next step report again.
+* ``_sent_status`` is the last status that may have reached a server, with or without a response. It distinguishes this
+  client's own drain, which the client may end, from that of an operator, which it must not.
+* ``_deferred_status`` is the status of the last ``keep_drain`` report that got a final response. Such a report takes
+  effect when the drain ends. The field keeps the client from repeating it at every heartbeat.
+
+For example, a ready instance fails its check while an operator has drained it. The wanted, sent and deferred statuses
+become ``not_ready``. The reported one is ``None``, so each step reads the instance to see whether the drain has ended.
 """
 
 from __future__ import annotations
@@ -81,23 +94,33 @@ class RegistrationState(Renewal):
     ) -> None:
         super().__init__(ttl_s or limits.LEASE_TTL_MS_DEFAULT / 1000)
         self.path = path
-        self._body = dict(body if ttl_s is None else {**body, "ttl": ttl_s})
+        self._body = dict(body)
+        if ttl_s is not None:
+            self._body["ttl"] = ttl_s
         self._log = log
         self._chosen = ChosenAddresses(has_address)
         self._last_message = ""
-        self._condition = {"if_revision": 0} if only_new else {}
-        self._attempt_key = ""  # reused while the outcome is unknown, so that a retry does not conflict with itself
-        self._status: str | None = None  # None: use the status in the body, or leave it to the server
-        self._reported_status: str | None = None
-        self._deferred_status: str | None = None  # what was reported for the end of the current drain
-        self._conflict: Response | None = None  # the last response, if it said that the id is taken
-        self._sent_status: str | None = None  # the last status that may have reached a server
-        self._leaving = self._skip_drain = self._draining = False
-        self._failure = ""
         self.phase: Phase = "registering"
         self.error = ""
-        self._last_response: Response | None = None  # to a request to register
-        self._registered: Response | None = None  # the last one that was successful
+
+        # Registering
+        self._condition = {"if_revision": 0} if only_new else {}
+        self._attempt_key = ""  # reused while the outcome is unknown, so that a retry does not conflict with itself
+        self._last_response: Response | None = None
+        self._registered: Response | None = None  # the last successful response
+        self._conflict: Response | None = None  # the last response, if it said that the id is taken
+
+        # The status; see the top of this file
+        self._wanted_status: str | None = None
+        self._reported_status: str | None = None
+        self._sent_status: str | None = None
+        self._deferred_status: str | None = None
+
+        # Leaving
+        self._leaving = False  # leave() was called
+        self._draining = False  # start_drain() has begun
+        self._skip_drain = False
+        self._failure = ""
 
     @property
     def instance(self) -> Instance | None:
@@ -110,7 +133,7 @@ class RegistrationState(Renewal):
     def set_status(self, status: str) -> None:
         """Set the status to report from the next step on. Thread-safe."""
         if not self._leaving:
-            self._status = status
+            self._wanted_status = status
 
     def leave(self, *, skip_drain: bool = False, failure: str = "") -> None:
         """Make :meth:`keep` drain and deregister. Thread-safe.
@@ -137,8 +160,10 @@ class RegistrationState(Renewal):
             if self.lease is not None:
                 return
             response = self._last_response
-            if response is not None and not response.ok and not errors.is_temporary(response):
-                raise errors.rejection(response, operations.token_note)
+            if response is not None:
+                is_rejected = not response.ok and not errors.is_temporary(response)
+                if is_rejected:
+                    raise errors.rejection(response, operations.token_note)
             if clock() >= deadline:
                 raise errors.Unavailable(f"cannot register: {self.error.removeprefix('cannot register: ')}")
             yield Sleep(min(delay_s, deadline - clock()))
@@ -152,7 +177,7 @@ class RegistrationState(Renewal):
         try:
             yield from self._advance_until(lambda: self._leaving, clock, math.inf)
             # No event shows a failure that was not reported, as during an operator's drain.
-            is_failure_hidden = self._status == "not_ready" and self._reported_status != "not_ready"
+            is_failure_hidden = self._wanted_status == "not_ready" and self._reported_status != "not_ready"
             if drain_s is not None:
                 yield from self._drain(clock, drain_s)
             if self._failure:
@@ -166,7 +191,7 @@ class RegistrationState(Renewal):
         """Drain the instance. If no server confirms that, the attempts count toward ``drain_s``."""
         deadline = clock() + drain_s
         yield from self.start_drain(lambda: self._skip_drain or clock() >= deadline)
-        is_unconfirmed = self._status == DRAINING and self._reported_status is None
+        is_unconfirmed = self._wanted_status == DRAINING and self._reported_status is None
         if not is_unconfirmed:
             deadline = clock() + drain_s
         yield from self._advance_until(lambda: self._skip_drain, clock, deadline)
@@ -186,12 +211,14 @@ class RegistrationState(Renewal):
 
         Return the seconds from the start of this step until the next one is due.
         """
-        status = self._status
+        status = self._wanted_status  # read once, because another thread may set it
         try:
             if self.lease is None:
                 return (yield from self._register(status))
-            if status != self._reported_status and (due := (yield from self._report_status(status))) is not None:
-                return due
+            if status != self._reported_status:
+                delay_s = yield from self._report_status(status)
+                if delay_s is not None:
+                    return delay_s
             return (yield from self._heartbeat())
         except Unreachable as error:
             return self._back_off(str(error))
@@ -201,7 +228,9 @@ class RegistrationState(Renewal):
     def _heartbeat(self) -> Operation[float]:
         response: Response = yield self._request("PUT", "/heartbeat", timeout_s=self.timeout_s)
         delay_s = self._on_renew_response(response)
-        if response.ok and not self._leaving and (address := self._chosen.lost().get(self.path)):
+        if not response.ok or self._leaving:
+            return delay_s
+        if address := self._chosen.lost().get(self.path):
             self._log_once(f"this host no longer has the address {address}; registering again")
             self.lose()
             return 0.0
@@ -212,16 +241,21 @@ class RegistrationState(Renewal):
             return self.interval_s
         # Poll a taken id with reads, because the cluster would store the result of each write under its
         # Idempotency-Key.
-        if self._conflict is not None and (yield self._read()).ok:
-            return self._on_register_response(self._conflict)
+        if self._conflict is not None:
+            holder: Response = yield self._read()
+            if holder.ok:
+                return self._on_register_response(self._conflict)
         self._conflict = None
+
         body = json.dumps(self._body if status is None else {**self._body, "status": status}).encode()
         self._attempt_key = self._attempt_key or new_idempotency_key()
         timeout_s = min(max(self.interval_s, 2.0), REGISTER_TIMEOUT_S_MAX)
-        headers = {"Idempotency-Key": f"{self._attempt_key}-{status}"}
+        headers = {"Idempotency-Key": f"{self._attempt_key}-{status}"}  # another status makes it another request
         path = with_lease(with_query(self.path, self._condition), self.lost_lease)
-        self._sent_status, self._deferred_status = status, None
+        self._sent_status = status
+        self._deferred_status = None
         response: Response = yield Request("PUT", path, body, headers, timeout_s)
+
         self._last_response = response
         self._reported_status = status
         if response.status == 412:
@@ -242,24 +276,35 @@ class RegistrationState(Renewal):
             return (yield from self._report_without_leader(status, str(error)))
         if response.status >= 500:
             return (yield from self._report_without_leader(status, f"cannot renew: {format_problem(response)}"))
-        # A registry that shows holds keeps them apart from this client's own drain. A check's result must still be
-        # repeated after a hold, because an operator can end that with not_ready.
-        may_postpone = response.ok and (status in CHECK_STATUSES or "holds" not in response.json())
-        if may_postpone and response.json()["status"] not in (*CHECK_STATUSES, self._sent_status):
-            self._log_once(f"another client set the status to {response.json()['status']}; leaving it unchanged")
+        if not response.ok:
+            self._deferred_status = None
+            return self._on_renew_response(response)
+
+        stored = response.json()
+        if self._must_postpone(status, stored):
+            self._log_once(f"another client set the status to {stored['status']}; leaving it unchanged")
             self._reported_status = None  # the last report was overwritten, so report again after the drain
             yield from self._report_keeping_drain(status)
             return None
+
         self._deferred_status = None
-        if response.ok:
-            self._sent_status, self._reported_status = status, None  # unknown until the response arrives
-            response = yield self._request(
-                "PUT", "/status", json.dumps({"status": status}).encode(), timeout_s=self.timeout_s
-            )
+        self._sent_status = status
+        self._reported_status = None  # unknown until the response arrives
+        body = json.dumps({"status": status}).encode()
+        response = yield self._request("PUT", "/status", body, timeout_s=self.timeout_s)
         if not response.ok:
             return self._on_renew_response(response)
         self._reported_status = status
         return 0.0  # a status change does not renew the lease, so send a heartbeat now
+
+    def _must_postpone(self, status: str | None, stored: Mapping[str, object]) -> bool:
+        """Return whether a report must wait, because another client has drained the ``stored`` instance."""
+        # A registry that shows holds keeps them apart from this client's own drain. A check's result must still be
+        # repeated after a hold, because an operator can end that with not_ready.
+        if status not in CHECK_STATUSES and "holds" in stored:
+            return False
+        is_drained = stored["status"] not in CHECK_STATUSES
+        return is_drained and stored["status"] != self._sent_status
 
     def _report_without_leader(self, status: str | None, error: str) -> Operation[float | None]:
         """Report whether the instance is ready although the read has failed. A cut-off agent applies that to its DNS.
@@ -269,14 +314,17 @@ class RegistrationState(Renewal):
         self._reported_status = None  # the agent and the registry may now differ, so report even the old status again
         with contextlib.suppress(Unreachable):
             yield from self._report_keeping_drain("ready" if status == "ready" else "not_ready")
-        return None if status == "ready" else self._back_off(error)
+        if status == "ready":
+            return None
+        return self._back_off(error)
 
     def _report_keeping_drain(self, status: str | None) -> Operation[None]:
         """Report a status that must not end a drain. A registry that would end the drain refuses."""
         if status == self._deferred_status or status not in CHECK_STATUSES:
             return
         self._deferred_status = None  # unknown until the response arrives
-        if self._sent_status in (None, *CHECK_STATUSES):  # keep this client's own drain, in case the registry refuses
+        has_own_drain = self._sent_status not in (None, *CHECK_STATUSES)
+        if not has_own_drain:  # otherwise remember that drain, in case the registry refuses
             self._sent_status = status
         body = json.dumps({"status": status}).encode()
         response: Response = yield self._request("PUT", "/status?keep_drain=true", body, timeout_s=self.timeout_s)
@@ -295,22 +343,31 @@ class RegistrationState(Renewal):
         return replace(request, route=ServerList.local_first)
 
     def _on_register_response(self, response: Response) -> float:
-        if response.status < 500:
+        if response.status < 500:  # the outcome is known
             self._attempt_key = ""
         if not response.ok:
             return self._on_error_response("cannot register", response)
-        self.hold(response.json()["lease"])
+
+        stored = response.json()
+        self.hold(stored["lease"])
         self._chosen.record(self.path, self._body, response)
-        self.phase, self.error, self._registered = "registered", "", response
-        self._log_once(f"registered as {self.path.rsplit('/', 1)[1]} via {response.server}, lease {self.lease}")
-        if (status := response.json().get("status")) in (DRAINING, "maintenance"):
+        self.phase = "registered"
+        self.error = ""
+        self._registered = response
+
+        _, id = self.path.rsplit("/", 1)
+        self._log_once(f"registered as {id} via {response.server}, lease {self.lease}")
+        status = stored.get("status")
+        if status in (DRAINING, "maintenance"):
             self._log_once(f"the status is {status}: the instance stays out of DNS until it is set to ready")
         return self.schedule()
 
     def _on_renew_response(self, response: Response) -> float:
         if response.ok:
             self.ttl_s = float(response.json().get("ttl") or self.ttl_s)  # unknown so far if the lease was adopted
-            self.phase, self.error, self._last_message = "registered", "", ""
+            self.phase = "registered"
+            self.error = ""
+            self._last_message = ""
             return self.schedule()
         if response.status == 404:
             self._log_once(f"the registration is gone ({response.server}); registering again")
@@ -331,7 +388,8 @@ class RegistrationState(Renewal):
     def _back_off(self, text: str) -> float:
         """Log a failure and return the retry delay."""
         self._log_once(f"retrying: {text}")
-        self.phase, self.error = "retrying", text
+        self.phase = "retrying"
+        self.error = text
         return self.schedule(ok=False)
 
     def _log_once(self, text: str) -> None:
@@ -342,12 +400,12 @@ class RegistrationState(Renewal):
 
     def start_drain(self, is_late: Callable[[], bool] = lambda: False) -> Operation[None]:
         """Remove the instance from DNS, but keep it registered while it finishes its requests."""
-        self._status = self._reported_status = DRAINING
+        self._wanted_status = self._reported_status = DRAINING
         self._draining = True
         yield from self._withdraw_attempt()
         report = self._send_best_effort("PUT", "/status", b'{"status":"draining"}')
-        status = yield from failing_over_until(is_late, report)
-        if not status or status >= 500:
+        http_status = yield from failing_over_until(is_late, report)
+        if not http_status or http_status >= 500:
             self._reported_status = None  # the next step reports it again
 
     def remove(self, reason: str = "", detail: str = "", planned: bool | None = None) -> Operation[bool]:
@@ -362,28 +420,31 @@ class RegistrationState(Renewal):
         """
         yield from self._withdraw_attempt()
         for query in removals.queries(reason, detail, planned):
-            status = yield from self._send_best_effort("DELETE", with_query("", query))
-            if status != 400:
+            http_status = yield from self._send_best_effort("DELETE", with_query("", query))
+            if http_status != 400:
                 break
-        gone = status in GONE_STATUSES
+        gone = http_status in GONE_STATUSES
         if gone:
             self.lease = None
         return gone
 
     def _withdraw_attempt(self) -> Operation[None]:
-        """Take back a registration that a cut-off agent may have queued. The condition spares what the registry has."""
+        """Take back a registration that a cut-off agent may have queued.
+
+        With ``if_revision=0``, the request cannot delete an instance that the registry has stored.
+        """
         if self.lease is None and self._attempt_key:
             self._attempt_key = ""
             with contextlib.suppress(Unreachable):
                 yield self._leave_request("DELETE", "?if_revision=0")
 
     def _send_best_effort(self, method: str, suffix: str, body: bytes | None = None) -> Operation[int]:
-        """Send a request once and return its status, or 0 if no server responded.
+        """Send a request once and return its HTTP status, or 0 if no server responded.
 
         Lease expiry cleans up after a failure.
         """
         if self.lease is None:
-            return GONE_STATUSES[0]
+            return 204  # nothing is registered, which counts as success
         try:
             response: Response = yield self._leave_request(method, suffix, body)
         except Unreachable as error:

@@ -25,7 +25,9 @@ class ChosenAddresses:
 
     def record(self, key: object, body: Mapping[str, object], response: Response) -> None:
         """Note the address in a successful registration. One that the host never had, as behind NAT, is ignored."""
-        chosen = "" if body.get("addresses") else next(iter(response.json().get("addresses", ())), "")
+        chosen = ""
+        if not body.get("addresses"):
+            chosen = next(iter(response.json().get("addresses", ())), "")
         if chosen != self._addresses.get(key):
             self._addresses.pop(key, None)
             if chosen and self._has_address(chosen):
@@ -45,7 +47,8 @@ class Renewal:
     """
 
     def __init__(self, ttl_s: float, lease: str | None = None) -> None:
-        self.ttl_s, self.lease = ttl_s, lease
+        self.ttl_s = ttl_s
+        self.lease = lease
         self.lost_lease: str | None = None
         self.due_at = -math.inf
         self._failures = 0
@@ -62,14 +65,20 @@ class Renewal:
 
     def schedule(self, sent_at: float = 0.0, *, ok: bool = True) -> float:
         """Set the next attempt and return its delay: the interval, or after failures 0.1, 0.2 … 2 s if that is less."""
-        self._failures = 0 if ok else self._failures + 1
-        delay_s = min(self.interval_s, math.inf if ok else retry_delay_s(self._failures))
+        if ok:
+            self._failures = 0
+            delay_s = self.interval_s
+        else:
+            self._failures += 1
+            delay_s = min(self.interval_s, retry_delay_s(self._failures))
         self.due_at = sent_at + delay_s
         return delay_s
 
     def hold(self, terms: Mapping[str, Any], sent_at: float = 0.0) -> str:
         """Take the lease that a response describes, whose TTL may differ from the requested one. Return its ID."""
-        self.lease, self.ttl_s = str(terms["id"]), float(terms.get("ttl") or self.ttl_s)
+        lease = str(terms["id"])
+        self.ttl_s = float(terms.get("ttl") or self.ttl_s)
+        self.lease = lease  # only now, because malformed terms raise
         self.due_at = sent_at + self.interval_s
         return self.lease
 
@@ -83,4 +92,5 @@ class Renewal:
 
     def lose(self) -> None:
         """Forget the lease, which has ended or no longer holds its instance."""
-        self.lost_lease, self.lease = self.lease or self.lost_lease, None
+        self.lost_lease = self.lease or self.lost_lease
+        self.lease = None

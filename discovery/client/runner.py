@@ -99,7 +99,9 @@ class Runner:
     def _perform(self, step: Request | Stream | Sleep) -> Response | None:
         self._require_running()
         try:
-            return self._stream(step) if isinstance(step, Stream) else perform(self._transport, self._wakeup, step)
+            if isinstance(step, Stream):
+                return self._stream(step)
+            return perform(self._transport, self._wakeup, step)
         except Unreachable:
             self._require_running()
             raise

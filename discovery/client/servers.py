@@ -25,7 +25,8 @@ def to_list(
     """
     if isinstance(servers, ServerList):
         return servers
-    created = ServerList([*map(server_url, servers)] or [DEFAULT_SERVER], clock, learns=learns)
+    urls = [server_url(server) for server in servers]
+    created = ServerList(urls or [DEFAULT_SERVER], clock, learns=learns)
     if learns:
         _learning.add(created)
     return created

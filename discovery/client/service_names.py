@@ -36,4 +36,6 @@ def parse(text: str, namespace: str) -> tuple[Service, str | None]:
         parts = [labels[1] if len(labels) > 1 else namespace, labels[0]]
     if len(parts) > 3 or not all(parts):
         raise ValueError(f"{text!r} must be SERVICE, NAMESPACE/SERVICE or NAMESPACE/SERVICE/ID")
-    return Service(parts[0].lower(), parts[1].lower()), parts[2] if len(parts) == 3 else None
+    namespace, name = parts[:2]
+    id = parts[2] if len(parts) == 3 else None
+    return Service(namespace.lower(), name.lower()), id

@@ -170,7 +170,7 @@ class Share:
         best = [instance for instance in group if instance.priority == priority]
         weights = selection.effective_weights([instance.weight for instance in best])
         self.weight: Final = weight
-        self.instances: Final = tuple(itertools.compress(best, weights))
+        self.instances: Final = tuple(itertools.compress(best, weights))  # without those of weight 0
         self.keys: Final = frozenset(map(key_of, self.instances))
         self._bounds: Final = list(itertools.accumulate(filter(None, weights)))
 
@@ -241,7 +241,11 @@ class ServiceState:
         return ServiceState(self._name, self.instances, self.settings, self._position, sites, self._viewpoint)
 
     def as_stale(self, agent: str) -> ServiceState:
-        """Return this state without marks, whose end it would miss. ``agent`` still reports its own closed ports."""
+        """Return this state with its suspects cleared, because a stale copy would not learn that they have recovered.
+
+        Args:
+            agent: that of the client's host, if any. It needs no leader to report a closed port, so those marks stay.
+        """
 
         def believed(instance: Instance) -> Instance:
             is_watched = instance.suspect == "port" and bool(agent) and instance.host == agent
@@ -294,12 +298,13 @@ class ServiceState:
         return NoInstances(f"no ready instance of {name} matches; run `discovery explain {name}` to see why")
 
     def _result(self, tags: str | Iterable[str], meta: Mapping[str, str] | None, exclude: Excluded) -> _Result:
-        key = tag_set(tags), frozenset((meta or {}).items()), exclude
+        tags = tag_set(tags)
+        key = (tags, frozenset((meta or {}).items()), exclude)
         result = self._results.get(key)
         if result is None:
             if len(self._results) >= FILTERS_MAX:
                 self._results.clear()
-            result = self._results[key] = self._evaluate(key[0], meta, exclude)
+            result = self._results[key] = self._evaluate(tags, meta, exclude)
         return result
 
     def _evaluate(self, tags: frozenset[str], meta: Mapping[str, str] | None, exclude: Excluded) -> _Result:
@@ -308,12 +313,18 @@ class ServiceState:
             found = _without_successors(reachable)
             return [instance for instance in found if key_of(instance) not in exclude]
 
-        candidates, site, stale = matching(""), "", False
+        site = ""
+        stale = False
+        candidates = matching(site)
         steps: tuple[Step, ...] = ()
         if not candidates and self.settings.failover:
-            site = selection.failover_site(self.settings.failover, *self._sites, lambda name: bool(matching(name)))
-            candidates, stale = matching(site), site in self._sites.stale
+            site = selection.failover_site(
+                self.settings.failover, self._sites.instances, self._sites.stale, lambda name: bool(matching(name))
+            )
+            stale = site in self._sites.stale
+            candidates = matching(site)
             steps = (selection.failover_step(site, stale=stale),)
+
         min_healthy_ppm = self.settings.min_healthy_ppm or 0
         decision, members = selection.select(candidates, self._policy, self._position, min_healthy_ppm)
         total = sum(group.weight for group in decision.groups)
@@ -323,7 +334,8 @@ class ServiceState:
             percent = selection.percent(group.weight, total)
             groups.append(SelectionGroup(group.tag or None, percent, group.tier or None, instances))
             shares.append(Share(group.weight, instances))
-        return _Result(Selection(tuple(groups), steps + decision.steps, *self._position, site, stale), shares)
+        host, locality = self._position
+        return _Result(Selection(tuple(groups), steps + decision.steps, host, locality, site, stale), shares)
 
 
 def _without_successors(instances: list[Instance]) -> list[Instance]:

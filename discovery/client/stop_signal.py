@@ -61,9 +61,12 @@ class Guard:
     """A thread that makes one registration leave on SIGTERM. It starts at once. ``wake`` must be thread-safe."""
 
     def __init__(self, state: RegistrationState, drain_s: float, wake: Callable[[], object]) -> None:
-        self.drain_s, self._state, self._wake = drain_s, state, wake
+        self.drain_s = drain_s
+        self._state = state
+        self._wake = wake
         self.wakeup = threads.NativeEvent()
-        if not (stop := _stop()).guards:
+        stop = _stop()
+        if not stop.guards:
             stop.deadline = None  # the process has outlived an earlier signal
         stop.guards.add(self)
         with contextlib.suppress(ValueError):  # only the main thread, with its greenlets, may set a handler
@@ -93,13 +96,17 @@ class Guard:
         while _stop().deadline is None:
             if self.wakeup.wait(CHECK_S):
                 return
-            attempts = 0 if isinstance(signal.getsignal(signal.SIGTERM), _Handler) else attempts + 1
+            if isinstance(signal.getsignal(signal.SIGTERM), _Handler):
+                attempts = 0
+                continue
+            attempts += 1
+            can_interrupt = os.name == "posix" and signal.getsignal(signal.SIGURG) is _wrap
             if attempts == WRAP_ATTEMPTS:
                 logger.warning(
                     "cannot defer SIGTERM in this server, so its port may close before the drain; "
                     "register in the main thread, or use 'discovery run --drain'"
                 )
-            elif 0 < attempts < WRAP_ATTEMPTS and os.name == "posix" and signal.getsignal(signal.SIGURG) is _wrap:
+            elif attempts < WRAP_ATTEMPTS and can_interrupt:
                 _interrupt_main_thread()
 
     def close(self) -> None:
@@ -107,7 +114,8 @@ class Guard:
         self.wakeup.set()
         if _stop().deadline is None:
             self._thread.join()
-        handler, is_main = signal.getsignal(signal.SIGTERM), threading.current_thread() is threading.main_thread()
+        handler = signal.getsignal(signal.SIGTERM)
+        is_main = threading.current_thread() is threading.main_thread()
         if is_main and isinstance(handler, _Handler) and not _stop().guards:
             signal.signal(signal.SIGTERM, handler.previous)
 
@@ -136,12 +144,13 @@ class _Handler:
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
         stop = _stop()
-        if (guards := list(stop.guards)) and stop.deadline is None:
+        guards = list(stop.guards)
+        if guards and stop.deadline is None:
             stop.deadline = time.monotonic() + max(guard.drain_s for guard in guards) + DEREGISTER_TIMEOUT_S
         for guard in guards:
             guard.wakeup.set()
         if stop.guards:
-            return
+            return  # the last guard raises the signal again
         if callable(self.previous):
             self.previous(number, frame)
         else:
@@ -189,7 +198,8 @@ def _wrap(*_: object) -> None:
     previous = _current_handler()
     if previous is None or previous == signal.SIG_IGN or isinstance(previous, _Handler):
         return
-    if not str(getattr(previous, "__module__", "")).startswith(_EVENT_LOOPS):
+    belongs_to_event_loop = str(getattr(previous, "__module__", "")).startswith(_EVENT_LOOPS)
+    if not belongs_to_event_loop:
         signal.signal(signal.SIGTERM, _Handler(previous))
         if GUNICORN in sys.modules:
             signal.siginterrupt(signal.SIGTERM, False)  # as gunicorn had set it, to protect the current request

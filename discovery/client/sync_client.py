@@ -116,7 +116,9 @@ class Client(base.BaseClient, _Closing):
         exclude: Instance | Iterable[Instance] = (),
     ) -> Instance:
         """Choose a ready instance by the service's policy, priority and weight. Raises :class:`NoInstances`."""
-        name, tags, keys = base.valid_name("service", service), tag_set(tags), excluded(exclude)
+        name = base.valid_name("service", service)
+        tags = tag_set(tags)
+        keys = excluded(exclude)
         operation = self._operations.service_with_failover(namespace or self.namespace, name, tags, meta, exclude=keys)
         return base.pick(self._run(operation), tags, meta, keys)
 
@@ -130,7 +132,8 @@ class Client(base.BaseClient, _Closing):
         strong: bool = False,
     ) -> Selection:
         """Return the groups that :meth:`pick` chooses from, and the effect of each rule of the policy."""
-        name, tags = base.valid_name("service", service), tag_set(tags)
+        name = base.valid_name("service", service)
+        tags = tag_set(tags)
         operation = self._operations.service_with_failover(namespace or self.namespace, name, tags, meta, strong)
         return self._run(operation).select(tags, meta)
 
@@ -204,7 +207,9 @@ class Client(base.BaseClient, _Closing):
         work = self._work()
         with work.mutex:
             self._closed = True
-            closers, idle, work.idle = work.closers[::-1], work.idle, []
+            closers = work.closers[::-1]
+            idle = work.idle
+            work.idle = []
             for runner in work.busy:
                 runner.stop()
         for runner in idle:
@@ -226,10 +231,13 @@ class Client(base.BaseClient, _Closing):
         """Return the cache that the adapters use for a service, and start it if needed. Raises ClientClosed."""
         with self._work().mutex:
             self._require_open()
-            cache = self._called.pop(service, None) or InstanceCache(self, *service, wait=False)
-            self._called[service] = cache
-            is_full = len(self._called) > base.CALLED_SERVICES_MAX
-            unused = self._called.pop(next(iter(self._called))) if is_full else None
+            cache = self._called.pop(service, None)
+            if cache is None:
+                cache = InstanceCache(self, *service, wait=False)
+            self._called[service] = cache  # the last one is the most recently used
+            unused = None
+            if len(self._called) > base.CALLED_SERVICES_MAX:
+                unused = self._called.pop(next(iter(self._called)))
         if unused is not None:
             unused.close()
         return cache
@@ -388,7 +396,8 @@ class _Watch(base.BaseWatch[base.W], _Closing):
     _settled: threading.Event
 
     def _open(self, client: Client, state: base.W, wait: bool) -> None:
-        self._client, self._state = client, state
+        self._client = client
+        self._state = state
         self._is_closed = False
         self._reload_deadline = 0.0
         self._start()
@@ -418,7 +427,7 @@ class _Watch(base.BaseWatch[base.W], _Closing):
             with self._client._work().mutex:
                 if self._is_closed or self._client._closed:
                     return not self._is_inherited
-                if self._is_inherited:
+                if self._is_inherited:  # unless another thread has restarted it meanwhile
                     self._settled = threading.Event()
                     self._state = self._state.successor(self._settled.set)
                     self._reload_deadline = base.clock() + SERVER_TIMEOUT_S
@@ -487,14 +496,18 @@ class Lock(base.BaseLock):
         """Wait for the lock. Contenders get it in the order of their arrival. Raises :class:`LockTimeout`."""
         client = self._client
         state = client._lock_state(self.name, self._ttl_s)
-        waiter, keeper, monitor = runners = client._runner(), client._runner(), client._runner()
+        waiter = client._runner()
+        keeper = client._runner()
+        monitor = client._runner()
+        runners = (waiter, keeper, monitor)
 
         def start() -> None:
             if self._runners and not self._is_inherited:
                 raise self._in_use()
             self.lost.clear()
             self._own()
-            self._state, self._runners = state, runners
+            self._state = state
+            self._runners = runners
             keeper.start("discovery-lock", state.keep(), monitor.wake, on_failure=state.fail)
 
         client._adopt(start, self.release)
@@ -526,7 +539,8 @@ class Lock(base.BaseLock):
         with self._client._work().mutex:
             if self._state is not state or not self._runners:
                 return
-            runners, self._runners = self._runners, ()
+            runners = self._runners
+            self._runners = ()
             state.stop()
             self._client._forget(self.release)
         for runner in runners:

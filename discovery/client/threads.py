@@ -57,7 +57,7 @@ class NativeEvent:
             self._signals.get(timeout=timeout)
         except _queue.Empty:
             return False
-        self.set()
+        self.set()  # it stays set until clear()
         return True
 
     def clear(self) -> None:

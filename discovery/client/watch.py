@@ -77,11 +77,13 @@ class Watch:
             WatchRejected: the request is invalid, or its revision has been compacted.
             OSError: raised by ``on_group``, for example after a broken pipe or on a full disk.
         """
-        ever_connected, failures = False, 0
+        ever_connected = False
+        failures = 0
         while True:
             try:
                 self._attempt()
-                ever_connected, failures = True, 0
+                ever_connected = True
+                failures = 0
             except Unreachable:
                 if not ever_connected:
                     raise

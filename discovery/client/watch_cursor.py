@@ -12,6 +12,12 @@ Group = Sequence[tuple[bytes, Mapping[str, Any]]]
 GroupHandler = Callable[[Group], object]
 
 
+def is_progress(group: Group) -> bool:
+    """Return whether a group ends with a progress message, which reports no change."""
+    _, message = group[-1]
+    return bool(message["kind"] == "progress")
+
+
 class WatchCursor:
     """A parser that delivers each complete *group*, which is all changes of one revision, and tracks where to resume.
 
@@ -44,7 +50,8 @@ class WatchCursor:
 
     def start(self, history: str | None) -> None:
         """Start a new stream, and discard an incomplete group of the previous one."""
-        self._stream_history, self._group = history, []
+        self._stream_history = history
+        self._group = []
 
     def feed(self, line: bytes) -> bool:
         """Process a line and return whether the stream continues."""
@@ -55,7 +62,9 @@ class WatchCursor:
             return False
         self._group.append((line, message))
         if not message.get("more"):
-            group, self._group = self._group, []
-            self._history, self.since = self._stream_history, message["revision"]
+            group = self._group
+            self._group = []
+            self.since = message["revision"]
+            self._history = self._stream_history
             self._on_group(group)
         return True

@@ -21,7 +21,7 @@ from discovery import limits
 from discovery.client import errors
 from discovery.client.operations import SERVER_TIMEOUT_S, KeyValue, Operations
 from discovery.client.protocol import Operation, Response, Sleep, Stream, Unreachable
-from discovery.client.watch_cursor import Group, WatchCursor
+from discovery.client.watch_cursor import Group, WatchCursor, is_progress
 from discovery.retry import server_list
 from discovery.retry.backoff import RETRY_S_MAX, retry_delay_s
 
@@ -67,8 +67,8 @@ class WatchState(abc.ABC):
         self._opening_since = math.inf  # the start of the attempt that has no stream yet
         self._revision = 0  # of the published state
         self._view_agent: str | None = None  # whose view of its host that state is, if any
-        self._stream_view_agent: str | None = None
-        self._listens = False
+        self._stream_view_agent: str | None = None  # the same for the current stream
+        self._listens = False  # the current stream stays open although its agent has no leader
         self._has_warned = False
         self._synced = False  # the current stream has caught up
         self._restart()
@@ -87,7 +87,10 @@ class WatchState(abc.ABC):
     def successor(self, on_loaded: Callable[[], object]) -> Self:
         """Return a cache that has the contents of this one until it has loaded its own."""
         state = copy.copy(self)
-        state._on_loaded, state.loaded, state.connected, state.error = on_loaded, False, False, None
+        state._on_loaded = on_loaded
+        state.loaded = False
+        state.connected = False
+        state.error = None
         state._restart()
         return state
 
@@ -98,7 +101,9 @@ class WatchState(abc.ABC):
 
     def since_outage_s(self) -> float:
         """Return the seconds since an attempt last failed or was slow. A single attempt can outlast a cut."""
-        return 0.0 if self._is_opening_late else self._operations.clock() - max(self.failed_at, self._opened_late_at)
+        if self._is_opening_late:
+            return 0.0
+        return self._operations.clock() - max(self.failed_at, self._opened_late_at)
 
     @property
     def _is_opening_late(self) -> bool:
@@ -122,8 +127,11 @@ class WatchState(abc.ABC):
             if error is None:
                 failures = 0
             else:
-                failures = 1 if self._listens and self._synced else failures + 1
-                self.connected, self.error, self.failed_at = False, error, self._operations.clock()
+                has_listened = self._listens and self._synced  # that stream took the place of the pause
+                failures = 1 if has_listened else failures + 1
+                self.failed_at = self._operations.clock()
+                self.connected = False
+                self.error = error
                 if self.staleness_s > limits.STALE_AFTER_S:
                     self._on_stale()
                 unconfirmed_s = self.failed_at - max(self._confirmed_at, started)
@@ -136,7 +144,8 @@ class WatchState(abc.ABC):
 
     def _watch(self) -> Operation[errors.DiscoveryError | None]:
         """Read one stream. Return the error if it did not bring the cache up to date."""
-        self._synced, self._opening_since = False, self._operations.clock()
+        self._synced = False
+        self._opening_since = self._operations.clock()
         quiet_s = QUIET_S if self._node_is_current else min(QUIET_S, RETRY_S_MAX)
         try:
             response: Response = yield Stream(
@@ -144,12 +153,15 @@ class WatchState(abc.ABC):
             )
         except Unreachable as error:
             return errors.Unavailable(str(error))
-        if response.ok and not (self._synced and self._node_is_current):
-            self._operations.servers.failed(response.server)
-        if response.ok and not self._node_is_current:
-            return errors.Unavailable(f"{response.server} has no contact with a leader")
+
         if response.ok:
-            return None if self._synced else errors.Unavailable(f"the watch at {response.server} ended early")
+            if self._synced and self._node_is_current:
+                return None
+            self._operations.servers.failed(response.server)
+            if not self._node_is_current:
+                return errors.Unavailable(f"{response.server} has no contact with a leader")
+            return errors.Unavailable(f"the watch at {response.server} ended early")
+
         rejection = errors.rejection(response, self._operations.token_note)
         # 410: the revision was compacted, or a restore has started a new history
         if response.status == 410 or (response.status == 400 and self._fall_back()):
@@ -159,6 +171,7 @@ class WatchState(abc.ABC):
         return errors.Unavailable(str(rejection))
 
     def _on_headers(self, headers: Mapping[str, str]) -> bool:
+        """Start a stream, and return whether to read it."""
         was_stale = not self._node_is_current
         self._node_staleness_s = server_list.staleness_s(headers)
         self._opened_at = self._operations.clock()
@@ -166,6 +179,7 @@ class WatchState(abc.ABC):
             self._opened_late_at = self._opened_at
         self._opening_since = math.inf
         self._cursor.start(headers.get("x-registry-history"))
+
         node = headers.get("x-registry-node", "")
         edition = headers.get("x-registry-view")  # only the agent of this host sends it
         has_view = edition not in (None, "0")
@@ -173,6 +187,8 @@ class WatchState(abc.ABC):
         self._listens = False
         if self._node_is_current or not self.loaded:  # an old state is better than none
             return True
+
+        # The server has no leader. Read on only if it is this host's agent, and is not behind the cache.
         revision = headers.get("x-registry-revision", "")
         is_as_recent = revision.isdecimal() and int(revision) >= self._revision
         is_own_agent = has_view or (edition is not None and self._view_agent in (None, node))
@@ -187,8 +203,13 @@ class WatchState(abc.ABC):
         cursor = self._cursor
         stays = self._listens and not self._synced  # a later change means that the agent has a leader again
         try:
-            continues = cursor.feed(line) and cursor is self._cursor
-            return continues and (stays or not (self._synced and self._should_resume()))
+            if not cursor.feed(line):
+                return False
+            if cursor is not self._cursor:  # the line has caused a restart
+                return False
+            if stays or not self._synced:
+                return True
+            return not self._should_resume()
         except (ValueError, LookupError, TypeError, AttributeError):  # the cursor may have passed a change
             self._synced = False
             self._restart()
@@ -204,7 +225,8 @@ class WatchState(abc.ABC):
         self._view_agent = self._stream_view_agent
         self._confirmed_at = max(self._confirmed_at, self._operations.clock() - self._node_staleness_s)
         if self._node_is_current:
-            self.connected, self.error = True, None
+            self.connected = True
+            self.error = None
             if self._has_warned:
                 self._has_warned = False
                 logger.info("the cache of %s is current again", self.subject)
@@ -236,6 +258,6 @@ class KeyState(WatchState):
                 self._items[message["key"]] = KeyValue.from_json(message)
             elif message["kind"] == "delete":
                 self._items.pop(message["key"], None)
-        if self._synced and group[-1][1]["kind"] != "progress":
+        if self._synced and not is_progress(group):
             self.current = dict(sorted(self._items.items()))
             self._confirm()

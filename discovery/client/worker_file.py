@@ -34,7 +34,11 @@ else:
 
 logger: Final = logging.getLogger("discovery.client")
 
-_TURN, _PRESENT, _READY = range(3)  # the bytes: one worker at a time; every worker; every worker that is ready
+# The bytes that workers lock
+_TURN: Final = 0  # by one worker at a time
+_PRESENT: Final = 1  # shared by every worker, so an exclusive lock proves that there is no other
+_READY: Final = 2  # shared by every worker that is ready
+
 _RECORD_BYTES: Final = 256
 _START: Final = struct.Struct("d")  # after the record: when the youngest worker that has ever joined was started
 _LISTEN: Final = "0A"  # the state in /proc/net/tcp
@@ -69,7 +73,8 @@ class WorkerFile:
 
     def __init__(self, identity: object, ports: Collection[int] = ()) -> None:
         self.server = ""
-        self._identity, self._ports = identity, ports
+        self._identity = identity
+        self._ports = ports
         self._path = ""
         self._fd: int | None = None
         self._is_alone = not _HAS_LOCKS
@@ -77,8 +82,10 @@ class WorkerFile:
 
     def begin_turn(self) -> bool:
         """Join the workers and take the turn. Return false if another worker has it, or is deregistering."""
+        if self._is_alone:
+            return True
         try:
-            return self._is_alone or self._try_turn()
+            return self._try_turn()
         except OSError as error:
             self._give_up(error)
             return True
@@ -88,7 +95,10 @@ class WorkerFile:
             self._open()
         if self._is_alone:
             return True
-        if self._lock(_TURN, fcntl.LOCK_EX) and (self._is_present or self._join()):
+        has_turn = self._lock(_TURN, fcntl.LOCK_EX)
+        if has_turn and not self._is_present:
+            has_turn = self._join()
+        if has_turn:
             if self.is_intact():
                 return True
             self.close()  # the last worker has removed it
@@ -99,7 +109,8 @@ class WorkerFile:
         self.server = server_name()
         digest = hashlib.sha256(json.dumps([os.geteuid(), self._identity]).encode()).hexdigest()
         self._path = os.path.join(tempfile.gettempdir(), f"discovery-workers-{digest[:32]}")
-        if _users.get().setdefault(self._path, self) is not self:
+        first_user = _users.get().setdefault(self._path, self)
+        if first_user is not self:
             self._is_alone = True
             return
         self._fd = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
@@ -109,25 +120,30 @@ class WorkerFile:
 
     def _join(self) -> bool:
         """Become present. The first worker of a new server forgets the record of an earlier server."""
-        if self._lock(_PRESENT, fcntl.LOCK_EX):
+        is_first = self._lock(_PRESENT, fcntl.LOCK_EX)
+        if is_first:
             record, server = self._load()
             if self._fd is not None and server != self.server:
                 os.ftruncate(self._fd, _RECORD_BYTES)  # a start from before a reboot would seem to be in the future
-            if not (self.server and server == self.server) and not record.is_draining:
+            is_same_server = bool(self.server) and server == self.server
+            if not is_same_server and not record.is_draining:
                 self.write(Record())
         self._is_present = self._lock(_PRESENT, fcntl.LOCK_SH)
         with contextlib.suppress(OSError):  # only Linux tells the start of a process
             if self._fd is not None and self.server and self._is_present:
-                os.pwrite(self._fd, _START.pack(max(self._youngest_start_s(), _started_s("self"))), _RECORD_BYTES)
+                youngest_start_s = max(self._youngest_start_s(), _started_s("self"))
+                os.pwrite(self._fd, _START.pack(youngest_start_s), _RECORD_BYTES)
         return self._is_present
 
     def _youngest_start_s(self) -> float:
         with contextlib.suppress(OSError, struct.error):
             if self._fd is not None:
-                return float(_START.unpack(os.pread(self._fd, _START.size, _RECORD_BYTES))[0])
+                (start_s,) = _START.unpack(os.pread(self._fd, _START.size, _RECORD_BYTES))
+                return float(start_s)
         return 0.0
 
     def _lock(self, byte: int, mode: int) -> bool:
+        """Lock or unlock a byte. Return false only if another worker's lock is in the way."""
         if self._fd is not None:
             try:
                 fcntl.lockf(self._fd, mode if mode == fcntl.LOCK_UN else mode | fcntl.LOCK_NB, 1, byte)
@@ -138,7 +154,9 @@ class WorkerFile:
         return True
 
     def _unlock(self, *bytes_: int) -> None:
-        for byte in bytes_ if self._fd is not None else ():
+        if self._fd is None:
+            return
+        for byte in bytes_:
             self._lock(byte, fcntl.LOCK_UN)
 
     def _give_up(self, error: OSError) -> None:
@@ -172,7 +190,8 @@ class WorkerFile:
 
     def read(self) -> Record:
         """Return the record."""
-        return self._load()[0]
+        record, _ = self._load()
+        return record
 
     def write(self, record: Record) -> None:
         """Replace the record."""
@@ -197,7 +216,9 @@ class WorkerFile:
         """Leave the workers, and return whether none is left. If so, none can join until :meth:`admit`."""
         self._is_present = False
         self._unlock(_TURN, _READY, _PRESENT)  # of several that leave at once, the last finds no lock
-        return self._is_alone if self._fd is None else self._lock(_PRESENT, fcntl.LOCK_EX)
+        if self._fd is None:
+            return self._is_alone
+        return self._lock(_PRESENT, fcntl.LOCK_EX)
 
     def expects_successor(self) -> bool:
         """Return whether the server is known to replace this worker."""
@@ -220,7 +241,8 @@ class WorkerFile:
             os.close(self._fd)
         if _users.get().get(self._path) is self:
             del _users.get()[self._path]
-        self._fd, self._is_present = None, False
+        self._fd = None
+        self._is_present = False
 
 
 # The server that manages the workers, such as gunicorn or `uvicorn --workers`
@@ -240,16 +262,21 @@ def will_replace_worker(ports: Collection[int], youngest_start_s: float) -> bool
     shows the sockets of another process. Those of another user are hidden, so then only a reload is recognized.
     ``youngest_start_s`` is the start of the youngest worker that has joined.
     """
+    if GUNICORN not in sys.modules:
+        return False
     parent = str(os.getppid())
     with contextlib.suppress(OSError):
-        if GUNICORN in sys.modules and (listeners := _listeners(ports)):
-            if remaining_s() is None and threading.main_thread().is_alive() and listeners & _open_files("self"):
-                return False
-            try:
-                is_master = os.path.samefile(f"/proc/{parent}/exe", "/proc/self/exe")
-                return is_master and bool(listeners & _open_files(parent))
-            except PermissionError:
-                return _has_new_child(parent, youngest_start_s)
+        listeners = _listeners(ports)
+        if not listeners:
+            return False
+        is_exiting = remaining_s() is not None or not threading.main_thread().is_alive()
+        if not is_exiting and listeners & _open_files("self"):  # the application has only closed its registration
+            return False
+        try:
+            is_master = os.path.samefile(f"/proc/{parent}/exe", "/proc/self/exe")
+            return is_master and bool(listeners & _open_files(parent))
+        except PermissionError:
+            return _has_new_child(parent, youngest_start_s)
     return False
 
 
@@ -268,7 +295,9 @@ def _has_new_child(parent: str, youngest_start_s: float) -> bool:
 
 def _started_s(pid: str) -> float:
     """Return the start of a process, in seconds since the boot."""
-    return int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[19]) / os.sysconf("SC_CLK_TCK")
+    _, _, after_name = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")  # the name may contain spaces
+    start_ticks = int(after_name.split()[19])  # `starttime` in proc(5)
+    return start_ticks / os.sysconf("SC_CLK_TCK")
 
 
 def _listeners(ports: Collection[int]) -> set[str]:
@@ -276,8 +305,13 @@ def _listeners(ports: Collection[int]) -> set[str]:
     found = set()
     for table in ("tcp", "tcp6"):
         with contextlib.suppress(OSError), open(f"/proc/net/{table}", encoding="ascii") as lines:
-            rows = itertools.takewhile(lambda row: row[3] == _LISTEN, map(str.split, itertools.islice(lines, 1, None)))
-            found |= {f"socket:[{row[9]}]" for row in rows if int(row[1].partition(":")[2], 16) in ports}
+            for line in itertools.islice(lines, 1, None):
+                _, local_address, _, state, _, _, _, _, _, inode, *_ = line.split()
+                if state != _LISTEN:
+                    break
+                _, _, hex_port = local_address.partition(":")
+                if int(hex_port, 16) in ports:
+                    found.add(f"socket:[{inode}]")
     return found
 
 

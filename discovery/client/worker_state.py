@@ -51,7 +51,8 @@ class WorkerState(RegistrationState):
     def set_status(self, status: str) -> None:
         """Set the status of this worker. Thread-safe."""
         if self._is_withheld and not self._leaving:
-            self._is_withheld, self._reported_status = False, None
+            self._is_withheld = False
+            self._reported_status = None
         super().set_status(status)
 
     def keep(self, clock: Clock, drain_s: float | None) -> Operation[None]:
@@ -86,27 +87,44 @@ class WorkerState(RegistrationState):
             self.workers.end_turn()
 
     def _register_in_turn(self, status: str | None) -> Operation[float]:
+        """Join the registration that the workers' lease holds, or else make a new one."""
         record = self.workers.read()
-        if record.lease not in (None, self.lost_lease):
-            self.lost_lease, self._loss, self._attempt_key = record.lease, None, ""
+        if record.lease not in (None, self.lost_lease):  # another worker has registered
+            self.lost_lease = record.lease
+            self._loss = None
+            self._attempt_key = ""
+
+        # Find out whether that lease still holds the instance.
         response = self._loss
         if response is None and self.lost_lease is not None:
             target = with_lease(f"{self.path}/heartbeat", self.lost_lease)
             response = yield Request("PUT", target, timeout_s=self.timeout_s)
-        if response is not None and errors.is_temporary(response):
-            return self._on_error_response("cannot register", response)
-        if response is not None and response.status == 409 and self._registered is not None:
-            self.lease = self.lost_lease  # only a worker that starts takes the id back from another client
-            return self._on_error_response("cannot renew", response)
-        is_joining = response is not None and response.ok
+        has_registered_before = self._registered is not None
+        is_joining = False
+        if response is not None:
+            if errors.is_temporary(response):
+                return self._on_error_response("cannot register", response)
+            if response.status == 409 and has_registered_before:
+                self.lease = self.lost_lease  # only a worker that starts takes the id back from another client
+                return self._on_error_response("cannot renew", response)
+            is_joining = response.ok
+
         is_outvoted = self._is_outvoted(status)
-        sent = _status_to_send("ready" if is_outvoted and not is_joining else status, record, is_joining)
-        reported = self._reported_status if is_joining and self._registered is not None else status
+        proposed = "ready" if is_outvoted and not is_joining else status
+        sent = _status_to_send(proposed, record, is_joining)
+        if is_outvoted:
+            reported = None  # try again at each heartbeat
+        elif is_joining and has_registered_before:
+            reported = self._reported_status  # a report that was due stays due
+        else:
+            reported = status
         delay_s = yield from super()._register(sent)
-        self._reported_status = None if is_outvoted else reported
+        self._reported_status = reported
+
         if self.lease is not None:
-            self.workers.write(Record(self.lease, sent or (record.status if is_joining else None)))
-            self._is_withheld = is_joining and sent is None and status not in _SERVING
+            keeps_status = is_joining and sent is None
+            self.workers.write(Record(self.lease, record.status if keeps_status else sent))
+            self._is_withheld = keeps_status and status not in _SERVING
         return delay_s
 
     def _is_outvoted(self, status: str | None) -> bool:
@@ -116,13 +134,14 @@ class WorkerState(RegistrationState):
 
     def _report_status(self, status: str | None) -> Operation[float | None]:
         if not self.workers.begin_turn():
-            return min((yield from self._heartbeat()), 10 * TURN_RETRY_S)
+            delay_s = yield from self._heartbeat()
+            return min(delay_s, 10 * TURN_RETRY_S)
         try:
             if self._is_outvoted(status):
                 self._reported_status = self._deferred_status = None  # try again at each heartbeat
                 return None
             record = self.workers.read()
-            self._sent_status = record.status or self._sent_status
+            self._sent_status = record.status or self._sent_status  # another worker's drain is not an operator's
             try:
                 return (yield from super()._report_status(status))
             finally:
@@ -130,10 +149,13 @@ class WorkerState(RegistrationState):
         finally:
             self.workers.end_turn()
 
-    def _is_last(self) -> Operation[bool]:
+    def _leave_workers(self) -> Operation[bool]:
         """Leave the workers, and return whether this was the last one. If so, take over their lease."""
         is_last = yield from leave_as_last(self.workers)
-        self.lease = (self.workers.read().lease or self.lease) if is_last else None
+        if is_last:
+            self.lease = self.workers.read().lease or self.lease
+        else:
+            self.lease = None
         return is_last
 
     def start_drain(self, is_late: Callable[[], bool] = lambda: False) -> Operation[None]:
@@ -142,17 +164,22 @@ class WorkerState(RegistrationState):
         If the whole server is stopping, the other workers wait too, so that they all serve the remaining calls.
         """
         self._draining = True
-        if (yield from self._is_last()):
-            self._status = self._reported_status  # nothing more is reported
-            if not (yield from self._is_drained_by_operator()):  # a successor must not end that drain
+        is_last = yield from self._leave_workers()
+        if is_last:
+            self._wanted_status = self._reported_status  # nothing more is reported
+            is_drained = yield from self._is_drained_by_operator()
+            if not is_drained:  # a successor ends the workers' own drain, but must not end an operator's
                 self.workers.write(Record(self.lease, DRAINING))
                 yield from super().start_drain(is_late)
             self.workers.admit()
             return
+
         if self.workers.is_signaled():
             yield Sleep(0)  # as in leave_as_last
             yield Sleep(2 * STOP_DELAY_S)
-        self._skip_drain |= not (self.workers.is_signaled() and self.workers.read().is_draining)
+        is_server_draining = self.workers.is_signaled() and self.workers.read().is_draining
+        if not is_server_draining:
+            self._skip_drain = True
         self.workers.close()
 
     def _is_drained_by_operator(self) -> Operation[bool]:
@@ -165,10 +192,13 @@ class WorkerState(RegistrationState):
 
     def remove(self, reason: str = "", detail: str = "", planned: bool | None = None) -> Operation[bool]:
         """Deregister the instance if this is the last worker."""
-        if not (yield from self._is_last()):
+        is_last = yield from self._leave_workers()
+        if not is_last:
             return False
-        if self.workers.server and self.lease is not None and (yield from self._revoke_if_drained(self.lease)):
-            return True
+        if self.workers.server and self.lease is not None:
+            is_revoked = yield from self._revoke_if_drained(self.lease)
+            if is_revoked:
+                return True
         gone = yield from super().remove(reason, detail, planned)
         self.workers.close(remove=gone or not self.workers.server)
         return gone
@@ -184,12 +214,14 @@ class WorkerState(RegistrationState):
             if response.status == 404:  # it has expired, and the registry may remember a drain
                 return True
             if response.json()["status"] not in CHECK_STATUSES:
-                return bool((yield Request("DELETE", path("leases", lease), timeout_s=LEAVE_TIMEOUT_S)).ok)
+                revocation: Response = yield Request("DELETE", path("leases", lease), timeout_s=LEAVE_TIMEOUT_S)
+                return revocation.ok
         return False
 
 
 def _status_to_send(status: str | None, record: Record, is_joining: bool) -> str | None:
     """Return the status for a registration. A worker that joins can only improve the status that the workers set."""
-    if record.is_draining or (record.status == "not_ready" and status in _SERVING):
+    makes_ready = record.status == "not_ready" and status in _SERVING
+    if record.is_draining or makes_ready:
         return status or "ready"
     return None if is_joining else status

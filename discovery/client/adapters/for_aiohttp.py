@@ -125,7 +125,8 @@ async def _receive(
     try:
         if error := body.exception():
             raise error
-        if (response.content_length or 0) <= body.get_read_buffer_limits()[1]:  # beyond it, aiohttp stops reading
+        _, buffer_bytes_max = body.get_read_buffer_limits()  # beyond it, aiohttp stops reading
+        if (response.content_length or 0) <= buffer_bytes_max:
             await body.wait_eof()
     except BaseException:
         response.close()

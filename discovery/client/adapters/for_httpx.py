@@ -76,7 +76,8 @@ def mounts(router: Router, options: Mapping[str, Any], *, is_async: bool) -> dic
     ports = {""}
     # httpx turns NO_PROXY into keys too. A key with a port wins, then the longest host, then the one with a scheme.
     for entry in urllib.request.getproxies().get("no", "").split(","):
-        host, _, port = entry.strip().rpartition("://")[2].partition(":")
+        _, _, authority = entry.strip().rpartition("://")
+        host, _, port = authority.partition(":")
         host = hosts.normalize(host)
         if host in router.listed or host.endswith(suffix):
             names.add(f"*{host}")
@@ -96,7 +97,9 @@ class _OwnTransport:
         self._by_class: dict[type, Any] = {}
 
     def _with(self, kind: type) -> _ServiceTransport:
-        transport = self._by_class.get(kind) or self._by_class.setdefault(kind, kind(**self._options))
+        transport = self._by_class.get(kind)
+        if transport is None:
+            transport = self._by_class.setdefault(kind, kind(**self._options))  # another thread may have been faster
         return _ServiceTransport([self._router], transport, transport)
 
     def handle_request(self, request: Any) -> Any:
@@ -163,7 +166,8 @@ class _ServiceTransport:
     def _add_lower_part(self, kind: type[object], method: str, send: Callable[..., Any]) -> None:
         for transport in layers.transports(self._direct, kind, method):
             original = vars(transport).get(method) or functools.partial(_call_class, transport, method)
-            if getattr(original, "func", None) is not send:
+            is_added = getattr(original, "func", None) is send
+            if not is_added:
                 setattr(transport, method, functools.partial(send, original))
 
 
@@ -232,7 +236,8 @@ def _retrying(call: Call, request: Any) -> Iterator[None]:
     try:
         yield
     except failures as error:
-        if not call.retry(was_sent=not isinstance(error, unsent), timed_out=isinstance(error, httpx.TimeoutException)):
+        was_sent = not isinstance(error, unsent)
+        if not call.retry(was_sent=was_sent, timed_out=isinstance(error, httpx.TimeoutException)):
             raise
     except asyncio.CancelledError:
         call.abandon()

@@ -228,6 +228,7 @@ class _ServicePool:
                 retries = retries.increment(method, url, error=error, _pool=self)
                 retries.sleep()
                 continue
+
             response.retries = retries
             if not retries.is_retry(method, response.status, "Retry-After" in response.headers):
                 return response

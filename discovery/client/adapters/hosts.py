@@ -11,8 +11,10 @@ from discovery.client.errors import InvalidArgument
 from discovery.client.service_names import Service
 
 DEFAULT_ZONE: Final = "cluster.local"
-_SHORT_NAME: Final = re.compile(rf"({limits.NAME_PATTERN})(?:\.({limits.NAME_PATTERN}))?")
-_FULL_NAME: Final = re.compile(rf"({limits.NAME_PATTERN})\.({limits.NAME_PATTERN})\.svc\.(.+)")
+_SHORT_NAME: Final = re.compile(rf"(?P<service>{limits.NAME_PATTERN})(?:\.(?P<namespace>{limits.NAME_PATTERN}))?")
+_FULL_NAME: Final = re.compile(
+    rf"(?P<service>{limits.NAME_PATTERN})\.(?P<namespace>{limits.NAME_PATTERN})\.svc\.(?P<zone>.+)"
+)
 
 
 def normalize(host: str) -> str:
@@ -24,10 +26,11 @@ def parse_listed(names: str | Iterable[str], namespace: str) -> dict[str, Servic
     """Return the service of each ``SERVICE`` or ``SERVICE.NAMESPACE``, by host. Raises :class:`InvalidArgument`."""
     listed = {}
     for name in [names] if isinstance(names, str) else names:
-        match = _SHORT_NAME.fullmatch(normalize(name))
+        host = normalize(name)
+        match = _SHORT_NAME.fullmatch(host)
         if match is None:
             raise InvalidArgument(f"{name!r} is not the name of a service: write SERVICE or SERVICE.NAMESPACE")
-        listed[match[0]] = Service(match[2] or namespace, match[1])
+        listed[host] = Service(match["namespace"] or namespace, match["service"])
     return listed
 
 
@@ -36,4 +39,4 @@ def parse_full_name(host: str) -> tuple[Service, str] | None:
     match = _FULL_NAME.fullmatch(normalize(host))
     if match is None:
         return None
-    return Service(match[2], match[1]), match[3]
+    return Service(match["namespace"], match["service"]), match["zone"]

@@ -59,17 +59,22 @@ class Router:
         if hosts.normalize(host) in self.listed:
             return True
         name = hosts.parse_full_name(host)
-        return name is not None and self.zone in ("", name[1])
+        if name is None:
+            return False
+        _, zone = name
+        return self.zone in ("", zone)
 
     def find(self, host: str, timeout_s: float | None) -> Waiting[Service | None]:
         """Return the service of a host, or ``None`` if the library should resolve the host itself."""
         name = hosts.parse_full_name(host)
         if name is None:
             return self.listed.get(hosts.normalize(host))
+        service, zone = name
         # DNS may know the name, so neither an outage nor a missing permission may fail the request.
         with contextlib.suppress(errors.ClientClosed):
-            if (yield from self._can_balance(*name, _deadline(timeout_s, SERVER_TIMEOUT_S))):
-                return name[0]
+            can_balance = yield from self._can_balance(service, zone, _deadline(timeout_s, SERVER_TIMEOUT_S))
+            if can_balance:
+                return service
         return None
 
     def _can_balance(self, service: Service, zone: str, deadline: float) -> Waiting[bool]:
