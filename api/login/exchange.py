@@ -108,7 +108,10 @@ class Logins:
         return text, token
 
     async def _admit(self, call: Call, jwt: str, method: str | None) -> tuple[Issuer, rules.Claims, rules.Grant]:
-        """Return the first issuer that verifies a JWT and has a rule for it. Several can have the same ``iss``."""
+        """Return the first issuer that verifies a JWT and has a rule for it. Several can have the same ``iss``.
+
+        The issuers that lack the JWT's key get a second round, before which their keys may be fetched again.
+        """
         undecided = await _candidates(call, jwt, method)
         refusal = Unauthorized(jwts.UNKNOWN_KEY)
         empty_grants = []
@@ -120,8 +123,12 @@ class Logins:
                 *(self.key_urls.refresh(each, lacks_key=lacks_key) for each in undecided)
             )
             with_current_keys.update(compress(names, are_current))
+
             undecided = []
-            for issuer in filter(None, (issuers.find(call.store, name) for name in names)):
+            for name in names:
+                issuer = issuers.find(call.store, name)  # again, because a refresh stores new keys
+                if issuer is None:
+                    continue
                 try:
                     claims = jwts.verify(jwt, issuer.keys, issuer.issuer, issuer.audience, cluster_time(call.registry))
                 except jwts.UnknownKey:
@@ -141,16 +148,20 @@ class Logins:
             may_get_key = not signer_urls or issuer.keys_url in signer_urls
             if may_get_key and issuer.name not in with_current_keys:
                 raise _key_not_fetched()
-        raise _no_rule_applies(empty_grants) if empty_grants else refusal
+        if empty_grants:
+            raise _no_rule_applies(empty_grants)
+        raise refusal
 
 
 async def _candidates(call: Call, jwt: str, method: str | None) -> list[Issuer]:
     """Return the issuers that a JWT claims to be from. Raises Unauthorized if there are none."""
-    if trusted := [issuer for issuer in issuers.find_all(call.store) if method in (None, issuer.name)]:
+    trusted = [issuer for issuer in issuers.find_all(call.store) if method in (None, issuer.name)]
+    if trusted:
         if "jwt" not in sys.modules:
             await asyncio.to_thread(importlib.import_module, "jwt")
         _, claimed = jwts.peek(jwt)
-        if candidates := [issuer for issuer in trusted if issuer.issuer == claimed]:
+        candidates = [issuer for issuer in trusted if issuer.issuer == claimed]
+        if candidates:
             return candidates
     where = "" if method is None else " under the name of this auth method"
     raise Unauthorized(
@@ -201,7 +212,7 @@ class _Quota:
         """Count a new token of a subject. Raises TooManyRequests."""
         valid = self._valid_names()
         room = self._room(prefix, valid)
-        if room <= 1:
+        if room <= 1:  # also if this login takes the last token
             self._at_limit[prefix] = issuer, subject
             if len(self._at_limit) > _REPORTED_SUBJECTS_MAX:
                 del self._at_limit[next(iter(self._at_limit))]
@@ -211,7 +222,8 @@ class _Quota:
         if _is_full(len(valid)):
             detail = "the cluster has too many tokens; ask an operator to check `discovery tokens list`"
             raise TooManyRequests(f"cannot log in: {detail}", (), _RETRY_AFTER_S)
-        if not expires or self._registry.level < feature_levels.LOGOUTS:
+        logout_leaves_revocation = not expires or self._registry.level < feature_levels.LOGOUTS
+        if logout_leaves_revocation:
             self._created[prefix] += 1
 
     def conditions(self) -> Iterator[Condition]:
@@ -246,7 +258,8 @@ class _Quota:
 
     def _room(self, prefix: str, valid: list[str]) -> int:
         """Return how many more tokens a subject can get now."""
-        if (hour := int(time.monotonic() // 3600)) != self._hour:
+        hour = int(time.monotonic() // 3600)
+        if hour != self._hour:
             self._hour = hour
             self._created.clear()
         held = sum(name.startswith(prefix) for name in valid)

@@ -59,15 +59,20 @@ def public_keys(text: str) -> KeySet:
     if "PRIVATE KEY" in text:
         raise ValueError("it contains a private key")
     found = _from_json(text) if text.startswith(("{", "[")) else _from_pem(text)
-    usable, ignored = [], []
+
+    usable = []
+    ignored = []
     for number, jwk in enumerate(found, 1):
         if isinstance(jwk, str):
             ignored.append(f"key {number} {jwk}")
-        elif isinstance(reason := _load(jwk), str):
-            ignored.append(f"key {number} {reason}")
+            continue
+        key_or_reason = _load(jwk)
+        if isinstance(key_or_reason, str):
+            ignored.append(f"key {number} {key_or_reason}")
         else:
             usable.append({name: jwk[name] for name in _PUBLIC_FIELDS if name in jwk})
     del ignored[_REASONS_MAX:]
+
     if not usable:
         reasons = "; ".join(ignored) or "pass a JWKS, or public keys or certificates in PEM"
         raise ValueError(f"it has no public signing key: {reasons}")
@@ -92,7 +97,7 @@ def _from_json(text: str) -> list[dict[str, Any]]:
             raise ValueError(f"it is an OpenID discovery document; use its jwks_uri, {url[:_URL_CHARS_MAX]!r}")
         case _:
             raise ValueError('it is not a valid JWKS, which has the form {"keys": [{"kty": ...}]}')
-    if any("d" in jwk for jwk in found):
+    if any("d" in jwk for jwk in found):  # RFC 7518, sections 6.2.2 and 6.3.2
         raise ValueError("it contains a private key")
     return found
 
@@ -117,6 +122,7 @@ def _from_pem(text: str) -> Iterator[dict[str, Any] | str]:
                 blocks.append((load_der_public_key(data), None))
         except (UnsupportedAlgorithm, x509.InvalidVersion, *_MALFORMED):
             blocks.append((None, None))
+
     for public, subject in blocks:
         if public is None:
             yield "is malformed"
@@ -190,9 +196,14 @@ def verify(text: str, keys: str, issuer: str, audience: str, now_s: float) -> di
             continue
         try:
             claims = jwt.decode(
-                text, key.public, key.algorithms, {"require": ["iss", "aud", "exp", "sub"]},
-                audience=audience, issuer=issuer, leeway=SKEW_S,
-            )  # fmt: skip
+                text,
+                key.public,
+                key.algorithms,
+                {"require": ["iss", "aud", "exp", "sub"]},
+                audience=audience,
+                issuer=issuer,
+                leeway=SKEW_S,
+            )
             if claims["exp"] > now_s:  # the leeway is only for the start
                 return claims
             raise jwt.ExpiredSignatureError

@@ -69,19 +69,22 @@ class KeyUrls:
             return True
         name = issuer.name
         age_s = time.monotonic() - self._fetched_at.get(name, float("-inf"))
-        is_due = name not in self._tasks and age_s >= (RETRY_S if lacks_key else MAX_AGE_S)
+        age_s_max = RETRY_S if lacks_key else MAX_AGE_S
+        is_due = name not in self._tasks and age_s >= age_s_max
         if is_due:
             tried = asyncio.Event()
             self._tasks[name] = asyncio.create_task(self._run(name, tried), name="issuer keys"), tried
         if name in self._tasks:
-            await self._tasks[name][1].wait()
+            _, tried = self._tasks[name]
+            await tried.wait()
         return is_due and name not in self._errors
 
     async def _run(self, name: str, tried: asyncio.Event) -> None:
         try:
             while (issuer := issuers.find(self._registry.store, name)) and issuer.keys_url:
                 try:
-                    await self._store(issuer, (await fetch(issuer)).keys)
+                    key_set = await fetch(issuer)
+                    await self._store(issuer, key_set.keys)
                     self._fetched_at[name] = time.monotonic()
                     return
                 except ValueError as error:

@@ -159,7 +159,9 @@ async def put_issuer(call: Call) -> web.StreamResponse:
     require_level(call.registry.status(), max(feature_levels.CONVERGENCE, new.level))
     key_set = await _keys(new, issuers.find(call.store, new.name))
     new = msgspec.structs.replace(new, keys=key_set.keys)
-    if (old := issuers.find(call.store, new.name)) is None and len(issuers.find_all(call.store)) >= limits.ISSUERS_MAX:
+
+    old = issuers.find(call.store, new.name)  # it may have changed while the keys were loaded
+    if old is None and len(issuers.find_all(call.store)) >= limits.ISSUERS_MAX:
         raise Conflict(f"the cluster already trusts {limits.ISSUERS_MAX} issuers; remove one first")
     withdrawn = issuers.withdrawn(old, new) if old else ()
     revoked = await issuers.revoke(call, new.name, withdrawn)  # first, because a retry no longer sees the old rules
@@ -192,9 +194,14 @@ _LIST: Final = Endpoint(
     list_issuers, "read", topic=topics.anything, responses={200: Issuers}, permission="operate", scope="all"
 )
 _PUT: Final = Endpoint(
-    put_issuer, "write", body_max=limits.ISSUER_KEYS_BYTES_MAX, body=ISSUER,
-    responses={200: IssuerView, 201: IssuerView}, permission="operate", scope="all",
-)  # fmt: skip
+    put_issuer,
+    "write",
+    body_max=limits.ISSUER_KEYS_BYTES_MAX,
+    body=ISSUER,
+    responses={200: IssuerView, 201: IssuerView},
+    permission="operate",
+    scope="all",
+)
 _DELETE: Final = Endpoint(delete_issuer, "write", responses={200: RemovedIssuer}, permission="operate", scope="all")
 ROUTES: Final = (
     Route.of("login", "/api/v1/login", POST=_LOGIN),

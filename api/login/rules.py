@@ -84,9 +84,10 @@ def _parse(rule: str) -> tuple[str, list[_Condition]] | None:
 
 def _split_mapped(template: str) -> tuple[str, str]:
     """Split a template before the service name that it maps. The second part is empty if it maps none."""
-    if template.endswith(AS_CONSUL) and (scope := _BEFORE_SERVICE.match(template)):
-        return scope[0], template[scope.end() :].removesuffix(AS_CONSUL)
-    return template, ""
+    scope = _BEFORE_SERVICE.match(template)
+    if scope is None or not template.endswith(AS_CONSUL):
+        return template, ""
+    return scope[0], template[scope.end() :].removesuffix(AS_CONSUL)
 
 
 # Checking new rules
@@ -102,7 +103,8 @@ def level(rules: Iterable[str]) -> int:
 
 def fault(rule: str, iss: str) -> str:
     """Return what is wrong with a new rule of the issuer ``iss``, or an empty string. Stored rules need not pass."""
-    if (parsed := _parse(rule)) is None:
+    parsed = _parse(rule)
+    if parsed is None:
         return _SYNTAX
     if len(rule) > limits.TOKEN_RULE_CHARS_MAX:
         return f"must have at most {limits.TOKEN_RULE_CHARS_MAX} characters"
@@ -134,12 +136,14 @@ def _template_fault(template: str) -> str:
 
 def _condition_fault(condition: _Condition) -> str:
     """Recognize the syntax of other systems, which would be compared literally."""
-    claim, value = condition.claim, condition.value
+    claim = condition.claim
+    value = condition.value
     if condition.is_quoted:
         return ""
     if claim.endswith(tuple("!<>~^$*")) or value.startswith(tuple("=~!")):
         return 'has an unsupported operator; write a rule with CLAIM=VALUE or CLAIM is "VALUE" for each value to allow'
-    if (unquoted := value.strip(_QUOTES)) != value:
+    unquoted = value.strip(_QUOTES)
+    if unquoted != value:
         star = "*" if condition.is_prefix or unquoted.endswith("*") else ""
         return f'has quotes that would be part of the value; write {claim} is "{unquoted.removesuffix("*")}"{star}'
     if "*" in value:
@@ -156,7 +160,8 @@ def _claim_fault(claim: str) -> str:
     if "://" in claim:
         return f"has a claim whose slashes would select nested claims; write {claim.replace('/', '~1')}"
     names = [name.strip(_QUOTES) for name in claim.split("/")]
-    if (corrected := "/".join(filter(None, names))) != claim:
+    corrected = "/".join(filter(None, names))
+    if corrected != claim:
         return f"has a claim with an extra slash or quotes; write {corrected or 'its name'}"
     if braced := _PLACEHOLDER.fullmatch(claim):
         return f"has braces around the claim of a condition; write {braced[1]}"
@@ -214,13 +219,15 @@ def _why_unmet(template: str, conditions: list[_Condition], claims: Claims) -> s
 def _substitute(template: str, claims: Claims) -> str:
     """Return the permission of a template whose claims all exist. Raises _UnfitClaim."""
     values = {path: _claim(claims, path) for path in _PLACEHOLDER.findall(template)}
-    unmapped = _PLACEHOLDER.findall(_split_mapped(template)[0])
+    unmapped_part, _ = _split_mapped(template)
+    unmapped = _PLACEHOLDER.findall(unmapped_part)
     for path, value in values.items():
-        text = str(value) if type(value) in (str, int) else ""
+        text = str(value) if type(value) in (str, int) else ""  # isinstance would accept a bool
         if path in unmapped and not is_name(text):
             raise _UnfitClaim(f"the claim {path} is not a valid name of lower-case letters, digits, - and _")
         if not text or "*" in text or not text.isprintable():
             raise _UnfitClaim(f"the claim {path} is not a valid name of one Consul service")
+
     permission = consul_names.mapped_rule(_PLACEHOLDER.sub(lambda match: str(values[match[1]]), template))
     rule = acl.parse_rule(permission)
     if rule is None or len(permission) > limits.TOKEN_RULE_CHARS_MAX or (values and _is_reserved(rule, template)):
@@ -230,7 +237,9 @@ def _substitute(template: str, claims: Claims) -> str:
 
 def grant(rules: Iterable[str], claims: Claims) -> Grant:
     """Return the permissions of all rules that apply, and why the others do not."""
-    permissions, unfit, unmet = [], [], []
+    permissions = []
+    unfit = []
+    unmet = []
     for template, conditions in filter(None, map(_parse, rules)):
         if reason := _why_unmet(template, conditions, claims):
             unmet.append(reason)
@@ -244,7 +253,8 @@ def grant(rules: Iterable[str], claims: Claims) -> Grant:
 
 def may_have_granted(rule: str, permission: str) -> bool:
     """Return whether a rule may yield a permission for some claims."""
-    unmapped, service = _split_mapped(rule.partition(" if ")[0])
+    template, _, _ = rule.partition(" if ")
+    unmapped, service = _split_mapped(template)
     pattern = _pattern(unmapped, f"(?:{NAME.pattern})")
     if _PLACEHOLDER.search(service):
         # A label with a digest may have lost any part of the name.
@@ -255,5 +265,5 @@ def may_have_granted(rule: str, permission: str) -> bool:
 
 
 def _pattern(template: str, claim_pattern: str) -> str:
-    literals = _PLACEHOLDER.split(template)[::2]
+    literals = _PLACEHOLDER.split(template)[::2]  # the odd items are the claims
     return claim_pattern.join(map(re.escape, literals))

@@ -333,7 +333,7 @@ class Call:
         "strong",
         "topics",
         "with_etag",
-    )  # fmt: skip
+    )
 
     def __init__(self, app: Application, request: web.BaseRequest, parameters: dict[str, str], raw_query: str) -> None:
         self.app = app
@@ -390,7 +390,9 @@ class Call:
     @property
     def source(self) -> str:
         """The IP address that identifies the client's host."""
-        return (self.request.remote or "") if self.forwarded is None else self.forwarded.origin
+        if self.forwarded is not None:
+            return self.forwarded.origin
+        return self.request.remote or ""
 
     @property
     def viewpoint(self) -> Viewpoint | None:
@@ -504,7 +506,8 @@ class Call:
         if not self.per_agent:
             return tag
         tag += f"@{self.app.agent.name}/{self.app.agent.locality}"
-        if (viewpoint := self.viewpoint) is not None:
+        viewpoint = self.viewpoint
+        if viewpoint is not None:
             tag += "/" + hashlib.blake2b(viewpoint.to_header().encode(), digest_size=8).hexdigest()
         return tag
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import Final
 
 OUTDATED_WAIT_S: Final = 0.5
-"""The wait for another index than the view's. Without it, a client that keeps the highest index would spin."""
+"""The wait of a query whose index is not the view's. Without it, a client that keeps the highest index would spin."""
 
 _FIRST: Final = 2  # clients start with 0 or 1
 _CHOICES_MIN: Final = 8
@@ -33,4 +33,6 @@ def wait_s(known: int, current: int, requested_s: float) -> float:
     """Return how long a query with the index ``known`` waits for a change, if the view's index is ``current``."""
     if known == current:
         return requested_s
-    return 0.0 if known < _FIRST else min(requested_s, OUTDATED_WAIT_S)
+    if known < _FIRST:
+        return 0.0
+    return min(requested_s, OUTDATED_WAIT_S)

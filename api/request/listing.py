@@ -52,7 +52,8 @@ class Counts(msgspec.Struct, gc=False):
     def urgency(self) -> int:
         """Return how much attention a service with these counts needs, from 0 for the most."""
         if self.critical or self.failed:
-            return 1 if self.passing or self.warning else 0
+            has_ready = self.passing or self.warning
+            return 1 if has_ready else 0
         return 2 if self.warning else 3
 
 
@@ -105,7 +106,8 @@ def _row_place(row: Row) -> str:
 
 def name_in(place: str) -> str:
     """Return the ID or the ``NAMESPACE/SERVICE`` at the end of a place."""
-    return place.rpartition(" ")[2]
+    _, _, name = place.rpartition(" ")
+    return name
 
 
 def host_named_by(spec: Instance) -> str:
@@ -122,7 +124,8 @@ def consul_name(store: Store, namespace: str, service: str) -> str:
     if namespace != consul_names.NAMESPACE:
         return ""
     for key, stored in store.keys(f"{consul_names.SERVICES}{service}/", None, 1):
-        if record := service_at(service, consul_names.parts(key, consul_names.SERVICES)[-1], stored):
+        id = consul_names.parts(key, consul_names.SERVICES)[-1]
+        if record := service_at(service, id, stored):
             return record.name
     return ""
 
@@ -134,7 +137,8 @@ def _consul_id(store: Store, service: str, id: str) -> str:
 
 def _add(counter: Counter[str], names: Iterable[str], step: int) -> None:
     for name in names:
-        if total := counter.get(name, 0) + step:
+        total = counter.get(name, 0) + step
+        if total:
             counter[name] = total
         else:
             del counter[name]
@@ -203,7 +207,7 @@ class Listing:
     def __init__(self, scope: tuple[str, ...], search: Search, access: Access) -> None:
         self.services: Final[dict[str, ListedService]] = {}
         self.totals: Final = Counts()
-        self.tally: Final = ServiceTally() if scope[1:] else HostTally()
+        self.tally: Final = ServiceTally() if len(scope) > 1 else HostTally()
         self._scope: Final = scope
         self._search: Final = search
         self._access: Final = access
@@ -237,20 +241,25 @@ class Listing:
             view: what the client reads, which differs from ``store`` in the instances ``in_view``.
         """
         revision = store.revision
-        changed, former = list(self._in_view), self._failures
+        changed = list(self._in_view)  # the last refresh took these rows from the view
+        former = self._failures
         is_new = not self.can_follow(store)
         groups = [] if is_new else store.changes_since(self._revision)
-        self._failures, self._in_view = failures, in_view
+        self._failures = failures
+        self._in_view = in_view
         self._revision = -1  # if the caller gives up halfway, the listing must not be used again
         if is_new:
             yield from self._scan(store)
+
         for names in former.keys() | failures.keys():
-            before, after = former.get(names, {}), failures.get(names, {})
+            before = former.get(names, {})
+            after = failures.get(names, {})
             changed += [(*names, id) for id in before | after if before.get(id) is not after.get(id)]
             yield
         for group in groups:
             changed += [(each.namespace, each.service, each.name) for each in group.changes if each.resource != "key"]
             yield
+
         for namespace, service, id in dict.fromkeys(changed):
             yield from self._update(store, namespace, service, [id])
         for namespace, service, id in in_view:
@@ -270,15 +279,20 @@ class Listing:
             return
         key = f"{namespace}/{name}"
         service = self.services.get(key) or ListedService(namespace, name)
-        settings, instances = store.service(namespace, name), store.instances(namespace, name)
+        settings = store.service(namespace, name)
+        instances = store.instances(namespace, name)
         failed = self._failures.get((namespace, name), {})
-        search, original_name = self._search, ""
+
+        # A word in one of the service's names matches all its rows.
+        search = self._search
+        original_name = ""
         if search.words:
             original_name = consul_name(store, namespace, name)
             aliases = () if settings is None else settings.spec.aliases
             other_names = " ".join([original_name.lower(), *aliases])
             search = search.without(f"{key} {other_names}")
-            if self._other_names.pop(key, "") != other_names:
+            searched_names = self._other_names.pop(key, "")
+            if searched_names != other_names:  # any row may now match differently
                 ids = [*instances, *failed, *(service.rows.keys() - instances.keys())]
             if other_names:
                 self._other_names[key] = other_names
@@ -296,7 +310,8 @@ class Listing:
         self._place(key, service, is_listed=bool(service.rows) or matches_by_name)
 
     def _put(self, service: ListedService, id: str, row: Row | None) -> None:
-        if (old := service.put(id, row)) is not None:
+        old = service.put(id, row)
+        if old is not None:
             self._count(service, old, -1)
         if row is not None:
             self._count(service, row, 1)
@@ -312,7 +327,7 @@ class Listing:
         if self.services.pop(key, None) is not None:
             del self._order[bisect_left(self._order, service.place)]
         if is_listed:
-            site = sites.split(service.namespace)[1]
+            _, site = sites.split(service.namespace)
             service.place = f"{service.counts.urgency()}{site} {_natural(key)}"
             self.services[key] = service
             insort(self._order, service.place)

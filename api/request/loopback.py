@@ -17,7 +17,10 @@ NOTE: Final = "X-Registry-Note"
 def notes(call: Call, addresses: Iterable[str]) -> tuple[str, ...]:
     """Return a note if a remote client registers a loopback address, unless the cluster itself is on loopback."""
     for address in addresses:
-        if is_loopback(address) and not (call.caller.is_local or is_loopback(call.caller.agent_address)):
+        if not is_loopback(address):
+            continue
+        is_on_this_host = call.caller.is_local or is_loopback(call.caller.agent_address)
+        if not is_on_this_host:
             remedy = "register an address that other hosts reach"
             return (f"{address} is a loopback address, which leads each caller to its own host; {remedy}",)
     return ()

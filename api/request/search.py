@@ -43,7 +43,8 @@ def text_of(row: Row) -> str:
         parts.append(f"{port.name or ''}:{port.port}")
     for name, value in spec.meta:
         parts.append(f"{name}={value[:_VALUE_CHARS]}")
-    if (state := state_of(row)) != "passing":
+    state = state_of(row)
+    if state != "passing":
         parts.append(state)
     if spec.mirror is not None:
         parts.append(spec.mirror.sync)
@@ -82,4 +83,7 @@ class Search(msgspec.Struct, frozen=True, gc=False):
             has_status = isinstance(row, InstanceRecord) and row.spec.status.startswith(start)
             if not (has_status or state_of(row).startswith(start)):
                 return False
-        return not self.words or all(map(text_of(row).__contains__, self.words))
+        if not self.words:
+            return True
+        text = text_of(row)
+        return all(map(text.__contains__, self.words))

@@ -77,12 +77,14 @@ export async function fetchAll(path, name, query = {}) {
 
 /** Yield the names in batches that fit in a URL. There is at least one batch. */
 export function* batchesOf(names) {
-  let [batch, chars] = [[], 0];
+  let batch = [];
+  let chars = 0;
   for (const name of names) {
     const { length } = encodeURIComponent(`${name},`);
     if (batch.length === BATCH_NAMES_MAX || chars + length > BATCH_CHARS_MAX) {
       yield batch;
-      [batch, chars] = [[], 0];
+      batch = [];
+      chars = 0;
     }
     batch.push(name);
     chars += length;

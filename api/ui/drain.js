@@ -48,8 +48,9 @@ async function loadPlan(host, action) {
     const before = Math.max(counts.get(name)?.ready ?? 0, readyOf(changed)); // the service may have changed between the reads
     return { name, changed, before, after: before + (action === DRAIN ? -readyOf(changed) : changed.length) };
   });
+  const whyLeft = (each) => (isMirrored(each) ? "mirrored" : each.status.replace("_", " "));
   const left = [
-    ...onHost.filter((each) => !isTarget(each)).map((each) => `${nameOf(each)} (${isMirrored(each) ? "mirrored" : each.status.replace("_", " ")})`),
+    ...onHost.filter((each) => !isTarget(each)).map((each) => `${nameOf(each)} (${whyLeft(each)})`),
     ...atAddress.filter((each) => !names.has(nameOf(each))).map((each) => `${nameOf(each)} (only shares its address)`),
   ];
   return { targets, left, services, down: services.filter(({ after }) => !after).map(({ name }) => name) };

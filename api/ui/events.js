@@ -61,10 +61,13 @@ export class Events {
   /** Load the new events of "", NAMESPACE or NAMESPACE/SERVICE, and return whether one of them is a failure. */
   async load(scope) {
     const since = this.#position?.scope === scope ? this.#position.revision : 0;
-    const position = (this.#position = { scope, revision: 0 }); // after an error, the next load starts again
-    const response = await open(`api/v1/events?${new URLSearchParams({ ...queryOf(scope), limit: EVENTS_MAX, ...(since && { since }) })}`);
+    const position = { scope, revision: 0 }; // after an error, the next load starts again
+    this.#position = position;
+    const query = { ...queryOf(scope), limit: EVENTS_MAX };
+    if (since) query.since = since;
+    const response = await open(`api/v1/events?${new URLSearchParams(query)}`);
     const { events } = await response.json();
-    if (position !== this.#position) return false;
+    if (position !== this.#position) return false; // it was reset during the request
     position.revision = Number(response.headers.get("X-Registry-Revision"));
     this.all = [...(since ? this.all : []), ...events].slice(-EVENTS_MAX);
     return events.some(isFailure);

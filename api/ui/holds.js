@@ -30,12 +30,13 @@ function rowsOf({ hosts, instances }) {
     need: { permission: "operate" },
   }));
   const absentFirst = instances.toSorted((first, second) => first.is_registered - second.is_registered);
-  return [...ofHosts, ...absentFirst.flatMap((each) => each.holds.map((kind) => ({
+  const ofInstances = absentFirst.flatMap((each) => each.holds.map((kind) => ({
     subject: `${each.namespace}/${each.service}/${each.id}${each.is_registered ? "" : " (not registered)"}`,
     hold: holdNameOf(kind, each),
     path: `${pathOf(each)}/holds/${kind}`,
     need: { permission: "register", services: [`${each.namespace}/${each.service}`] },
-  })))];
+  })));
+  return [...ofHosts, ...ofInstances];
 }
 
 function confirmEnd({ subject, hold, path }) {
@@ -44,7 +45,12 @@ function confirmEnd({ subject, hold, path }) {
     showToast(`The ${hold} of ${printable(subject)} has ended.`);
     drawHolds(await fetchHolds());
   };
-  confirmAction({ title: `End the ${hold} of ${printable(subject)}?`, text: "Other holds stay. Without any, the client and the checks decide again.", label: "End", run });
+  confirmAction({
+    title: `End the ${hold} of ${printable(subject)}?`,
+    text: "Other holds stay. Without any, the client and the checks decide again.",
+    label: "End",
+    run,
+  });
 }
 
 /** Draw the body of /api/v1/holds. */
@@ -52,7 +58,10 @@ export function drawHolds(holds) {
   const rows = holds.is_supported ? rowsOf(holds) : [];
   const listed = rows.slice(0, LISTED_MAX);
   $("holds").hidden = !rows.length;
-  setText($("holds-title"), `Holds: ${count(rows.length)}${rows.length > LISTED_MAX ? `, of which ${LISTED_MAX} are listed` : ""}`);
-  redraw($("holds-list"), listed, () => listed.map((row) =>
-    element("li", element("span", `${printable(row.subject)}: ${row.hold}`), guard(button("End…", () => confirmEnd(row)), row.need))));
+  const cutNote = rows.length > LISTED_MAX ? `, of which ${LISTED_MAX} are listed` : "";
+  setText($("holds-title"), `Holds: ${count(rows.length)}${cutNote}`);
+  redraw($("holds-list"), listed, () => listed.map((row) => {
+    const end = guard(button("End…", () => confirmEnd(row)), row.need);
+    return element("li", element("span", `${printable(row.subject)}: ${row.hold}`), end);
+  }));
 }

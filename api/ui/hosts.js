@@ -72,7 +72,10 @@ async function countInstances(hosts, namespace) {
   const overview = await fetchOverview("hosts", { namespace });
   const sizes = new Map(Object.entries(overview.hosts));
   const critical = new Map(Object.entries(overview.critical_hosts));
-  for (const host of hosts) Object.assign(host, { size: sizes.get(host.name) ?? 0, critical: critical.get(host.name) ?? 0 });
+  for (const host of hosts) {
+    host.size = sizes.get(host.name) ?? 0;
+    host.critical = critical.get(host.name) ?? 0;
+  }
 }
 
 export class Hosts {
@@ -155,8 +158,11 @@ export class Hosts {
       item.dataset.status = healthOf(instance);
       return item;
     }));
-    const note = agent.size > listed.length ? `And ${count(agent.size - listed.length)} more.` : listed.length ? "" : "None.";
-    setText($("host-instances-note"), this.#instances ? note : "Loading …");
+    let note = "";
+    if (!this.#instances) note = "Loading …";
+    else if (agent.size > listed.length) note = `And ${count(agent.size - listed.length)} more.`;
+    else if (!listed.length) note = "None.";
+    setText($("host-instances-note"), note);
   }
 
   async #loadInstances() {

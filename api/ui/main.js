@@ -144,7 +144,8 @@ function restart(name) {
   registry = new Registry();
   events.all = [];
   events.reset();
-  [link.live, link.error] = [false, null];
+  link.live = false;
+  link.error = null;
   watch = newWatch();
   watch.start();
   draw();
@@ -154,7 +155,8 @@ function restart(name) {
 
 const loadScreen = serialized(async () => {
   if (!link.live) return;
-  const [current, wanted] = [registry, { ...view }];
+  const current = registry; // both can change during the requests
+  const wanted = { ...view };
   try {
     const screen = await fetchScreen(wanted);
     if (wanted.instance !== view.instance) return; // the open dialog would lose its instance
@@ -174,7 +176,8 @@ const loadScreen = serialized(async () => {
 const followChanges = serialized(loadScreen, CHANGES_PAUSE_MS);
 
 const loadEvents = serialized(async () => {
-  const [hasFailure] = await Promise.all([events.load(isServiceKey(view.selected) ? view.selected : view.scope), dialog.loadEvents()]);
+  const eventScope = isServiceKey(view.selected) ? view.selected : view.scope;
+  const [hasFailure] = await Promise.all([events.load(eventScope), dialog.loadEvents()]);
   if (hasFailure) followFailures();
   draw();
 });

@@ -37,7 +37,8 @@ export function fetchOverview(overview, query) {
 /** Return the counts of those of the named services that exist, by NAMESPACE/SERVICE. */
 export async function fetchCounts(keys, query) {
   const found = new Map();
-  for (const batch of keys.length ? batchesOf(keys) : []) {
+  if (!keys.length) return found;
+  for (const batch of batchesOf(keys)) {
     const { services } = await fetchOverview("services", { ...query, services: batch.join() });
     for (const { namespace, name, counts } of services) found.set(`${namespace}/${name}`, countsOf(counts));
   }
@@ -111,15 +112,20 @@ export async function fetchScreen({ scope, selected, find, show, after, services
   const opened = queryOf(instance);
   const top = fetchOverview("services", queryOf(scope));
   const service = isServiceKey(selected) ? fetchOverview("services", queryOf(selected)).catch(ignoreInvalidName) : NOTHING;
-  const ignoreInvalidService = async (error) => (selected && await service === NOTHING ? NOTHING : Promise.reject(error));
-  const requests = {
-    top,
-    sidebar: sidebar.search || sidebar.after ? fetchOverview("services", { ...queryOf(scope), ...sidebar }) : top,
-    table: !selected || isServiceKey(selected) ? fetchOverview("instances", { ...queryOf(selected || scope), search, after }).catch(ignoreInvalidService) : NOTHING,
-    service,
-    dialog: opened.id ? fetchOverview("instances", opened).catch(ignoreInvalidName) : NOTHING,
+  const ignoreInvalidService = async (error) => {
+    if (selected && await service === NOTHING) return NOTHING;
+    throw error;
   };
-  return Object.fromEntries(await Promise.all(Object.entries(requests).map(async ([name, request]) => [name, await request])));
+
+  const requests = { top, sidebar: top, table: NOTHING, service, dialog: NOTHING };
+  if (sidebar.search || sidebar.after) requests.sidebar = fetchOverview("services", { ...queryOf(scope), ...sidebar });
+  if (!selected || isServiceKey(selected)) {
+    requests.table = fetchOverview("instances", { ...queryOf(selected || scope), search, after }).catch(ignoreInvalidService);
+  }
+  if (opened.id) requests.dialog = fetchOverview("instances", opened).catch(ignoreInvalidName);
+
+  const overviews = await Promise.all(Object.entries(requests).map(async ([name, request]) => [name, await request]));
+  return Object.fromEntries(overviews);
 }
 
 /** The counts of the watched scope, and the services and instances of one view. */
@@ -177,10 +183,12 @@ export class Registry {
 
   #buildServices() {
     const { top, sidebar, table, service: chosen, dialog } = this.screen;
-    const inScope = this.#outages.services.filter((outage) => !this.view.scope || `${serviceKeyOf(outage)}/`.startsWith(`${this.view.scope}/`));
+    const { scope } = this.view;
+    const inScope = this.#outages.services.filter((outage) => !scope || `${serviceKeyOf(outage)}/`.startsWith(`${scope}/`));
     const outages = new Map(inScope.map((outage) => [serviceKeyOf(outage), outage]));
     // The overviews with settings come last, so that their entries count.
-    const summaries = new Map([top, sidebar, table, chosen, dialog].flatMap((page) => page.services).map((each) => [`${each.namespace}/${each.name}`, each]));
+    const listed = [top, sidebar, table, chosen, dialog].flatMap((page) => page.services);
+    const summaries = new Map(listed.map((each) => [`${each.namespace}/${each.name}`, each]));
     for (const [key, { namespace, service: name, state, not_ready: critical, draining, maintenance }] of outages) {
       if (state === "down" && !summaries.has(key)) summaries.set(key, { namespace, name, counts: { critical, drained: draining + maintenance } });
     }
@@ -196,7 +204,8 @@ export class Registry {
   }
 
   #servicesOf(page, leading) {
-    return [...new Set([...leading, ...page.services.map(({ namespace, name }) => this.services.get(`${namespace}/${name}`))])];
+    const listed = page.services.map(({ namespace, name }) => this.services.get(`${namespace}/${name}`));
+    return [...new Set([...leading, ...listed])];
   }
 
   /** `lost` are the matching services of which only an outage is left. */

@@ -78,8 +78,10 @@ export function drawScope(scope, namespaces) {
 export function drawNotice(state, { error, registry, cluster }) {
   setText($("live"), STATE_LABELS[state]);
   $("live").dataset.state = document.body.dataset.link = state;
-  const parts =
-    state === "refused" ? deniedNotice(error) : state === "lost" ? disconnectedNotice(error, registry, cluster) : [loadNotice(registry.error) || cluster.warning];
+  let parts;
+  if (state === "refused") parts = deniedNotice(error);
+  else if (state === "lost") parts = disconnectedNotice(error, registry, cluster);
+  else parts = [loadNotice(registry.error) || cluster.warning];
   const text = parts.map((part) => part.textContent ?? part).join("");
   if ($("notice").textContent !== text) $("notice").replaceChildren(...parts);
   $("notice").hidden = !text;

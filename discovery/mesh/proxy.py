@@ -28,11 +28,14 @@ RESTART_S_MAX: Final = 10.0
 _VERSION_TIMEOUT_S: Final = 60.0
 _INSTALL: Final = "install it from https://www.envoyproxy.io/docs/envoy/latest/start/install and put it on the PATH"
 _ARGUMENTS: Final = (
-    "--config-path", envoy_config.BOOTSTRAP_FILE, "--disable-hot-restart", "--concurrency", "2",
-    "--drain-time-s", "1",  # the time until the connections of a removed caller are closed
-    "--log-level", "warn", "--log-format", "discovery run: envoy: %v",
-    "--component-log-level", "misc:error",  # each listener would warn that allow_custom_methods is not final
-)  # fmt: skip
+    *("--config-path", envoy_config.BOOTSTRAP_FILE),
+    "--disable-hot-restart",
+    *("--concurrency", "2"),
+    *("--drain-time-s", "1"),  # the time until the connections of a removed caller are closed
+    *("--log-level", "warn"),
+    *("--log-format", "discovery run: envoy: %v"),
+    *("--component-log-level", "misc:error"),  # each listener would warn that allow_custom_methods is not final
+)
 # Envoy blocks these: systemd signals all processes of a unit, but the command needs Envoy until it has exited.
 _BLOCKED_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGHUP)
 
@@ -117,9 +120,15 @@ class Proxy:
 
         environment = {name: value for name, value in os.environ.items() if not name.startswith("DISCOVERY_")}
         return subprocess.Popen(  # noqa: S603
-            [self._program, *_ARGUMENTS], cwd=self._folder.path, env=environment, stdin=subprocess.DEVNULL,
-            stdout=subprocess.DEVNULL, preexec_fn=prepare, start_new_session=True, umask=0o077,
-        )  # fmt: skip
+            [self._program, *_ARGUMENTS],
+            cwd=self._folder.path,
+            env=environment,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.DEVNULL,
+            preexec_fn=prepare,
+            start_new_session=True,
+            umask=0o077,
+        )
 
     def kill(self) -> None:
         """End Envoy and wait for that, so that its ports are free."""

@@ -192,7 +192,8 @@ class Known:
 
 def _cluster_history(headers: Mapping[str, str]) -> str:
     """Return the history in a response, without the suffix that a host's view of itself adds."""
-    return headers.get("x-registry-history", "").partition(".")[0]
+    history, _, _ = headers.get("x-registry-history", "").partition(".")
+    return history
 
 
 class ServerList:
@@ -254,7 +255,9 @@ class ServerList:
     @property
     def local(self) -> str:
         """The first configured server if it is on loopback, as the agent of this host is. Otherwise it is empty."""
-        return next(filter(_is_local, self.configured[:1]), "")
+        if self.configured and _is_local(self.configured[0]):
+            return self.configured[0]
+        return ""
 
     def local_first(self) -> list[str]:
         """Return :meth:`order`, preceded by :attr:`local` even if that has failed."""
@@ -269,13 +272,18 @@ class ServerList:
         return any(url not in self._failures for url in self.regular)
 
     def _spares(self, regular: Sequence[str]) -> list[str]:
-        failures, known, now = self._failures, self.known, self._clock()
+        failures = self._failures
+        known = self.known
+        now = self._clock()
         if any(url not in failures for url in regular):
             return []
         outage_s = now - max((failures[url][0] for url in regular), default=now)
+
         members = [url for url in known.members if url not in regular]
-        spares = members if outage_s >= SPARE_AFTER_S and not self._used_external else []
-        unlikely = members if self._used_external else known.external
+        spares = []
+        if outage_s >= SPARE_AFTER_S and not self._used_external:
+            spares += members
+        unlikely = members if self._used_external else known.external  # the way that this client does not use
         if outage_s >= RETURN_S and not any(self.has_failed(url, RETURN_S) for url in unlikely):
             spares += unlikely
         if outage_s >= FORMER_AFTER_S:

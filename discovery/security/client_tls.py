@@ -155,8 +155,9 @@ class ReloadingContext(ssl.SSLContext):
     def refresh(self) -> None:
         """Load the files if they have changed. Raises OSError."""
         contents = self._files.contents()
-        is_unpatched = type(self._loaded[1]).wrap_socket is not ssl.SSLContext.wrap_socket  # gevent has patched since
-        if contents != self._loaded[0] or is_unpatched:
+        loaded_contents, loaded_context = self._loaded
+        is_unpatched = type(loaded_context).wrap_socket is not ssl.SSLContext.wrap_socket  # gevent has patched since
+        if contents != loaded_contents or is_unpatched:
             self._loaded = contents, self._files.load()
 
     def current(self) -> ssl.SSLContext:

@@ -42,9 +42,8 @@ def renew(request: Request, now: float) -> Report:
     errors = []
     for path in request.certificates:
         try:
-            if (
-                result := _renew_file(path, authority, request.lifetime_s, request.hosts.get(path, ""), now)
-            ) is not None:
+            result = _renew_file(path, authority, request.lifetime_s, request.hosts.get(path, ""), now)
+            if result is not None:
                 managed[path] = result
         except (user_files.InvalidFile, InvalidInput) as error:
             errors.append(str(error))
@@ -83,10 +82,12 @@ def _renew_file(path: str, authority: ca.Pair, lifetime_s: float, host: str, now
     renew_at = due(text)
     current = ca.describe(text.encode())[0]
     lacks_host = bool(host) and host not in (*current.names, *current.addresses)
-    renewed = lacks_host or (renew_at is not None and renew_at <= now)
+    is_due = renew_at is not None and renew_at <= now
+    renewed = lacks_host or is_due
     if renewed:
         old, *links = trust.certificates(text)
-        text = text.replace(old, ca.extend(authority, old.encode(), lifetime_s / ca.DAY_S, now, host=host).decode(), 1)
+        new = ca.extend(authority, old.encode(), lifetime_s / ca.DAY_S, now, host=host).decode()
+        text = text.replace(old, new, 1)
         for link in links:  # one that expires first would count as the end of the chain
             if ca.describe(link.encode())[0].expires < ca.describe(text.encode())[0].expires:
                 text = text.replace(link, "", 1)

@@ -67,7 +67,8 @@ class Credentials(msgspec.Struct, frozen=True):
 
     def is_valid_for(self, host: str) -> bool:
         """Return whether an HTTPS certificate has a host name or a canonical IP address."""
-        wildcard = f"*.{host.partition('.')[2]}"
+        _, _, parent = host.partition(".")
+        wildcard = f"*.{parent}"
         return host in self.addresses or host in self.names or wildcard in self.names
 
     def validity_warning(self, now: float) -> str:

@@ -74,10 +74,13 @@ class Scheduler(threading.Thread):
             while not self._is_stopping:
                 if not self._due:
                     self._condition.wait()
-                elif (remaining_s := self._due[0][0] - time.monotonic()) > 0:
-                    self._condition.wait(remaining_s)
-                else:
-                    return heapq.heappop(self._due)[2]
+                    continue
+                due_at, _, container = self._due[0]
+                remaining_s = due_at - time.monotonic()
+                if remaining_s <= 0:
+                    heapq.heappop(self._due)
+                    return container
+                self._condition.wait(remaining_s)
         return None
 
     def run(self) -> None:
@@ -236,7 +239,8 @@ class Attendant:
         """Handle the exit of the watched process. A network namespace may have other processes, now or later."""
         code = pidfd.exit_code(self._pidfds.get(container.key, -1))
         detail = "process exited" if code is None else f"process exited with code {code}"
-        container.cause = ("container_died", detail, code in CLEAN_EXIT_CODES)
+        is_planned = code in CLEAN_EXIT_CODES
+        container.cause = ("container_died", detail, is_planned)
         self._unwatch(container.key)
         if container.record.pid:
             return self._finish(container)

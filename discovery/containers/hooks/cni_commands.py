@@ -44,9 +44,15 @@ def add(config: Config, environment: Environment) -> None:
     if namespace_id is None:
         raise CniError(cni_protocol.ERR_INVALID_ENVIRONMENT, f"CNI_NETNS {netns!r} is not a network namespace")
     record = Record(
-        _default_id(args, environment["CNI_CONTAINERID"]), labels | {NETWORK_LABEL: network.name},
-        network.servers, network.token_file, tuple(addresses), began=time.time_ns(), netns=netns, space=namespace_id,
-    )  # fmt: skip
+        _default_id(args, environment["CNI_CONTAINERID"]),
+        labels | {NETWORK_LABEL: network.name},
+        network.servers,
+        network.token_file,
+        tuple(addresses),
+        began=time.time_ns(),
+        netns=netns,
+        space=namespace_id,
+    )
     records = RecordDirectory(network.directory)
     try:
         start_time = _ensure_record(records, key, record)

@@ -24,10 +24,37 @@ from discovery.containers.model import labels, services
 from discovery.syntax import inputs
 
 KEYS: Final = frozenset(
-    {"cniVersion", "name", "type", "prevResult", "args", "runtimeConfig", "capabilities", "ipMasq", "ipam", "dns",
-     "servers", "token_file", "directory", "wait", "required", "service", "namespace", "ports", "ttl", "tags", "meta",
-     "weight", "priority", "dns_ttl", "port", "cniVersions", "disableCheck", "disableGC"}
-)  # fmt: skip
+    {
+        "cniVersion",
+        "name",
+        "type",
+        "prevResult",
+        "args",
+        "runtimeConfig",
+        "capabilities",
+        "ipMasq",
+        "ipam",
+        "dns",
+        "servers",
+        "token_file",
+        "directory",
+        "wait",
+        "required",
+        "service",
+        "namespace",
+        "ports",
+        "ttl",
+        "tags",
+        "meta",
+        "weight",
+        "priority",
+        "dns_ttl",
+        "port",
+        "cniVersions",
+        "disableCheck",
+        "disableGC",
+    }
+)
 DEFAULT_WAIT_S: Final = 1.0
 _RESERVED_PREFIX: Final = "cni.dev/"  # of the keys that a runtime may add
 _NAMESPACE: Final = f"{labels.PREFIX}namespace"

@@ -36,8 +36,17 @@ RECORD_BYTES_MAX: Final = 1024 * 1024
 MESSAGE_CHARS_MAX: Final = 4096
 NOTIFICATION_BYTES_MAX: Final = 256
 _UNSAFE_CHARS: Final = re.compile(r"[^A-Za-z0-9_.:-]")
-_FIELD_TYPES: Final = {"id": str, "labels": dict, "servers": list, "token_file": str, "addresses": list, "pid": int,
-                 "began": int, "netns": str, "space": list}  # fmt: skip
+_FIELD_TYPES: Final = {
+    "id": str,
+    "labels": dict,
+    "servers": list,
+    "token_file": str,
+    "addresses": list,
+    "pid": int,
+    "began": int,
+    "netns": str,
+    "space": list,
+}
 _START_TIME_KEY: Final = "began"  # stored next to the leases, whose keys are API paths
 # In order of deletion. A record without its ".gone" marker would be registered again.
 _SUFFIXES: Final = (".lease", ".said", ".json", ".gone")

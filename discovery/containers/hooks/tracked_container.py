@@ -183,9 +183,9 @@ class TrackedContainer:
                 return self._address_retry_s(reason)
             found.append((spec, addresses))
         self._found = found
-        registrations = [self._new_registration(spec, addresses) for spec, addresses in found]
-        self._registrations, self._due = registrations, [0.0] * len(registrations)
-        return 0.0 if registrations else IDLE_S
+        self._registrations = [self._new_registration(spec, addresses) for spec, addresses in found]
+        self._due = [0.0] * len(found)
+        return 0.0 if found else IDLE_S
 
     def _address_retry_s(self, reason: str) -> float:
         self._address_failures += 1
@@ -250,7 +250,9 @@ class TrackedContainer:
 
     def _reset(self) -> None:
         """Discard the registration state, and remove the files if the container is finished."""
-        self._leases, self._deregister_deadline, self._registrations = {}, None, []
+        self._leases = {}
+        self._deregister_deadline = None
+        self._registrations = []
         self._found = []
         if self.finished and self._records.read(self.key) in (None, self.record):
             self._records.remove(self.key)

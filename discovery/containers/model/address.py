@@ -99,7 +99,8 @@ def published_address(container: Container, spec: ServiceSpec, options: Options)
         bindings = _usable_bindings(container.bindings(port), options.host_address)
         bound = {binding.host_ip for binding in bindings if binding.host_port == port.port}
         per_port.append({options.host_address if ip in _WILDCARD_ADDRESSES else ip for ip in bound})
-    usable = [ip for ip in set.intersection(*per_port) if ip and not is_host_name(ip) and not _is_loopback(ip)]
+    with_all_ports = set.intersection(*per_port)
+    usable = [ip for ip in with_all_ports if ip and not is_host_name(ip) and not _is_loopback(ip)]
     return validation.canonical_address(min(usable)) if usable else ""
 
 
@@ -149,8 +150,10 @@ def _bound_endpoint(host_ip: str, ports: tuple[Port, ...], options: Options) -> 
     """Return the endpoint of ports that are published on one address of the host, or on all if that is empty."""
     if not host_ip:
         return _host_endpoint(ports, options)
-    warning = f"its ports are published on {host_ip}, which other hosts and containers cannot reach"
-    return Endpoint((validation.canonical_address(host_ip),), ports, warning if _is_loopback(host_ip) else "")
+    warning = ""
+    if _is_loopback(host_ip):
+        warning = f"its ports are published on {host_ip}, which other hosts and containers cannot reach"
+    return Endpoint((validation.canonical_address(host_ip),), ports, warning)
 
 
 def _usable_bindings(bindings: tuple[Binding, ...], host_address: str) -> list[Binding]:

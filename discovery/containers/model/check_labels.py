@@ -112,8 +112,8 @@ def _parse_probe(kind: CheckType, text: str, ports: Sequence[Port]) -> tuple[Por
     port = _parse_port(match["port"], ports)
     path = match["path"] or "/"
     if kind in _HTTP:
-        return port, Check(kind, 0, path=path)
-    return port, Check(kind, 0, service=path.removeprefix("/"))
+        return port, Check(kind, port=0, path=path)
+    return port, Check(kind, port=0, service=path.removeprefix("/"))
 
 
 def _parse_port(text: str, ports: Sequence[Port]) -> Port:

@@ -249,11 +249,13 @@ def parse_network(response: Any) -> EngineNetwork:
     entry = _as_dict(response)
     icc = _as_str(_as_dict(entry.get("Options")).get("com.docker.network.bridge.enable_icc"))
     pools = _as_dict(entry.get("IPAM")).get("Config")
+    if not isinstance(pools, list):
+        pools = []
     return EngineNetwork(
         driver=_as_str(entry.get("Driver")),
         is_internal=entry.get("Internal") is True,
         has_icc=icc.lower() not in ("0", "f", "false"),
-        subnets=tuple(_as_str(_as_dict(pool).get("Subnet")) for pool in pools) if isinstance(pools, list) else (),
+        subnets=tuple(_as_str(_as_dict(pool).get("Subnet")) for pool in pools),
     )
 
 
@@ -336,8 +338,12 @@ def _networks(settings: dict[str, Any], *, swarm: bool) -> tuple[Network, ...]:
 
 
 def _gateways(settings: dict[str, Any]) -> tuple[str, ...]:
-    entries = map(_as_dict, _as_dict(settings.get("Networks")).values())
-    return tuple(filter(None, (_as_str(entry.get(key)) for entry in entries for key in ("Gateway", "IPv6Gateway"))))
+    gateways = []
+    for entry in _as_dict(settings.get("Networks")).values():
+        for key in ("Gateway", "IPv6Gateway"):
+            if gateway := _as_str(_as_dict(entry).get(key)):
+                gateways.append(gateway)
+    return tuple(gateways)
 
 
 def _published(value: Any) -> dict[str, tuple[Binding, ...]]:

@@ -24,7 +24,10 @@ from discovery.traffic import reach
 Key = tuple[str, str, str]
 """Namespace, service and id of an instance."""
 
-META_ID, META_NAME, META_HOST, META_ENGINE = CONTAINER_ID, "container.name", CONTAINER_HOST, "container.engine"
+META_ID = CONTAINER_ID
+META_NAME = "container.name"
+META_HOST = CONTAINER_HOST
+META_ENGINE = "container.engine"
 
 MOVED = "the container no longer has this address or port"
 """The detail of the event for a registration that is removed for that reason."""
@@ -133,7 +136,8 @@ def _build_claim(
     checks: tuple[Check, ...],
 ) -> Claim:
     tracker_meta = {META_ID: container.short_id, META_HOST: options.host, META_ENGINE: container.engine}
-    tracker_meta |= {META_NAME: container.name} if container.name else {}
+    if container.name:
+        tracker_meta[META_NAME] = container.name
     room = max(0, limits.META_PAIRS_MAX - len(spec.meta) - len(tracker_meta))
     tracker_meta |= _route_meta(container, spec, options.address)[:room]
     resolved = dataclasses.replace(

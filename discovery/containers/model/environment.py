@@ -17,9 +17,15 @@ VARIABLE: Final = re.compile(r"SERVICE_(?:([0-9]{1,5})_)?([A-Za-z0-9_.-]{1,128})
 CHECK_PREFIX: Final = "check_"
 CHECK_TYPES: Final[tuple[CheckType, ...]] = ("http", "https", "tcp", "grpc")  # in Registrator's order of preference
 _CHECK_OPTIONS: Final = (
-    "interval", "timeout", "http_method", "https_method", "grpc_use_tls", "tls_skip_verify", "initial_status",
+    "interval",
+    "timeout",
+    "http_method",
+    "https_method",
+    "grpc_use_tls",
+    "tls_skip_verify",
+    "initial_status",
     "deregister_after",
-)  # fmt: skip
+)
 FIELDS: Final = frozenset(
     {"name", "id", "tags", "ignore", *(CHECK_PREFIX + key for key in CHECK_TYPES + _CHECK_OPTIONS)}
 )

@@ -31,6 +31,7 @@ def callers_by_name(
     """
     if is_podman:  # it lists its default network under Docker's name for that
         subnets = {"podman": subnets.get("bridge", ()), **subnets}
+
     sources: dict[str, set[str]] = defaultdict(set)
     for container in containers:
         # A query can have the caller's address on any of its networks. One that Podman forwards has the host's.
@@ -39,6 +40,7 @@ def callers_by_name(
             own.append(FROM_HOST)
         for network in container.networks:
             sources[network.name].update(own)
+
     callers: dict[str, set[str]] = defaultdict(set)
     for container in containers:
         for network in container.networks:

@@ -79,7 +79,9 @@ def select_services(container: Container, sources: Sources, namespace: str) -> D
             return Declared(skipped=f"it runs discovery itself; set the label {ENABLE}=true to register it")
         if container.network_mode == "none" and f"{PREFIX}address" not in labels:
             return Declared(skipped="it has no network")
-        parts = [_with_check_ports(container, _compose_service(container, labels, *member))] if member else []
+        parts = []
+        if member:
+            parts.append(_with_check_ports(container, _compose_service(container, labels, *member)))
     except InvalidLabels as invalid:
         return Declared(errors=invalid.errors)
     if sources.registrator:
@@ -133,8 +135,10 @@ def _combine(parts: list[Declared]) -> Declared:
     """Join the services of several sources. Those with one name and id become one, with all ports and checks."""
     specs: dict[tuple[str, str, str | None], ServiceSpec] = {}
     for spec in (spec for part in parts for spec in part.specs):
-        first = specs.get(key := (spec.namespace, spec.service, spec.id), spec)
-        ports, checks = dict.fromkeys(first.ports + spec.ports), dict.fromkeys(first.checks + spec.checks)
+        key = (spec.namespace, spec.service, spec.id)
+        first = specs.get(key, spec)
+        ports = dict.fromkeys(first.ports + spec.ports)
+        checks = dict.fromkeys(first.checks + spec.checks)
         labeled = first.has_labeled_ports and spec.has_labeled_ports
         specs[key] = dataclasses.replace(first, ports=tuple(ports), checks=tuple(checks), has_labeled_ports=labeled)
     errors = tuple(error for part in parts for error in part.errors)

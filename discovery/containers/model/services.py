@@ -97,7 +97,8 @@ def parse_services(labels: Mapping[str, str], namespace: str = DEFAULT_NAMESPACE
 def parse_hook_services(labels: Mapping[str, str]) -> tuple[ServiceSpec, ...]:
     """Parse like :func:`parse_services`, but refuse checks, which the OCI hooks and the CNI plugin cannot run."""
     specs = parse_services(labels)
-    if kinds := sorted({check.type for spec in specs for _, check in spec.checks}):
+    kinds = sorted({check.type for spec in specs for _, check in spec.checks})
+    if kinds:
         rule = "cannot be run by an OCI hook or the CNI plugin: remove it, or use the container tracker"
         raise InvalidLabels(tuple(FieldError(check_labels.PREFIX + kind, rule) for kind in kinds))
     return specs
@@ -108,7 +109,9 @@ def _unused_check_options(common: Labels, numbered: Mapping[str, Labels]) -> lis
     everywhere = set(common).union(*numbered.values())
     errors = [error for error in check_labels.unused_options(everywhere) if error.field in common]
     for own in numbered.values():
-        probes = own.keys() & check_labels.PROBES or common.keys() & check_labels.PROBES
+        probes = own.keys() & check_labels.PROBES
+        if not probes:  # the service inherits the common checks
+            probes = common.keys() & check_labels.PROBES
         errors += [_with_original_label(error, own) for error in check_labels.unused_options({*own, *probes})]
     return errors
 
@@ -140,7 +143,8 @@ def _label_sets(common: Labels, numbered: Mapping[str, Labels], errors: list[Fie
             continue
         replaces_ports = any(map(_is_port, overrides))
         inherited = {label: original for label, original in common.items() if not (replaces_ports and _is_port(label))}
-        if overrides.keys() & check_labels.PROBES:
+        replaces_checks = not overrides.keys().isdisjoint(check_labels.PROBES)
+        if replaces_checks:
             inherited = {label: original for label, original in inherited.items() if label not in check_labels.PROBES}
         yield {**inherited, **overrides}
 

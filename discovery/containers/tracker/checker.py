@@ -67,11 +67,13 @@ class ClaimChecker:
 
     async def _probe(self, claim: Claim, check: Check) -> None:
         """Probe at the check's interval, and more often while the application may still be starting."""
-        key, interval_s = (claim.container, (claim.started_at, check)), check.interval_ms / 1000
+        key = (claim.container, (claim.started_at, check))
+        interval_s = check.interval_ms / 1000
         # An image chooses its redirects, so they must not lead to another host, or to this host's ports on loopback.
         is_loopback = not is_host_name(check.target) and ipaddress.ip_address(check.target).is_loopback
         privileges = Privileges(is_loopback, check.target)
-        attempts, is_starting = 0, True
+        attempts = 0
+        is_starting = True
         contrary = 0  # consecutive results that differ from the published one
         while True:
             try:
@@ -83,9 +85,11 @@ class ClaimChecker:
                 resources.report(f"cannot check its containers, which keep their last status: {shortage}")
                 await asyncio.sleep(interval_s)
                 continue
-            attempts, passes = attempts + 1, result.status != "critical"
+            attempts += 1
+            passes = result.status != "critical"
             delay_s = retry_delay_s(attempts + 1, interval_s)
             is_starting = is_starting and not passes and delay_s < min(interval_s, _STARTING_DELAY_S_MAX)
+
             published = self._passing.get(key)
             contrary = 0 if passes == published else contrary + 1
             threshold = check.successes if passes else check.failures
@@ -93,7 +97,9 @@ class ClaimChecker:
                 contrary = 0
                 self._passing[key] = passes
                 self._publish(claim.container, *self._claims[claim.container])
-            if not (passes or is_starting or self._passing[key]):
+
+            is_failing = not passes and not is_starting and not self._passing[key]
+            if is_failing:
                 reason = result.error or f"status {result.http_status}"
                 message = f"{claim.key[1]} is not ready, because its {check.type} check failed: {reason}"
                 self._telemetry.container_warning(claim.container, claim.name, message)

@@ -81,10 +81,12 @@ class ClusterAddresses:
             self._sink.set_claims(container, claims, cause)
             return
         held_until_s = self._clock() + HOLD_S
-        if previous is not None and previous.claims[0].started_at == claims[0].started_at:
-            held_until_s = previous.held_until_s
-        elif previous is not None:
-            self._sink.set_claims(container, (), cause)  # those of the previous run must not wait
+        if previous is not None:
+            is_same_run = previous.claims[0].started_at == claims[0].started_at
+            if is_same_run:
+                held_until_s = previous.held_until_s
+            else:
+                self._sink.set_claims(container, (), cause)  # those of the previous run must not wait
         self._wanted[container] = _Wanted(claims, cause, held_until_s)
         self._publish(container)
 

@@ -82,18 +82,21 @@ class Tracker:
         )
         self.listen_address: tuple[str, int] | None = None
         self._resynced = asyncio.Event()
+
         sink: ClaimSink = self._reconciler
         self._overlay_parts: list[ClusterAddresses | OverlayMembership] = []
         if settings.overlay:
             directory = Path(settings.data_dir, overlay_files.DIRECTORY)
             sink = ClusterAddresses(sink, directory)
             self._overlay_parts = [sink, OverlayMembership(self._client, directory, settings.agent, settings.overlay)]
+
         self._report_due = asyncio.Event()
         self._watchers: list[EngineWatcher] = []
         self._resolvers: list[ResolverWatcher] = []
         for url in settings.engines:
-            self._resolvers.append(ResolverWatcher(settings.dns_listen, settings.host_address))
-            observers: list[NameWatcher | ResolverWatcher] = [self._resolvers[-1]]
+            resolver = ResolverWatcher(settings.dns_listen, settings.host_address)
+            self._resolvers.append(resolver)
+            observers: list[NameWatcher | ResolverWatcher] = [resolver]
             if settings.data_dir:
                 observers.append(NameWatcher(settings.data_dir, options, self._report_due.set))
             watcher = EngineWatcher(
@@ -124,11 +127,15 @@ class Tracker:
     async def _run_tasks(self, stop: asyncio.Event) -> None:
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(watcher.run()) for watcher in self._watchers]
-            tasks += [group.create_task(self._reconciler.run_heartbeats()), group.create_task(self._sweep())]
-            tasks += [group.create_task(self._sweep_predecessors()), group.create_task(self._tasks.wait_for_failure())]
-            tasks += [group.create_task(self._report())] if self._settings.report_socket else []
-            adoption_deadline = asyncio.get_running_loop().time() + ADOPTION_S_MAX
+            tasks.append(group.create_task(self._reconciler.run_heartbeats()))
+            tasks.append(group.create_task(self._sweep()))
+            tasks.append(group.create_task(self._sweep_predecessors()))
+            tasks.append(group.create_task(self._tasks.wait_for_failure()))
+            if self._settings.report_socket:
+                tasks.append(group.create_task(self._report()))
             tasks += [group.create_task(part.run()) for part in self._overlay_parts]
+
+            adoption_deadline = asyncio.get_running_loop().time() + ADOPTION_S_MAX
             await stop.wait()
             if self._settings.report_socket:
                 await self._finish_adoption(adoption_deadline)

@@ -55,6 +55,7 @@ class NameWatcher:
             for id in list(self._outdated):
                 await self._inspect(engine, id)
             self._forget_removed()
+
             subnets = await self._subnets(engine)
             containers = self._containers.values()
             names = project_names.callers_by_name(containers, subnets, self._options, is_podman=is_podman)
@@ -63,6 +64,7 @@ class NameWatcher:
             for name, callers in inherited.items():
                 names[name] = sorted({*callers, *names.get(name, ())})
             self._save(engine.url, names)
+
             await asyncio.sleep(PAUSE_S)
             has_pending_work = self._outdated or self._removed_at or inherited
             await wait_for_event(self._wake, RETRY_S if has_pending_work else REMOVED_S)

@@ -61,16 +61,20 @@ class OverlayMembership:
 
     def _saved_block(self) -> str:
         saved = self._file.value
-        return saved.own.block if saved.own and saved.cluster.range == self._range else ""
+        if saved.own is None or saved.cluster.range != self._range:
+            return ""
+        return saved.own.block
 
     def _own(self, cluster: OverlayHosts) -> OverlayHost | None:
         return next((host for host in cluster.hosts if host.name == self._name), None)
 
     async def _update(self) -> None:
-        saved, block = self._file.value, self._saved_block()
+        saved = self._file.value
+        block = self._saved_block()
         cluster = _hosts_in(await self._client.send("GET", path("overlay")))
         if cluster.history == saved.cluster.history and cluster.revision < saved.cluster.revision:
             return  # the daemon is catching up
+
         own = self._own(cluster)
         if own is None or own.block != block:
             body = {"range": self._range, "block": block}
@@ -83,6 +87,7 @@ class OverlayMembership:
             cluster = _hosts_in(response)
             if not block:
                 await asyncio.sleep(SPREAD_S)
+
         if replace(cluster, revision=saved.cluster.revision) == saved.cluster:
             cluster = saved.cluster  # most revisions are about something else
         if own := self._own(cluster):

@@ -166,7 +166,9 @@ class Planner:
         claim = self._claims.get(key, {}).get(current.container)
         if claim is None:
             return True
-        return claim.body != current.body and not _endpoints(current.body) <= _endpoints(claim.body)
+        if claim.body == current.body:
+            return False
+        return not _endpoints(current.body).issubset(_endpoints(claim.body))
 
     def may_renew(self, key: Key) -> bool:
         """Return whether there is a registration, and a heartbeat would attract no calls that must not come."""
@@ -175,7 +177,9 @@ class Planner:
             return False
         claim = self._claims[key][current.container]
         is_wrongly_ready = current.status == "ready" and claim.status != "ready"
-        return not (is_wrongly_ready and claim.body != current.body)  # an agent takes no status from a failed update
+        if not is_wrongly_ready:
+            return True
+        return claim.body == current.body  # an agent takes no status from a failed update
 
     def rejected_claims(self, key: Key) -> list[Claim]:
         """Return the claims that lose to the owner's claim on the same key."""
@@ -205,7 +209,8 @@ class Planner:
         return action
 
     def _decide(self, key: Key) -> Action | None:
-        owner, current = self.owner(key), self.registered.get(key)
+        owner = self.owner(key)
+        current = self.registered.get(key)
         if current is None:
             if owner is not None:
                 return Register(owner)

@@ -113,7 +113,7 @@ class Reconciler:
         self._request_slots = asyncio.Semaphore(CONCURRENT_REQUESTS_MAX)
         self._removal_slots = asyncio.Semaphore(CONCURRENT_REQUESTS_MAX)  # in an outage, the others are all taken
         self._removing: set[Key] = set()  # the keys whose task is sending a removal
-        self._retracting: set[Key] = set()
+        self._retracting: set[Key] = set()  # the outdated keys for which _retract is waiting
         self._refused: set[str] = set()  # the short ids of running containers that were denied a claim
         self._inherited: dict[str, list[dict[str, Any]]] = {}  # by short id, instances whose claims wait for checks
 
@@ -129,9 +129,11 @@ class Reconciler:
                 message = f"instance id {key[2]} of service {key[1]} is in use by running container {owner.name}"
                 self._report_refusal(rejected, ID_TAKEN, message)
             self._trigger(key)
+
         short_id = container[:12]
         self._refused.discard(short_id)
-        if cause.detail and cause.reason != DIED:
+        is_refused = bool(cause.detail) and cause.reason != DIED
+        if is_refused:
             self._refused.add(short_id)
         for instance in self._inherited.pop(short_id, ()):
             self._inherit(instance, is_unwanted=cause != NO_CAUSE)
@@ -230,18 +232,18 @@ class Reconciler:
         claim = action.claim
         # Naming the lost lease restores an operator's drain.
         try:
-            response = await self._put(claim, self.planner.lost_lease(claim), 0)
+            response = await self._put(claim, self.planner.lost_lease(claim), if_revision=0)
         except Queued:
             self.planner.queued.add(key)
             raise
         if response.ok:
             return self._record_success(key, claim, response, "registered")
-        return (
-            await self._resolve_conflict(key, claim) if response.status == 412 else self._on_rejected(claim, response)
-        )
+        if response.status == 412:
+            return await self._resolve_conflict(key, claim)
+        return self._on_rejected(claim, response)
 
     async def _withdraw(self, key: Key, action: Withdraw) -> float:
-        with contextlib.suppress(Queued):  # the condition spares any instance that the registry has
+        with contextlib.suppress(Queued):  # with if_revision=0, it cannot delete an instance that the registry has
             await self._client.send("DELETE", instance_path(key), {"if_revision": 0})
         self.planner.queued.discard(key)
         return 0.0
@@ -323,7 +325,8 @@ class Reconciler:
 
     async def _remove(self, key: Key, action: Remove) -> float:
         """Deregister the instance. Unlike an expiry, this is never delayed by the eviction brake (``min_healthy``)."""
-        current, cause = action.current, action.cause
+        current = action.current
+        cause = action.cause
         try:
             response = await self._delete(key, current.lease, cause)
         except Queued:  # the agent delivers it, so a successor need not wait
@@ -452,13 +455,15 @@ class Reconciler:
         Raises:
             Unreachable: no server responded.
         """
-        alive, exited = frozenset(live_ids), []
+        alive = frozenset(live_ids)
         shown = await self._client.list_instances(f"{META_HOST}={self._host}", follows_view=True)
         instances = await self._client.list_instances(f"{META_HOST}={self._host}")
         committed = set(map(_registration_of, instances))
         for instance in shown:
             if instance["meta"].get(META_ENGINE) in engines and _registration_of(instance) not in committed:
                 self._inherit_queued(instance, is_running=instance["meta"].get(META_ID) in alive)
+
+        exited = []
         self._inherited.clear()
         for instance in instances:
             meta = instance["meta"]
@@ -469,6 +474,7 @@ class Reconciler:
                 self._inherit(instance, is_unwanted=meta[META_ID] in self._refused)
             else:
                 exited.append(instance)
+
         # Attempt all, because even a failed attempt takes a container out of the DNS of a host that is cut off.
         outcomes = await asyncio.gather(*map(self._remove_exited, exited), return_exceptions=True)
         for error in filter(None, outcomes):
@@ -486,7 +492,8 @@ class Reconciler:
 
     def _claim_for(self, instance: dict[str, Any]) -> Claim | None:
         """Return the claim that the container of a registered instance has on it."""
-        key, short_id = _key_of(instance), instance["meta"].get(META_ID)
+        key = _key_of(instance)
+        short_id = instance["meta"].get(META_ID)
         claims = filter(None, (self.planner.owner(key), *self.planner.rejected_claims(key)))
         return next((claim for claim in claims if _meta(claim)[META_ID] == short_id), None)
 
@@ -494,9 +501,10 @@ class Reconciler:
         """Take over a previous tracker's registration, so that it is renewed or removed even without a quorum.
 
         Args:
-            is_unwanted: if the container does not claim it, that is not because its checks have no results yet.
+            is_unwanted: the container's claims are final. Otherwise a missing one may only be waiting for its checks.
         """
-        key, claim = _key_of(instance), self._claim_for(instance)
+        key = _key_of(instance)
+        claim = self._claim_for(instance)
         if key in self.planner.registered:
             return
         if claim is None and not is_unwanted:
@@ -530,9 +538,13 @@ def _key_of(instance: dict[str, Any]) -> Key:
     return instance["namespace"], instance["service"], instance["id"]
 
 
-def _registration_of(instance: dict[str, Any]) -> tuple[Key, str | None]:
+def _lease_of(instance: dict[str, Any]) -> str | None:
     lease = instance["lease"]
-    return _key_of(instance), lease and lease["id"]
+    return lease["id"] if lease else None
+
+
+def _registration_of(instance: dict[str, Any]) -> tuple[Key, str | None]:
+    return _key_of(instance), _lease_of(instance)
 
 
 def _meta(claim: Claim) -> dict[str, str]:
@@ -543,8 +555,7 @@ def _meta(claim: Claim) -> dict[str, str]:
 
 def _from_response(container: str, instance: dict[str, Any]) -> Registered:
     """Convert an instance returned by the API to a :class:`Registered`."""
-    lease = instance["lease"]
-    return Registered(container, lease and lease["id"], instance["revision"], instance, instance["status"])
+    return Registered(container, _lease_of(instance), instance["revision"], instance, instance["status"])
 
 
 _HANDLERS: Final[dict[type, Callable[..., Awaitable[float]]]] = {

@@ -54,7 +54,7 @@ class ResolverWatcher:
     async def run(self, engine: Engine, *, is_podman: bool) -> None:
         """Keep the flaws current during one connection to the engine. A failure here must not end that connection."""
         if not self._ips:
-            await asyncio.Event().wait()
+            await asyncio.Event().wait()  # until canceled
         self._examined.clear()
         if is_podman:  # an inspection does not show when a container joined a network
             with contextlib.suppress(EngineUnavailable):
@@ -90,7 +90,9 @@ class ResolverWatcher:
             self._flaws[id] = (container.name, "connected")
             return
         text = await engine.read_resolv_conf(id)
-        if text is not None and (flaw := resolvers.flaw(container, text, self._own_addresses())):
+        if text is None:
+            return
+        if flaw := resolvers.flaw(container, text, self._own_addresses()):
             self._flaws[id] = (container.name, flaw)
 
     def _own_addresses(self) -> set[str]:

@@ -94,9 +94,11 @@ def _copy(entry: HealthEntry, sync: str) -> Copy:
     )
     weights = service.weights or Weights()
     service = replace(
-        service, address=service.address or source.address, meta=_meta(service.meta, marks),
+        service,
+        address=service.address or source.address,
+        meta=_meta(service.meta, marks),
         weights=replace(weights, passing=max(1, weights.passing)),
-    )  # fmt: skip
+    )
     return Copy(node, _comparable(service), entry.status)
 
 
@@ -114,9 +116,14 @@ def _fits(text: str) -> bool:
 def _comparable(service: Service) -> Service:
     """Return only the fields that a transaction stores, in the form in which Consul returns them."""
     return Service(
-        service.id, service.service, address=service.address, port=service.port, tags=service.tags or None,
-        meta=service.meta, weights=service.weights,
-    )  # fmt: skip
+        service.id,
+        service.service,
+        address=service.address,
+        port=service.port,
+        tags=service.tags or None,
+        meta=service.meta,
+        weights=service.weights,
+    )
 
 
 class Catalog:
@@ -181,9 +188,13 @@ class Catalog:
         service = replace(copy.service, modify_index=entry.service.modify_index if entry else 0)
         fields = {name: value for name, value in msgspec.to_builtins(service).items() if value}
         check = {
-            "Node": place[0], "CheckID": check_id(place[1]), "Name": "Status in discovery", "Status": copy.status,
-            "ServiceID": place[1], "ModifyIndex": previous.modify_index if previous else 0,
-        }  # fmt: skip
+            "Node": place[0],
+            "CheckID": check_id(place[1]),
+            "Name": "Status in discovery",
+            "Status": copy.status,
+            "ServiceID": place[1],
+            "ModifyIndex": previous.modify_index if previous else 0,
+        }
         operations: list[Operation] = [
             {"Service": {"Verb": "cas", "Node": place[0], "Service": fields}},
             {"Check": {"Verb": "cas", "Check": check}},

@@ -35,8 +35,11 @@ _BATCH_KEYS_MAX: Final = limits.TXN_OPS_MAX // 2
 _BATCH_BYTES_MAX: Final = limits.VALUE_BYTES_MAX // 2
 _TXN_BYTES_MAX: Final = 512 * 1024  # Consul's default limit for the body of a transaction
 _REFUSALS: Final = (
-    HTTPStatus.BAD_REQUEST, HTTPStatus.FORBIDDEN, HTTPStatus.CONFLICT, HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
-)  # fmt: skip
+    HTTPStatus.BAD_REQUEST,
+    HTTPStatus.FORBIDDEN,
+    HTTPStatus.CONFLICT,
+    HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
+)
 _CONFLICT: Final = "was changed on both sides, so neither is overwritten; set the same value on both"
 _LOST: Final = "is kept, because Consul seems to have lost data or been restored; set or delete it on both sides alike"
 

@@ -94,8 +94,12 @@ class TakeoverHistories:
                 self._logged[key, id] = after.revision
                 logger.warning(
                     "withholding mirrored instance %s/%s/%s, because %s failed or expired; "
-                    "to restore it, run: discovery kv delete %s", *key, id, after.successor, self._path(key, id),
-                )  # fmt: skip
+                    "to restore it, run: discovery kv delete %s",
+                    *key,
+                    id,
+                    after.successor,
+                    self._path(key, id),
+                )
 
     def save(self) -> None:
         """Write the next changes. After an error they stay in effect, and the next call tries again."""

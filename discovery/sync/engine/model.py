@@ -24,9 +24,19 @@ REGION_META_KEY: Final = "kubernetes-region"
 MESSAGE_CHARS_MAX: Final = 500
 REASONS_MAX: Final = 16  # remembered per outage
 _DEFAULTS: Final[Body] = {
-    "addresses": [], "networks": [], "ports": [], "hostname": None, "weight": 1, "priority": 0, "dns_ttl": None,
-    "tags": [], "meta": {}, "locality": "", "warning": False, "mirror": None,
-}  # fmt: skip
+    "addresses": [],
+    "networks": [],
+    "ports": [],
+    "hostname": None,
+    "weight": 1,
+    "priority": 0,
+    "dns_ttl": None,
+    "tags": [],
+    "meta": {},
+    "locality": "",
+    "warning": False,
+    "mirror": None,
+}
 
 
 class Version(msgspec.Struct, frozen=True):

@@ -103,9 +103,16 @@ class Reconciler:
         self._trust = Trust()
         self._backoff = SourceBackoff()
         context = ReplicaContext(
-            self._registry, self._observer, self._leases, self._trust, queue, self.telemetry, self._covers,
-            self._keep_alive, self._retry,
-        )  # fmt: skip
+            self._registry,
+            self._observer,
+            self._leases,
+            self._trust,
+            queue,
+            self.telemetry,
+            self._covers,
+            self._keep_alive,
+            self._retry,
+        )
         self._comparison = source.comparison(context)
         self._writer = Writer(context, self._comparison, clock)
         self._health = SourceHealth()

@@ -40,8 +40,14 @@ CONNECTIONS: Final = 16  # concurrent writes share a Raft round trip
 _RETRYABLE_STATUSES: Final = frozenset({401, 429})
 _POLICY_FIELDS: Final = ("prefer", "prefer_min", "use_priority", "use_weight", "max_addresses", "split", "failover")
 _OPERATOR_SETTINGS: Final = (
-    "dns_ttl", "default_ttl", "min_healthy", "brake_timeout", "aliases", "allow_from", *_POLICY_FIELDS,
-)  # fmt: skip
+    "dns_ttl",
+    "default_ttl",
+    "min_healthy",
+    "brake_timeout",
+    "aliases",
+    "allow_from",
+    *_POLICY_FIELDS,
+)
 _DEFAULTS: Final[Body] = {
     "aliases": [],
     "allow_from": [],

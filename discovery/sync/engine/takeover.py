@@ -162,11 +162,13 @@ def _left_healthy(history: History, events: Iterable[InstanceEvent]) -> bool:
 
     A later registration of its ID counts only if it fails, since it may be the restored instance.
     """
-    is_healthy, has_left = True, False
+    is_healthy = True
+    has_left = False
     for event in events:
         if event.id == history.successor and event.revision > history.revision:
-            has_left |= event.kind in ("deregistered", "drained", "revoked")
-            change = event.detail.partition(":")[0]
+            if event.kind in ("deregistered", "drained", "revoked"):
+                has_left = True
+            change, _, _ = event.detail.partition(":")  # an event has no field for the new status
             has_failed = event.kind in _FAILURES or not removals.is_planned(event.kind, event.detail, event.planned)
             if has_failed or change.endswith(("-> not_ready", WAS_FAILING)):
                 is_healthy = False

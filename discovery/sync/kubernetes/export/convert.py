@@ -111,7 +111,8 @@ def instance(view: Mapping[str, Any]) -> Instance | None:
     usable = tuple(addresses.values()) if ports else ()
     origin = view.get("mirror") or view.get("consul") or {}
     spelling = origin.get("name") or view["meta"].get(consul_names.SPELLING_META, "")
-    return Instance(usable, ports, view["status"], frozenset(view["tags"]), tuple(notes), spelling, "suspect" in view)
+    tags = frozenset(view["tags"])
+    return Instance(usable, ports, view["status"], tags, tuple(notes), spelling, is_suspect="suspect" in view)
 
 
 def _with_protocol(ports: Sequence[Mapping[str, Any]], protocol: str) -> Sequence[Mapping[str, Any]]:
@@ -321,8 +322,10 @@ def _offers(instances: Sequence[Instance], ports: Sequence[Port], min_healthy_pp
                 pools[family(address), port.name].append((offer, instance.is_suspect))
 
     for pool in pools.values():
-        ready = Counter(is_suspect for offer, is_suspect in pool if offer.status == "ready")
-        hides_suspects = selection.can_hide(ready[True], ready[False], min_healthy_ppm)
+        ready_by_suspicion = Counter(is_suspect for offer, is_suspect in pool if offer.status == "ready")
+        suspects = ready_by_suspicion[True]
+        others = ready_by_suspicion[False]
+        hides_suspects = selection.can_hide(suspects, others, min_healthy_ppm)
         for offer, is_suspect in pool:
             if hides_suspects and is_suspect and offer.status == "ready":
                 yield offer._replace(status="not_ready")

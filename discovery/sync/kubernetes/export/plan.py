@@ -140,15 +140,17 @@ def plan(
     usable = convert.defer_renames(usable, chosen)
     ports, remembered = convert.choose_ports(usable, chosen)
     annotations = {PORTS_ANNOTATION: msgspec.json.encode(remembered).decode(), EMPTY_ANNOTATION: None}
-    stored_slices = {ref[1]: body for ref, body in owned.items() if ref[0] == "endpointslices"}
+
+    stored_slices = {slice_name: body for (resource, slice_name), body in owned.items() if resource == "endpointslices"}
     wanted: list[Wanted] = []
     legacy: dict[str, Wanted] = {}
     if other and names_itself(other) and (handover := _handover(other)):
         result.notices.append(f"its Service {handover}, so it is now the user's and gets no exported endpoints")
     elif usable or (ports and target.now < empty_since + target.grace_s):
         wanted = list(convert.objects(name, settings, usable, ports, target.routes, target.is_legacy))
-        if unmatched := stored_slices.keys() - {item.name for item in wanted}:
-            earlier = convert.objects(name, settings, usable, ports, None, is_legacy=True)
+        unmatched = stored_slices.keys() - {item.name for item in wanted}
+        if unmatched:
+            earlier = convert.objects(name, settings, usable, ports, routes=None, is_legacy=True)
             legacy = {item.name: item for item in earlier if item.name in unmatched}
         for spelling in sorted({i.spelling for i in usable if i.spelling.lower() not in ("", name)}):
             result.notices.append(f"the Consul service {spelling} has this name in the registry and in Kubernetes")
@@ -157,7 +159,9 @@ def plan(
         if settings.split and not (target.routes or target.unknown):
             result.warnings.append("its split has no route; install the CRD HTTPRoute of the Gateway API")
         if not usable:
-            annotations[EMPTY_ANNOTATION], result.expires_at = str(empty_since), empty_since + target.grace_s
+            annotations[EMPTY_ANNOTATION] = str(empty_since)
+            result.expires_at = empty_since + target.grace_s
+
     if not target.is_legacy:
         wanted = list(slices.divide(wanted, stored_slices))
     wanted = list(_unobstructed(wanted, owned, find, target.registry, result))
@@ -165,24 +169,38 @@ def plan(
     marks: dict[Ref, Body] = {("services", name): annotations}
     for successor, mark in migration.successors.items():
         marks["endpointslices", successor] = {slices.MIGRATING_ANNOTATION: mark}
-    unwanted = owned.keys() - _write(name, wanted, marks, owned, target, result)
+    written = _write(name, wanted, marks, owned, target, result)
+
+    unwanted = owned.keys() - written
     in_use: set[Ref] = {("endpointslices", needed) for needed in migration.needed}
     if any(write.resource in CUSTOM_RESOURCES for write in result.deferred):
         in_use |= _used_by_old_routes(unwanted, owned)
     # A quota can refuse their replacements for any time, so the slices must still follow the registry.
-    lingering = [owned[ref] for ref in sorted(in_use) if ref[0] == "endpointslices"]
+    lingering = [owned[ref] for ref in sorted(in_use) if _is_slice(ref)]
     kept = _write(name, slices.refresh(lingering, wanted, legacy), {}, owned, target, result)
-    kept.update(ref for ref in in_use if ref[0] != "endpointslices")
-    for ref in sorted(unwanted, key=lambda ref: (ref[0] not in CUSTOM_RESOURCES, ref)):  # routes, slices, Services
-        if ref[0] not in target.unknown:
+    kept.update(ref for ref in in_use if not _is_slice(ref))
+    for ref in sorted(unwanted, key=_deletion_order):
+        resource, _ = ref
+        if resource not in target.unknown:
             writes = result.deferred if ref in kept else result.writes
             writes.extend(_deletion(ref, owned[ref]))
     return result
 
 
+def _is_slice(ref: Ref) -> bool:
+    resource, _ = ref
+    return resource == "endpointslices"
+
+
+def _deletion_order(ref: Ref) -> tuple[bool, Ref]:
+    """Return a key that sorts routes first, then slices, and then Services."""
+    resource, _ = ref
+    return resource not in CUSTOM_RESOURCES, ref
+
+
 def _used_by_old_routes(unwanted: set[Ref], owned: Mapping[Ref, Body]) -> set[Ref]:
     """Return what must stay until the new routes are stored: the unwanted routes, Services, and slices of those."""
-    kept: set[Ref] = {ref for ref in unwanted if ref[0] != "endpointslices"}
+    kept = {ref for ref in unwanted if not _is_slice(ref)}
     return kept | {ref for ref in unwanted - kept if ("services", slices.service_of(owned[ref])) in kept}
 
 

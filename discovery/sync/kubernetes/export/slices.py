@@ -57,6 +57,7 @@ def _fill(whole: Wanted, stored: Mapping[str, Body]) -> Iterator[Wanted]:
     endpoints = {endpoint["addresses"][0]: endpoint for endpoint in whole.content["endpoints"]}
     parts = {name: _addresses(body) & endpoints.keys() for name, body in stored.items()}
     unplaced = sorted(set(endpoints).difference(*parts.values()))
+
     numbered = (f"{whole.name}-{number}" for number in itertools.count(1))
     names = itertools.chain(sorted(parts), [whole.name], numbered)
     while unplaced:
@@ -64,6 +65,7 @@ def _fill(whole: Wanted, stored: Mapping[str, Body]) -> Iterator[Wanted]:
         room = limits.KUBERNETES_SLICE_ENDPOINTS_MAX - len(addresses)
         addresses.update(unplaced[:room])
         del unplaced[:room]
+
     for name, addresses in sorted(parts.items()):
         if addresses:
             content = {**whole.content, "endpoints": [endpoints[address] for address in sorted(addresses)]}
@@ -87,13 +89,15 @@ def migration(wanted: Sequence[Wanted], stored: Mapping[str, Body], legacy: Mapp
             obsolete.setdefault(endpoint, []).append(name)
     if not obsolete:
         return result
+
     for name, item in current.items():
         service = item.services[0]
         moving = _endpoints(service, item.content) & obsolete.keys()
         if moving:
             versions = {stored[old]["metadata"]["resourceVersion"] for endpoint in moving for old in obsolete[endpoint]}
             result.successors[name] = hashlib.sha256(" ".join(sorted(versions)).encode()).hexdigest()[:16]
-        if name in stored and MIGRATING_ANNOTATION in stored[name]["metadata"]["annotations"]:
+        is_annotated = name in stored and MIGRATING_ANNOTATION in stored[name]["metadata"]["annotations"]
+        if is_annotated:
             moving -= _endpoints(service, stored[name])
         for endpoint in moving:
             result.needed.update(obsolete[endpoint])
@@ -117,13 +121,16 @@ def _survivors(body: Body, wanted: Sequence[Wanted]) -> list[Body]:
     for item in wanted:
         if item.resource == "endpointslices" and item.services[0] == wanted[0].name:
             for endpoint, port in itertools.product(item.content["endpoints"], item.content["ports"]):
-                if (key := (port["name"], port["port"])) in ports:
+                key = (port["name"], port["port"])
+                if key in ports:
                     found.setdefault(endpoint["addresses"][0], {})[key] = endpoint
-    return [
-        min(found[address].values(), key=lambda endpoint: endpoint["conditions"]["ready"])
-        for address in sorted(_addresses(body) & found.keys())
-        if found[address].keys() == ports
-    ]
+
+    survivors = []
+    for address in sorted(_addresses(body) & found.keys()):
+        by_port = found[address]
+        if by_port.keys() == ports:
+            survivors.append(min(by_port.values(), key=lambda endpoint: endpoint["conditions"]["ready"]))
+    return survivors
 
 
 def service_of(body: Body) -> str:
