@@ -27,8 +27,16 @@ class FakeClient:
         self.bodies: list[bytes | None] = []
         self.timeouts: list[float | None] = []
 
-    def send(self, method: str, path: str, body: bytes | None = None, headers: Any = None, *,
-             timeout_s: float | None = None, route: Any = None) -> Response:  # fmt: skip
+    def send(
+        self,
+        method: str,
+        path: str,
+        body: bytes | None = None,
+        headers: Any = None,
+        *,
+        timeout_s: float | None = None,
+        route: Any = None,
+    ) -> Response:
         self.requests.append((method, path.removeprefix(PATH)))
         self.bodies.append(body)
         self.timeouts.append(timeout_s)

@@ -49,9 +49,7 @@ def test_valid_files_are_loaded_with_their_expiry(files: TlsFiles) -> None:
 
 
 def test_certificate_of_another_node_is_rejected(files: TlsFiles) -> None:
-    assert error_for(files, "n2") == (
-        "cert", f"{files.cert} must list node id n2 as a DNS SAN (it lists n1)"
-    )  # fmt: skip
+    assert error_for(files, "n2") == ("cert", f"{files.cert} must list node id n2 as a DNS SAN (it lists n1)")
 
 
 def test_name_must_match_the_node_id_exactly(authority: Authority) -> None:

@@ -156,8 +156,10 @@ async def test_deregistration_sends_cause_and_lease(reconciler: Reconciler, api:
     reconciler.set_claims("c1", [], Cause(DIED, "exit 137, OOM killed"))
     await until(lambda: not reconciler.planner.registered)
     assert api.last_removal == (
-        "DELETE", "c1", {"lease": lease, "reason": "container_died", "detail": "exit 137, OOM killed"},
-    )  # fmt: skip
+        "DELETE",
+        "c1",
+        {"lease": lease, "reason": "container_died", "detail": "exit 137, OOM killed"},
+    )
     assert api.instances == {}
 
 

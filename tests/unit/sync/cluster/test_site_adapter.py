@@ -17,9 +17,18 @@ from discovery.sync.engine.model import SourceUnavailable
 from harness.fakes.http_server import server as stub_server
 
 VIEW = {
-    "namespace": "shop", "service": "web", "id": "a", "addresses": ["10.0.0.1"], "status": "ready", "weight": 0,
-    "priority": 0, "dns_ttl": 0, "lease": {"id": "1"}, "checks": [{"type": "tcp"}], "revision": 7,
-}  # fmt: skip
+    "namespace": "shop",
+    "service": "web",
+    "id": "a",
+    "addresses": ["10.0.0.1"],
+    "status": "ready",
+    "weight": 0,
+    "priority": 0,
+    "dns_ttl": 0,
+    "lease": {"id": "1"},
+    "checks": [{"type": "tcp"}],
+    "revision": 7,
+}
 
 
 def body(**fields: Any) -> dict[str, Any]:

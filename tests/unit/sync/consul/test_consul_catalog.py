@@ -115,11 +115,17 @@ def test_one_plan_converges_without_a_gap_and_spares_other_clients(seed: int) ->
     for _ in range(20):
         entries = [
             entry(
-                {"Node": f"h{host}"}, [{"CheckID": "c", "Status": rng.choice(["passing", "critical"])}],
-                ID=f"i{id}", Service=rng.choice("ab"), Port=rng.randrange(2), Tags=rng.choice([[], ["x"]]),
+                {"Node": f"h{host}"},
+                [{"CheckID": "c", "Status": rng.choice(["passing", "critical"])}],
+                ID=f"i{id}",
+                Service=rng.choice("ab"),
+                Port=rng.randrange(2),
+                Tags=rng.choice([[], ["x"]]),
             )
-            for host in range(3) for id in range(3) if rng.random() < 0.6
-        ]  # fmt: skip
+            for host in range(3)
+            for id in range(3)
+            if rng.random() < 0.6
+        ]
         services = {
             n: copies.desired([e for e in entries if e.service.service == n], Selection(), "consul") for n in "ab"
         }

@@ -33,10 +33,15 @@ def paths(old: Registrations, new: Registrations = EMPTY, **options: Any) -> lis
 def test_only_what_is_missing_is_copied_and_node_checks_first() -> None:
     shared = Service("file", "web", port=80), Check("service:file", service_id="file")
     old = agent(
-        *shared, Service("app", "web", port=80), Service("proxy", "web-proxy", kind="connect-proxy"),
-        Check("service:app", status="warning", service_id="app"), Check("extra", service_id="file"),
-        Check("service:proxy", service_id="proxy"), Check("serfHealth"), Check("_node_maintenance", notes="a b"),
-    )  # fmt: skip
+        *shared,
+        Service("app", "web", port=80),
+        Service("proxy", "web-proxy", kind="connect-proxy"),
+        Check("service:app", status="warning", service_id="app"),
+        Check("extra", service_id="file"),
+        Check("service:proxy", service_id="proxy"),
+        Check("serfHealth"),
+        Check("_node_maintenance", notes="a b"),
+    )
     assert paths(old, agent(*shared)) == ["maintenance?enable=true&reason=a%20b", "check/register", "service/register"]
     check = {"CheckID": "service:app", "Name": "service:app", "Status": "warning", "TTL": "60.000s"}
     check["Notes"] = "(copied by consul-handover)"
