@@ -180,9 +180,8 @@ class RegistrationPlan:
         """The API path of the instance."""
         return instance_path(self.key)
 
-    def log(self, text: str) -> None:
+    def log(self, text: str, level: int = logging.WARNING) -> None:
         """Log a change in the state of the registration."""
-        level = logging.INFO if text.startswith("registered as") else logging.WARNING
         logger.log(level, "registration of instance %s: %s", self.id, text)
 
 
@@ -336,7 +335,9 @@ class BaseClient:
     def _registration_state(self, plan: RegistrationPlan) -> WorkerState:
         warn_under_uwsgi()
         workers = WorkerFile([self._cluster_name, plan.key, plan.body.get("addresses"), plan.ports], plan.ports)
-        return WorkerState(plan.path, plan.body, plan.ttl_s, plan.log, workers, host.has_address)
+        state = WorkerState(plan.path, plan.body, plan.ttl_s, plan.log, workers, host.has_address)
+        state.log_success = functools.partial(plan.log, level=logging.INFO)
+        return state
 
     def _group_state(self, specs: Iterable[InstanceSpec], ttl: Duration) -> GroupState:
         warn_under_uwsgi()

@@ -80,6 +80,7 @@ class RegistrationState(Renewal):
     Attributes:
         phase: the result of the last step.
         error: the reason why the last step failed, or an empty string.
+        log_success: receives the message for a successful registration. By default, it is ``log``.
     """
 
     def __init__(
@@ -98,6 +99,7 @@ class RegistrationState(Renewal):
         if ttl_s is not None:
             self._body["ttl"] = ttl_s
         self._log = log
+        self.log_success = log
         self._chosen = ChosenAddresses(has_address)
         self._last_message = ""
         self.phase: Phase = "registering"
@@ -356,7 +358,7 @@ class RegistrationState(Renewal):
         self._registered = response
 
         _, id = self.path.rsplit("/", 1)
-        self._log_once(f"registered as {id} via {response.server}, lease {self.lease}")
+        self._log_once(f"registered as {id} via {response.server}, lease {self.lease}", is_success=True)
         status = stored.get("status")
         if status in (DRAINING, "maintenance"):
             self._log_once(f"the status is {status}: the instance stays out of DNS until it is set to ready")
@@ -392,10 +394,11 @@ class RegistrationState(Renewal):
         self.error = text
         return self.schedule(ok=False)
 
-    def _log_once(self, text: str) -> None:
+    def _log_once(self, text: str, *, is_success: bool = False) -> None:
         """Log a message unless it repeats the previous one."""
         if text != self._last_message:
-            self._log(text)
+            log = self.log_success if is_success else self._log
+            log(text)
         self._last_message = text
 
     def start_drain(self, is_late: Callable[[], bool] = lambda: False) -> Operation[None]:

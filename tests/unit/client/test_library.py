@@ -373,3 +373,12 @@ def test_async_client_loads_no_server_module() -> None:
         "traffic",
     }
     assert not {"aiohttp.web", "uvloop"} & set(modules)
+
+
+def test_registration_is_logged_as_info_and_its_drain_as_a_warning(server, caplog):
+    caplog.set_level("INFO", "discovery.client")
+    server.respond_with((200, {"lease": {"id": "00aa", "ttl": 30.0}, "status": "draining"}))
+    with Client(server.url) as client:
+        client.register("web")
+    assert [record.levelname for record in caplog.records if "registered as" in record.message] == ["INFO"]
+    assert [record.levelname for record in caplog.records if "is draining" in record.message] == ["WARNING"]
