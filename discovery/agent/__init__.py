@@ -7,6 +7,7 @@ register only once, so the agent must repair the registry if a fault makes it lo
 - :mod:`.record` remembers the entries of the host, and decides which corrections are needed.
 - :mod:`.host` gives that record its events and a clock, and saves it with :mod:`.record_file`.
 - :mod:`.declarations` keeps what clients ask for during an outage. :mod:`.commands` derives it from their requests.
+- :mod:`.dropped_changes` reports the changes that could not be delivered.
 - :mod:`.slow_requests` notices the requests that wait for the cluster.
 - :mod:`.view` lays what the host knows better over the store, for the callers on the host.
 - :mod:`.client_tokens` keeps the proof that the client of an entry was allowed to register it.

@@ -30,6 +30,7 @@ class Credentials(NamedTuple):
 
 
 def _is_local(token: str) -> bool:
+    """Return whether a token is a daemon's local token, whose name has an ``@``."""
     return "@" in token.partition(".")[0]
 
 
@@ -70,7 +71,9 @@ class ClientTokens:
 
     def _valid(self, token: str) -> Token | None:
         secret = self._index.verify(token)
-        return None if secret is None or token_lifecycle.is_expired(secret, time.time() * 1000) else secret
+        if secret is None or token_lifecycle.is_expired(secret, time.time() * 1000):
+            return None
+        return secret
 
     def _has_voucher_for(self, name: Name, token: str) -> bool:
         voucher = self._vouchers.get(name)
@@ -107,10 +110,15 @@ class ClientTokens:
         if self._tokens.get(name) == token:
             return False
         self._tokens[name] = token
-        if token and self._own_token is None and (secret := self._valid(token)) is not None:
-            self._issued[token] = token_lifecycle.voucher_subject(secret)
-        if not token or self._issued.get(token):
-            self._vouchers[name] = token and self._issued[token]
+        if not token:
+            self._vouchers[name] = ""
+            return True
+        if self._own_token is None:  # a node issues its own vouchers
+            secret = self._valid(token)
+            if secret is not None:
+                self._issued[token] = token_lifecycle.voucher_subject(secret)
+        if voucher := self._issued.get(token):
+            self._vouchers[name] = voucher
         elif not self._has_voucher_for(name, token):
             self._vouchers.pop(name, None)
         return True
@@ -118,8 +126,10 @@ class ClientTokens:
     async def request_vouchers(self, on_change: Callable[[], None]) -> None:
         """Get the missing vouchers. Raises ServerError."""
         async with self._requesting:
-            if self._issued_in != (history := self._store().history):
-                self._issued, self._issued_in = {}, history
+            history = self._store().history
+            if self._issued_in != history:
+                self._issued = {}
+                self._issued_in = history
             for token in set(self._tokens.values()) - self._issued.keys():
                 if (secret := self._valid(token)) is not None:
                     await self._request(token, secret)
@@ -133,14 +143,18 @@ class ClientTokens:
         self._issued[token] = voucher
         if any(rule.startswith("operate") for rule in secret.rules):
             self._of_operators.add(voucher)
-        self._vouchers |= {name: voucher for name, own in self._tokens.items() if own == token and voucher}
+        if voucher:
+            self._vouchers |= {name: voucher for name, own in self._tokens.items() if own == token}
 
     def credentials(self, name: Name) -> list[Credentials]:
         """Return the proofs with which to restore an entry, in the order in which to try them."""
-        token = self._tokens.get(name, "")
-        token = "" if _is_local(token) else token  # no node knows an edge's local token
-        proofs = (Credentials(voucher=self._vouchers.get(name, "")), Credentials(token))
-        return [proof for proof in proofs if any(proof)] or [Credentials()]
+        proofs = []
+        if voucher := self._vouchers.get(name):
+            proofs.append(Credentials(voucher=voucher))
+        token = self._tokens.get(name)
+        if token and not _is_local(token):  # no node knows an edge's local token
+            proofs.append(Credentials(token))
+        return proofs or [Credentials()]
 
     @property
     def needs_no_token(self) -> bool:
@@ -185,7 +199,8 @@ class ClientTokens:
             return Credentials(token)
         if self._own_token is None or not subject:
             return Credentials(voucher=subject)
-        return Credentials(voucher=next((each for each in self._vouchers.values() if each.startswith(subject)), ""))
+        vouchers = (each for each in self._vouchers.values() if each.startswith(subject))
+        return Credentials(voucher=next(vouchers, ""))
 
     def keep(self, names: Container[Name]) -> dict[Name, str]:
         """Forget the entries that are not in ``names``, and return the vouchers to save."""

@@ -121,7 +121,9 @@ class ClosedPorts:
         """Watch these instances, and forget those that are ``None``. Pass all if the addresses have changed."""
         for location, record in changed.items():
             known = self._forget(location) if location in self._watched else None
-            if record is not None and (endpoints := endpoints_of(record.spec, own_addresses)):
+            if record is None:
+                continue
+            if endpoints := endpoints_of(record.spec, own_addresses):
                 self._watched[location] = _continued(known, record, endpoints)
                 self._unsettled.add(location)
                 for endpoint in endpoints:
@@ -139,7 +141,10 @@ class ClosedPorts:
     def adopt(self, stored: Mapping[Location, InstanceRecord]) -> None:
         """Take each stored mark as proof that the port was once open, so that a restart of the agent keeps the mark."""
         for location, record in stored.items():
-            if "port" in record.spec.marks and (watched := self._find(location, record)) and not watched.was_open:
+            if "port" not in record.spec.marks:
+                continue
+            watched = self._find(location, record)
+            if watched is not None and not watched.was_open:
                 watched.was_open = True
                 watched.is_refusing = True
                 watched.new_leases = 0
@@ -147,10 +152,12 @@ class ClosedPorts:
 
     def listed(self, listening: Set[Endpoint], now: float) -> dict[Location, frozenset[Endpoint]]:
         """Note the endpoints at which a socket listens. Return those to which the host must try a connection."""
-        visited, self._unsettled = self._unsettled, set()
+        visited = self._unsettled
+        self._unsettled = set()
         for endpoint in listening ^ self._listening:
             visited.update(self._by_endpoint.get(endpoint, ()))
         self._listening = listening
+
         due = {}
         for location in visited:
             watched = self._watched[location]
@@ -200,6 +207,7 @@ class ClosedPorts:
 
 
 def _continued(known: _Watched | None, record: InstanceRecord, endpoints: frozenset[Endpoint]) -> _Watched:
+    """Keep what is known about an instance, unless it was created anew or its endpoints have changed."""
     if known is None or known.endpoints != endpoints or known.record.create_revision != record.create_revision:
         return _Watched(record, endpoints)
     if known.record.lease != record.lease:

@@ -40,7 +40,8 @@ def after_command(before: Declaration, command: InstanceCommand, store: Store) -
     if isinstance(command, SetStatus):
         return _set_status(before, command, store)
     committed = None if before.base is None or before.follows_removal else before.base.instance
-    if command.if_revision not in (None, 0 if committed is None else committed.mod_revision):
+    committed_revision = 0 if committed is None else committed.mod_revision
+    if command.if_revision not in (None, committed_revision):
         return None
     if isinstance(command, Deregister):
         return _deregister(before, command)
@@ -54,7 +55,8 @@ def _register(
     settings = store.service(spec.namespace, spec.service)
     ttl_ms = command.ttl_ms
     if not command.ttl_given:
-        ttl_ms = (settings and settings.spec.default_ttl_ms) or limits.LEASE_TTL_MS_DEFAULT
+        service_ttl_ms = None if settings is None else settings.spec.default_ttl_ms
+        ttl_ms = service_ttl_ms or limits.LEASE_TTL_MS_DEFAULT
     is_external = settings is not None and settings.spec.type == "external"
     if command.join or is_external:  # only the cluster knows whether a shared lease is alive
         return None
@@ -63,14 +65,15 @@ def _register(
     if previous is not None and not command.status_given:
         spec = replace(spec, status=holds.own(previous.spec).status)
     spec = _with_checked_status(spec, store)
+    base_lease = 0 if before.base is None else before.base.lease
     if not ttl_ms:
-        record = InstanceRecord(spec, 0, before.revision, before.revision, 1)
+        record = _new_record(spec, before.revision)
     elif committed is not None and command.holder and command.holder == committed.lease:
         record = replace(committed, spec=spec)
-    elif previous is not None and previous.lease and (before.base is None or previous.lease != before.base.lease):
+    elif previous is not None and previous.lease not in (0, base_lease):
         record = replace(previous, spec=spec)  # a retry must not change the view
     else:
-        record = InstanceRecord(spec, command.new_lease, store.revision, store.revision, 1)
+        record = _new_record(spec, store.revision, command.new_lease)
 
     entry = Entry(record, ttl_ms or 0, probes_host=entries.probes_host(store, spec.host, spec))
     if entry.is_container and not is_tracked(entry):  # a hook would not say when the address is given away
@@ -79,6 +82,10 @@ def _register(
     is_new_process = not command.holder and (before.follows_removal or can_name_lease)
     is_conditional = command.if_revision is not None
     return replace(before, entry=entry, is_status=False, is_conditional=is_conditional, is_new_process=is_new_process)
+
+
+def _new_record(spec: Instance, revision: int, lease: int = 0) -> InstanceRecord:
+    return InstanceRecord(spec, lease, create_revision=revision, mod_revision=revision, version=1)
 
 
 def _with_checked_status(spec: Instance, view: Store) -> Instance:
@@ -92,7 +99,8 @@ def _with_checked_status(spec: Instance, view: Store) -> Instance:
 
 def _deregister(before: Declaration, command: Deregister) -> Declaration | None:
     """Remove the committed instance, the declared one, or both. A lease limits the command to the one that has it."""
-    base, entry = before.base, before.entry
+    base = before.base
+    entry = before.entry
     ends_base = base is not None and command.holder in (0, base.lease)
     ends_entry = entry is not None and command.holder in (0, entry.lease)
     if not (ends_base or ends_entry):
@@ -132,7 +140,7 @@ def after_batch(view: Store, batch: Batch, agent: str, name: Name) -> Entry | No
         changes.append(Change("put", "key", "", "", put.key, value))
     for command in batch.instances:  # the keys show a removal, and the status follows from the checks
         if isinstance(command, Register):
-            record = InstanceRecord(command.instance, 0, revision, revision, 1)
+            record = _new_record(command.instance, revision)
             changes.append(Change("put", "instance", *location_of(command), record))
     before = entries.read(view, agent, name)
     after = entries.read(view.layered(changes, {}), agent, name)

@@ -4,6 +4,9 @@ For example, a container restarts with another address while its host is cut off
 registers it again, and both requests fail. Together they make one *declaration*. The host's view (:mod:`.view`) shows
 it at once, and the reconciler delivers it after the cut: first the removal, and then the new entry.
 
+A declaration is a change that the registry has never had. A *doubt* (:mod:`.record`) is about an entry that it has had,
+and may have lost. If an entry has both, the declaration replaces the recorded entry in the view and in the corrections.
+
 :mod:`.commands` turns a request into a declaration. This module decides what the host shows of it, and how it ends.
 """
 
@@ -35,7 +38,7 @@ CLIENT_FIRST_S: Final = 7.0
 
 
 class Declaration(msgspec.Struct, frozen=True):
-    """The last wishes of the local clients for one entry. It is a stored format.
+    """The net effect of the undelivered requests for one entry. It is a stored format.
 
     Args:
         history, revision: the state of the store when they were made.
@@ -197,7 +200,9 @@ class Declarations:
     def find_check(self, id: str) -> tuple[Name, CheckRecord] | None:
         """Return the declared check with this ID, and the name of its entry."""
         for name, declaration in self.items.items():
-            for check in declaration.entry.checks if declaration.entry else ():
+            if declaration.entry is None:
+                continue
+            for check in declaration.entry.checks:
                 if check.id == id:
                     return name, check
         return None
@@ -216,7 +221,8 @@ class Declarations:
     def active_checks(self) -> Declared:
         """Return what the agent must probe for the declared entries."""
         found: dict[Key, InstanceRecord | ConsulCheck] = {}
-        known, self._probes = self._probes, {}
+        known = self._probes
+        self._probes = {}
         for name, declaration in self.items.items():
             if (entry := declaration.entry) is None:
                 continue
@@ -229,9 +235,12 @@ class Declarations:
 
     def probed(self, key: Key, result: CheckStatus, now: float) -> None:
         """Note a result for one of the :meth:`active_checks`."""
-        if key[0]:
+        namespace, _, check_key = key
+        if namespace:
             self._probed_instance(Name.of_instance(*key), result)
-        elif (found := self.find_check(entries.check_subject(key[2])[2])) is not None:
+            return
+        _, _, id = entries.check_subject(check_key)
+        if (found := self.find_check(id)) is not None:
             name, check = found
             self.report(name, check.id, result, "", now)
 
@@ -274,7 +283,8 @@ class Declarations:
         """Return the entries that the host shows instead of the store's. ``None`` hides an instance."""
         found: dict[Location, Entry | None] = {}
         for declaration in self.items.values():
-            base, entry = declaration.base, declaration.entry
+            base = declaration.base
+            entry = declaration.entry
             if base is not None and base.location is not None:
                 found.setdefault(base.location, None)
             # The heartbeats of a registered instance may go to another agent.
@@ -302,24 +312,29 @@ class Declarations:
                 yield step
 
     def _next_step(self, name: Name, store: Store, now: float, contact_s: float) -> Correction | None:
+        """Return the removal in a declaration, or else its entry; ``None`` while the client has its turn."""
         stored = entries.read(store, self._agent, name)
         if stored is None and self.items[name].removed_at == 0:
             self.note_own_removal(name, store.revision)
         declaration = self.items[name]
         revision = stored.instance.mod_revision if stored and stored.instance else 0
-        step = Correction("remove", name, store.history, stored.created if stored else 0, declared_on=revision)
+        created = stored.created if stored else 0
+        step = Correction("remove", name, store.history, created, declared_on=revision)
 
         # Removing a missing instance would hide from the cluster whether an operator has deregistered it.
         removal = declaration.removal
         if removal is not None and (stored is not None or declaration.entry is None):
             was_reaped = name.kind == "service" and stored is None
             return replace(step, removal=removal) if removal.holder or was_reaped else step
+
         if declaration.is_left_to_client and stored is not None:
             if declaration.lapses_s is None:
                 self.put(name, replace(declaration, lapses_s=max(contact_s, declaration.sent_s) + CLIENT_FIRST_S))
             return None
-        if declaration.is_conditional and not declaration.is_status and now - contact_s < CLIENT_FIRST_S:
+        client_will_retry = declaration.is_conditional and not declaration.is_status
+        if client_will_retry and now - contact_s < CLIENT_FIRST_S:
             return None
+
         if stored is None:
             is_unconfirmed = declaration.may_follow_removal and declaration.removed_at is None
             step = replace(step, is_new_process=declaration.is_new_process, may_follow_removal=is_unconfirmed)
@@ -360,7 +375,8 @@ def shared_results(declared: Entry, stored: Entry) -> Iterator[tuple[Key, CheckS
 def _active_checks(entry: Entry) -> Declared:
     if entry.instance is not None and entry.instance.spec.checks is not None:
         return {entries.location_of(entry.instance.spec): entry.instance}
-    return {consul_key(check.key): check for check in filter(None, map(check_definition.runnable, entry.checks))}
+    runnable = map(check_definition.runnable, entry.checks)
+    return {consul_key(check.key): check for check in runnable if check is not None}
 
 
 def _has_changed_back(base: Entry, stored: Entry) -> bool:
@@ -371,7 +387,7 @@ def _has_changed_back(base: Entry, stored: Entry) -> bool:
 
 
 def _to_deliver(declaration: Declaration, now: float) -> Entry:
-    """Return the entry with a date. The cluster refuses it if somebody has deregistered that name since."""
+    """Return the entry with the revision of its declaration. The cluster refuses it after a later deregistration."""
     entry = declaration.entry
     assert entry is not None
     assert entry.instance is not None

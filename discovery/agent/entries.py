@@ -77,7 +77,9 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     @property
     def is_from_file(self) -> bool:
         """Whether a service file defines it."""
-        return bool(self.checks[0].file_agent if self.instance is None else self.service and self.service.file_agent)
+        if self.instance is None:
+            return bool(self.checks[0].file_agent)
+        return self.service is not None and bool(self.service.file_agent)
 
     @property
     def is_container(self) -> bool:
@@ -111,9 +113,9 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
         """
         if self.instance is None:
             check = self.checks[0]
-            return check.kind == MAINTENANCE or (
-                check.kind != LIVENESS and consul_records.is_maintained_by(check, agent)
-            )
+            if check.kind == MAINTENANCE:
+                return True
+            return check.kind != LIVENESS and consul_records.is_maintained_by(check, agent)
         spec = self.instance.spec
         if self.service is not None:
             return spec.host == agent if self.service.node == consul_names.CLUSTER_NODE else self.service.local
@@ -176,9 +178,10 @@ def read(store: Store, agent: str, name: Name) -> Entry | None:
         return Entry(record, _own_ttl_ms(store, record.lease), probes_host=probes_host(store, agent, record.spec))
     for node in (agent, consul_names.CLUSTER_NODE):
         found = consul_records.service_by_id(store.key, consul_names.service_id_key(node, name.id))
-        if found is not None and (
-            record := _registered(store, consul_names.NAMESPACE, found.label, consul_records.instance_of(found))
-        ):
+        if found is None:
+            continue
+        record = _registered(store, consul_names.NAMESPACE, found.label, consul_records.instance_of(found))
+        if record is not None:
             return Entry(record, service=found, checks=checks_of(store, found.label, record.spec.id))
     return None
 
@@ -193,14 +196,21 @@ def _registered(store: Store, namespace: str, service: str, id: str) -> Instance
 
 def read_file_check(store: Store, agent: str, name: Name) -> Entry | None:
     """Return a check from an agent's files as an entry of its own, even if it belongs to a service."""
-    nodes = (agent, consul_names.CLUSTER_NODE) if name.kind == "check" else ()
-    checks = (consul_records.check_by_id(store.key, node, name.id) for node in nodes)
-    return next((Entry(checks=(check,)) for check in checks if check is not None and check.file_agent == agent), None)
+    if name.kind != "check":
+        return None
+    for node in (agent, consul_names.CLUSTER_NODE):
+        check = consul_records.check_by_id(store.key, node, name.id)
+        if check is not None and check.file_agent == agent:
+            return Entry(checks=(check,))
+    return None
 
 
 def _own_ttl_ms(store: Store, lease: int) -> int:
+    """Return the TTL of a lease that was granted with its instance and holds nothing else, or else 0."""
     terms = store.lease_terms().get(lease)
-    return terms.ttl_ms if terms is not None and terms.implicit and store.lease_weight(lease) == 1 else 0
+    if terms is None or not terms.implicit or store.lease_weight(lease) != 1:
+        return 0
+    return terms.ttl_ms
 
 
 def probes_host(store: Store, agent: str, spec: Instance) -> bool:
@@ -208,8 +218,10 @@ def probes_host(store: Store, agent: str, spec: Instance) -> bool:
 
     The flag ``local`` is not enough: a node sets it only if no other node is allowed to probe the target.
     """
-    if spec.checks is None or spec.checks.local:
-        return spec.checks is not None
+    if spec.checks is None:
+        return False
+    if spec.checks.local:
+        return True
     node = consul_records.find_node(store.key, agent)
     targets = {check.target or spec.addresses[check.place] for check in spec.checks.items if check.alias is None}
     return (node is not None and node.address in targets) or any(map(is_loopback, targets))
@@ -225,7 +237,8 @@ def name_of(store: Store, spec: Instance) -> Name:
     """Return the name of a stored instance."""
     if spec.namespace == consul_names.NAMESPACE:
         stored = store.key(consul_names.key(consul_names.SERVICES, spec.service, spec.id))
-        if stored is not None and (service := consul_records.service_at(spec.service, spec.id, stored)) is not None:
+        service = None if stored is None else consul_records.service_at(spec.service, spec.id, stored)
+        if service is not None:
             return Name("service", service.id)
     return Name.of_instance(spec.namespace, spec.service, spec.id)
 
@@ -233,7 +246,7 @@ def name_of(store: Store, spec: Instance) -> Name:
 def candidates(store: Store, agent: str) -> Iterator[Name]:
     """Yield the names of the stored entries that may belong to an agent."""
     yield from (Name("check", check.id) for check in checks_of(store, "", agent))
-    specs = [spec for record in store.all_instances() if (spec := record.spec).host == agent or spec.node == agent]
+    specs = [record.spec for record in store.all_instances() if agent in (record.spec.host, record.spec.node)]
     yield from (name_of(store, spec) for spec in specs)
 
 

@@ -84,6 +84,7 @@ _uptime_s: Final = partial(time.clock_gettime, time.CLOCK_BOOTTIME)  # unlike th
 
 
 def _in_dns(spec: Instance) -> object:
+    """Return the fields of an instance on which DNS answers depend."""
     records = spec.addresses, spec.ports, spec.hostname, spec.meta, spec.priority, spec.weight, spec.dns_ttl
     selectors = spec.status, spec.tags, spec.networks, spec.locality
     return records, selectors
@@ -118,8 +119,9 @@ class _Request(msgspec.Struct):
             raise
 
     async def __aexit__(self, *_: object) -> None:
-        if count := self._counts.pop(self._name) - 1:
-            self._counts[self._name] = count
+        remaining = self._counts.pop(self._name) - 1
+        if remaining:
+            self._counts[self._name] = remaining
 
 
 class Host:
@@ -154,13 +156,15 @@ class Host:
         self.is_edge: Final = own_token is not None
         self.clock: Final = clock
         self.record: Final[HostRecord] = file.open_record(clock())
+
         self.declarations: Final = file.declarations
         self._declared_version = self.declarations.version
         self._declared_tokens: dict[Name, str] = {}
         self._planned: dict[Name, Declaration] = {}  # the declarations from which the due corrections were made
         self._planned_tokens: dict[Name, str] = {}
         self._unanswered: set[Name] = set()  # see `removal_unanswered`
-        self._published: dict[Name, Declaration] = {}
+        self._published: dict[Name, Declaration] = {}  # at the last call of `_publish`
+
         self.run_checks: Callable[[Declared], None] = lambda declared: None
         self.prove: Callable[[Key], bool] = lambda key: False
         self.is_duplicate: Callable[[], bool] = lambda: False
@@ -168,15 +172,18 @@ class Host:
         self.outage: Final = asyncio.Event()
         self.slow_requests: Final = SlowRequests()
         self.tokens: Final = ClientTokens(file.vouchers, lambda: state.store, own_token)
-        self._requests: Final[dict[Name, int]] = {}
-        self._corrections: Final[dict[Name, asyncio.Event]] = {}
+
+        self._requests: Final[dict[Name, int]] = {}  # the number of running requests for each entry
+        self._corrections: Final[dict[Name, asyncio.Event]] = {}  # those under way; each is set when it ends
         self._ticked_s = self._resumed_s = clock()
+
         self._has_overrides = True
         self._hidden: set[Location] = set()
         self._closed_ports: frozenset[Location] = frozenset()
         self._has_seen_ports = False
         self._was_stale = False  # at the last call of `_publish`
         self._is_publishing = False
+
         self._saved_version = self.record.version
         self._saving: Final = asyncio.Lock()
         self._is_unsaved: Final = asyncio.Event()
@@ -199,7 +206,8 @@ class Host:
 
     def applied(self, group: Group) -> None:
         """Copy the changes of one revision into the record."""
-        record, now = self.record, self._now()
+        record = self.record
+        now = self._now()
         before = (record.version, record.in_contact)
         record.applied(self._state.store, group, now)
         if (record.version, record.in_contact) != before:
@@ -255,10 +263,12 @@ class Host:
     def _publish(self) -> None:
         """Give the DNS workers and the view what the host knows better than the store."""
         self._is_publishing = False
-        store, now = self._state.store, self.clock()
+        store = self._state.store
+        now = self.clock()
         self._review_declarations()
         self._hand_over_results(now)
         self.run_checks(self.declarations.active_checks())
+
         own = self.record.own_entries(store, now) | dict.fromkeys(self._hidden)
         node_checks = self.record.own_node_checks(store, now) if own or self.declarations.items else []
         declared = self.declarations.own_entries(store, node_checks, now)
@@ -266,9 +276,11 @@ class Host:
         self._has_overrides = bool(own or self.declarations.items)
         if self.is_duplicate():
             own = {}
+
         self._was_stale = self.is_stale
         own = {location: self._with_marks(entry) for location, entry in own.items()}
         remarked = self._remarked(own)
+
         for_dns = {location: None if entry is None else entry.instance for location, entry in own.items()}
         for location in declared.keys() & own.keys():
             for_dns[location] = _as_undelivered(for_dns[location], store.instance(*location))
@@ -297,7 +309,8 @@ class Host:
 
     def _review_declarations(self) -> None:
         """End the declarations that have lost their basis, and note whether the rest must be saved."""
-        declarations, store = self.declarations, self._state.store
+        declarations = self.declarations
+        store = self._state.store
         declarations.drop_overtaken(store)
         declarations.drop_lapsed(self.clock())
         declarations.note_expiries(self.clock())
@@ -311,7 +324,7 @@ class Host:
             self._declared_version = declarations.version
             tokens = self._declared_tokens
             self._declared_tokens = {name: tokens[name] for name in tokens.keys() & declarations.items.keys()}
-            self.record.version += 1
+            self.record.version += 1  # the declarations are saved in the record's file
 
     # Marks
 
@@ -338,8 +351,15 @@ class Host:
         locations = set(self._closed_ports)
         if self._was_stale or self.record.agent in store.suspect_hosts:
             locations.update(store.suspects)
-        stored = [store.instance(*location) for location in sorted(locations) if location not in without]
-        return [shown for record in stored if record and (shown := self._believed(record)) is not record]
+        remarked = []
+        for location in sorted(locations):
+            stored = store.instance(*location)
+            if stored is None or location in without:
+                continue
+            shown = self._believed(stored)
+            if shown is not stored:
+                remarked.append(shown)
+        return remarked
 
     def _with_marks(self, entry: Entry | None) -> Entry | None:
         if entry is None or entry.instance is None:
@@ -415,7 +435,8 @@ class Host:
 
     def _notice_pause(self) -> None:
         now = self.clock()
-        paused_s, self._ticked_s = now - self._ticked_s, now
+        paused_s = now - self._ticked_s
+        self._ticked_s = now
         if paused_s > PAUSE_S:
             self._resumed_s = now
             self.record.resume(now, paused_s)
@@ -463,9 +484,11 @@ class Host:
 
     async def _save(self) -> None:
         async with self._saving:
-            record, version = self.record, self.record.version
+            record = self.record
+            version = record.version
             if version != self._saved_version or self._file.error:
-                data = self._file.encode(record, self.tokens.keep(record.items | record.undoable()))
+                vouchers = self.tokens.keep(record.items | record.undoable())
+                data = self._file.encode(record, vouchers)
                 if await asyncio.to_thread(self._file.write, data):
                     self._saved_version = version
             else:
@@ -493,8 +516,9 @@ class Host:
     @property
     def may_regain_contact(self) -> bool:
         """Whether the record is out of contact, although the store is current again and shows the agent alive."""
-        record = self.record
-        return not (record.in_contact or self.is_stale) and self.is_enabled and record.is_alive_in(self._state.store)
+        if self.record.in_contact or self.is_stale:
+            return False
+        return self.is_enabled and self.record.is_alive_in(self._state.store)
 
     def may_stay_alive(self) -> bool:
         """Return whether the agent may renew its own lease.
@@ -508,12 +532,14 @@ class Host:
         if self._is_lagging_edge and not self.record.owes_failures:
             return True  # the registry knows, although this copy does not show it yet
         store = self._state.store
-        dead = (
-            store.instance(*location)
-            for location, own in self.record.overrides(store, self.clock()).items()
-            if (own is None or own.spec.status != "ready") and not self.record.has_own_heartbeats(location)
-        )
-        return not any(stored is not None and stored.spec.status == "ready" for stored in dead)
+        for location, own in self.record.overrides(store, self.clock()).items():
+            is_ready_here = own is not None and own.spec.status == "ready"
+            if is_ready_here or self.record.has_own_heartbeats(location):
+                continue
+            stored = store.instance(*location)
+            if stored is not None and stored.spec.status == "ready":
+                return False
+        return True
 
     def hide(self, locations: set[Location]) -> None:
         """Leave these instances out of the host's DNS, in place of those from the previous call."""
@@ -527,7 +553,9 @@ class Host:
         if declaration.base is not None and is_same_service(declaration.base, entry):
             return False
         is_own = entry.belongs_to(self.record.agent) and self.has_addresses(declaration, agent_address)
-        return is_own and self.declare(name, declaration, token, self.clock())
+        if not is_own:
+            return False
+        return self.declare(name, declaration, token, self.clock())
 
     def end_file_declarations(self, keep: Container[Name]) -> None:
         """End the other declarations from files, and show the result."""
@@ -543,18 +571,18 @@ class Host:
         Do nothing if the process was paused since then, because the store may be outdated again.
         """
         self._notice_pause()
-        if self._resumed_s <= caught_up_s and self.record.regain_contact(self._state.store, self.clock()):
+        if self._resumed_s > caught_up_s:
+            return
+        if self.record.regain_contact(self._state.store, self.clock()):
             self._unanswered.clear()
             self._refresh()
 
     def corrections(self) -> list[Correction]:
         """Return the corrections that are due."""
         self._notice_pause()
-        due = (
-            self.record.corrections(self._state.store, self.clock())
-            if self.record.in_contact and not self.is_duplicate()
-            else []
-        )
+        due: list[Correction] = []
+        if self.record.in_contact and not self.is_duplicate():
+            due = self.record.corrections(self._state.store, self.clock())
         if due or self._has_overrides:
             self._refresh()
         return self._with_deliveries(due) if self.declarations.items else due
@@ -618,6 +646,7 @@ class Host:
         self._changed()
 
     def _delivered(self, correction: Correction, outcome: Outcome | None, sent_s: float) -> None:
+        """End the part of a declaration that the cluster has applied or refused."""
         name = correction.name
         removal = self._planned[name].removal
         if correction.action == "remove" and removal is not None:
@@ -658,7 +687,8 @@ class Host:
 
     def has_addresses(self, declaration: Declaration, agent_address: str) -> bool:
         """Return whether each address that a declaration adds is on this host."""
-        base, entry = declaration.base, declaration.entry
+        base = declaration.base
+        entry = declaration.entry
         if entry is None or entry.instance is None:
             return True
         accepted = base.instance.spec.addresses if base and base.instance else ()
@@ -674,15 +704,16 @@ class Host:
             return False
         if name in self._unanswered and declaration.follows_removal:
             declaration = replace(declaration, may_follow_removal=True)
-        subject, now = self.tokens.subject_of(token), self.clock()
+        subject = self.tokens.subject_of(token)
+        now = self.clock()
         renewed = replace(declaration, sent_s=sent_s, alive_s=now, is_silent=False, lapses_s=None)
         self.declarations.put(name, replace(renewed, token=subject))
         self._declared_tokens[name] = token
         if declaration.removal is not None:  # even if the cluster refuses it, the record must not restore the instance
-            self.record.renewing(name, declaration.removal.holder, None)
+            self.record.renewing(name, declaration.removal.holder, at_s=None)
             self.record.distrust(name, sent_s)
         elif declaration.is_status:
-            self.record.renewing(name, 0, now, sent_s)
+            self.record.renewing(name, lease=0, at_s=now, sent_s=sent_s)
         return True
 
     def _takes(self, name: Name, declaration: Declaration, sent_s: float) -> bool:
@@ -720,6 +751,7 @@ class Host:
             return  # the agent has responded in place of the cluster
         if is_removal and is_accepted:  # a later request may have declared a successor
             self.declarations.note_own_removal(name, self._state.store.revision + 1)
+
         declaration = self.declarations.items.get(name)
         if declaration is None or declaration.sent_s != sent_s:
             return
@@ -749,7 +781,9 @@ class Host:
     def service_of(self, name: Name) -> str | None:
         """Return the service of a recorded Consul entry; empty for a node check."""
         item = self.record.items.get(name)
-        return None if item is None else item.entry.service.label if item.entry.service else ""
+        if item is None:
+            return None
+        return item.entry.service.label if item.entry.service else ""
 
     def is_from_file(self, name: Name) -> bool:
         """Return whether a service file defines a recorded entry."""
@@ -786,7 +820,10 @@ class Host:
     def _accept_token(self, name: Name, token: str) -> None:
         items = self.record.items
         has_room = len(items) < limits.HOST_ENTRIES_MAX and len(self.tokens) < 2 * limits.HOST_ENTRIES_MAX
-        if (name in items or has_room) and self.tokens.accept(name, token):
+        if name not in items and not has_room:
+            return
+        is_new = self.tokens.accept(name, token)
+        if is_new:
             self.record.version += 1
             self._is_unsaved.set()
 
@@ -845,16 +882,24 @@ class Host:
 
         Return false if the check no longer exists. Raises OutcomeUnknown if the report is neither delivered nor saved.
         """
-        if (name := self.record.ttl_check(id)) is not None:
-            self.record.report(id, status, output, at_s, is_acknowledged=False)
-            self._publish()
-            if (version := self.record.version) != self._saved_version:
-                await self.save()
-            if status != "critical" and self.is_cut_off:
-                await self._renew_check(name, id)
-            await self._wait_for_delivery(lambda: name not in self.record.items or not self.record.is_behind(name))
-            if name in self.record.items and self.record.is_behind(name):
-                self._require_saved(version)
+        name = self.record.ttl_check(id)
+        if name is None:
+            return False
+
+        def is_delivered() -> bool:
+            return name not in self.record.items or not self.record.is_behind(name)
+
+        self.record.report(id, status, output, at_s, is_acknowledged=False)
+        self._publish()
+        version = self.record.version
+        if version != self._saved_version:
+            await self.save()
+
+        if status != "critical" and self.is_cut_off:
+            await self._renew_check(name, id)
+        await self._wait_for_delivery(is_delivered)
+        if not is_delivered():
+            self._require_saved(version)
         return self.record.ttl_check(id) is not None
 
     async def _renew_check(self, name: Name, id: str) -> None:
@@ -900,11 +945,12 @@ class Host:
 
     async def wait_restored(self, location: Location) -> bool:
         """Wait briefly for an instance to be restored, and return whether the store has it."""
-        name, state = Name.of_instance(*location), self._state
+        name = Name.of_instance(*location)
 
         def is_decided() -> bool:
-            record = self.record
-            return name not in record.items or (record.in_contact and state.store.instance(*location) is not None)
+            if name not in self.record.items:
+                return True
+            return self.record.in_contact and self._state.store.instance(*location) is not None
 
         await self._wait_for_delivery(is_decided, during_cut=True)
         return name in self.record.items
@@ -912,5 +958,7 @@ class Host:
     async def _wait_for_delivery(self, is_done: Callable[[], bool], *, during_cut: bool = False) -> None:
         self.wake()
         deadline_s = self.clock() + DELIVERY_WAIT_S
-        while not is_done() and (during_cut or not self.is_cut_off) and self.clock() < deadline_s:  # noqa: ASYNC110
+        while not is_done() and self.clock() < deadline_s:
+            if not during_cut and self.is_cut_off:
+                return
             await asyncio.sleep(DELIVERY_POLL_S)

@@ -98,7 +98,8 @@ class AgentLoop:
     def conditions(self) -> Iterator[Condition]:
         """Yield a condition if this agent is a duplicate."""
         if self.is_duplicate:
-            what = f"is refused on this host, because {self.refusal.partition(': ')[0]}"
+            cause, _, _ = self.refusal.partition(": ")
+            what = f"is refused on this host, because {cause}"
             yield Condition("duplicate_id", what, DUPLICATE_REMEDY)
 
     def wake(self) -> None:
@@ -119,7 +120,8 @@ class AgentLoop:
         while True:
             self._wake.clear()
             try:
-                pause_s, failures = await self._step(), 0
+                pause_s = await self._step()
+                failures = 0
             except ClientError as error:
                 pause_s = self._on_refusal(error)
             except RegistryError as error:
@@ -160,10 +162,13 @@ class AgentLoop:
             except NotFound:
                 logger.info("the registration of agent %s was lost; registering again", agent.name)
                 self._registration = ""
+
         if self.reconciler is not None and not self.is_duplicate:
             await self.reconciler.send_removals()
-        self._registration, self._agent = await self._register(agent), agent
-        self.refusal, self.is_contested = "", False
+        self._registration = await self._register(agent)
+        self._agent = agent
+        self.refusal = ""
+        self.is_contested = False
         self.on_removal(False)
         self._decided.set()
         logger.info("registered as agent %s with the address %s", agent.name, agent.address)
@@ -183,31 +188,40 @@ class AgentLoop:
 
     async def _retry_record(self, agent: AgentInfo) -> None:
         """If an old node has rejected the ID of the record, send it again every few renewals, in case of an upgrade."""
-        if self._record_retry_in != 1:
-            self._record_retry_in = max(0, self._record_retry_in - 1)
+        if self._record_retry_in == 0:
+            return
+        self._record_retry_in -= 1
+        if self._record_retry_in > 0:
             return
         self._record_retry_in = RECORD_RETRY_RENEWALS
         with contextlib.suppress(InvalidInput):
-            self._registration, self._record_retry_in = await self._transport.register(agent), 0
+            self._registration = await self._transport.register(agent)
+            self._record_retry_in = 0
 
     def _on_refusal(self, error: RegistryError) -> float:
         """Log a refusal once, and return the seconds until the next attempt."""
         if error.status in (408, 429):  # the request was not refused, only not served
-            self.is_contested |= error.detail.startswith(NAME_TAKEN) and not self.registered
+            if error.detail.startswith(NAME_TAKEN) and not self.registered:
+                self.is_contested = True
             return RETRY_S_MAX
-        refusal, pause_s = error.detail, HEARTBEAT_S
+
+        refusal = error.detail
+        pause_s = UNSUPPORTED_RETRY_S
         if isinstance(error, HostRemoved):
-            pause_s = UNSUPPORTED_RETRY_S
             self.on_removal(True)
         elif isinstance(error, Unauthorized | Forbidden):
             rule = f"register:{PERMISSION_TARGET.namespace}/{PERMISSION_TARGET.service}"
             remedy = f"give it a token with the rule {rule} (--token-file)"
-            refusal, pause_s = f"{error.detail}; {remedy}", UNSUPPORTED_RETRY_S
+            refusal = f"{error.detail}; {remedy}"
         elif isinstance(error, NotFound | MethodNotAllowed):
-            refusal, pause_s = "the cluster runs a release without agents; upgrade its nodes", UNSUPPORTED_RETRY_S
+            refusal = "the cluster runs a release without agents; upgrade its nodes"
+        else:
+            pause_s = HEARTBEAT_S
+
         if refusal != self.refusal:
             logger.warning("cannot register as an agent: %s", refusal)
-        self._registration, self.refusal = "", refusal
-        self.is_contested = SAME_ID in refusal
+        self._registration = ""
+        self.refusal = refusal
+        self.is_contested = SAME_ID in refusal  # released nodes report a clone only in the text
         self._decided.set()
         return pause_s

@@ -83,7 +83,8 @@ class PortWatch:
     def applied(self, group: Group) -> None:
         """Note the instances of this host that a revision changes."""
         for change in group.changes:
-            record, location = change.record, (change.namespace, change.service, change.name)
+            record = change.record
+            location = (change.namespace, change.service, change.name)
             is_here = isinstance(record, InstanceRecord) and host_of(record.spec) == self._host.record.agent
             if is_here or location in self._ports.locations or location in self._marked:
                 self._changed.add(location)
@@ -134,7 +135,8 @@ class PortWatch:
 
     def _read_instances(self) -> None:
         """Follow the changed instances, or all if the host's addresses have changed. Raises OSError."""
-        is_scan, self._needs_scan = self._needs_scan, True  # an error must not lose the changes
+        is_scan = self._needs_scan
+        self._needs_scan = True  # until the end, so that an error loses no changes
         served = self._read_changed(is_scan=is_scan)
         if is_scan or not self._has_candidates:
             self._has_candidates = any(record and is_watchable(record.spec) for record in served.values())
@@ -151,10 +153,12 @@ class PortWatch:
 
     def _read_changed(self, *, is_scan: bool) -> dict[Location, InstanceRecord | None]:
         """Note the stored marks of the changed instances, and return the instances as this host serves them."""
-        store, view = self._state.store, self._host.view
+        store = self._state.store
+        view = self._host.view
         if is_scan:
             self._changed.update(self._marked, self._ports.locations)
-            for source in (store, view.store) if view.edition else (store,):
+            sources = (store, view.store) if view.edition else (store,)
+            for source in sources:
                 records = source.host_instances(self._host.record.agent)
                 self._changed.update(location_of(record.spec) for record in records)
         stored = self._own_instances(store, self._changed)
@@ -189,6 +193,7 @@ class PortWatch:
             log.info("the ports of instance %s have closed", "/".join(location))
         self._closed = closed
         self._host.set_closed_ports(closed)
+
         stored = self._own_instances(self._state.store, closed)
         affected = self._marked | {location: record for location, record in stored.items() if record is not None}
         reports = [

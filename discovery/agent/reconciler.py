@@ -135,7 +135,8 @@ class Reconciler:
             return
         self._reloaded.clear()
         self._reload_requested = True
-        self._is_automatic &= is_automatic
+        if not is_automatic:
+            self._is_automatic = False
         self._wake.set()
 
     async def wait_reloaded(self) -> None:
@@ -153,16 +154,21 @@ class Reconciler:
         if self._directory is not None and self._directory.errors:
             raise ConfigError(f"reloaded, except for an invalid file: {self._directory.errors[0]}")
         if self._refusals:
-            raise ConfigError(f"reloaded, but {next(iter(self._refusals.values()))[0]}")
+            reason, _ = next(iter(self._refusals.values()))
+            raise ConfigError(f"reloaded, but {reason}")
 
     def error_count(self) -> int:
         """Return the number of errors in the files, plus the requests for them that the registry has refused."""
-        return len(self._refusals) + (len(self._directory.errors) if self._directory else 0)
+        return len(self._errors())
+
+    def _errors(self) -> list[str]:
+        in_files = self._directory.errors if self._directory else ()
+        refused = [reason for reason, _ in self._refusals.values()]
+        return [*in_files, *refused]
 
     def conditions(self) -> Iterator[Condition]:
         """Yield a condition if a service file is invalid, or the registry refuses what it defines."""
-        errors = [*(self._directory.errors if self._directory else ()), *(text for text, _ in self._refusals.values())]
-        if errors:
+        if errors := self._errors():
             what = f"cannot register everything in its service files: {errors[0]}"
             yield Condition("service_files", what, "correct the file or the token; the daemon's log has all errors")
 
@@ -182,20 +188,27 @@ class Reconciler:
                     warn_at_s = float("inf")
             if not self._reload_requested:
                 self._reloaded.set()
-            is_starting = self._load is not None and self._view is None and clock() < warn_at_s < float("inf")
-            is_apart = self.host.is_enabled and not self.host.record.in_contact
+
+            is_in_grace_period = clock() < warn_at_s < float("inf")
+            is_starting = self._load is not None and self._view is None and is_in_grace_period
+            lacks_contact = self.host.is_enabled and not self.host.record.in_contact
             await asyncio.sleep(PASS_INTERVAL_S)
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(STARTUP_POLL_S if is_starting or is_apart else POLL_S):
+                async with asyncio.timeout(STARTUP_POLL_S if is_starting or lacks_contact else POLL_S):
                     await self._wake.wait()
 
     async def _read_if_due(self) -> None:
         is_settling = self._directory is not None and self._directory.is_settling
         now = asyncio.get_running_loop().time()
-        if self._load is not None and (self._reload_requested or (is_settling and now >= self._read_at_s + POLL_S)):
-            is_automatic, self._is_automatic, self._reload_requested = self._is_automatic, True, False
-            self._read_at_s = now
-            self._accept(await asyncio.to_thread(self._load, is_automatic), is_automatic)
+        is_due = self._reload_requested or (is_settling and now >= self._read_at_s + POLL_S)
+        if self._load is None or not is_due:
+            return
+        is_automatic = self._is_automatic
+        self._is_automatic = True
+        self._reload_requested = False
+        self._read_at_s = now
+        directory = await asyncio.to_thread(self._load, is_automatic)
+        self._accept(directory, is_automatic)
 
     def _accept(self, directory: Directory, is_automatic: bool) -> None:
         """Adopt a new reading of the files. After an operator's reload, the next pass sends every definition."""
@@ -256,7 +269,8 @@ class Reconciler:
 
     async def _correct(self, correction: Correction, now: float) -> None:
         """Send a correction. After a refusal the agent gives up the entry, so that its client learns of the loss."""
-        host, name = self.host, correction.name
+        host = self.host
+        name = correction.name
         async with host.correcting(correction) as is_due:
             if not is_due:
                 return
@@ -317,7 +331,8 @@ class Reconciler:
 
     def _rehearse(self, directory: Directory, definition: Definition) -> Entry | None:
         """Return the entry for a service, or ``None`` if it must wait for the cluster."""
-        store, agent = self.host.view.store, self._transport.describe()
+        store = self.host.view.store
+        agent = self._transport.describe()
         view = plan.View.of(store, agent)
         if definition.lacks_token or plan.why_held(store, view, directory, definition.service_id):
             return None
@@ -339,15 +354,18 @@ class Reconciler:
         has_work = self._view is None or self._unsent or self._obsolete or now >= self._scan_at_s
         if has_work and self.host.is_cut_off:  # waiting for a timeout would delay the next reading of the files
             raise NotApplied("the cluster is out of reach")
-        transport, definitions = self._transport, directory.definitions
+        transport = self._transport
+        definitions = directory.definitions
         view = plan.View.of(transport.store, transport.agent())
         if view != self._view or now >= self._scan_at_s:
             await self._scan(directory, view)
             self._scan_at_s = now + SCAN_INTERVAL_S
+
         due = [item for item in definitions if self._is_due(view, item)]
         released = plan.released(transport.store, view, due)
         due = [item for item in due if item.name in self._unsent or item.service_id not in released]
         await _send_all(sorted(due, key=_phase), _phase, lambda item: self._send(item, now))
+
         outdated = {item.service_id for item in definitions if item.name in self._unsent}
         for name in sorted(self._obsolete, reverse=True):  # services first, so that none is left without its checks
             service_id = plan.checked_service(transport.store, view, name)
@@ -377,10 +395,13 @@ class Reconciler:
             stored.update(page)
             await asyncio.sleep(0)
         defined = {name for definition in directory.definitions for name in definition.names}
-        self._obsolete = (stored & self._tokens.keys() if directory.has_unread_files else stored) - defined
+        self._obsolete = stored - defined
+        if directory.has_unread_files:  # such a file may define any entry that no other file has defined
+            self._obsolete &= self._tokens.keys()
         self._tokens = {name: token for name, token in self._tokens.items() if name in stored or name in defined}
         if view != self._view:
-            self._view, self._unsent = view, {item.name for item in directory.definitions if not item.lacks_token}
+            self._view = view
+            self._unsent = {item.name for item in directory.definitions if not item.lacks_token}
             self._refusals.clear()
         self._refusals = {name: item for name, item in self._refusals.items() if name in stored or name in defined}
 
@@ -407,7 +428,8 @@ class Reconciler:
     async def _register(self, definition: Definition) -> None:
         assert self._view is not None
         assert self._directory is not None
-        store, name = self._transport.store, definition.name
+        store = self._transport.store
+        name = definition.name
         reason = plan.why_held(store, self._view, self._directory, name.id) if name.kind == "service" else ""
         if reason and not plan.is_registered(store, self._view, name):
             raise ConsulError(409, reason)
@@ -450,5 +472,7 @@ async def _send_all(items: Iterable[T], phase: Callable[[T], object], send: Call
     """Send the adjacent items of a phase concurrently, so that they share Raft entries. Raises the first error."""
     for _, group in itertools.groupby(items, phase):
         while batch := list(itertools.islice(group, CONCURRENT_REGISTRATIONS_MAX)):
-            for error in filter(None, await asyncio.gather(*map(send, batch), return_exceptions=True)):
-                raise error
+            errors = await asyncio.gather(*map(send, batch), return_exceptions=True)
+            for error in errors:
+                if error is not None:
+                    raise error

@@ -16,12 +16,52 @@ a short stop, that would fail calls, so the host's DNS waits for the daemon's tr
 A *history* is the registry's sequence of revisions. A restore starts a new one, in which the entries from the backup
 have revisions up to ``store.base``. All times are arguments, in seconds of a monotonic clock. See
 ``docs/decisions/043-host-record.md``.
+
+The record holds only what the registry has accepted at some time. A request that the registry has *not* accepted is a
+*declaration* (:mod:`.declarations`). An entry can have both a doubt and a declaration. :mod:`.host` then shows and
+delivers the declaration, and the record copies the result from the store.
+
+The states of an entry:
+
+- *unknown*: the record has nothing under its name.
+- *copied*: an :class:`Item` that follows the store.
+- *in doubt*: an item with a :class:`_Doubt`. It is *inherited* if the registry has not confirmed it since a restore,
+  and *distrusted* if it is a container that may have lost its address.
+- *removed*: a :class:`Removal`. It is *withdrawn* while the registry still has the entry, and *undoable* if a restore
+  may bring the entry back.
+
+==========  ======================================================  ==========  ==========
+State       Event                                                   Next state  Correction
+==========  ======================================================  ==========  ==========
+unknown     its client registers it                                 copied
+copied      its client deregisters it                               removed
+copied      another host deregisters it                             undoable
+copied      another host registers it                               unknown
+copied      its lease expires                                       removed
+copied      the registry drops it, but its checks pass here         in doubt    restore
+copied      contact is lost                                         in doubt
+copied      a restored backup lacks it                              inherited   restore
+copied      it is a container, and the host reboots                 distrusted
+in doubt    contact returns, and the store agrees                   copied
+in doubt    its lease expires, but its client still renews it       in doubt    restore
+in doubt    its lease expires, and its client is silent             removed
+in doubt    the agent accepts a TTL report                          in doubt    report
+in doubt    the agent accepts its deregistration                    withdrawn   remove
+in doubt    its restoration finds that it was deregistered          undoable
+in doubt    its restoration is refused                              unknown
+inherited   its restoration succeeds                                in doubt
+distrusted  its client renews the lease                             in doubt
+withdrawn   its removal succeeds                                    removed
+removed     its client registers it                                 copied
+removed     a restored backup has it                                withdrawn   remove
+undoable    a restored backup has it                                in doubt
+==========  ======================================================  ==========  ==========
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from typing import Final, Literal
 
 import msgspec
@@ -121,6 +161,8 @@ class Contents(msgspec.Struct):
 class _Doubt(msgspec.Struct):
     """What an agent has learned about an entry since it fell into doubt.
 
+    It is evidence on whether the entry is still alive. Unlike a declaration, it asks for no change to the entry.
+
     Args:
         renewed_s: when the client last tried to renew the lease.
         distrusted_s: since when a container may have lost its address, unless its lease was renewed since.
@@ -159,18 +201,21 @@ class HostRecord:
         self.is_full = False
         self.items: Final[dict[Name, Item]] = {}
         self._removed: Final = dict(saved.removed)  # oldest first
-        self._history, self._revision, self._joined = saved.history, saved.revision, saved.joined
+        self._history = saved.history
+        self._revision = saved.revision
+        self._joined = saved.joined
         self._index: Final[dict[Location | str | int, Name]] = {}  # by location, check ID and lease
         self._doubts: Final[dict[Name, _Doubt]] = {}
         self._own_keys: Final = (consul_names.key(consul_names.NODES, agent), agents.liveness_key(agent))
-        self._needs_scan = True
-        self._is_following = True
+        self._needs_scan = True  # the store may have entries of this host that no revision has shown
+        self._is_following = True  # false while the agent's name may be another host's
         self._contact_s: float | None = None  # since when; None while there is no contact
         self._lost_s = -math.inf  # when contact was last lost while the agent was running
         self._resumed_s = now
         self._was_absent = False  # until contact returns after a long pause or stop
         self._distrusts_containers = absent_s > ABSENCE_S  # until the first contact
         self._has_rebooted: Final = absent_s == math.inf
+
         for name, item in saved.items:
             item.results = {id: replace(result, at_s=now) for id, result in item.results.items()}
             self._put(name, item)
@@ -222,7 +267,8 @@ class HostRecord:
     def lose_contact(self, now: float) -> None:
         """Put every entry in doubt."""
         if self._contact_s is not None:
-            self._contact_s, self._lost_s = None, now
+            self._contact_s = None
+            self._lost_s = now
         for name in self.items:
             self._doubt(name, now)
 
@@ -235,7 +281,8 @@ class HostRecord:
     def resume(self, now: float, absent_s: float) -> None:
         """Continue after the agent was paused or stopped. Its clients could not reach it meanwhile."""
         self.lose_contact(now)
-        self._resumed_s, self._lost_s = now, -math.inf
+        self._resumed_s = now
+        self._lost_s = -math.inf
         if absent_s > ABSENCE_S:
             self._was_absent = True
             self._doubts.update({name: _Doubt(distrusted_s=doubt.distrusted_s) for name, doubt in self._doubts.items()})
@@ -250,26 +297,40 @@ class HostRecord:
         """
         node_key, liveness_key = self._own_keys
         node = consul_records.node_named(self.agent, store.key(node_key))
-        return node is not None and (node.record, node.boot) == (self.id, self.boot) and bool(store.key(liveness_key))
+        is_this_boot = node is not None and node.record == self.id and node.boot == self.boot
+        return is_this_boot and store.key(liveness_key) is not None
 
     def regain_contact(self, store: Store, now: float) -> bool:
         """Compare the record with a store that has just caught up. Return false unless it shows this agent alive."""
         if not self.is_alive_in(store):
             return False
         joined = _joined(store, self.agent)
-        is_new = store.history != self._history
-        if is_new:
+        is_new_history = store.history != self._history
+        if is_new_history:
             self._undo_removals(store, now)
-        if is_new or joined != self._joined:
+        if is_new_history or joined != self._joined:
             for name, item in self.items.items():
-                item.is_inherited |= is_new or name.kind == "check"  # a removed agent loses its node checks
-        known = [*self.items, *(name for name, removal in self._removed.items() if removal.pending)]
-        is_complete = self._is_following and not (self._needs_scan or is_new)
-        self._history, self._revision, self._joined = store.history, store.revision, joined
-        self._is_following, self._needs_scan, self._contact_s = True, False, now
-        for name in known if is_complete else [*known, *entries.candidates(store, self.agent)]:
+                if is_new_history or name.kind == "check":  # a removed agent loses its node checks
+                    item.is_inherited = True
+
+        names = list(self.items)
+        names += [name for name, removal in self._removed.items() if removal.pending]
+        has_missed_revisions = self._needs_scan or is_new_history or not self._is_following
+        if has_missed_revisions:
+            names += entries.candidates(store, self.agent)
+
+        self._history = store.history
+        self._revision = store.revision
+        self._joined = joined
+        self._is_following = True
+        self._needs_scan = False
+        self._contact_s = now
+        for name in names:
             self._compare(store, name, now)
-        self._was_absent = self._distrusts_containers = False
+
+        # The comparison needs these two for the entries that the saved record lacks.
+        self._was_absent = False
+        self._distrusts_containers = False
         self.version += 1
         return True
 
@@ -317,23 +378,30 @@ class HostRecord:
                 self._review_agent(store, now)
         if not self._is_following:
             return
+
         reasons: dict[Name, str] = {}
         for change in group.changes:
             for name in self._affected(store, change):
-                reasons[name] = (change.reason if change.resource == "instance" else "") or reasons.get(name, "")
+                if change.resource == "instance" and change.reason:
+                    reasons[name] = change.reason
+                elif name not in reasons:
+                    reasons[name] = ""
         for name, reason in reasons.items():
             self._compare(store, name, now, reason)
 
     def _review_agent(self, store: Store, now: float) -> None:
         """Lose contact if the store no longer shows this agent alive."""
-        node = consul_records.node_named(self.agent, store.key(self._own_keys[0]))
+        node_key, liveness_key = self._own_keys
+        node = consul_records.node_named(self.agent, store.key(node_key))
         if node is None or node.record != self.id or _joined(store, self.agent) != self._joined:
             self._is_following = False  # the entries under this name may now be another host's
-        if not self._is_following or store.key(self._own_keys[1]) is None:
+        if not self._is_following or store.key(liveness_key) is None:
             self.lose_contact(now)
 
     def _affected(self, store: Store, change: Change) -> Iterator[Name]:
-        record, index = change.record, self._index
+        """Yield the entries of this host that a change may concern."""
+        record = change.record
+        index = self._index
         if change.resource == "instance":
             if known := index.get((change.namespace, change.service, change.name)):
                 yield known
@@ -364,21 +432,27 @@ class HostRecord:
         The host knows better if the registry has lost the entry in a fault, has an older version from a backup, or
         still has what the host has removed. ``reason`` is why the store removed the instance, if the agent saw that.
         """
-        item, removal = self.items.get(name), self._removed.get(name)
+        item = self.items.get(name)
+        removal = self._removed.get(name)
         if item is None and removal is None and len(self.items) >= limits.HOST_ENTRIES_MAX:
             self.is_full = True
             return
+
         stored = entries.read(store, self.agent, name)
         if stored is None:
-            if item is not None and not self._outlasts_removal(name, item, reason, now):
-                self._remove(name, pending=False, is_undoable=reason in DEREGISTERED)
-            elif item is not None:
+            if item is None:
+                if removal is not None and removal.pending:
+                    self._set_removal(name, replace(removal, pending=False))
+            elif self._outlasts_removal(name, item, reason, now):
                 self._doubt(name, now)
-            elif removal is not None and removal.pending:
-                self._set_removal(name, replace(removal, pending=False))
-        elif item is not None and item.is_inherited and _supersedes(item.entry, stored, store):
+            else:
+                self._remove(name, pending=False, is_undoable=reason in DEREGISTERED)
             return
-        elif not (stored.belongs_to(self.agent) or (stored.is_on(self.agent) and _owes_failure(item, removal))):
+
+        if item is not None and item.is_inherited and _supersedes(item.entry, stored, store):
+            return
+        is_responsible = stored.belongs_to(self.agent) or (stored.is_on(self.agent) and _owes_failure(item, removal))
+        if not is_responsible:
             self._forget(name)
             self._set_removal(name, None)
         elif removal is not None and _is_remnant(removal, stored, store):
@@ -393,22 +467,16 @@ class HostRecord:
         if reason and reason not in INVOLUNTARY:
             return False
         statuses = [self._result(item, id, now).status for id in item.results]
-        return name in self._doubts or item.is_inherited or (bool(statuses) and "critical" not in statuses)
+        passes_here = bool(statuses) and "critical" not in statuses
+        return name in self._doubts or item.is_inherited or passes_here
 
     def _mirror(self, name: Name, stored: Entry, now: float) -> None:
         """Copy a stored entry into the record. Keep those of the host's check results that the registry may lack."""
-        old, results = self.items.get(name), {}
+        old = self.items.get(name)
+        results = {}
         for id, (result, _) in _stored_results(stored, self.agent).items():
-            own = None if old is None else old.results.get(id)
-            if own is None and self._was_absent and result.status != "critical":  # the saved record lacks it
-                own = Result("critical", UNPROVEN, "host", now)
-            elif own is None or old is None or (not old.is_inherited and _failed_elsewhere(old.entry, stored, id)):
-                own = replace(result, at_s=now)
-            elif old.is_inherited and own.status != result.status and own.output != UNPROVEN and _ttl_s(stored, id):
-                own = replace(own, source="pending")
-            elif own.status != result.status and own.source != "pending" and name not in self._doubts:
-                own = replace(result, at_s=now)
-            results[id] = own
+            results[id] = self._merged_result(name, old, stored, id, result, now)
+
         has_new_lease = old is None or old.entry.lease != stored.lease
         if has_new_lease and name in self._doubts:
             self._doubts[name] = _Doubt()  # it was about another client
@@ -419,22 +487,47 @@ class HostRecord:
         if has_new_lease:  # it may be from just before a crash, so that the saved record lacks it
             self._distrust_container(name, self._resumed_s)
 
+    def _merged_result(
+        self, name: Name, old: Item | None, stored: Entry, id: str, stored_result: Result, now: float
+    ) -> Result:
+        """Choose between the host's result for a check and the registry's."""
+        if old is None or id not in old.results:
+            if self._was_absent and stored_result.status != "critical":  # it may have passed before the absence
+                return Result("critical", UNPROVEN, "host", now)
+            return replace(stored_result, at_s=now)
+        if not old.is_inherited and _failed_elsewhere(old.entry, stored, id):
+            return replace(stored_result, at_s=now)
+
+        own = old.results[id]
+        if own.status == stored_result.status:
+            return own
+        backup_lacks_report = old.is_inherited and own.output != UNPROVEN and _ttl_s(stored, id) > 0
+        if backup_lacks_report:
+            return replace(own, source="pending")
+        host_knows_better = own.source == "pending" or name in self._doubts
+        return own if host_knows_better else replace(stored_result, at_s=now)
+
     def _put(self, name: Name, item: Item) -> None:
-        self.version += self.items.get(name) != item
+        if self.items.get(name) != item:
+            self.version += 1
         self._unindex(name)
         self.items[name] = item
         for key in _index_keys(item.entry):
             self._index[key] = name
 
     def _unindex(self, name: Name) -> None:
-        for key in _index_keys(self.items[name].entry) if name in self.items else ():
+        if name not in self.items:
+            return
+        for key in _index_keys(self.items[name].entry):
             if self._index.get(key) == name:
                 del self._index[key]
 
     def _forget(self, name: Name) -> None:
         self._unindex(name)
         self._doubts.pop(name, None)
-        self.version += self.items.pop(name, None) is not None
+        if name in self.items:
+            del self.items[name]
+            self.version += 1
 
     def _remove(self, name: Name, *, pending: bool, is_undoable: bool = False) -> None:
         """Replace an entry with a :class:`Removal`. One from a service file needs none, because the file decides."""
@@ -445,11 +538,16 @@ class HostRecord:
             self._set_removal(name, Removal(self._history, item.entry.created, item.entry.location, pending, undo))
 
     def _set_removal(self, name: Name, removal: Removal | None) -> None:
-        self.version += self._removed.pop(name, None) != removal
-        if removal is not None:
-            self._removed[name] = removal
-            if len(self._removed) > limits.HOST_ENTRIES_MAX:
-                del self._removed[next((old for old, item in self._removed.items() if not item.pending), name)]
+        previous = self._removed.pop(name, None)
+        if previous != removal:
+            self.version += 1
+        if removal is None:
+            return
+        self._removed[name] = removal
+        if len(self._removed) > limits.HOST_ENTRIES_MAX:
+            delivered = (other for other, each in self._removed.items() if not each.pending)
+            oldest = next(delivered, name)
+            del self._removed[oldest]
 
     # What the host's clients and checks say
 
@@ -469,17 +567,29 @@ class HostRecord:
             return
         results = self.items[name].results
         old = results[id]
-        if old.source == "store" or old.output == UNPROVEN or old.at_s <= at_s:
-            results[id] = new = Result(status, output, "host" if is_acknowledged else "pending", at_s)
-            self.version += (old.status, old.source == "pending") != (new.status, not is_acknowledged)
+        is_from_client = old.source != "store" and old.output != UNPROVEN
+        if is_from_client and old.at_s > at_s:
+            return
+        results[id] = Result(status, output, "host" if is_acknowledged else "pending", at_s)
+        was_acknowledged = old.source != "pending"
+        if old.status != status or was_acknowledged != is_acknowledged:  # a repeated report is not worth a save
+            self.version += 1
 
     def probed(self, key: Key, status: CheckStatus, now: float) -> None:
         """Note the status of a check that the agent runs, after its success and failure thresholds were applied."""
-        id = NATIVE if key[0] else entries.check_subject(key[2])[2]
-        name = self._index.get(key if key[0] else id)
-        if name is not None and id in (results := self.items[name].results):
-            self.version += results[id].status != status
-            results[id] = Result(status, "", "host", now)
+        namespace, _, check_key = key
+        if namespace:
+            id = NATIVE
+            name = self._index.get(key)
+        else:
+            _, _, id = entries.check_subject(check_key)
+            name = self._index.get(id)
+        if name is None or id not in self.items[name].results:
+            return
+        results = self.items[name].results
+        if results[id].status != status:
+            self.version += 1
+        results[id] = Result(status, "", "host", now)
 
     def adopt_result(self, name: Name, key: Key, status: CheckStatus, now: float) -> None:
         """Take over a result from before an entry was stored. The view shows it until a new probe has decided."""
@@ -503,16 +613,21 @@ class HostRecord:
             sent_s: when the request began. One from before the instance stopped does not count.
         """
         doubt = self._doubts.get(name)
-        record = None if doubt is None else self.items[name].entry.instance
-        if doubt is None or record is None or lease not in (0, record.lease):
+        if doubt is None:
+            return False
+        record = self.items[name].entry.instance
+        if record is None or lease not in (0, record.lease):
             return False
         if doubt.distrusted_s is not None and sent_s <= doubt.distrusted_s:
             return False
+
         was_served = at_s is not None and self._is_served(name, at_s)
         doubt.is_late = self.in_contact and not was_served
-        self.version += doubt.distrusted_s is not None
         doubt.is_presumed = False
-        doubt.renewed_s, doubt.distrusted_s = -math.inf if at_s is None else max(doubt.renewed_s, at_s), None
+        doubt.renewed_s = -math.inf if at_s is None else max(doubt.renewed_s, at_s)
+        if doubt.distrusted_s is not None:
+            doubt.distrusted_s = None
+            self.version += 1  # distrusted containers are saved
         return True
 
     def distrust(self, name: Name, now: float) -> None:
@@ -534,11 +649,13 @@ class HostRecord:
             is_plain = item is not None and name.kind == "instance" and item == Item(item.entry)
             if is_left_out or is_plain:
                 return  # `applied` does all that it needs
+
         self._set_removal(name, None)
         if item is not None and item.is_inherited:
             item.is_inherited = False
             self.version += 1
-        if self._is_following and store.history == self._history and store.revision >= self._revision:
+        is_store_current = store.history == self._history and store.revision >= self._revision
+        if self._is_following and is_store_current:
             self._compare(store, name, at_s)
         if is_stale and self.is_container(name):
             return  # the entry may still have the address from before a restart
@@ -571,7 +688,8 @@ class HostRecord:
 
         With cluster-wide IDs a client may report at any agent, so only a report that came here can run out.
         """
-        result, service = item.results[id], item.entry.service
+        result = item.results[id]
+        service = item.entry.service
         is_timed = result.source != "store" or service is None or service.local
         if is_timed and result.status != "critical" and 0 < _ttl_s(item.entry, id) < now - result.at_s:
             return replace(result, status="critical", output=EXPIRED)
@@ -582,19 +700,23 @@ class HostRecord:
 
         This must be stored, because a later cut or a restart would give a passing result a new TTL.
         """
-        for item in map(self.items.__getitem__, self._doubts):
+        for name in self._doubts:
+            item = self.items[name]
             results = {id: self._result(item, id, now) for id in item.results}
-            self.version += results != item.results
-            item.results = results
+            if results != item.results:
+                item.results = results
+                self.version += 1
 
     def _checks(self, item: Item, now: float) -> tuple[CheckRecord, ...]:
         """Return the checks of an entry with the host's results."""
-        return tuple(
-            replace(check, status=result.status, output=result.output)
-            if check.id in item.results and (result := self._result(item, check.id, now))
-            else check
-            for check in item.entry.checks
-        )
+        checks = []
+        for check in item.entry.checks:
+            if check.id in item.results:
+                result = self._result(item, check.id, now)
+                checks.append(replace(check, status=result.status, output=result.output))
+            else:
+                checks.append(check)
+        return tuple(checks)
 
     def has_own_heartbeats(self, location: Location) -> bool:
         """Return whether only its client's heartbeats keep an instance alive."""
@@ -632,21 +754,23 @@ class HostRecord:
         node_checks = self._node_checks(store, now)
         candidates = [(name, item) for name, item in self.items.items() if item.results or name in self._doubts]
         for name, item in candidates:
-            if name in self._doubts or any(
-                result.source in ("pending", "replayed") for result in item.results.values()
-            ):
-                stored = entries.read(store, self.agent, name)
-                if stored is None or item.is_inherited:
-                    due += self._restoration(name, item, stored, now)
-                elif reports := self._reports(name, item, now):
-                    due.append(Correction("report", name, self._history, stored.created, Entry(checks=reports)))
-                elif name in self._doubts and not self._may_still_fail(name, item.entry, now):
-                    self._settle(name, item, node_checks, now)
+            is_in_doubt = name in self._doubts
+            may_owe_report = any(result.source in ("pending", "replayed") for result in item.results.values())
+            if not (is_in_doubt or may_owe_report):
+                continue
+            stored = entries.read(store, self.agent, name)
+            if stored is None or item.is_inherited:
+                due += self._restoration(name, item, stored, now)
+            elif reports := self._reports(name, item, now):
+                due.append(Correction("report", name, self._history, stored.created, Entry(checks=reports)))
+            elif is_in_doubt and not self._may_still_fail(name, item.entry, now):
+                self._settle(name, item, node_checks, now)
         return sorted(due, key=lambda correction: correction.action)
 
     def still_wants(self, correction: Correction, now: float) -> bool:
         """Return false if a client has changed an entry since its correction was decided."""
-        name, item = correction.name, self.items.get(correction.name)
+        name = correction.name
+        item = self.items.get(name)
         if correction.action == "remove":
             return self.is_withdrawn(name)
         if item is None or (correction.action == "restore" and item.is_inherited != correction.is_inherited):
@@ -661,9 +785,11 @@ class HostRecord:
 
         If its client shows no sign of life in time, remove the entry from the record instead.
         """
-        entry, contact_s = item.entry, now if self._contact_s is None else self._contact_s
+        entry = item.entry
+        contact_s = now if self._contact_s is None else self._contact_s
         if entry.is_from_file:  # the files restore it, if they still define it
-            is_alive, wait_until_s = False, contact_s + SETTLE_S
+            is_alive = False
+            wait_until_s = contact_s + SETTLE_S
         else:
             is_alive = stored is not None or self._is_alive(name, entry, now)
             wait_until_s = max(contact_s + IN_FLIGHT_S, self._resumed_s + entry.ttl_ms / 1000)
@@ -700,17 +826,20 @@ class HostRecord:
 
     def _reports(self, name: Name, item: Item, now: float) -> tuple[CheckRecord, ...]:
         """Return the TTL checks whose result the registry lacks."""
-
-        def is_due(stored: CheckRecord, own: CheckRecord) -> bool:
+        due = []
+        for stored, own in zip(item.entry.checks, self._checks(item, now), strict=True):
+            if own.kind != "ttl" or own.id not in item.results:
+                continue
             source = item.results[own.id].source
-            if own.status == "critical":
-                return source == "pending" or (source == "replayed" and stored.status != "critical")
-            return source == "pending" or (stored.output == UNPROVEN and name in self._doubts)
-
-        pairs = zip(item.entry.checks, self._checks(item, now), strict=True)
-        return tuple(
-            own for stored, own in pairs if own.kind == "ttl" and own.id in item.results if is_due(stored, own)
-        )
+            if source == "pending":
+                is_due = True
+            elif own.status == "critical":  # the registry has started the TTL of a replayed report too late
+                is_due = source == "replayed" and stored.status != "critical"
+            else:  # the registry waits for a new result, which the host has
+                is_due = stored.output == UNPROVEN and name in self._doubts
+            if is_due:
+                due.append(own)
+        return tuple(due)
 
     def _settle(self, name: Name, item: Item, node_checks: list[CheckRecord], now: float) -> None:
         """End the doubt about an entry once the store agrees with its checks, or has had enough time to."""
@@ -721,23 +850,28 @@ class HostRecord:
         for id in differing:
             if is_overdue or _ttl_s(item.entry, id):  # no report is due, so a TTL check takes the stored result
                 item.results[id] = replace(stored[id], at_s=now)
-        own, record = self._own_instance(item, node_checks, now), item.entry.instance
-        agrees = all(_ttl_s(item.entry, id) for id in differing)
-        if is_overdue or (agrees and (own is None or record is None or own.spec.status == record.spec.status)):
+
+        own = self._own_instance(item, node_checks, now)
+        record = item.entry.instance
+        probes_agree = all(_ttl_s(item.entry, id) for id in differing)
+        status_agrees = own is None or record is None or own.spec.status == record.spec.status
+        if is_overdue or (probes_agree and status_agrees):
             doubt = self._doubts.pop(name)
-            if doubt.distrusted_s is not None:  # that is saved
+            if doubt.distrusted_s is not None:  # distrusted containers are saved
                 self.version += 1
 
     def corrected(self, store: Store, correction: Correction, outcome: Outcome | None, sent_s: float) -> None:
         """Take note of the outcome of a correction, which ``store`` shows. ``None`` means that it was refused."""
-        if outcome not in ("changed", "full") and correction.history == self._history:
+        needs_retry = outcome in ("changed", "full")
+        if not needs_retry and correction.history == self._history:
             self._conclude(store, correction, outcome, sent_s)
         if self.in_contact:
             self._compare(store, correction.name, sent_s)
 
     def _conclude(self, store: Store, correction: Correction, outcome: Outcome | None, sent_s: float) -> None:
         """Update the record after a correction that needs no retry, because it was applied, overruled or refused."""
-        name, item = correction.name, self.items.get(correction.name)
+        name = correction.name
+        item = self.items.get(name)
         if correction.action == "remove":
             if (removal := self._removed.get(name)) is not None:
                 self._set_removal(name, replace(removal, pending=False) if outcome else None)
@@ -746,18 +880,27 @@ class HostRecord:
         elif outcome is None:
             self._forget(name)
         elif item is not None:
-            replaces = correction.action == "restore" and correction.created  # its stored checks keep their results
-            for check in () if replaces else correction.entry.checks:
-                result = item.results.get(check.id) if check.kind == "ttl" else None
-                # A report has the time at which its request began, so an earlier one may have been noted since.
-                if result and result.at_s <= sent_s and self._result(item, check.id, sent_s).status == check.status:
-                    source: Literal["host", "replayed"] = "host" if check.status == "critical" else "replayed"
-                    item.results[check.id] = Result(check.status, check.output, source, result.at_s)
-            if correction.action == "restore" and (stored := entries.read(store, self.agent, name)):
+            is_restoration = correction.action == "restore"
+            replaces_stored = is_restoration and correction.created != 0
+            if not replaces_stored:  # a replaced entry keeps its stored results
+                self._note_delivered(item, correction.entry.checks, sent_s)
+            stored = entries.read(store, self.agent, name) if is_restoration else None
+            if stored is not None:
                 self._mirror(name, stored, sent_s)
                 if name in self._doubts:
                     self._doubts[name].stored_s = sent_s
             self.version += 1
+
+    def _note_delivered(self, item: Item, checks: tuple[CheckRecord, ...], sent_s: float) -> None:
+        """Note that the registry has the results of these TTL checks, unless a client has since reported others."""
+        for check in checks:
+            if check.kind != "ttl" or check.id not in item.results:
+                continue
+            result = item.results[check.id]
+            # A report has the time at which its request began, so an earlier one may have been noted since.
+            if result.at_s <= sent_s and self._result(item, check.id, sent_s).status == check.status:
+                source: Literal["host", "replayed"] = "host" if check.status == "critical" else "replayed"
+                item.results[check.id] = Result(check.status, check.output, source, result.at_s)
 
     def request_probes(self, prove: Callable[[Key], bool]) -> None:
         """Request a new probe of each check in doubt that has no result yet, or whose stored result differs.
@@ -770,8 +913,11 @@ class HostRecord:
             for id, (stored, revision) in _stored_results(item.entry, self.agent).items():
                 own = item.results[id]
                 is_due = own.output == UNPROVEN or (self.in_contact and own.status != stored.status)
+                was_requested = doubt.proved.get(id) == revision
+                if not is_due or was_requested or _ttl_s(item.entry, id):
+                    continue
                 key = keys.get(id, item.entry.location)
-                if is_due and key and not _ttl_s(item.entry, id) and doubt.proved.get(id) != revision and prove(key):
+                if key is not None and prove(key):
                     doubt.proved[id] = revision
 
     # The host's view
@@ -805,6 +951,7 @@ class HostRecord:
             is_stored = removal.pending or ((is_unscanned or is_ahead) and self._has_remnant(store, name, removal))
             if removal.location and is_stored:
                 found[removal.location] = None
+
         node_checks = self._node_checks(store, now) if self._doubts else []
         for name, doubt in self._doubts.items():
             item = self.items[name]
@@ -823,18 +970,22 @@ class HostRecord:
 
     def _has_remnant(self, store: Store, name: Name, removal: Removal) -> bool:
         stored = entries.read(store, self.agent, name)
-        is_same = stored is not None and stored.location == removal.location and stored.belongs_to(self.agent)
-        return stored is not None and is_same and _is_remnant(removal, stored, store)
+        if stored is None or stored.location != removal.location:
+            return False
+        return stored.belongs_to(self.agent) and _is_remnant(removal, stored, store)
 
     def _node_checks(self, store: Store, now: float) -> list[CheckRecord]:
         """Return the checks of the agent's node with the host's results, and without its liveness."""
         checks = {check.id: check for check in entries.checks_of(store, "", self.agent) if check.kind != LIVENESS}
-        own: Iterable[Item] = (self.items[name] for name in self._doubts if name.kind == "check")
-        return list((checks | {check.id: check for item in own for check in self._checks(item, now)}).values())
+        for name in self._doubts:
+            if name.kind == "check":
+                checks |= {check.id: check for check in self._checks(self.items[name], now)}
+        return list(checks.values())
 
     def _own_instance(self, item: Item, node_checks: list[CheckRecord], now: float) -> InstanceRecord | None:
         """Return the instance of an entry with the state that the host's results give it."""
-        record, service = item.entry.instance, item.entry.service
+        record = item.entry.instance
+        service = item.entry.service
         if record is None or (service is None and NATIVE not in item.results):
             return record
         spec = holds.own(record.spec)
@@ -844,7 +995,8 @@ class HostRecord:
             checks = [*self._checks(item, now), *(node_checks if service.local else ())]
             status, warning = consul_records.state_of(checks, draining=spec.status == "draining")
             spec = replace(spec, weight=service.warning if warning else service.passing)
-        return replace(record, spec=holds.with_holds_of(replace(spec, status=status, warning=warning), record.spec))
+        spec = replace(spec, status=status, warning=warning)
+        return replace(record, spec=holds.with_holds_of(spec, record.spec))
 
 
 def _joined(store: Store, agent: str) -> int:
@@ -892,7 +1044,7 @@ def _owes_failure(item: Item | None, removal: Removal | None) -> bool:
     """Return whether the agent has accepted a deregistration or a failure report that the registry lacks."""
     if item is None:
         return removal is not None and removal.pending
-    return any((result.source, result.status) == ("pending", "critical") for result in item.results.values())
+    return any(result.source == "pending" and result.status == "critical" for result in item.results.values())
 
 
 def _failed_elsewhere(known: Entry, stored: Entry, id: str) -> bool:
@@ -911,7 +1063,9 @@ def _failed_elsewhere(known: Entry, stored: Entry, id: str) -> bool:
 
 def _is_remnant(removal: Removal, stored: Entry, store: Store) -> bool:
     """Return whether a stored entry is the one that the host has removed, and not a later one of the same name."""
-    return stored.created <= (removal.created if removal.history == store.history else store.base)
+    if removal.history == store.history:
+        return stored.created <= removal.created
+    return stored.created <= store.base  # it came back with a backup
 
 
 def _supersedes(entry: Entry, stored: Entry, store: Store) -> bool:

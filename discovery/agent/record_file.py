@@ -114,10 +114,16 @@ class RecordFile:
 
     def encode(self, record: HostRecord, vouchers: Mapping[Name, str]) -> bytes:
         """Return the content of the file."""
-        declarations = [*self.declarations.items.items()]
-        return msgspec.json.encode(
-            _Saved(1, record.agent, record.id, record.boot, record.contents(), [*vouchers.items()], declarations)
+        saved = _Saved(
+            format=1,
+            agent=record.agent,
+            id=record.id,
+            boot=record.boot,
+            contents=record.contents(),
+            vouchers=list(vouchers.items()),
+            declarations=list(self.declarations.items.items()),
         )
+        return msgspec.json.encode(saved)
 
     def write(self, data: bytes) -> bool:
         """Replace the file, and return whether that succeeded."""
@@ -136,5 +142,7 @@ class RecordFile:
         with contextlib.suppress(OSError):
             os.utime(self._path)
             disk = os.statvfs(self._path)
-            if (disk.f_blocks and not disk.f_bavail) or (disk.f_files and not disk.f_favail):
+            lacks_space = disk.f_blocks > 0 and disk.f_bavail == 0
+            lacks_inodes = disk.f_files > 0 and disk.f_favail == 0
+            if lacks_space or lacks_inodes:
                 self.write(self._path.read_bytes())

@@ -35,8 +35,9 @@ class LocalServices:
         self.reconciler = Reconciler(load, host, transport, checks.scripts, checks.allowlist)
         self.host = host
         self._reload_config = reload_config
-        host.prove, checks.on_result = checks.prove, host.probed
+        host.prove = checks.prove
         host.run_checks = checks.declare
+        checks.on_result = host.probed
         checks.on_declared_result = host.probed_declared
         checks.view = lambda: host.view.store
 

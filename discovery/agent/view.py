@@ -128,15 +128,17 @@ class HostView:
         self._shown = (own, node_checks, remarked)
         store = self._source.store
         differences: dict[Service, dict[str, _Difference]] = {}
-        for location, entry in own.items():
-            if (difference := _difference(store, location, entry)) is not None:
-                differences.setdefault(location[:2], {})[location[2]] = difference
+        for (namespace, service, id), entry in own.items():
+            difference = _difference(store, (namespace, service, id), entry)
+            if difference is not None:
+                differences.setdefault((namespace, service), {})[id] = difference
         node_changes = list(_check_changes(store, node_checks)) if differences else []
         knows_better = bool(differences) or has_own_marks
         for record in remarked:
-            location = entries.location_of(record.spec)
-            change = Change("put", "instance", *location, record)
-            differences.setdefault(location[:2], {})[location[2]] = _Difference([change], record.mod_revision, {})
+            namespace, service, id = entries.location_of(record.spec)
+            change = Change("put", "instance", namespace, service, id, record)
+            differences.setdefault((namespace, service), {})[id] = _Difference([change], record.mod_revision, {})
+
         if differences != self._differences or node_changes != self._node_changes:
             if knows_better or self._knows_better:
                 self._changed_at_revision = store.revision
@@ -169,7 +171,8 @@ class HostView:
             if location not in current:
                 self._former[location] = self._source.store.revision
         while len(self._former) > FORMER_MAX:
-            self.forgotten_revision = self._former.pop(next(iter(self._former)))
+            oldest = next(iter(self._former))
+            self.forgotten_revision = self._former.pop(oldest)
 
     def changes(self) -> list[Change]:
         """Return the changes of instances that lead from the store to the view."""
@@ -207,10 +210,12 @@ def _difference(store: Store, location: Location, entry: Entry | None) -> _Diffe
     stored = store.instance(*location)
     own = None if entry is None else entry.instance
     changes = list(_key_changes(store, location, entry or Entry()))
-    if not changes and (own and own.spec) == (stored and stored.spec):
+    own_spec = None if own is None else own.spec
+    stored_spec = None if stored is None else stored.spec
+    if not changes and own_spec == stored_spec:
         return None
     changes.append(Change("delete" if own is None else "put", "instance", *location, own))
-    ttls_ms = {own.lease: entry.ttl_ms} if entry and own and own.lease else {}
+    ttls_ms = {entry.lease: entry.ttl_ms} if entry and entry.lease else {}
     return _Difference(changes, 0 if stored is None else stored.mod_revision, ttls_ms)
 
 

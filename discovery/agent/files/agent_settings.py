@@ -107,10 +107,13 @@ def warnings(files: Mapping[str, File], config: Config) -> list[str]:
     found = []
     for setting in _SETTINGS:
         for key in setting.keys.split():
-            values = [(path, value) for path, file in files.items() if (value := _get(file.settings, key)) is not None]
-            for path, value in values[-1:]:  # as in Consul, the last file wins
-                if value and not _is_met(setting, value, config):
-                    found.append(f"{path}: {key} is ignored: {setting.remedy}")
+            paths = [path for path, file in files.items() if _get(file.settings, key) is not None]
+            if not paths:
+                continue
+            path = paths[-1]  # as in Consul, the last file wins
+            value = _get(files[path].settings, key)
+            if value and not _is_met(setting, value, config):
+                found.append(f"{path}: {key} is ignored: {setting.remedy}")
     return found
 
 

@@ -38,6 +38,7 @@ def assemble(files: Files, previous: Sequence[Definition], awaited: Awaited, hel
     written, duplicates = _without_duplicates(kept, fresh, previous)
     errors = [f"{path}: {file.error}" for path, file in files.items() if file.error]
     errors += [f"{item.file}: {reason}" for item, reason in duplicates]
+
     definitions = _with_checks_in_services(written)
     services = {item.name for item in definitions if item.name.kind == "service"}
     missing = dict(_missing_checks(files, kept, duplicates, awaited))
@@ -52,6 +53,7 @@ def assemble(files: Files, previous: Sequence[Definition], awaited: Awaited, hel
     known |= {id for file in files.values() if file.has_service for id in file.mentions}
     incomplete = {id: reason for id, reason in reasons.items() if Name("service", id) in services}
     strays = {id: reason for id, reason in reasons.items() if id not in known}
+
     warnings = [f"{path}: {warning}" for path, file in files.items() for warning in file.warnings]
     warnings += unattached.values()
     warnings += dict.fromkeys(filter(None, (_why_kept(item, files) for item in kept)))
@@ -92,11 +94,12 @@ def shrunken(files: Files, previous: Sequence[Definition], awaited: Awaited, siz
 
 
 def _contents(definitions: Iterable[Definition]) -> set[tuple[str, Name, str]]:
-    return {
-        (item.file, name, field)
-        for item in definitions
-        for name, field in [*((name, "") for name in item.names), *((item.name, k) for k, v in item.body.items() if v)]
-    }
+    """Return the file, the name and the field of all that is set. An empty field stands for the name itself."""
+    contents: set[tuple[str, Name, str]] = set()
+    for item in definitions:
+        contents.update((item.file, name, "") for name in item.names)
+        contents.update((item.file, item.name, field) for field, value in item.body.items() if value)
+    return contents
 
 
 def _last_good(files: Files, previous: Sequence[Definition]) -> Iterator[Definition]:
@@ -128,11 +131,15 @@ def _without_duplicates(
     before = {(item.file, item.name): item for item in previous}
 
     def rank(item: Definition) -> int:
+        """Put known definitions first, then those that claim a further ID, and then new ones."""
         old = before.get((item.file, item.name))
-        return 2 if old is None else int(not item.names <= old.names)
+        if old is None:
+            return 2
+        return 0 if item.names <= old.names else 1
 
     owners: dict[Name, str] = {}
-    accepted, duplicates = [], []
+    accepted = []
+    duplicates = []
     for item in [*kept, *sorted(fresh, key=rank)]:
         usable: Definition | None = item
         if taken := max(item.names & owners.keys(), default=None):

@@ -113,8 +113,11 @@ def _settings(pairs: Pairs, depth: int = 3) -> dict[str, Any]:
     for key, values in grouped.items():
         blocks = [block for value in values for block in _items(value)]
         is_object = depth > 1 and bool(blocks) and all(isinstance(block, Pairs) for block in blocks)
-        merged = Pairs(pair for block in blocks for pair in block) if is_object else None
-        settings[key] = values[-1] if merged is None else _settings(merged, depth - 1)
+        if is_object:
+            merged = Pairs(pair for block in blocks for pair in block)
+            settings[key] = _settings(merged, depth - 1)
+        else:
+            settings[key] = values[-1]
     return settings
 
 
@@ -122,7 +125,8 @@ def _without_mesh(service: object) -> tuple[object, list[str]]:
     """Return a service without Consul's service mesh fields, and the names of those that had a value."""
     if not isinstance(service, Pairs):
         return service, []
-    kept, dropped = Pairs(), []
+    kept = Pairs()
+    dropped = []
     for key, value in service:
         if fold(key) not in _MESH:
             kept.append((key, value))
@@ -130,7 +134,8 @@ def _without_mesh(service: object) -> tuple[object, list[str]]:
         blocks = [dict(block) for block in _items(value) if isinstance(block, Pairs)]
         if unknown := SERVICE_BODY.find_unknown({key: blocks}):  # such as a check after a misplaced brace
             reject(unknown)
-        if value != "typical" and (any(map(_is_set, blocks)) if blocks else value):
+        has_value = any(map(_is_set, blocks)) if blocks else bool(value)
+        if has_value and value != "typical":  # the kind of an ordinary service
             dropped.append(key)
     return kept, dropped
 
@@ -142,8 +147,8 @@ def _is_set(block: dict[str, Any]) -> bool:
 def _warnings(definition: Definition, mesh: list[str]) -> Iterator[str]:
     if mesh:
         yield (
-            f"{definition.name} is registered without {' and '.join(dict.fromkeys(mesh))}, because there is no service "
-            "mesh: clients connect to its own address and port"
+            f"{definition.name} is registered without {' and '.join(dict.fromkeys(mesh))}, because Consul's service "
+            "mesh is not supported: clients connect to its own address and port"
         )
     for id, script in definition.scripts.items():
         if "/" in script.args[0] and not script.args[0].startswith("/"):
@@ -178,7 +183,8 @@ def _plain(value: Any, *, is_data: bool = False) -> Any:
             ports |= {_text(port): port for port in _plain(_items(item))}
         else:
             field = _field(key, name, item, is_data=is_data)
-            first = fields.setdefault(spellings.setdefault(name or key, key), field)
+            spelling = spellings.setdefault(name or key, key)
+            first = fields.setdefault(spelling, field)
             if first is not field and _text(first) != _text(field):
                 reject(f"{key[:60]!r} is set twice with different values: merge them, or remove one")
     if ports:
@@ -213,22 +219,29 @@ def _definition(kind: Kind, fields: object, file: str, datacenter: str) -> Defin
     checks = [body]
     if kind == "service":
         checks = [check for check in object_list(body, "Checks") if not check_definition.is_blank(check)]
-        body |= {"checks": checks} if "checks" in body else {}
-    token = next(filter(None, [*_take_tokens([body, *checks])]), "")
+        if "checks" in body:
+            body["checks"] = checks
+    tokens = list(_take_tokens([body, *checks]))  # all must leave the body, although only the first is used
+    token = next(filter(None, tokens), "")
+
     address = ""
     ports: tuple[int, ...] = ()
     scripts = [_take_script(check) for check in checks]
     if kind == "service":
-        if (weights := body.get("weights")) and isinstance(weights, dict):
+        weights = body.get("weights")
+        if weights and isinstance(weights, dict):
             body["weights"] = {"warning": 1, **weights}  # only Consul's API takes a missing one as 0
         registration = parsing.service(consul_names.CLUSTER_NODE, body, datacenter=datacenter)
         id = service_id = registration.record.id
-        label, address = registration.record.label, registration.address
+        label = registration.record.label
+        address = registration.address
         ports = (registration.port, *(item["Port"] for item in registration.record.extra.get("Ports", ())))
         check_ids = tuple(check.id for check in registration.checks)
     else:
         id = parsing.check(consul_names.CLUSTER_NODE, body, None, datacenter=datacenter).id
-        service_id, check_ids, label = string_field(body, "ServiceID"), (id,), ""
+        service_id = string_field(body, "ServiceID")
+        check_ids = (id,)
+        label = ""
         if body.get("servicename") and not service_id:
             reject('"service_name" does not attach a check to a service: use "service_id"')
     if LIVENESS_CHECK in check_ids:

@@ -53,7 +53,9 @@ class _Parser:
     def _error(self, reason: str, token: re.Match[str] | None = None) -> ValueError:
         token = token or self._token
         line = self._text.count("\n", 0, token.start(token.lastgroup or 0)) + 1
-        return ValueError(f"line {line}: {reason if reason == TOO_DEEP else f'invalid HCL: {reason}'}")
+        if reason != TOO_DEEP:
+            reason = f"invalid HCL: {reason}"
+        return ValueError(f"line {line}: {reason}")
 
     def document(self) -> str:
         members = self._members(1)
@@ -87,13 +89,15 @@ class _Parser:
         return depth + 1
 
     def _value(self, depth: int) -> str:
-        first, kind = self._token, self._kind
+        first = self._token
+        kind = self._kind
         if kind not in ("{", "["):
             text = self._scalar()
         else:
             depth = self._deeper(depth)
             self._advance()
-            text, closer = (self._members(depth), "}") if kind == "{" else (self._items(depth), "]")
+            text = self._members(depth) if kind == "{" else self._items(depth)
+            closer = "}" if kind == "{" else "]"
             if self._kind == "end":
                 raise self._error(f"{kind} is never closed", first)
             if self._kind != closer:
@@ -111,7 +115,8 @@ class _Parser:
         return "[" + ",".join(items) + "]"
 
     def _scalar(self) -> str:
-        token, kind = self._token, self._kind
+        token = self._token
+        kind = self._kind
         if kind == "number":
             try:
                 return str(_number(token["number"]))
@@ -139,7 +144,9 @@ def _unescape(match: re.Match[bytes]) -> bytes:
         return bytes([int(byte[1:], 16) if byte.startswith(b"x") else int(byte, 8)])
     if code := match["code"]:
         return chr(int(code[1:], 16)).encode()
-    return bytes([_LETTERS[match["letter"][0]]]) if match["letter"] else match[0]
+    if letter := match["letter"]:
+        return bytes([_LETTERS[ord(letter)]])
+    return match[0]
 
 
 def _number(text: str) -> float:
@@ -149,7 +156,8 @@ def _number(text: str) -> float:
         return int(text, 8 if digits.startswith("0") else 10)
     if digits.startswith(("0x", "0X")):
         return int(text, 16)
-    if not math.isfinite(number := float(text)):
+    number = float(text)
+    if not math.isfinite(number):
         raise ValueError("out of range")
     return number
 

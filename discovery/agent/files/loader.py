@@ -55,7 +55,8 @@ def read(directory: Path, datacenter: str) -> dict[str, File]:
         return _unlisted(directory, f"cannot read the directory: {error.strerror}")
     if len(paths) > FILES_MAX:
         return _unlisted(directory, f"has more than {FILES_MAX} files: combine them")
-    files, room = {}, DEFINITIONS_MAX
+    files = {}
+    room = DEFINITIONS_MAX
     for path in map(Path, paths):
         file = files[str(path)] = _read_file(path, datacenter, room)
         room -= len(file.definitions)
@@ -91,12 +92,14 @@ def _invalid(path: Path, error: str, text: str) -> File:
     before_services = text[: service.start()] if service else text
     has_check = not text or error.startswith("check ") or bool(_CHECK_KEY.search(before_services))
     checked = {value for key, value in found if key.endswith("id") or (key and has_check)}
+    if has_check and not checked:
+        checked = {ANY_SERVICE}
     return File(
         size=len(text),
         error=prefix + error,
         is_usable=False,
         mentions=frozenset(value for key, value in found if not key),
-        checked=frozenset(checked or ([ANY_SERVICE] if has_check else [])),
+        checked=frozenset(checked),
         has_service=bool(service),
     )
 
@@ -155,10 +158,16 @@ def _line_prefix(error: str, source: str) -> str:
         return ""
     field = re.search(r'"(\w+)"|Invalid (\w+):|: (\w+) must ', error)
     label = re.match(r"(?:service|check) '([^']+)'", error)
-    patterns = [rf'\b{"_?".join(field[field.lastindex or 0].replace("_", ""))}"?\s*[=:{{]'] if field else []
-    patterns += [rf'\b(?:id|name)"?\s*[=:]\s*["\']\s*{re.escape(label[1])}\s*["\']'] if label else []
+    patterns = []
+    if field:
+        letters = field[field.lastindex or 0].replace("_", "")
+        any_spelling = "_?".join(letters)  # such as ServiceID and service_id
+        patterns.append(rf'\b{any_spelling}"?\s*[=:{{]')
+    if label:
+        patterns.append(rf'\b(?:id|name)"?\s*[=:]\s*["\']\s*{re.escape(label[1])}\s*["\']')
     for pattern in patterns:
-        if len(found := list(islice(re.finditer(pattern, source, re.I), 2))) == 1:
+        found = list(islice(re.finditer(pattern, source, re.I), 2))
+        if len(found) == 1:
             line = source.count("\n", 0, found[0].start()) + 1
             return f"line {line}: "
     return ""

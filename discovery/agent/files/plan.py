@@ -156,14 +156,17 @@ def registered_names(store: Store, agent: str) -> Iterator[list[Name]]:
     for prefix in (consul_names.SERVICES, consul_names.CHECKS):
         last = None
         while page := store.keys(prefix, last, KEYS_PER_PAGE):
-            last = page[-1][0]
+            last, _ = page[-1]
             yield list(_names(prefix, (stored for _, stored in page if marker in stored.value), agent))
 
 
 def _names(prefix: str, values: Iterable[KeyRecord], agent: str) -> Iterator[Name]:
     for stored in values:
         if prefix == consul_names.SERVICES:
-            if (service := consul_records.decode(stored.value, ServiceRecord)) and service.file_agent == agent:
+            service = consul_records.decode(stored.value, ServiceRecord)
+            if service is not None and service.file_agent == agent:
                 yield Name("service", service.id)
-        elif (check := consul_records.decode(stored.value, CheckRecord)) and check.file_agent == agent:
-            yield Name("check", check.id)
+        else:
+            check = consul_records.decode(stored.value, CheckRecord)
+            if check is not None and check.file_agent == agent:
+                yield Name("check", check.id)

@@ -89,6 +89,7 @@ class Source:
         self._sizes = {
             path: file.size if file.is_usable else self._sizes.get(path, 0) for path, file in (files | settling).items()
         }
+
         directory = assembly.assemble(files | settling, last.definitions, last.awaited, last.held)
         unread = last.unread
         if not any(file.is_directory for file in files.values()):
@@ -100,11 +101,9 @@ class Source:
 
     def _settling(self, files: dict[str, File], shrunken: set[str]) -> dict[str, File]:
         """Return the files that have shrunk within :data:`SETTLE_S`, marked as unusable to keep their definitions."""
-        now, before = self._clock(), self._shrunken
-        self._shrunken = {
-            path: before[path] if path in before and before[path][0] == files.get(path) else (files.get(path), now)
-            for path in shrunken
-        }
+        now = self._clock()
+        unchanged_since_s = {path: at_s for path, (file, at_s) in self._shrunken.items() if file == files.get(path)}
+        self._shrunken = {path: (files.get(path), unchanged_since_s.get(path, now)) for path in shrunken}
         return {
             path: replace(file or File(), definitions=(), is_usable=False)
             for path, (file, since_s) in self._shrunken.items()
@@ -113,10 +112,12 @@ class Source:
 
     def _log(self, directory: Directory, settings: list[str], known: set[str]) -> None:
         keys = ", ".join(repr(key[:60]) for key in directory.ignored[:_IGNORED_KEYS_SHOWN])
-        for error in (error for error in directory.errors if error not in known):
-            log.error("invalid service file, keeping its last good definitions: %s", error)
-        for warning in (warning for warning in (*directory.warnings, *settings) if warning not in known):
-            log.warning("service file may not work as intended: %s", warning)
+        for error in directory.errors:
+            if error not in known:
+                log.error("invalid service file, keeping its last good definitions: %s", error)
+        for warning in (*directory.warnings, *settings):
+            if warning not in known:
+                log.warning("service file may not work as intended: %s", warning)
         if keys and keys not in known:
             log.info("ignoring keys in the service files that define no service or check: %s", keys)
         self._logged = {*directory.errors, *directory.warnings, *settings, keys}

@@ -21,11 +21,20 @@ _SERVICE: Final = (
     "locality",
 )  # fmt: skip
 _RENAMED: Final = {
-    "id": "CheckID", "name": "Name", "notes": "Notes", "status": "Status", "token": "Token",
-    "success_threshold": "SuccessBeforePassing", "failure_threshold": "FailuresBeforeCritical",
-    "tls_server_name": "TLSServerName", "tls_skip_verify": "TLSSkipVerify", "method": "Method", "headers": "Header",
-    "body": "Body", "args": "Args",
-}  # fmt: skip
+    "id": "CheckID",
+    "name": "Name",
+    "notes": "Notes",
+    "status": "Status",
+    "token": "Token",
+    "success_threshold": "SuccessBeforePassing",
+    "failure_threshold": "FailuresBeforeCritical",
+    "tls_server_name": "TLSServerName",
+    "tls_skip_verify": "TLSSkipVerify",
+    "method": "Method",
+    "headers": "Header",
+    "body": "Body",
+    "args": "Args",
+}
 _DURATIONS: Final = {"interval": "Interval", "timeout": "Timeout", "ttl": "TTL"}
 _COMMON: Final = ("type", "id", "name", "notes", "status", "token")
 _RUN: Final = ("interval", "timeout", "success_threshold", "failure_threshold")
@@ -33,9 +42,13 @@ _TCP: Final = (*_RUN, "target", "port")
 _TLS: Final = ("tls_server_name", "tls_skip_verify")
 _HTTP: Final = (*_TCP, "path", "method", "headers", "body")
 _CHECK_FIELDS: Final = {
-    "http": _HTTP, "https": (*_HTTP, *_TLS), "tcp": _TCP, "grpc": (*_TCP, *_TLS, "service", "tls"),
-    "script": (*_RUN, "args"), "ttl": ("ttl",),
-}  # fmt: skip
+    "http": _HTTP,
+    "https": (*_HTTP, *_TLS),
+    "tcp": _TCP,
+    "grpc": (*_TCP, *_TLS, "service", "tls"),
+    "script": (*_RUN, "args"),
+    "ttl": ("ttl",),
+}
 
 Table = Mapping[str, Any]
 
@@ -57,7 +70,8 @@ def convert(text: str) -> dict[str, Any]:
 
 def _each(kind: str, parent: Table, parse: Callable[[Table], dict[str, Any]]) -> list[dict[str, Any]]:
     """Parse the tables under the singular and the plural key. An error names the table."""
-    parsed, tables = [], [*_listed(parent.get(kind)), *_listed(parent.get(f"{kind}s"))]
+    parsed = []
+    tables = _listed(parent.get(kind)) + _listed(parent.get(f"{kind}s"))
     if len(tables) > DEFINITIONS_MAX:
         raise ValueError(f"has more than {DEFINITIONS_MAX} definitions")
     for number, table in enumerate(tables, 1):
@@ -72,7 +86,9 @@ def _each(kind: str, parent: Table, parse: Callable[[Table], dict[str, Any]]) ->
 
 
 def _listed(value: object) -> list[Any]:
-    return [] if value is None else value if isinstance(value, list) else [value]
+    if value is None:
+        return []
+    return value if isinstance(value, list) else [value]
 
 
 def _require_known(table: Table, known: tuple[str, ...]) -> None:
@@ -94,7 +110,8 @@ def _service(table: Table) -> dict[str, Any]:
     _require_known(table, _SERVICE)
     if _text(table, "namespace").lower() not in ("", NAMESPACE):
         raise ValueError(f'"namespace" must be {NAMESPACE}: use `discovery register` for other namespaces')
-    ports, address = _ports(table), _text(table, "address")
+    ports = _ports(table)
+    address = _text(table, "address")
     service = {name: table[name] for name in ("name", "id", "address", "meta", "token") if name in table}
     service |= {
         "tags": _listed(table.get("tags")),
@@ -120,15 +137,25 @@ def _ports(table: Table) -> dict[str, int]:
         raise ValueError('"port" and "ports" are both set: remove one')
     field = "port" if "port" in table else "ports"
     value = table.get(field, {})
-    value = value[0] if isinstance(value, list) and len(value) == 1 else value
+    if isinstance(value, list) and len(value) == 1:
+        value = value[0]
     ports = value if isinstance(value, dict) else {"": value}
     if not all(isinstance(port, int) and not isinstance(port, bool) for port in ports.values()):
         raise ValueError(f'"{field}" must be a number, or numbers by name such as {{ http = 8080 }}')
     return {name.lower(): port for name, port in ports.items()}
 
 
+def _check_type(table: Table) -> str:
+    """Return the stated type of a check, or else the one that its fields imply."""
+    if stated := _text(table, "type"):
+        return stated.lower()
+    if "args" in table:
+        return "script"
+    return "ttl" if "ttl" in table else ""
+
+
 def _check(table: Table, address: str, ports: Mapping[str, int]) -> dict[str, Any]:
-    kind = _text(table, "type").lower() or ("script" if "args" in table else "ttl" if "ttl" in table else "")
+    kind = _check_type(table)
     if kind not in _CHECK_FIELDS:
         raise ValueError(f'"type" must be one of {", ".join(_CHECK_FIELDS)}')
     _require_known(table, (*_COMMON, *_CHECK_FIELDS[kind]))
@@ -136,7 +163,8 @@ def _check(table: Table, address: str, ports: Mapping[str, int]) -> dict[str, An
     check |= {field: table[name] for name, field in _RENAMED.items() if name in table}
     check |= {field: _duration(name, table[name]) for name, field in _DURATIONS.items() if name in table}
     if kind in ("script", "ttl"):
-        if not table.get(required := "args" if kind == "script" else "ttl"):
+        required = "args" if kind == "script" else "ttl"
+        if not table.get(required):
             raise ValueError(f'"{required}" is required')
         return check
     endpoint = _endpoint(table, address, ports)
@@ -150,7 +178,9 @@ def _check(table: Table, address: str, ports: Mapping[str, int]) -> dict[str, An
 
 def _endpoint(table: Table, address: str, ports: Mapping[str, int]) -> str:
     """Return ``HOST:PORT`` of a check. It defaults to the service's address, or loopback, and its first port."""
-    host, port = _text(table, "target") or address or "localhost", table.get("port", next(iter(ports.values()), None))
+    host = _text(table, "target") or address or "localhost"
+    first_port = next(iter(ports.values()), None)
+    port = table.get("port", first_port)
     number = ports.get(port.lower()) if isinstance(port, str) else port
     if not isinstance(number, int) or isinstance(number, bool):
         raise ValueError('"port" must be a number, or the name of a port of the service')
