@@ -96,6 +96,7 @@ async def apply(
             return await _take_back_loss(registry, correction.history, correction.removal, access, actor)
         rights = access if _needs_permission(correction) else acl.FULL
         if commands := lost_holds.commands(registry, correction, agent.agent, access):
+            # The holds must precede the service, so first find out whether it would be accepted.
             trial = CatalogPlan(registry.store, rights, level=registry.level)
             if _plan(trial, correction, agent) == "done":
                 _authorize(cast(InstanceRecord, correction.entry.instance).spec, access)
@@ -117,25 +118,31 @@ async def _write_all(registry: CatalogBackend, commands: list[SetHold | SetHostM
 
 async def keep_hold(registry: CatalogBackend, correction: Correction, agent: str, actor: str) -> None:
     """Put back a drain or maintenance that a recent restore has undone. It adds nothing to DNS, so needs no token."""
-    stored, record = entries.read(registry.store, agent, correction.name), correction.entry.instance
+    stored = entries.read(registry.store, agent, correction.name)
+    record = correction.entry.instance
     if not (correction.is_inherited and record and stored and stored.instance and stored.is_on(agent)):
         return
     since = lost_holds.since_restore(registry.store)
     if not since.is_recent:
         return
+
     if entries.location_of(record.spec) == stored.location:
         lost = lost_holds.commands(registry, correction, agent, acl.Access([]))
         without_weight = [each for each in lost if not (isinstance(each, SetHold) and each.kind == "weight")]
         await _write_all(registry, without_weight, actor)  # a weight could attract traffic
+
+    # The rest concerns the holds that are part of the instance's own status or checks.
     if since.has_released(*entries.location_of(stored.instance.spec)):
         return
     if (service := stored.service) is None:
-        if (hold := hold_of(holds.own(record.spec).status)) and not hold_of(stored.instance.spec.status):
+        hold = hold_of(holds.own(record.spec).status)
+        if hold and not hold_of(stored.instance.spec.status):
             await registry.write(SetStatus(*entries.location_of(stored.instance.spec), hold), actor=actor)
         return
 
     def plan(catalog: CatalogPlan) -> None:
-        if (hold := legacy_holds.of_service(correction.entry)) and not legacy_holds.of_service(stored):
+        hold = legacy_holds.of_service(correction.entry)
+        if hold and not legacy_holds.of_service(stored):
             catalog.set_legacy_hold(service, hold)
         for check in correction.entry.checks:
             if check.id == SERVICE_MAINTENANCE + service.id:
@@ -217,6 +224,7 @@ async def _correct_instance(
         _authorize(record.spec, access)
     if record.spec.checks is not None and targets_are_limited(store.key, access):
         require_own_targets((check.target for check in record.spec.checks.items), record.spec.addresses)
+
     departure = None if old else _departure(store, correction, record.spec)
     if departure == "deregistered":
         return "gone"
@@ -225,6 +233,7 @@ async def _correct_instance(
         await _write_all(registry, commands, actor)
         if old is not None and store.instance(*entries.location_of(old.spec)) != old:
             return "changed"  # by these commands, so the next attempt finds the holds in place
+
     registration = _registration(record, correction.entry.ttl_ms, hold, old)
     if correction.is_declared and record.spec.status == "not_ready":  # the stored status may be for another target
         registration = replace(registration, instance=replace(registration.instance, status="not_ready"))
@@ -359,12 +368,15 @@ def _restore_service(
         for check in entry.checks
         if not consul_records.is_operator_check(check)
     )
-    address, port = "" if service.inherits_address else spec.addresses[0], spec.ports[0].port if spec.ports else 0
+    address = "" if service.inherits_address else spec.addresses[0]
+    port = spec.ports[0].port if spec.ports else 0
     registration = ServiceRegistration(service, address, port, checks, agent)
     # The stored results may be for the targets that a declared service has left.
     is_failing = correction.is_declared and any(check.agent and check.status == "critical" for check in entry.checks)
     catalog.put_service(registration, keep_status=not is_failing, replace_checks=True)
-    for check in stored.checks if stored else ():  # its client may have ended a maintenance that the backup has
+
+    stored_checks = stored.checks if stored else ()
+    for check in stored_checks:  # its client may have ended a maintenance that the backup has
         is_ended = check.kind == MAINTENANCE and all(own.id != check.id for own in checks)
         is_known = correction.is_declared or check.create <= catalog.plan.store.base
         if is_ended and is_known and not consul_records.is_operator_check(check):

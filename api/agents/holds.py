@@ -61,12 +61,13 @@ async def list_all(call: Call) -> web.StreamResponse:
     """List the hosts in maintenance and the instances with holds, also those that are not registered."""
     store = call.store
     revision = store.revision
-    body = Holds([], [], call.registry.level >= feature_levels.HOLDS)
+    body = Holds(hosts=[], instances=[], is_supported=call.registry.level >= feature_levels.HOLDS)
     if can_read_agents(call):
         body.hosts = [HeldHost(name, views.timestamp(each.since_ms)) for name, each in sorted(store.held_hosts.items())]
     async for names in in_slices(store.held_instances()):
         intent = store.intent(*names)
-        if intent.holds and call.can_read(*names[:2]):
+        namespace, service, _ = names
+        if intent.holds and call.can_read(namespace, service):
             body.instances.append(_view(names, intent, store.instance(*names)))
     return call.read_response(body, revision, revision)
 
@@ -121,9 +122,12 @@ async def delete(call: Call) -> web.StreamResponse:
 
 async def after_release(call: Call, result: Written, statuses: Collection[str]) -> Written:
     """Complete the end of holds with these statuses for a Consul service, and return the result that follows."""
-    if result.instance is None or not await _derive_from_checks(call, result.instance.spec, statuses):
+    if result.instance is None:
         return result
     spec = result.instance.spec
+    may_have_changed = await _derive_from_checks(call, spec, statuses)
+    if not may_have_changed:
+        return result
     record = call.store.instance(spec.namespace, spec.service, spec.id) or result.instance
     revision = max(result.revision, record.mod_revision)
     return replace(result, revision=revision, dns=record.mod_revision, instance=record)
@@ -154,7 +158,8 @@ async def _host(call: Call) -> tuple[str, str, list[Instance]]:
     agent = agent_membership.find(call.store, name)
     address = agent.address if agent else ""
     records = in_slices(call.store.instance(*names) for names in call.store.names_at(name, address))
-    return name, address, [record.spec async for record in records if holds.is_on_host(record.spec, name, address)]
+    specs = [record.spec async for record in records if holds.is_on_host(record.spec, name, address)]
+    return name, address, specs
 
 
 async def start_host_maintenance(call: Call) -> web.StreamResponse:
@@ -163,7 +168,8 @@ async def start_host_maintenance(call: Call) -> web.StreamResponse:
     is_node = call.store.key(consul_names.key(consul_names.NODES, call.parameters["name"])) is not None
     if not (address or is_node or specs or name in call.store.held_hosts):
         raise NotFound(f"no agent or instance has the host {name}: see `discovery members` and `discovery instances`")
-    return await call.write_response(await call.write(SetHostMaintenance(name, True, address)), 204)
+    result = await call.write(SetHostMaintenance(name, is_on=True, address=address))
+    return await call.write_response(result, 204)
 
 
 async def end_host_maintenance(call: Call) -> web.StreamResponse:
@@ -173,4 +179,5 @@ async def end_host_maintenance(call: Call) -> web.StreamResponse:
     for spec in specs:
         if holds.own(spec).status == "maintenance":
             await _derive_from_checks(call, spec, ("maintenance",))
-    return await call.write_response(await call.write(SetHostMaintenance(name, False, address, is_unready)), 204)
+    result = await call.write(SetHostMaintenance(name, is_on=False, address=address, is_unready=is_unready))
+    return await call.write_response(result, 204)

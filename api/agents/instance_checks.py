@@ -85,7 +85,8 @@ class _Selection(msgspec.Struct):
 
 def _selection(call: Call) -> _Selection:
     namespace, service = call.service_in_path()
-    ids, status = instance_search.requested_ids(call), call.option("status")
+    ids = instance_search.requested_ids(call)
+    status = call.option("status")
     return _Selection(namespace, service, ids, None if status is None else requests.status(status), page_of(call))
 
 
@@ -115,7 +116,8 @@ def _is_undelivered(call: Call, spec: Instance) -> bool:
 
 def _results(call: Call, selection: _Selection) -> Iterator[InstanceResults | None]:
     """Yield the selected instances, and ``None`` wherever the caller may pause."""
-    store, owner = call.store, (selection.namespace, selection.service)
+    store = call.store
+    owner = (selection.namespace, selection.service)
     reader = CatalogReader(store, call.registry.status().members)
     changes = _last_changes(store.events(None, *owner))
     ids = selection.ids or instance_search.candidate_ids(store, instance_search.common_filters(call), *owner)
@@ -125,9 +127,10 @@ def _results(call: Call, selection: _Selection) -> Iterator[InstanceResults | No
             consul, checks = _consul_results(reader, record.spec)
             checks += _native_results(call, record, changes.get(id))
             braked = record.lease in store.braked_leases() or reader.is_braked(record.spec)
-            yield InstanceResults(
-                id, record.spec.status, consul, braked, checks, _is_undelivered(call, record.spec) or msgspec.UNSET
-            )
+            results = InstanceResults(id, record.spec.status, consul, braked, checks)
+            if _is_undelivered(call, record.spec):
+                results.undelivered = True
+            yield results
             yield None
         elif number % SCAN_STEP == 0:
             yield None

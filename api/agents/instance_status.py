@@ -45,7 +45,8 @@ async def set_status(call: Call, command: SetStatus) -> Written:
 async def put_weight(call: Call) -> web.StreamResponse:
     """Set the weight of a native instance. It lasts until an operator ends that hold."""
     namespace, service, id = call.instance_in_path()
-    weight, revision = requests.SET_WEIGHT.read(call.body)["weight"], call.number("if_revision")
+    weight = requests.SET_WEIGHT.read(call.body)["weight"]
+    revision = call.number("if_revision")
     await call.registry.barrier()
     record = call.store.instance(namespace, service, id)
     if record is None:

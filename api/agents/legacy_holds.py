@@ -98,9 +98,12 @@ async def _set_hold(call: Call, command: SetStatus, record: ServiceRecord) -> Wr
     if is_resumed:
         command = replace(command, status=catalog.instances.state(record).status)
     keys = catalog.plan.batch()
-    names, revision = (command.namespace, command.service, command.id), command.if_revision
+    names = (command.namespace, command.service, command.id)
+    revision = command.if_revision
     guards = Guards() if revision is None else Guards(instances=((*names, revision),))
-    batch = Batch(guards, (), keys.puts, keys.deletes, (replace(command, if_revision=None),), use_reserve=True)
+    unconditional = replace(command, if_revision=None)
+    batch = Batch(guards, (), keys.puts, keys.deletes, instances=(unconditional,), use_reserve=True)
+
     try:
         result = await call.write(command if catalog.plan.empty else batch)
     except Overloaded:
@@ -110,6 +113,7 @@ async def _set_hold(call: Call, command: SetStatus, record: ServiceRecord) -> Wr
         written = await call.registry.write(batch, actor=call.actor)
         assert isinstance(written, Written)
         result = written
+
     if is_resumed:
         writer = CatalogWriter(call.registry, call.actor)
         with contextlib.suppress(RegistryError):  # the hold has ended, and the next check result corrects the status
@@ -156,14 +160,22 @@ def restore_to_service(
     catalog: CatalogPlan, correction: Correction, stored: Entry | None, departure: Hold | None
 ) -> None:
     """Give a restored Consul service the hold with which it departed, or the one that a backup lacks."""
-    entry, service = correction.entry, correction.entry.service
+    entry = correction.entry
+    service = entry.service
     assert service is not None
-    hold = of_service(entry) if correction.is_inherited and not (stored and of_service(stored)) else None
+    stored_hold = of_service(stored) if stored else None
     checks = (*entry.checks, *entries.checks_of(catalog.plan.store, "", service.node))
     has_own_maintenance = any(check.kind == MAINTENANCE and not is_operator_check(check) for check in checks)
     if departure == "maintenance" and has_own_maintenance:
         hold = of_service(entry)  # the status alone does not tell whose maintenance it was
     elif departure:
         hold = departure
-    if hold is not None and (restored := catalog.service(service.node, service.id)) is not None:
+    elif correction.is_inherited and stored_hold is None:
+        hold = of_service(entry)
+    else:
+        hold = None
+    if hold is None:
+        return
+    restored = catalog.service(service.node, service.id)
+    if restored is not None:
         catalog.set_legacy_hold(restored, hold)

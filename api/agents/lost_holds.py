@@ -53,7 +53,8 @@ def since_restore(store: Store) -> SinceRestore:
     start_id = start_ms = 0
     for record in store.audit.records(["cluster"]):
         if record.action in ("restored", "recovered") and record.name == store.history:
-            start_id, start_ms = record.id, record.time_ms
+            start_id = record.id
+            start_ms = record.time_ms
     later = (each for each in store.audit.records(["status"]) if each.id > start_id)
     _, dropped_ms = store.audit.retention("status")
     return SinceRestore(
@@ -75,16 +76,18 @@ def commands(
     stored = store.instance(*names)
     if stored is not None and stored.spec.agent != record.spec.agent:
         return []  # the ID is now another host's
+
     kinds = _inherited(store, record.spec, agent.lower(), access) if correction.is_inherited else set()
     intent = store.intent(*names)
     is_same_process = not is_new_process(store, correction)
     if intent.absence and is_same_process and not record.lease:  # it has no lease to show that
         kinds.update(kind for kind in holds.DRAINS if kind in intent.holds)
+
     found: list[SetHold | SetHostMaintenance] = []
     for kind in sorted(kinds):
         if kind == "host_maintenance":
             member = agent_membership.find(store, agent)
-            found.append(SetHostMaintenance(agent.lower(), True, member.address if member else ""))
+            found.append(SetHostMaintenance(agent.lower(), is_on=True, address=member.address if member else ""))
         else:
             found.append(SetHold(*names, kind, "expect", record.spec.weight))
     return found
@@ -118,6 +121,7 @@ def _inherited(store: Store, spec: Instance, host: str, access: acl.Access) -> s
     since = since_restore(store)
     if not since.accepts(host, is_permitted=access.allows("operate")):
         kinds.discard("host_maintenance")
-    if not since.accepts(*names, is_permitted=access.allows("register", acl.AccessTarget(*names[:2]))):
+    may_register = access.allows("register", acl.AccessTarget(spec.namespace, spec.service))
+    if not since.accepts(*names, is_permitted=may_register):
         kinds &= {"host_maintenance"}
     return kinds

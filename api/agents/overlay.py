@@ -36,8 +36,11 @@ BODY: Final = Body(
 
 
 def _stored(call: Call) -> tuple[Table, int]:
+    """Return the table of blocks and the revision of its key."""
     stored = call.store.key(overlay_blocks.KEY)
-    return (Table(), 0) if stored is None else (overlay_blocks.read(stored.value), stored.mod_revision)
+    if stored is None:
+        return Table(), 0
+    return overlay_blocks.read(stored.value), stored.mod_revision
 
 
 def _hosts(call: Call, table: Table) -> Iterator[OverlayHost]:
@@ -92,7 +95,8 @@ async def claim(call: Call) -> web.StreamResponse:
     """Give an agent a block of the overlay, or confirm the one that it uses. 409 if it is taken, or none is free."""
     name = _own_name(call)
     fields = BODY.read(call.body)
-    cidr, saved = fields["range"], fields.get("block", "")
+    cidr = fields["range"]
+    saved = fields.get("block", "")
     _require_range(cidr)
     blocks = overlay_blocks.blocks_of(cidr)
     if saved and saved not in blocks:
@@ -106,9 +110,12 @@ async def claim(call: Call) -> web.StreamResponse:
         abandoned = table.holders.keys() - {host.block for host in _hosts(call, table)}
         table = overlay_blocks.vacate(table, abandoned, now_s)
         has_block = bool(saved) or (table.range == cidr and bool(_held_by(table, name)))
-        if not has_block and (overlaps := list(_overlaps(call, cidr))):  # 409 would close a working tunnel
-            raise Conflict(overlay_blocks.describe_overlaps(cidr, overlaps))
-        return overlay_blocks.claim(table, Holder(name, agent.record), cidr, saved, call.store.history, now_s)[0]
+        if not has_block:  # otherwise, 409 would close a working tunnel
+            overlaps = list(_overlaps(call, cidr))
+            if overlaps:
+                raise Conflict(overlay_blocks.describe_overlaps(cidr, overlaps))
+        table, _ = overlay_blocks.claim(table, Holder(name, agent.record), cidr, saved, call.store.history, now_s)
+        return table
 
     table = await _update(call, with_claim)
     if not _held_by(table, name):

@@ -123,10 +123,9 @@ async def services(request: ConsulRequest) -> web.Response:
     await request.wait(ALL_SERVICES)
     index = request.index(ALL_SERVICES)
     predicate = parse(request.param("filter"), SERVICE)
-    items = (
-        (entry.id, fields) if entry and predicate(fields := _agent_service_json(entry, request.datacenter)) else None
-        for entry in await _agent_entries(request)
-    )
+    entries = await _agent_entries(request)
+    found = (_agent_service_json(entry, request.datacenter) if entry else None for entry in entries)
+    items = ((fields["ID"], fields) if fields and predicate(fields) else None for fields in found)
     return await request.respond_map(items, index=index)
 
 

@@ -156,16 +156,22 @@ async def list_service(
 
     A short response that is cached skips the read queue, because queueing would cost more than sending it.
     """
-    call, name = request.call, request.call.parameters["name"]
+    call = request.call
+    name = call.parameters["name"]
     cached = cached_response(request, stored_label(call.store, name, request.namespace), format)
     if cached is not None and read_budget.current().may_skip():
         return request.respond_encoded(cached.body, cached.index or request.index(*_address_topics(request, name)))
+
     index = await wait_for_index(request, *_address_topics(request, name))
     predicate = parse(request.param("filter"), fields)
-    store, lists = call.store, CatalogLists(request)
-    revision, label = store.revision, stored_label(store, name, request.namespace)
+    store = call.store
+    lists = CatalogLists(request)
+    revision = store.revision
+    label = stored_label(store, name, request.namespace)
     has_suspects = only_passing and suspects.exist(store, request.namespace, label)
-    selected = instances = await _instances(request, lists, label, format)
+    instances = await _instances(request, lists, label, format)
+
+    selected = instances
     if request.has("tag") or request.has("node-meta"):
         selected = [item async for item in in_slices(instances) if _matches(request, item.tags, item.node_meta)]
     if request.has("near"):
@@ -180,6 +186,7 @@ async def list_service(
         hidden = suspects.hidden(counts, suspects.min_healthy_ppm(call, request.namespace, label))
         selected = [item for item in selected if item.profile not in hidden]
     body = json_array([item.json for item in selected])
+
     # A cached response would outlast a change to the members, to staleness, or to the default for min_healthy.
     is_cacheable = label != SERVER_SERVICE and not has_suspects
     is_current = call.store is store and store.revision == revision and lists.viewpoint == call.viewpoint
@@ -191,7 +198,8 @@ async def list_service(
 
 def _address_topics(request: ConsulRequest, name: str) -> tuple[Topic, ...]:
     """Return the topics of a service, and that of the caller's host if the addresses depend on its network."""
-    call, watched = request.call, service_topics(request, name)
+    call = request.call
+    watched = service_topics(request, name)
     hosts = call.app.agents.hosts
     host = hosts.of_caller(call.source) if hosts.have_containers else None
     if host is None:

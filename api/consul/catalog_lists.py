@@ -117,16 +117,19 @@ class CatalogLists:
             return []
         key = cache_key(label, self._site)
         viewpoint = self.viewpoint if format else None  # the list of names and tags is complete
-        view = format and (format, self._address, self._datacenter, viewpoint)
+        view = (format, self._address, self._datacenter, viewpoint) if format else None
         # The shared cache has the store's instances, and must not get those of the host's view.
         own_cache = CatalogCache() if self._call.edition else None
         keep = keep and own_cache is None
-        ids, instances = self._call.store.instance_ids(self._namespace, label), []
+
+        ids = self._call.store.instance_ids(self._namespace, label)
+        instances = []
         for start in range(0, len(ids), SCAN_STEP):
             if start:
                 await read_budget.checkpoint()
             step = ids[start : start + SCAN_STEP]
-            for id, cached in zip(step, (own_cache or self._index.cache).get(key, view, step), strict=True):
+            cache = own_cache or self._index.cache  # the property catches up with the changes during a pause
+            for id, cached in zip(step, cache.get(key, view, step), strict=True):
                 if cached is not None and (not cached.unless_member or self._is_replicated(cached)):
                     instances.append(cached)
                     continue
@@ -136,7 +139,8 @@ class CatalogLists:
                 if entry is not None and (keep or needed(entry)):
                     if entry.record is not None and own_cache is None:
                         self._index.track(entry.record)
-                    instances.append(instance := listed(reader, entry, format))
+                    instance = listed(reader, entry, format)
+                    instances.append(instance)
                     if keep and self._is_replicated(instance):
                         keep = self._index.cache.put(key, view, id, instance)
                 await read_budget.checkpoint()
@@ -150,7 +154,8 @@ class CatalogLists:
     async def tags(self) -> dict[str, tuple[str, ...]]:
         """Return the name of each service with the sorted tags of all its instances."""
         call = self._call
-        labels, cached = call.store.services(self._namespace), self._index.cache.tag_lists
+        labels = call.store.services(self._namespace)
+        cached = self._index.cache.tag_lists
         if call.edition:
             cached = {key: lists for key, lists in cached.items() if not self._is_in_view(key)}
         tags: dict[str, tuple[str, ...]] = {}
@@ -171,7 +176,8 @@ class CatalogLists:
 
     async def _tag_lists(self, label: str) -> TagLists:
         """Collect the tags of a service, and cache them unless it changed meanwhile."""
-        store, waiting = self._call.store, self._call.registry.waiting
+        store = self._call.store
+        waiting = self._call.registry.waiting
         topic = topics.service(self._namespace, label) if self._site else service_topic(label)
         index, count = waiting.index(topic), store.counts(self._namespace, label)[0]
         instances = await self.instances(label, None, keep=count > _RESCANNED_INSTANCES_MAX)

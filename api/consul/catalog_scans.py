@@ -58,7 +58,7 @@ async def scan_json(request: ConsulRequest, query: ScanQuery) -> list[bytes]:
     for start in range(0, len(rows), SCAN_STEP):
         step = rows[start : start + SCAN_STEP]
         found = [row.json for row in step]
-        if not all(found):
+        if not all(found):  # the scan had no room for the JSON of some rows
             found = [row.json or query.examine(catalog, row.subject) async for row in in_slices(step)]
         parts.extend(filter(None, found))
         await read_budget.checkpoint()
@@ -107,7 +107,8 @@ async def _rows(request: ConsulRequest, query: ScanQuery) -> list[Row]:
 async def _shared_rows(request: ConsulRequest, query: ScanQuery) -> list[Row]:
     """Bring a scan up to date, and return a copy of its rows. It reads the store with all permissions."""
     await nodes_for(request)  # loads the nodes of another site
-    call, namespace = request.call, request.namespace
+    call = request.call
+    namespace = request.namespace
     store = call.registry.store
     index = CatalogIndex.of(call.registry.waiting)
     mirrors = index.mirrors(namespace)
@@ -140,8 +141,9 @@ async def _shared_rows(request: ConsulRequest, query: ScanQuery) -> list[Row]:
         bytes_max = index.scans.bytes_max(scan)
         for subject in subjects:
             scan.put(subject, tracking.examine(catalog, subject), bytes_max)
-            if subject[0] != NODE and not request.site:
-                instance = store.instance(namespace, *subject)
+            label, id = subject
+            if label != NODE and not request.site:
+                instance = store.instance(namespace, label, id)
                 scan.note_mirror(subject, is_mirrored=instance is not None and instance.spec.mirror is not None)
         await read_budget.checkpoint()
     return scan.rows.copy()

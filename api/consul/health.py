@@ -123,7 +123,9 @@ def _checks_in_state(request: ConsulRequest, state: str) -> ScanQuery:
         if node_meta and not node_matches(request, node.meta):
             return None
         items = [check_json(check, tags) for check in checks if state in (ANY, check.status)]
-        return msgspec.json.encode(items)[1:-1] if items else None
+        if not items:
+            return None
+        return msgspec.json.encode(items)[1:-1]  # without the brackets, so that the parts join into one array
 
     return ScanQuery(
         f"{state} checks",

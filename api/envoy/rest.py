@@ -51,7 +51,8 @@ REQUEST: Final = Body({}, extra_schema={"properties": _FIELDS, "additionalProper
 
 async def endpoints(call: Call) -> web.StreamResponse:
     """Get the endpoints of services for Envoy (EDS v3 over REST)."""
-    request, coalescer = _request(call.body), call.app.coalescer
+    request = _request(call.body)
+    coalescer = call.app.coalescer
     key = ("envoy", request.version_info, *request.resource_names, call.viewpoint, call.edition, call.access)
     try:
         flight = await coalescer.admit(call.request, lambda: key)
@@ -102,7 +103,8 @@ async def _resources(
 ) -> list[EncodedAssignment]:
     """Encode the assignments one at a time, so that an oversized request fails before all of them are built."""
     encoded: list[EncodedAssignment] = []
-    cache, size = cache_of(store), 0
+    cache = cache_of(store)
+    size = 0
     async for resource, name in in_slices(names.items()):
         encoded.append(await cache.encode(store, name, resource, ENCODING, position, ignores_marks=ignores_marks))
         size += encoded[-1].size

@@ -14,7 +14,7 @@ from aiohttp import hdrs, web
 from discovery import limits
 from discovery.access.acl import AccessTarget, permission_error
 from discovery.api.eureka import formats, mapping
-from discovery.api.eureka.listing import DELETED, Entry, Listing
+from discovery.api.eureka.listing import DELETED, Entry, EurekaListing
 from discovery.api.http.compression import Compressor, accepts_gzip
 from discovery.api.request import local_reads, suspects
 from discovery.api.request.context import JSON, STALENESS, Application, Call
@@ -28,7 +28,7 @@ XML: Final = "application/xml"
 LARGE_BYTES: Final = 1024 * 1024  # about 1,000 instances
 LARGE_REUSE_S: Final = 5.0  # so that a stream of changes does not rebuild a large response for every client
 
-Build = Callable[[Call, Listing, bool], Awaitable[bytes]]
+Build = Callable[[Call, EurekaListing, bool], Awaitable[bytes]]
 """Returns the body of a read, in XML if the last argument is true. Raises NotFound."""
 
 
@@ -45,7 +45,7 @@ class _Caches:
     """The caches of a node or edge."""
 
     def __init__(self) -> None:
-        self._listings: Final = SizedCache[tuple[str, bool], Listing](limits.EUREKA_NAMESPACES_MAX)
+        self._listings: Final = SizedCache[tuple[str, bool], EurekaListing](limits.EUREKA_NAMESPACES_MAX)
         self._responses: Final = SizedCache[object, _Cached](limits.EUREKA_RESPONSES_BYTES_MAX, copies=4)
         self._compressor: Final = Compressor()
 
@@ -54,6 +54,7 @@ class _Caches:
         namespace, access, request = call.parameters["namespace"], call.access, call.request
         if not access.allows_any_in("read", namespace):
             raise permission_error(access, "read", AccessTarget(namespace))
+
         staleness_ms = call.registry.staleness_ms()
         # Local clients keep their own listing after the host's view has ended, because a delta must include that end.
         follows_view = call.app.view.was_used and local_reads.follows_view(call)
@@ -63,18 +64,19 @@ class _Caches:
             raise Unavailable(
                 "this server has lost contact with the leader, so it knows no recent changes; try another"
             )
-        view = "" if access.allows("read", AccessTarget(namespace)) else access.view
+
+        permissions = "" if access.allows("read", AccessTarget(namespace)) else access.view
         is_xml = "json" not in request.headers.get(hdrs.ACCEPT, "")
         is_compressed = request.method == "GET" and accepts_gzip(request)
         source = (namespace, follows_view)
-        listing = self._listings.get(source) or Listing(call.app, namespace, follows_view=follows_view)
+        listing = self._listings.get(source) or EurekaListing(call.app, namespace, follows_view=follows_view)
         self._listings.put(source, listing, 1)  # together they are bounded by the number of instances
         async with listing.lock:  # identical requests wait for the first, and find its response
             await listing.refresh(time.monotonic())
             viewpoint = call.viewpoint
             if (host := call.app.agents.hosts.of_caller(call.source)) is not None:
                 await listing.follow_viewpoint(host.name, viewpoint, time.monotonic())
-            audience = (view, viewpoint, follows_view, call.edition, suspects.are_ignored(call))
+            audience = (permissions, viewpoint, follows_view, call.edition, suspects.are_ignored(call))
             key = (build, *call.parameters.values(), audience, is_xml, is_compressed)
             cached = self._responses.get(key)
             if cached is None or (cached.stamp is not listing.stamp and time.monotonic() >= cached.reuse_until_s):
@@ -85,7 +87,7 @@ class _Caches:
             200, cached.body, XML if is_xml else JSON, {**cached.headers, STALENESS: str(staleness_ms)}
         )
 
-    async def _finish(self, request: web.BaseRequest, listing: Listing, body: bytes) -> _Cached:
+    async def _finish(self, request: web.BaseRequest, listing: EurekaListing, body: bytes) -> _Cached:
         response = web.Response(body=body)
         await self._compressor.compress(request, response)
         assert isinstance(response.body, bytes)
@@ -99,11 +101,14 @@ _caches: Final[WeakKeyDictionary[Application, _Caches]] = WeakKeyDictionary()
 
 async def respond(build: Build, call: Call) -> web.StreamResponse:
     """Serve a read. The first one creates the server's caches."""
-    return await (_caches.get(call.app) or _caches.setdefault(call.app, _Caches())).respond(build, call)
+    caches = _caches.get(call.app)
+    if caches is None:
+        caches = _caches[call.app] = _Caches()
+    return await caches.respond(build, call)
 
 
-async def _readable(call: Call, listing: Listing, services: Iterable[str]) -> list[Entry]:
-    """Return the entries that the client gets of those of the services that it may read, with its addresses."""
+async def _readable(call: Call, listing: EurekaListing, services: Iterable[str]) -> list[Entry]:
+    """Return the entries of these services as the client sees them. Omit the services that it may not read."""
     namespace = call.parameters["namespace"]
     viewpoint = call.viewpoint
     with_suspects = {service for service, _ in listing.suspects}
@@ -145,17 +150,17 @@ async def _applications(entries: Iterable[Entry], is_xml: bool) -> list[bytes]:
     return [formats.application(app, items, is_xml) async for app, items in in_slices(by_app.items())]
 
 
-async def _list(listing: Listing, entries: list[Entry], is_xml: bool) -> bytes:
+async def _list(listing: EurekaListing, entries: list[Entry], is_xml: bool) -> bytes:
     counts = Counter([entry.status for entry in entries])
     return formats.applications(listing.revision, counts, await _applications(entries, is_xml), is_xml)
 
 
-async def everything(call: Call, listing: Listing, is_xml: bool) -> bytes:
+async def everything(call: Call, listing: EurekaListing, is_xml: bool) -> bytes:
     """List all instances."""
     return await _list(listing, await _readable(call, listing, listing.services), is_xml)
 
 
-async def delta(call: Call, listing: Listing, is_xml: bool) -> bytes:
+async def delta(call: Call, listing: EurekaListing, is_xml: bool) -> bytes:
     """List the instances that changed recently, with the counts of all instances."""
     namespace = call.parameters["namespace"]
     with_suspects = {service for service, _ in listing.suspects}
@@ -174,7 +179,7 @@ async def delta(call: Call, listing: Listing, is_xml: bool) -> bytes:
     return formats.applications(listing.revision, counts, await _applications(entries, is_xml), is_xml)
 
 
-async def _counts(call: Call, listing: Listing, excluded: set[str]) -> Counter[str]:
+async def _counts(call: Call, listing: EurekaListing, excluded: set[str]) -> Counter[str]:
     """Count the instances that the client gets by status, apart from those of the ``excluded`` services."""
     namespace = call.parameters["namespace"]
 
@@ -198,7 +203,7 @@ async def _counts(call: Call, listing: Listing, excluded: set[str]) -> Counter[s
     return counts
 
 
-def _suspect_changes(call: Call, listing: Listing, offered: list[Entry]) -> list[Entry]:
+def _suspect_changes(call: Call, listing: EurekaListing, offered: list[Entry]) -> list[Entry]:
     """Return every suspect as present or deleted, because a change to another instance can hide it or bring it back."""
     served = {(entry.record.spec.service, entry.record.spec.id) for entry in offered if entry.record.spec.is_suspect}
     return [
@@ -208,7 +213,7 @@ def _suspect_changes(call: Call, listing: Listing, offered: list[Entry]) -> list
     ]
 
 
-async def by_vip(field: str, call: Call, listing: Listing, is_xml: bool) -> bytes:
+async def by_vip(field: str, call: Call, listing: EurekaListing, is_xml: bool) -> bytes:
     """List the instances that have a virtual address in ``field``."""
     vip = call.parameters["vip"]
     entries = [
@@ -219,7 +224,7 @@ async def by_vip(field: str, call: Call, listing: Listing, is_xml: bool) -> byte
     return await _list(listing, entries, is_xml)
 
 
-async def application(call: Call, listing: Listing, is_xml: bool) -> bytes:
+async def application(call: Call, listing: EurekaListing, is_xml: bool) -> bytes:
     """List the instances of an application."""
     app = call.parameters["app"].upper()
     entries = [entry for entry in await _readable(call, listing, consul_names.labels(app)) if entry.app == app]
@@ -228,7 +233,7 @@ async def application(call: Call, listing: Listing, is_xml: bool) -> bytes:
     return formats.as_root(b"application", (await _applications(entries, is_xml))[0], is_xml)
 
 
-async def instance(call: Call, listing: Listing, is_xml: bool) -> bytes:
+async def instance(call: Call, listing: EurekaListing, is_xml: bool) -> bytes:
     """Get an instance by its ID, in the application in the path or else in any."""
     parameters = call.parameters
     id = parameters["id"]

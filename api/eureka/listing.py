@@ -34,7 +34,7 @@ DELETED: Final = "DELETED"
 _WITHHELD_BYTES: Final = 300  # a counter, with its place in a dictionary
 _Key = TypeVar("_Key")
 _Withheld = tuple[float, dict[str, Counter[str]]]
-"""The time of a refresh, and the result of :meth:`Listing.withheld` at that time."""
+"""The time of a refresh, and the result of :meth:`EurekaListing.withheld` at that time."""
 
 
 class Entry(msgspec.Struct, gc=False):
@@ -74,7 +74,7 @@ class Entry(msgspec.Struct, gc=False):
         return formats.instance(document, xml_name is not None)
 
 
-class Listing:
+class EurekaListing:
     """A copy of a namespace that catches up when it is read. Hold ``lock`` to refresh or read it.
 
     Attributes:
@@ -122,7 +122,7 @@ class Listing:
     async def withheld(self, viewpoint: Viewpoint) -> dict[str, Counter[str]]:
         """Count the entries that the callers of a host do not get, by service and status. Do not modify the result."""
         counted_s, counts = self._withheld.get(viewpoint) or (-math.inf, {})
-        if counted_s >= self._refreshed_s - DELTA_S:
+        if counted_s >= self._refreshed_s - DELTA_S:  # `recent` has every change since the last count
             changes = takewhile(lambda change: change[0] >= counted_s, reversed(self.recent.values()))
             services = {entry.record.spec.service async for _, entry in in_slices(changes)}
         else:
@@ -140,7 +140,8 @@ class Listing:
     async def refresh(self, now_s: float) -> None:
         """Catch up with the store, at a cost that depends on what has changed."""
         store = self._store
-        source, revision = (weakref.ref(store), store.history), store.revision
+        source = (weakref.ref(store), store.history)
+        revision = store.revision
         is_continued = source == self._source and self._seen >= store.floor
         groups = store.changes_since(self._seen if is_continued else store.floor)
         self._source = None  # until this has finished, in case it is cancelled
@@ -154,9 +155,14 @@ class Listing:
                     self.revision = max(self.revision, group.revision)
                 elif change.resource == "service" and self.suspects:  # min_healthy may have changed
                     self.stamp = object()
-        self._source, self._seen = source, revision
+        self._source = source
+        self._seen = revision
         self._refreshed_s = now_s
-        while self.recent and next(iter(self.recent.values()))[0] < now_s - DELTA_S:
+
+        while self.recent:
+            oldest_s, _ = next(iter(self.recent.values()))
+            if oldest_s >= now_s - DELTA_S:
+                break
             self.recent.popitem(last=False)
             self.stamp = object()
 
@@ -203,7 +209,8 @@ class Listing:
             del self.services[service]
 
     def _entry(self, record: InstanceRecord) -> Entry:
-        spec, meta = record.spec, dict(record.spec.meta)
+        spec = record.spec
+        meta = dict(spec.meta)
         may_have_digest = "-" in spec.service  # only such a label needs the Consul name
         consul = self._app.consul_view(spec, self._store) if may_have_digest else None
         app, id = mapping.names(spec, meta, consul.name if consul else "")

@@ -59,7 +59,10 @@ def status_name(field: str, value: object) -> str:
 def _integer(value: object, maximum: int = _INT_MAX) -> int | None:
     """Return the whole part of a number, which may be text, or ``None`` if a Java client could not read it."""
     match = _NUMBER.fullmatch(str(value))
-    return int(match[1]) if match and abs(int(match[1])) <= maximum else None
+    if match is None:
+        return None
+    number = int(match[1])
+    return number if abs(number) <= maximum else None
 
 
 def _positive(value: object, default: int, maximum: int = _INT_MAX) -> int:
@@ -124,7 +127,8 @@ def _port(fields: Mapping[str, Any], field: str) -> tuple[int | None, bool]:
     """Return the number of a port if it has one, and whether it is enabled."""
     value = fields.get(field)
     port = value if isinstance(value, dict) else {"$": value}
-    return _integer(port.get("$")), str(port.get("@enabled", field == "port")).lower() == "true"
+    enabled = port.get("@enabled", field == "port")  # by default, only the plain port is enabled
+    return _integer(port.get("$")), str(enabled).lower() == "true"
 
 
 def _status(fields: Mapping[str, Any]) -> str:
@@ -179,7 +183,8 @@ def registration(app: str, document: object, caller: Callable[[], Caller], forwa
     ]
     for field, name, default_port in _PORTS:
         if name not in derived.ports:
-            originals.append((field, _port(fields, field)[0], default_port))
+            number, _ = _port(fields, field)
+            originals.append((field, number, default_port))
             originals.append((f"{field}.enabled", name in stated.ports, False))
     meta = _user_meta(_object(fields, "metadata"))
     meta |= {PREFIX + field: _as_text(value) for field, value, default in originals if value not in (None, "", default)}
@@ -259,8 +264,10 @@ def _ports(spec: Instance, meta: Mapping[str, str]) -> dict[str, object]:
     shown: dict[str, object] = {}
     for field, name, default in _PORTS:
         number = enabled.get(name) or _integer(meta.get(PREFIX + field))
+        if number is None:
+            number = default
         is_enabled = name in enabled or meta.get(f"{PREFIX}{field}.enabled") == "true"
-        shown[field] = {"$": default if number is None else number, "@enabled": "true" if is_enabled else "false"}
+        shown[field] = {"$": number, "@enabled": "true" if is_enabled else "false"}
     return shown
 
 
@@ -274,11 +281,13 @@ def document(
     """Return an instance as Eureka shows it. ``xml_name`` escapes the keys of metadata, and is ``None`` for JSON."""
     spec = record.spec
     meta = overflow.unpack(spec.meta, _PINNED)
-    address, escape = _address(spec), xml_name or str
+    address = _address(spec)
+    escape = xml_name or str
     changed_ms = dirty_ms(meta)
     is_overridden = health.hold_of(spec.status) and reported_status(meta) != "OUT_OF_SERVICE"
     center: dict[str, object] = {"@class": "com.netflix.appinfo.InstanceInfo$DefaultDataCenterInfo", "name": "MyOwn"}
-    if aws := {escape(key): value for key, value in _below(_AWS, meta).items() if key}:
+    aws = {escape(key): value for key, value in _below(_AWS, meta).items() if key}
+    if aws:
         center = {"@class": "com.netflix.appinfo.AmazonInfo", "name": "Amazon", "metadata": aws}
     own = {key: value for key, value in meta.items() if not _is_reserved(key)} | _below(_ESCAPED, meta)
     metadata = {escape(key): value for key, value in own.items() if key not in ("", "@class")}

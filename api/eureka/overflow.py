@@ -30,7 +30,7 @@ def _parts(pairs: Mapping[str, str]) -> dict[str, str]:
 def pack(meta: Mapping[str, str], pinned: Container[str]) -> dict[str, str]:
     """Return the metadata to store. The keys in ``pinned`` stay as they are. Raises InvalidInput."""
     fixed = {key: value for key, value in meta.items() if key in pinned}
-    fitting = sorted(pair for pair in meta.items() if pair[0] not in pinned and _fits(*pair))
+    fitting = sorted((key, value) for key, value in meta.items() if key not in pinned and _fits(key, value))
     fitting.sort(key=lambda pair: len("".join(pair)))  # policies and filters select by short pairs, such as version=v2
     parts: dict[str, str] = {}
     # The parts take the room of further pairs, which can need further parts.

@@ -75,14 +75,19 @@ async def register(call: Call) -> web.StreamResponse:
     await call.registry.barrier()
     record = call.store.instance(*_location(call))
     has_holds = call.registry.level >= feature_levels.HOLDS
-    holder = (record and record.lease) or (0 if has_holds else _LOST_LEASE)
+    holder = 0 if record is None else record.lease
+    if not holder and not has_holds:
+        holder = _LOST_LEASE
     command = await instances.register_command(call, registration, holder, None)
-    if record is not None and record.lease and mapping.DIRTY in (stored := dict(record.spec.meta)):
+
+    stored = {} if record is None else dict(record.spec.meta)
+    if record is not None and record.lease and mapping.DIRTY in stored:
         meta = body["meta"]
         if 0 < mapping.dirty_ms(meta) < mapping.dirty_ms(stored):  # a later registration has overtaken this one
             command = replace(command, instance=record.spec, status_given=False)
         elif meta | {mapping.DIRTY: stored[mapping.DIRTY]} == stored:  # a new timestamp alone must wake no watcher
             command = replace(command, instance=replace(command.instance, meta=record.spec.meta))
+
     if is_drained and has_holds:
         await call.write(SetHold(*_location(call), "drain", "expect"))
         await call.write_and_wait(replace(command, holder=holder or _LOST_LEASE))
@@ -145,7 +150,8 @@ async def end_override(call: Call) -> web.StreamResponse:
     record = await _current(call)
     if withholding(record.spec):
         return await _end_drain(call)
-    meta, command = dict(record.spec.meta), SetStatus(*_location(call), "ready")
+    meta = dict(record.spec.meta)
+    command = SetStatus(*_location(call), "ready")
     if mapping.DIRTY in meta and call.store.drain(record.spec) is None:
         command = replace(command, status=mapping.STATUSES[mapping.reported_status(meta)], holder=record.lease)
     return await _set_status(call, command)

@@ -66,13 +66,15 @@ def _ttl_s(stated: Stated) -> int:
 def _address(stated: Stated, caller: Callable[[], Caller]) -> str | None:
     if address := _routable_ip(stated.ip_addr):
         return address
-    if "." in (name := _shared_name(stated.ip_addr)):  # a single label resolves only through a search list
+    name = _shared_name(stated.ip_addr)
+    if "." in name:  # a single label resolves only through a search list
         return name
     if address := _routable_ip(stated.host_name) or _routable_ip(stated.forwarded_for):
         return address
     host_name = _shared_name(stated.host_name)
     if stated.is_copy and host_name:
         return host_name
+
     client = caller()
     if client.uses_balancer:  # the connection says nothing about the client's host
         return None

@@ -85,7 +85,7 @@ class Allowlist:
         networks: Iterable[str] = CHECKS_ALLOW,
         *,
         loopback: bool = False,
-        is_in_shared_range: Callable[[], bool] = bool,
+        is_in_shared_range: Callable[[], bool] = lambda: False,
     ) -> None:
         networks = tuple(networks)
         self._networks: Final = tuple(map(ipaddress.ip_network, networks))

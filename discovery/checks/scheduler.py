@@ -118,12 +118,14 @@ class Scheduler:
         """Replace the declared subjects. Each runs beside its stored version, whose results the cluster still needs."""
         for key, subject in list(self._declared.items()):
             if not _is_same_subject(subject.record, declared.get(key)):
-                self.drop(self._declared.pop(key).key)
+                del self._declared[key]
+                self.drop(subject.key)
         for key, record in declared.items():
             if key in self._declared:
                 continue
             subject = CheckedConsul(record) if isinstance(record, ConsulCheck) else CheckedInstance(record, 0)
-            subject.key = (f"declared/{key[0]}", key[1], key[2])  # no namespace has a slash
+            namespace, service, id = key
+            subject.key = (f"declared/{namespace}", service, id)  # no namespace has a slash
             subject.declared_as = key
             subject.pinned = True
             self._declared[key] = subject

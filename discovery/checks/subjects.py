@@ -81,9 +81,18 @@ class _Subject:
     """
 
     __slots__ = (
-        "checks", "declared_as", "failing_since_s", "generation", "hash", "health", "home", "key", "owner", "pinned",
+        "checks",
+        "declared_as",
+        "failing_since_s",
+        "generation",
+        "hash",
+        "health",
+        "home",
+        "key",
+        "owner",
+        "pinned",
         "unsettled",
-    )  # fmt: skip
+    )
 
     def __init__(self, key: Key, owner: tuple[str, str], home: str, checks: tuple[Check, ...]) -> None:
         self.key = key

@@ -190,15 +190,25 @@ async def register(
     address = validation.canonical_host(agent.address)
     id = agent.id or consul_names.node_id(agent.name)
     node = NodeRecord(
-        agent.name, address, id, meta=agent.meta, role=agent.role, url=agent.url, version=agent.version,
-        locality=placement.to_consul(agent.locality), record=agent.record, boot=agent.boot, ca=agent.ca,
+        agent.name,
+        address,
+        id,
+        meta=agent.meta,
+        role=agent.role,
+        url=agent.url,
+        version=agent.version,
+        locality=placement.to_consul(agent.locality),
+        record=agent.record,
+        boot=agent.boot,
+        ca=agent.ca,
         lock=agent.lock,
-    )  # fmt: skip
+    )
     await registry.barrier()
     status = registry.status()
     require_level(status, feature_levels.AGENTS)
     members = {member.id for member in status.members}
-    holder, gone = find(registry.store, node.name), None
+    holder = find(registry.store, node.name)
+    gone = None
     network = agent.at_level(status.level).network
     if network is None and holder is not None and (holder.id, holder.version) == (id, agent.version):
         network = holder.network  # a restarted edge registers before it has learned the feature level

@@ -14,7 +14,7 @@ import functools
 import heapq
 import itertools
 import random
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 import msgspec
@@ -280,16 +280,13 @@ class CatalogReader:
         instances = self._instances(label)
         if shuffled:
             random.shuffle(instances)
-        return self._entries(instances)
+        return (entry for entry in map(self._entry, instances) if entry is not None)
 
     def _instances(self, label: str) -> list[InstanceRecord]:
         if self.is_hidden(label):
             return []
         instances = self._store.instances(self._namespace, label)
         return [instances[id] for id in self._store.instance_ids(self._namespace, label)]
-
-    def _entries(self, instances: Iterable[InstanceRecord]) -> Iterator[ServiceEntry]:
-        return (entry for instance in instances if (entry := self._entry(instance)) is not None)
 
     def _entry(self, instance: InstanceRecord) -> ServiceEntry | None:
         spec = instance.spec
@@ -318,11 +315,6 @@ class CatalogReader:
         if node is not None and (own := self.find(name, mirrored.service_id(spec))) and own.label == spec.service:
             return None
         return ServiceEntry(node or mirrored.node(spec).record(), instance, None, is_mirrored=True)
-
-    def all_entries(self) -> Iterator[ServiceEntry]:
-        """Return the current instances of all services. Each record is decoded only when it is needed."""
-        labels = self._store.services(self._namespace)
-        return self._entries([instance for label in labels for instance in self._instances(label)])
 
     def node_entries(self, name: str) -> Iterator[ServiceEntry | None]:
         """Yield the services of a node other than the cluster node, and ``None`` where a long scan may pause."""
@@ -392,9 +384,17 @@ class CatalogReader:
         elif hold:
             id, name, kind = hold_id, "Service Maintenance Mode", MAINTENANCE
         synthetic = CheckRecord(
-            entry.node.name, id, spec.service, spec.id, name, health.as_check(spec.status, spec.warning),
-            output=f"status {spec.status}", service_id=entry.id, service_name=entry.name, kind=kind,
-        )  # fmt: skip
+            entry.node.name,
+            id,
+            spec.service,
+            spec.id,
+            name,
+            health.as_check(spec.status, spec.warning),
+            output=f"status {spec.status}",
+            service_id=entry.id,
+            service_name=entry.name,
+            kind=kind,
+        )
         return [synthetic, *checks]
 
     def _shows_status(self, entry: ServiceEntry, own: Sequence[CheckRecord]) -> bool:

@@ -70,7 +70,8 @@ class Scan:
         self.stale.discard(subject)
         position = bisect_left(self.rows, subject, key=subject_of)
         if position < len(self.rows) and self.rows[position].subject == subject:
-            self.bytes -= len(self.rows.pop(position).json or b"")
+            old = self.rows.pop(position)
+            self.bytes -= len(old.json or b"")
         if json is None:
             return
         if self.bytes + len(json) > bytes_max:
@@ -81,7 +82,7 @@ class Scan:
 
     def note_mirror(self, subject: Subject, *, is_mirrored: bool) -> None:
         """Record whether an instance is one that :meth:`mark_mirrors` concerns."""
-        label = subject[0]
+        label, _ = subject
         if is_mirrored:
             self._mirrored.setdefault(label, set()).add(subject)
         elif label in self._mirrored:

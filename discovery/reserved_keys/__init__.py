@@ -3,5 +3,7 @@
 - Consul clients: :mod:`.consul_names`, :mod:`.consul_records`, :mod:`.kv_entry` and :mod:`.prepared_queries`.
 - Agents and the cluster settings: :mod:`.agents`. :mod:`.edge_keys` says which keys stay off edges.
 - Syncs: :mod:`.sync_keys`. :mod:`.mirrored` describes their instances in Consul's terms.
+  :mod:`.sync_tokens` has the access rules of a Kubernetes sync.
+- The overlay's blocks of addresses: :mod:`.overlay_blocks`.
 - Issuers of JWTs: :mod:`.issuer_level`.
 """

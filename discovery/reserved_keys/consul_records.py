@@ -370,9 +370,16 @@ def liveness_check(node: str, *, alive: bool, kind: str = LIVENESS) -> CheckReco
 def maintenance_check(record: ServiceRecord, id_prefix: str, notes: str) -> CheckRecord:
     """Return a check that keeps a service in maintenance."""
     return CheckRecord(
-        record.node, id_prefix + record.id, record.label, instance_of(record), "Service Maintenance Mode",
-        notes=notes, service_id=record.id, service_name=record.name, kind=MAINTENANCE,
-    )  # fmt: skip
+        record.node,
+        id_prefix + record.id,
+        record.label,
+        instance_of(record),
+        "Service Maintenance Mode",
+        notes=notes,
+        service_id=record.id,
+        service_name=record.name,
+        kind=MAINTENANCE,
+    )
 
 
 def operator_check(record: ServiceRecord) -> CheckRecord:

@@ -88,12 +88,19 @@ def service_checks(spec: Instance) -> list[CheckRecord]:
     node, id, name = node_name(spec), service_id(spec), service_name(spec)
     return [
         CheckRecord(
-            node, check.id, spec.service, spec.id, check.name, check.status,
-            service_id=id, service_name=name, kind=_kind(check.id),
+            node,
+            check.id,
+            spec.service,
+            spec.id,
+            check.name,
+            check.status,
+            service_id=id,
+            service_name=name,
+            kind=_kind(check.id),
         )
         for check in (spec.mirror or UNKNOWN).checks
         if not check.of_node
-    ]  # fmt: skip
+    ]
 
 
 def checks_explain_status(spec: Instance) -> bool:

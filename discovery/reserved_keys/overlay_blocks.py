@@ -149,7 +149,9 @@ def claim(table: Table, host: Holder, cidr: str, saved: str, history: str, now_s
         table = Table(cidr, history="" if saved else history)
     if saved in others:
         raise Conflict(f"its block {saved} now belongs to {others[saved].name}")
-    block = saved or next((block for block, holder in table.holders.items() if holder == host), "")
+
+    held = (block for block, holder in table.holders.items() if holder == host)
+    block = saved or next(held, "")
     if not block:
         block = _free_block(table, history, now_s)
         if not block:
@@ -167,6 +169,7 @@ def _free_block(table: Table, history: str, now_s: int) -> str:
         return ""
     if table.history == history:
         return free[0]
+    # After a restore, hosts that the backup does not know may hold the first free blocks.
     spread = zlib.crc32(history.encode()) % max(1, len(free) // 4)  # one backup may be restored twice
     return free[len(free) // 2 + spread]
 

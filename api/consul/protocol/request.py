@@ -286,7 +286,8 @@ class ConsulRequest:
         request = self.call.request
         if request.method != "GET" or request.transport is None or self.call.edition:
             return None
-        call, path = self.call, request.raw_path.partition("?")[0]
+        call = self.call
+        path, _, _ = request.raw_path.partition("?")
         query = ((name, *values) for name, values in self._values.items() if name not in _BLOCKING_PARAMETERS)
         agent = (call.forwarded and call.forwarded.agent, str(request.transport.get_extra_info("sockname")))
         client = (call.caller, request.headers.get(hdrs.ACCEPT)) if request.path.startswith(_AGENT_PATHS) else None

@@ -144,7 +144,8 @@ class _Assignment:
         if min_healthy_ppm != self._min_healthy_ppm:
             return False
         if settings and settings != self._settings and isinstance(self._layout, PolicyLayout) and self._layout.policy:
-            self._layout.policy, self._encoded = settings.policy, None
+            self._layout.policy = settings.policy
+            self._encoded = None
         self._settings = settings
         return True
 
@@ -156,7 +157,8 @@ class _Assignment:
 
     async def update(self, store: Store) -> EncodedAssignment:
         """Return the assignment at the store's current revision. If this raises, the object must be discarded."""
-        previous, self._revision = self._revision, store.revision
+        previous = self._revision
+        self._revision = store.revision
         if not self._selector.is_virtual and (not previous or store.index_of_service(*self._service) > previous):
             records = cast("MappingProxyType[str, InstanceRecord]", store.instances(*self._service)).copy()
             if changed := await self._changed(store, previous, records):
@@ -169,9 +171,11 @@ class _Assignment:
     async def _changed(self, store: Store, since: int, records: Mapping[str, InstanceRecord]) -> Collection[str]:
         """Return the IDs of the instances that changed: from the change log if that is shorter, else by comparison."""
         known = self._revisions
-        if known and (logged := changed_instances(store, self._service, since, len(known))) is not None:
+        logged = changed_instances(store, self._service, since, len(known)) if known else None
+        if logged is not None:
             return logged
-        items, changed = iter(records.items()), list(known.keys() - records.keys())
+        items = iter(records.items())
+        changed = list(known.keys() - records.keys())
         for start in range(0, len(records), _COMPARE_STEP):
             if start:
                 await read_budget.checkpoint()
@@ -186,12 +190,16 @@ class _Assignment:
         sockets = {id: self._selector.sockets(records[id]) async for id in in_slices(changed) if id in records}
         async for id in in_slices(await self._claimants(chain(released, *sockets.values()))):
             sockets[id] = self._remove(id)
+
         rivals = await self._claimants(chain(*sockets.values()))  # unaffected, but they may own the other sockets
         owners = Owners(self._selector.rank)
-        async for id in in_slices([*sockets, *rivals]):
+        claimants = [*sockets, *rivals]
+        async for id in in_slices(claimants):
             self._selector.claim(owners, records[id])
-        async for id in in_slices([*sockets, *rivals] if owners.is_shared() else ()):
-            self._layout.claim(records[id])
+        if owners.is_shared():
+            async for id in in_slices(claimants):
+                self._layout.claim(records[id])
+
         async for id, own in in_slices(sockets.items()):
             record = records[id]
             self._revisions[id] = record.mod_revision
@@ -267,7 +275,8 @@ class AssignmentCache(SizedCache[_Key, _Entry]):
     ) -> EncodedAssignment:
         """Return an assignment that reflects one revision, which is not older than the call."""
         local = await self._encode(store, (name, query, encoding, position, query.namespace), ignores_marks)
-        if local.fails_over and (settings := _settings(store, query)) is not None and settings.type != "external":
+        settings = _settings(store, query) if local.fails_over else None
+        if settings is not None and settings.type != "external":
             mirrored = store.service_sites(query.namespace, query.service)
             for site in selection.failover_order(settings.failover, mirrored, store.stale_sites):
                 namespace = sites.mirror_namespace(query.namespace, site)
@@ -288,9 +297,11 @@ class AssignmentCache(SizedCache[_Key, _Entry]):
             self.drop(key)
             return await _Assignment(store, *key, min_healthy_ppm()).update(store)
         if (entry := self.get(key)) is None:
-            self.put(key, entry := _Entry(), 0)
+            entry = _Entry()
+            self.put(key, entry, 0)
         async with entry.lock:
-            assignment, entry.assignment = entry.assignment, None  # an interrupted update leaves it unusable
+            assignment = entry.assignment
+            entry.assignment = None  # an interrupted update leaves it unusable
             if assignment is None or not assignment.adopt_settings(store, min_healthy_ppm()):
                 assignment = _Assignment(store, *key, min_healthy_ppm())
             try:
@@ -322,4 +333,7 @@ _caches: Final[WeakKeyDictionary[Store, AssignmentCache]] = WeakKeyDictionary()
 
 def cache_of(store: Store) -> AssignmentCache:
     """Return the cache that the REST and gRPC servers share. A replaced store takes its cache with it."""
-    return _caches.get(store) or _caches.setdefault(store, AssignmentCache())
+    cache = _caches.get(store)
+    if cache is None:
+        cache = _caches[store] = AssignmentCache()
+    return cache

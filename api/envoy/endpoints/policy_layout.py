@@ -209,9 +209,8 @@ class PolicyLayout:
     def _plan(self) -> tuple[list[dict[Kind, int]], dict[Kind, int]]:
         """Return the kinds of each priority, and those that get no traffic."""
         sizes = {kind: cell.size for kind, cell in self._cells.items()}
-        decision = selection.decide(
-            self._candidates if sizes else {}, self.policy, self._position, self._min_healthy_ppm
-        )
+        candidates: dict[Profile, int] = self._candidates if sizes else {}
+        decision = selection.decide(candidates, self.policy, self._position, self._min_healthy_ppm)
         use_weight = self.policy is not None and self.policy.use_weight
         levels_max = envoy_groups.PRIORITIES_MAX - 1
         levels = plan(sizes, decision, use_weight, levels_max)

@@ -141,8 +141,10 @@ class Selector:
 
     def sockets(self, record: InstanceRecord) -> tuple[str, ...]:
         """Return a key for each address and port that :meth:`claim` claims."""
-        port, addresses = self._instance_port(record), self._addresses(record)
-        return () if port is None else tuple([socket_key(address, port.port) for address in addresses])
+        port = self._instance_port(record)
+        if port is None:
+            return ()
+        return tuple([socket_key(address, port.port) for address in self._addresses(record)])
 
     def claim(self, owners: Owners, record: InstanceRecord) -> None:
         """Claim the addresses of an instance. Envoy ignores all occurrences of an address and port but the first."""

@@ -200,8 +200,9 @@ class Connection(asyncio.Protocol):
         """Admit the connection, or abort it if there are too many."""
         self._transport = cast(asyncio.Transport, transport)  # uvloop's transport is not a subclass
         name = transport.get_extra_info("peername")
-        self.address = name[0] if isinstance(name, tuple) else ""
-        self.peer = client_of(name[0]) if isinstance(name, tuple) else ""
+        if isinstance(name, tuple):
+            self.address = name[0]
+            self.peer = client_of(self.address)
         if not self.server.admit(self):
             self._transport.abort()
 

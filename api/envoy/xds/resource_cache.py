@@ -384,7 +384,7 @@ class ResourceCache:
         return changed | {service: None for service in indirect if has_failover(self.store, service)}
 
     def _services_with_suspects(self) -> dict[Service, None]:
-        return dict.fromkeys(names[:2] for names in self.store.suspects)
+        return {(namespace, service): None for namespace, service, _ in self.store.suspects}
 
     def review_marks(self) -> None:
         """Ignore the marks while this node is stale, because it would not learn of their end."""

@@ -281,9 +281,11 @@ class Server:
             self.cache.review_marks()  # the host's view does that for local clients
             now = self.now()
             for call, stream in list(self._streams.items()):
+                is_new = now - stream.opened < limits.XDS_STALE_S_MAX
+                stale = None if is_new else self.stale_error(stream)
                 if self._registry.removal:
                     call.end(GrpcError(Code.UNAVAILABLE, self._registry.removal, "shutdown"))
-                elif now - stream.opened >= limits.XDS_STALE_S_MAX and (stale := self.stale_error(stream)):
+                elif stale is not None:
                     call.end(stale)
                 elif stream.ack_overdue(now):
                     text = f"no ACK or NACK received within {limits.XDS_ANSWER_S_MAX:.0f} s"

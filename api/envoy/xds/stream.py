@@ -107,8 +107,11 @@ class Stream:
             self._reported.add(kind)
             log.warning(
                 "xDS client %r (%s) requested the %s %r, which this server does not provide",
-                excerpt(self._node), self._call.peer, kind, excerpt(name),
-            )  # fmt: skip
+                excerpt(self._node),
+                self._call.peer,
+                kind,
+                excerpt(name),
+            )
 
     def ack_overdue(self, now: float) -> bool:
         """Return whether a response has waited too long for an ACK or NACK."""
@@ -182,7 +185,8 @@ class Stream:
             raise GrpcError(
                 Code.INVALID_ARGUMENT, f"type_url must be {expected} on this stream, not {excerpt(type_url)}"
             )
-        if request.version and (stale := self._server.stale_error(self)):
+        stale = self._server.stale_error(self) if request.version else None
+        if stale is not None:
             raise stale  # the client's version may come from a node with newer state
         cache = self.cache
         subscription: Subscription
@@ -211,8 +215,12 @@ class Stream:
         state.last_nack = reason
         log.warning(
             "Envoy %s (%s) rejected xDS response %s of type %s and keeps its previous configuration: %s",
-            excerpt(self._node), self._call.peer, state.nonce, type_url.rpartition(".")[2], reason[:REASON_CHARS_MAX],
-        )  # fmt: skip
+            excerpt(self._node),
+            self._call.peer,
+            state.nonce,
+            type_url.rpartition(".")[2],
+            reason[:REASON_CHARS_MAX],
+        )
 
     async def _send_response(self, type_url: str, state: TypeState) -> None:
         if state.sent_at is not None:

@@ -457,7 +457,9 @@ async def test_random_requests_keep_indexes_and_instances_consistent(hosts: Any,
         }
         assert set(count.values()) == {registry.store.totals().instances}
         assert len(registry.store.keys(consul_names.CHECKS)) == len(registry.store.keys(consul_names.CHECK_IDS))
-    for entry in list(CatalogReader(registry.store, ()).all_entries()):
+    reader = CatalogReader(registry.store, ())
+    entries = [entry for label in registry.store.services("default") for entry in reader.entries_of(label)]
+    for entry in entries:
         assert await put(hosts.n1, "catalog/deregister", {"Node": entry.node.name, "ServiceID": entry.id}) == 200
     assert not registry.store.keys(consul_names.OWNERS) + registry.store.keys(consul_names.SERVICE_IDS)
 

@@ -43,9 +43,11 @@ def cache_of(registry: Any) -> CatalogCache:
 
 def uncached(registry: Any) -> dict[str, Any]:
     """Return the bodies of the cached routes, read directly from the store."""
-    reader, tags = CatalogReader(registry.store, registry.status().members), {"consul": set[str]()}
-    for entry in reader.all_entries():
-        tags.setdefault(entry.name, set()).update(entry.tags)
+    reader = CatalogReader(registry.store, registry.status().members)
+    tags = {"consul": set[str]()}
+    for label in registry.store.services("default"):
+        for entry in reader.entries_of(label):
+            tags.setdefault(entry.name, set()).update(entry.tags)
     bodies: dict[str, Any] = {"catalog/services": {name: sorted(own) for name, own in tags.items()}}
     for name in SERVICES:
         bodies[f"catalog/service/{name}"] = [catalog_json(reader, entry) for entry in reader.entries(name)]

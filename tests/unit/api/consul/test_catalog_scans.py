@@ -43,7 +43,8 @@ async def assert_equal_to_plain_reads(client, registry, site=""):
     reader = CatalogReader(registry.store, registry.status().members, agent_scoped=agent_scoped, site=site)
     answers = {state: await get(client, f"health/state/{state}?dc={site}") for state in STATES}
     catalog = CatalogNodes(reader, CatalogIndex.of(registry.waiting).mirrors(consul_names.site_namespace(site)))
-    entries = list(reader.all_entries())
+    labels = registry.store.services(consul_names.site_namespace(site))
+    entries = [entry for label in labels for entry in reader.entries_of(label)]
     checks = [(node, check_json(check)) for node in catalog.nodes() for check in catalog.checks(node)]
     checks += [(entry.node, check_json(check, entry.tags)) for entry in entries for check in reader.checks_of(entry)]
     for state in STATES:
