@@ -75,7 +75,7 @@ class HostView:
         self._node_changes: list[Change] = []
         self._layered: Store | None = None
         self._knows_better = False
-        self._changed_at_revision = -1
+        self._retracted_at_revision = -1  # when the host last took back all that it knew better
 
     @classmethod
     def of(cls, source: Source) -> HostView:
@@ -107,7 +107,7 @@ class HostView:
     @property
     def has_news(self) -> bool:
         """Whether local callers can learn something here that no other server knows, even if the store is stale."""
-        return self._knows_better or self._changed_at_revision == self._source.store.revision
+        return self._knows_better or self._retracted_at_revision == self._source.store.revision
 
     def show(
         self,
@@ -125,6 +125,7 @@ class HostView:
         """
         if (own, node_checks, remarked) == self._shown:
             return
+        has_store_changed = self._shown is None
         self._shown = (own, node_checks, remarked)
         store = self._source.store
         differences: dict[Service, dict[str, _Difference]] = {}
@@ -140,8 +141,9 @@ class HostView:
             differences.setdefault((namespace, service), {})[id] = _Difference([change], record.mod_revision, {})
 
         if differences != self._differences or node_changes != self._node_changes:
-            if knows_better or self._knows_better:
-                self._changed_at_revision = store.revision
+            # If the store has caught up with the view instead, every other server knows as much.
+            if self._knows_better and not knows_better and not has_store_changed:
+                self._retracted_at_revision = store.revision
             self._knows_better = knows_better
             self._start_edition(differences, node_changes)
 
