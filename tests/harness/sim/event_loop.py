@@ -52,6 +52,7 @@ class SimLoop(asyncio.BaseEventLoop):
         self._world, self.dispatch = world, dispatch
         self._tasks: dict[asyncio.Task[Any], None] = {}
         self._runnable: deque[_Handle] = deque()
+        self.expected_error: type[Exception] = RegistryError
 
     def __del__(self) -> None:
         """Skip the warning about an unclosed loop: a killed process closes nothing."""
@@ -97,7 +98,7 @@ class SimLoop(asyncio.BaseEventLoop):
         return handle
 
     def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
-        """Start a task. Any exception in it other than a ``RegistryError`` fails the run."""
+        """Start a task. Any exception in it other than an ``expected_error`` fails the run."""
         task = asyncio.Task(coro, loop=self, **options)
         self._tasks[task] = None
         task.add_done_callback(self._on_task_done)
@@ -106,7 +107,7 @@ class SimLoop(asyncio.BaseEventLoop):
     def _on_task_done(self, task: asyncio.Task[Any]) -> None:
         del self._tasks[task]
         error = None if task.cancelled() else task.exception()
-        if error is not None and not isinstance(error, RegistryError):
+        if error is not None and not isinstance(error, self.expected_error):
             raise error
 
     def run_in_executor(self, executor: Any, func: Any, *args: Any) -> Any:  # type: ignore[override]

@@ -8,6 +8,8 @@ from hypothesis import strategies as st
 
 from discovery.access import acl
 from discovery.access.acl import EVERYTHING, Access, AccessTarget, parse_rule
+from discovery.errors import Forbidden, Unauthorized
+from discovery.model import Instance
 
 LABEL = st.from_regex(r"[a-z]([a-z-]{0,4}[a-z])?", fullmatch=True)
 
@@ -176,3 +178,83 @@ def test_rule_with_an_invalid_site_is_rejected(text: str) -> None:
 
 def test_rules_for_different_sites_share_no_cached_response() -> None:
     assert len({access(text).view for text in ("read:shop", "read:shop@east", "read:shop@west")}) == 3
+
+
+def test_only_clients_that_read_the_same_share_a_cached_response() -> None:
+    scopes = ("a", "b", "a/web", "a/db", "key:a", "key:b")
+    assert len({access(f"read:{scope}").view for scope in scopes}) == len(scopes)
+    assert access("read:a", "read:b").view == access("register:b", "read:a").view
+    assert access("read").view == ""
+    assert access().view != ""
+
+
+@pytest.mark.parametrize(
+    ("text", "anywhere", "in_shop"),
+    [
+        ("register", True, True),
+        ("register:shop/web", True, True),
+        ("register:other", True, False),
+        ("register:key:*", True, False),
+        ("read:shop", False, False),
+        ("register:containers:shop", False, False),
+    ],
+)
+def test_partial_permission_needs_its_level_and_its_scope(text: str, anywhere: bool, in_shop: bool) -> None:
+    client = access("read", text)
+    assert client.allows_any("register") is anywhere
+    assert client.allows_any_in("register", "shop") is in_shop
+    assert client.allows("register") is (text == "register")
+
+
+@pytest.mark.parametrize(("text", "covers"), [("read", True), ("read:key:*", False), ("operate:alias:*", False)])
+def test_rule_without_a_namespace_covers_services_only_if_it_has_no_scope(text, covers):
+    rule = parse_rule(text)
+    assert rule.covers(AccessTarget("shop"), acl.LEVEL["read"]) is covers
+    assert rule.covers_any_in("shop", acl.LEVEL["read"]) is covers
+
+
+def test_only_an_exact_rule_for_writing_names_a_service():
+    exact = ["register:a/web", "operate:a/web"]
+    others = ["read:a/web", "register:a", "register:a/web*", "register:b/web", "register:a@east/web"]
+    assert [text for text in exact + others if parse_rule(text).names("a", "web")] == exact
+
+
+def test_container_rule_grants_nothing_in_an_ordinary_token() -> None:
+    client = access("register:containers:shop")
+    assert not client.registers_containers("shop")
+    assert not client.owns(Instance("shop", "web", "a", ("10.0.0.1",)))
+
+
+@pytest.mark.parametrize("prefix", ["read:", "read:a/", "read:a@", "register:containers:"])
+def test_scope_takes_only_possible_names(prefix: str) -> None:
+    valid = ["a" * 63, "a" * 63 + "*", "a_1-b"]
+    invalid = ["", "a" * 64, "é", "A", "a.b", "a**"]
+    assert [name for name in valid + invalid if parse_rule(prefix + name)] == valid
+
+
+def test_global_access_has_exactly_its_permission() -> None:
+    assert acl.global_access("read").allows("read")
+    assert not acl.global_access("read").allows("register")
+    assert acl.FULL.allows("operate")
+
+
+@pytest.mark.parametrize(
+    ("target", "name", "rule"),
+    [
+        (EVERYTHING, "everything", "read"),
+        (AccessTarget("shop"), "shop", "read:shop"),
+        (AccessTarget("shop", "web"), "shop/web", "read:shop/web"),
+        (AccessTarget(key="a/b"), "a/b", "read:key:a/b"),
+        (AccessTarget(key="", prefix=True), "*", "read:key:*"),
+    ],
+)
+def test_refusal_names_the_target_and_the_narrowest_rule(target: AccessTarget, name: str, rule: str) -> None:
+    error = acl.permission_error(Access([], "web"), "read", target)
+    assert isinstance(error, Forbidden)
+    assert f" {name}:" in error.detail
+    assert error.detail.endswith(f" {rule}")
+
+
+def test_only_an_anonymous_client_is_asked_for_a_token() -> None:
+    assert isinstance(acl.permission_error(Access([]), "read", "metrics"), Unauthorized)
+    assert isinstance(acl.permission_error(Access([], "web"), "read", "metrics"), Forbidden)

@@ -30,3 +30,22 @@ def test_longest_id_gives_valid_names():
     id = "a" * 53 + "-" + "b" * 9
     assert model.is_label(host_tokens.of_node(id))
     assert model.is_label(host_tokens.of_edge(id))
+
+
+def test_long_ids_keep_the_names_that_stored_tokens_have():
+    assert host_tokens.of_edge("a" * 51) == "joined-edge-" + "a" * 51
+    assert host_tokens.of_edge("a" * 52) == "joined-edge-" + "a" * 35 + "6c1b3dc7a706b9dc"
+
+
+def test_edge_token_is_an_orphan_with_container_rules_but_not_with_others():
+    tokens = {
+        "joined-edge-a": (*EDGE_RULES, "register:containers:*"),
+        "joined-edge-b": (*EDGE_RULES, "register:shop"),
+        "joined-edge-c": EDGE_RULES,
+    }
+    assert host_tokens.orphans(tokens, ["n1"], ["c"]) == ["joined-edge-a"]
+
+
+def test_admin_token_is_an_orphan_only_with_the_name_of_a_node():
+    tokens = dict.fromkeys(("admin", "operator-n1", "operator-n2"), NODE_RULES)
+    assert host_tokens.orphans(tokens, ["n1"], []) == ["operator-n2"]

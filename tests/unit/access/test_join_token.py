@@ -6,6 +6,7 @@ import random
 import time
 
 import pytest
+from msgspec.structs import replace
 
 from discovery.access import join_token
 from discovery.access.join_token import JoinToken
@@ -52,3 +53,34 @@ def test_pinned_authority_drops_other_certificates() -> None:
     assert join_token.pinned_authority(other + own, pin) == own
     with pytest.raises(InvalidInput, match="another cluster"):
         join_token.pinned_authority(other, pin)
+
+
+@pytest.mark.parametrize("servers", [(), ("https://a", "http://b"), ("https://a",) * 1_000])
+def test_decode_rejects_missing_insecure_and_too_many_servers(servers) -> None:
+    with pytest.raises(InvalidInput):
+        join_token.decode(join_token.encode(replace(TOKEN, servers=servers)))
+
+
+@pytest.mark.parametrize(("role", "noun"), [("edge", "join token"), ("login", "login token")])
+def test_messages_name_the_kind_of_token(role, noun) -> None:
+    text = join_token.encode(replace(TOKEN, role=role, secret="web~2.s3cr3t"))
+    token = join_token.decode(text)
+    assert token.name == "web"
+    assert token.noun == noun
+    assert f"--{role}" in token.source
+    with pytest.raises(InvalidInput, match=noun):
+        join_token.decode(text[:-5])
+
+
+def test_join_token_has_a_join_rule_and_at_most_rules_for_containers() -> None:
+    assert join_token.is_join_token([join_token.RULES["edge"], "register:containers:*"])
+    assert join_token.is_join_token(list(join_token.RULES.values()))
+    assert not join_token.is_join_token([join_token.RULES["edge"], "read"])
+    assert not join_token.is_join_token(["register:containers:*"])
+
+
+def test_one_pod_address_marks_a_token_as_for_kubernetes() -> None:
+    assert not TOKEN.is_for_kubernetes
+    assert replace(TOKEN, servers=("https://a", "https://node-0.peers.infra.svc:8500")).is_for_kubernetes
+    assert join_token.is_pod_address("node-0.peers.infra.svc.cluster.local:8300")
+    assert not join_token.is_pod_address("node-0.peers.infra.svcs.example:8300")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from discovery import limits
 from discovery.access import join_token
@@ -92,3 +93,61 @@ def test_extension_never_shortens(before, ttl, after):
 )
 def test_only_long_lived_tokens_warn_before_they_expire(subject, age, state):
     assert lifecycle.state(subject, NOW + age) == state
+
+
+def test_vouchers_outlast_a_rotation_but_not_a_new_token_of_that_name():
+    rows = lifecycle.secrets_of([lifecycle.rotate(token(), digest(1), None, NOW + DAY)])
+    assert [row.name for row in rows] == ["web", "web~1"]
+    assert set(map(lifecycle.voucher_subject, rows)) == {f"web.{NOW}."}
+
+
+def test_text_that_could_hold_a_secret_is_recognized():
+    shortest = "s" * limits.TOKEN_SECRET_CHARS_MIN
+    assert lifecycle.may_be_secret(shortest)
+    assert lifecycle.may_be_secret("web.s")
+    assert not lifecycle.may_be_secret(shortest[1:])
+
+
+@pytest.mark.parametrize(("overlap", "end"), [(HOUR, HOUR), (3 * HOUR, 3 * HOUR), (2 * DAY, DAY)])
+def test_overlap_can_be_moved_up_to_the_end_of_the_token(overlap, end):
+    subject = lifecycle.rotate(token(), digest(1), DAY, NOW)
+    assert lifecycle.overlap_end_ms(subject, subject.old_secrets[0]) == 0
+    subject = lifecycle.set_overlap(lifecycle.retire(subject, 2 * HOUR, NOW), overlap, NOW)
+    assert lifecycle.overlap_end_ms(subject, subject.old_secrets[0]) == NOW + end
+
+
+def test_lifetime_counts_from_the_last_renewal():
+    assert lifecycle.lifetime_ms(token()) is None
+    assert lifecycle.lifetime_ms(lifecycle.extend(token(DAY), DAY, NOW + HOUR)) == DAY
+    assert lifecycle.lifetime_ms(lifecycle.rotate(token(), digest(1), DAY, NOW + HOUR)) == DAY
+
+
+def test_token_that_may_do_more_than_join_warns_before_it_expires():
+    assert lifecycle.notice_ms(replace(token(28 * DAY), rules=("read", join_token.RULES["edge"]))) == 7 * DAY
+
+
+@pytest.mark.parametrize(
+    ("change", "is_expiring", "host"),
+    [
+        ({}, True, ""),
+        ({"expires_ms": 0}, False, ""),
+        ({"creator": "admin"}, False, ""),
+        ({"creator": "jwt:ci@h1"}, False, "h1"),
+        ({"creator": "jwt:ci@h1", "name": "jwt-ci-0123456789ab-01234567-x"}, False, ""),
+    ],
+)
+def test_login_is_recognized_by_its_name_and_its_creator(change, is_expiring, host):
+    login = replace(token(HOUR), name="jwt-ci-0123456789ab-01234567", creator="jwt:ci")
+    subject = replace(login, **change)
+    assert lifecycle.is_expiring_login(subject) is is_expiring
+    assert lifecycle.login_host(subject) == host
+
+
+def test_only_a_later_version_of_the_same_token_supersedes_a_backup():
+    saved = token(DAY)
+    rotated = lifecycle.rotate(saved, digest(1), DAY, NOW)
+    assert lifecycle.supersedes(rotated, saved)
+    assert lifecycle.supersedes(lifecycle.extend(saved, None, NOW), saved)
+    assert not lifecycle.supersedes(saved, rotated)
+    assert not lifecycle.supersedes(replace(saved, digest=digest(2)), saved)
+    assert not lifecycle.supersedes(replace(rotated, created_ms=NOW + 1), saved)

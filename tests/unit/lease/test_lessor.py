@@ -389,3 +389,103 @@ def test_only_leases_without_a_renewal_wait_for_their_clients():
     assert (ids(clocks.due(14.0)), ids(clocks.due(15.1)), ids(clocks.due(200.0))) == ([3], [1], [])
     clocks.is_awaited = lambda id, now: False
     assert ids(clocks.due(201.1)) == [2]
+
+
+def test_lessor_starts_no_clock_before_its_first_promotion():
+    clocks = Lessor()
+    clocks.start(1, 1, 1_000, 0.0)
+    assert len(clocks) == 0
+
+
+@pytest.mark.parametrize("unsettled", ["held", "checkpointed", "braked"])
+def test_removal_and_election_end_what_was_pending(unsettled):
+    clocks = lessor(Lease(1, 60_000), Lease(2, 60_000))
+    getattr(clocks, unsettled).update({1, 2})
+    clocks.forget(1)
+    assert getattr(clocks, unsettled) == {2}
+    assert clocks.take_checkpoints(40.0, 10) == ([] if unsettled == "held" else [(2, 1, 20_000)])
+    clocks.promote(40.0, {})
+    assert getattr(clocks, unsettled) == set()
+    assert clocks.take_checkpoints(100.0, 10) == []
+
+
+def test_leases_with_one_ttl_continue_from_their_own_checkpoints():
+    checkpoints = {1: None, 2: 5_000, 3: 9_000, 4: None, 5: 70_000}
+    clocks = lessor(*(Lease(id, 60_000, 1, left_ms) for id, left_ms in checkpoints.items()))
+    assert clocks.remaining(range(1, 7), 6.0) == {1: 54_000, 2: 0, 3: 3_000, 4: 54_000, 5: 54_000, 6: None}
+    assert clocks.checkpointed == {2, 3, 5}
+
+
+def test_lease_that_became_short_is_not_checkpointed():
+    clocks = lessor(Lease(1, 60_000))
+    clocks.start(1, 2, 59_000, 0.0)
+    assert clocks.take_checkpoints(50.0, 10) == []
+
+
+def test_very_long_lease_is_checkpointed_after_five_minutes():
+    assert lessor(Lease(1, 3_600_000)).take_checkpoints(300.0, 10) == [(1, 1, 3_300_000)]
+
+
+def test_checkpoint_batch_spans_slots():
+    clocks = lessor(Lease(1, 60_000), *(Lease(id, 62_000) for id in range(2, 9)))
+    assert len(clocks.take_checkpoints(40.0, 3)) == 3
+
+
+def test_overdue_lease_gets_a_positive_checkpoint():
+    assert lessor(Lease(1, 60_000)).take_checkpoints(61.0, 10) == [(1, 1, 1)]
+
+
+def test_removed_candidate_does_not_affect_the_others():
+    clocks = lessor(Lease(1, 1_000), Lease(2, 1_500))
+    candidates = clocks.due(2.0)
+    clocks.forget(1)
+    assert ids(clocks.still_due(candidates, 2.0)) == [2]
+    assert not clocks.park(1, 2.0)
+    clocks.mark_checkpoint_cleared(1, 1)
+    assert clocks.last_heartbeat(1) is None
+
+
+@pytest.mark.parametrize("version", [1, 2])
+def test_candidate_that_restarted_and_expired_again_is_due_only_once(version):
+    clocks = lessor(Lease(1, 1_000))
+    candidates = clocks.due(1.1)
+    clocks.start(1, version, 1_000, 1.1)
+    assert clocks.still_due(candidates, 3.0) == []
+    assert not clocks.park(1, 3.0)
+    assert clocks.due(3.0) == [ExpiredLease(1, version, 1.1)]
+
+
+def test_held_lease_is_not_due_again_after_a_registration():
+    clocks = lessor(Lease(1, 1_000))
+    clocks.hold(ids(clocks.due(1.1)))
+    clocks.start(1, 2, 1_000, 1.1)
+    assert clocks.due(5.0) == []
+
+
+def test_parked_lease_is_braked_instead_of_held_until_it_restarts():
+    clocks = lessor(Lease(1, 1_000), Lease(2, 1_000))
+    clocks.hold(ids(clocks.due(1.1)))
+    clocks.renew(2, 1.1)
+    assert clocks.park(1, 1.2)
+    assert not clocks.park(2, 1.2)
+    assert clocks.held == set()
+    assert ids(clocks.due(5.0)) == [2]
+    clocks.start(1, 2, 1_000, 5.0)
+    assert clocks.braked == set()
+
+
+def test_awaited_lease_is_not_due_in_any_slot():
+    clocks = lessor(Lease(1, 1_000))
+    clocks.is_awaited = lambda id, now: True
+    for _ in range(3):
+        assert clocks.due(clocks.next_due()) == []
+
+
+def test_long_ttl_is_carried_over_exactly_and_never_extended():
+    old = lessor(Lease(1, 1_000_000), Lease(2, 1_000_000), Lease(3, 1_000))
+    exported = dict(old.export(100.0))
+    assert exported == {1: 900_000, 2: 900_000, 3: 0}
+    assert old.renew(1, 100.0) is None
+    new = lessor(Lease(1, 1_000_000), Lease(2, 5_000))
+    new.shorten(exported.items(), 0.0)
+    assert new.remaining([1, 2], 0.0) == {1: 900_000, 2: 5_000}

@@ -28,3 +28,16 @@ def test_paused_lease_time_stands_still_and_is_no_stall() -> None:
     clock = LeaseClock(0)
     times = [clock.now(step / 8, paused) for step, paused in enumerate((False, False, True, True, False))]
     assert (times, clock.stalls) == ([0, 0.125, 0.125, 0.125, 0.25], 0)
+
+
+def test_each_pause_has_its_own_limit_and_no_grace_after_it() -> None:
+    pause = CertificatePause()
+    for start in (10 * PAUSE_S_MAX, 20 * PAUSE_S_MAX):
+        assert pause.update(None, 0, start)
+        assert pause.update(None, 0, start + PAUSE_S_MAX - 1)
+        assert not pause.update(None, 0, start + PAUSE_S_MAX)
+        assert not pause.update((0, 100), 0, start + PAUSE_S_MAX)
+
+
+def test_pause_starts_when_a_certificate_expires_at_a_real_date() -> None:
+    assert CertificatePause().update((1e9, 2e9), 2e9, 0)

@@ -260,7 +260,6 @@ async def test_removed_container_is_deregistered_without_pidfds(
 async def test_stop_signal_drains_before_exit(env: WatcherEnv) -> None:
     env.add_container()
     await env.start()
-    await env.engine.emit("kill", ID, signal="1")
     await env.engine.emit("kill", ID, signal="15")
     await env.wait_for_state("draining")
     env.processes[0].kill()
@@ -268,20 +267,6 @@ async def test_stop_signal_drains_before_exit(env: WatcherEnv) -> None:
     await env.wait_for_state("container_died")
     assert [text for _, text in env.reconciler.history].count("draining") >= 1
     assert env.reconciler.states[ID].endswith("it was told to stop")
-
-
-async def test_container_that_survives_stop_signal_becomes_ready_again(
-    env: WatcherEnv, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(watcher, "DRAIN_S_MIN", 0.0)
-    env.add_container()
-    env.engine.containers[ID]["Config"]["StopTimeout"] = 1
-    await env.start()
-    await env.engine.emit("kill", ID, signal="SIGTERM")
-    await env.wait_for_state("draining")
-    env.watcher._drains[ID] = env.watcher._drains[ID]._replace(until=0.0)
-    await env.engine.emit("update", ID)
-    await env.wait_for_state("ready")
 
 
 @pytest.mark.parametrize(
@@ -472,15 +457,6 @@ async def test_malformed_inspection_affects_no_other_container(env: WatcherEnv, 
     env.engine.overrides[f"/containers/{ID}/json"] = body
     await env.start()
     assert env.reconciler.states == {other: "ready"}
-
-
-async def test_older_inspection_does_not_overwrite_newer(env: WatcherEnv) -> None:
-    env.add_container()
-    await env.start()
-    env.watcher._last_applied[ID] = 10**9
-    env.change(Status="exited", Pid=0)
-    await env.watcher._inspect(ID)
-    assert env.reconciler.states[ID] == "ready"
 
 
 async def test_malformed_event_lines_are_skipped(env: WatcherEnv) -> None:

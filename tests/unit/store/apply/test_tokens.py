@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 
 import pytest
+from msgspec.structs import replace
 
 from discovery import feature_levels, limits
 from discovery.access import host_tokens, join_token, token_lifecycle
@@ -297,3 +298,91 @@ def test_only_the_latest_revocations_are_stored_and_edges_get_none(new_log, monk
         log(DropToken(name))
     assert log.store.snapshot().counts()["revocations"] == 2
     assert b"revocations" not in b"".join(log.store.snapshot().chunks(NODE_ONLY))
+
+
+def revocations(log):
+    return log.store.snapshot().counts().get("revocations", 0)
+
+
+@pytest.mark.parametrize("race", [lambda log: log(DropToken("web")), rotate], ids=["revocation", "rotation"])
+def test_rotation_that_loses_a_race_changes_nothing(log, race):
+    create(log)
+    old = log.store.token("web")
+    race(log)
+    before = secrets(log)
+    result = log(ReplaceToken(old, token_lifecycle.rotate(old, b"3" * 32, None, log.time_ms)))
+    assert secrets(log) == before
+    assert result.code == "precondition_failed"
+
+
+@pytest.mark.parametrize("change", [{"name": "admin"}, {"rules": ("write",)}])
+def test_replacement_must_be_valid_and_keep_the_name(log, change):
+    create(log)
+    old = log.store.token("web")
+    assert isinstance(log(ReplaceToken(old, replace(old, **change))), Failure)
+    assert log.store.tokens() == [old]
+
+
+def test_each_change_gives_edges_a_new_table_and_keeps_the_other_tokens(log):
+    create(log, "other")
+    for change in (create, rotate, lambda log: log(DropToken("web"))):
+        table = log.store.token_table
+        change(log)
+        assert log.store.token_table != table
+        assert "other" in log.store.token_table
+
+
+@pytest.mark.parametrize(
+    ("level", "creator", "renewed_ms"),
+    [(feature_levels.CONVERGENCE, "tester", 5), (feature_levels.CONVERGENCE - 1, "", 0)],
+)
+def test_newer_fields_are_stored_from_their_level(new_log, level, creator, renewed_ms):
+    log = new_log(level=level)
+    log(PutToken(replace(token(), creator="forged", renewed_ms=5)))
+    assert log.store.token("web").creator == creator
+    assert log.store.token("web").renewed_ms == renewed_ms
+
+
+@pytest.mark.parametrize(
+    ("log_ahead_ms", "wall_ahead_ms", "limit", "names"),
+    [(0, 900, 2, {"web", "new"}), (900, 0, 2, {"web", "new"}), (900, 900, 2, {"new"}), (0, 900, 1, {"new"})],
+)
+def test_token_is_removed_if_both_clocks_agree_or_the_table_is_full(
+    log, monkeypatch, log_ahead_ms, wall_ahead_ms, limit, names
+):
+    monkeypatch.setattr(limits, "TOKENS_MAX", limit)
+    create(log, ttl_ms=500)
+    meta = Meta(9, 1, log.time_ms + log_ahead_ms, wall_ms=log.time_ms + wall_ahead_ms)
+    log.store.apply(encode(PutToken(token("new"))), meta)
+    assert set(secrets(log)) == names
+    assert log.store.token("new").created_ms == meta.wall_ms
+    assert revocations(log) == 0
+
+
+@pytest.mark.parametrize("successor", ["web", "other"])
+@pytest.mark.parametrize(("level", "count"), [(feature_levels.REVOCATIONS, 1), (feature_levels.REVOCATIONS - 1, 0)])
+def test_rotated_token_leaves_a_revocation_only_when_it_is_removed(new_log, level, count, successor):
+    log = new_log(level=level)
+    create(log)
+    rotate(log, ttl_ms=1_500)
+    create(log, "early")
+    assert revocations(log) == 0
+    create(log, successor)
+    assert revocations(log) == count
+
+
+@pytest.mark.parametrize(
+    ("level", "actor", "expires_ms", "count"),
+    [
+        (feature_levels.LOGOUTS, "jwt:ci", 2**41, 0),
+        (feature_levels.LOGOUTS, "admin", 2**41, 1),
+        (feature_levels.LOGOUTS, "jwt:ci", 0, 1),
+        (feature_levels.REVOCATIONS, "jwt:ci", 2**41, 1),
+    ],
+)
+def test_only_a_logout_leaves_no_revocation(new_log, level, actor, expires_ms, count):
+    log = new_log(level=level)
+    name = "jwt-ci-0123456789ab-01234567"
+    log(encode(PutToken(token(name, expires_ms)), None, "jwt:ci"))
+    assert log(encode(DropToken(name), None, actor)).deleted == 1
+    assert revocations(log) == count
