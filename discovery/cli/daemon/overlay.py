@@ -48,8 +48,8 @@ def _local_daemon(layout: Layout, timeout_s: float) -> LocalDaemon:
 def add(cidr: str | None, overlay_public: bool, config_dir: Path | None, timeout_s: float) -> None:
     """Add the overlay to this host.
 
-    CIDR is the range of the cluster addresses. It defaults to that of the other hosts, or else to 10.210.0.0/16. The
-    daemon restarts once, and containers keep running. Running the command again is harmless.
+    CIDR is the range of the cluster addresses. It defaults to that of the other hosts, or else to 10.210.0.0/16. DNS
+    keeps answering, and containers keep running. Running the command again is harmless.
     """
     from discovery.cli.setup import overlay as setup
     from discovery.cli.setup import runners
@@ -71,7 +71,7 @@ def add(cidr: str | None, overlay_public: bool, config_dir: Path | None, timeout
 def remove(config_dir: Path | None, timeout_s: float) -> None:
     """Remove the overlay from this host.
 
-    Removes the unit, the interface and the rules, and gives the host's block back. The daemon restarts once, and
+    Removes the unit, the interface and the rules, and gives the host's block back. DNS keeps answering, and
     containers keep running. Connections to cluster addresses end.
     """
     from discovery.cli.setup import overlay as setup

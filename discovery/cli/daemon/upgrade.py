@@ -9,8 +9,6 @@ from __future__ import annotations
 import base64
 import contextlib
 import json
-import os
-import signal
 import time
 from collections.abc import Callable, Iterator
 from http import HTTPStatus
@@ -25,23 +23,16 @@ from discovery.cli.common import options, output
 from discovery.cli.common.command import Command
 from discovery.cli.daemon import health_target
 from discovery.cli.daemon.upgrade_losses import Baseline, Losses
-from discovery.cli.setup import overlay_runner, runners
+from discovery.cli.setup import live_upgrade, overlay_runner, runners
 from discovery.cli.setup.errors import SetupError
 from discovery.client.http import API, Client, Response, Unreachable
-from discovery.errors import ConfigError, NotFound, RegistryError, Unavailable
+from discovery.errors import ConfigError, RegistryError, Unavailable
 from discovery.reserved_keys.agents import LIVENESS_CHECK
 from discovery.security.tokens import FILE
 from discovery.supervisor import upgrade_status
 from discovery.supervisor.upgrade_status import Daemon, Progress
 from discovery.text import printable
 
-POLL_INTERVAL_S: Final = 0.05
-FIND_TIMEOUT_S: Final = 3.0  # long enough for the supervisor to restart a node process that has just exited
-STEP_DESCRIPTIONS: Final = {  # by the step's name in the progress file
-    upgrade_status.STEP_IDLE: "waiting for the supervisor to start the upgrade",
-    upgrade_status.STEP_PREFLIGHT: "preflight check",
-    upgrade_status.STEP_REPLACING: "replacing the node process and DNS workers",
-}
 EPILOG: Final = """\b
 After installing another version (pip install …), run on one node at a time:
   discovery upgrade --data-dir /var/lib/discovery && discovery status
@@ -100,12 +91,12 @@ def upgrade(config: Path | None, data_dir: str | None, wait_s: float, as_json: b
 
 def _upgrade(directory: Path, deadline: float, report: Callable[[str], None]) -> tuple[Progress, Progress, Losses]:
     """Upgrade, and return the progress before and after it, and the losses. Raises RegistryError if it fails."""
-    daemon = _find_daemon(directory)
+    daemon = live_upgrade.find_daemon(directory)
     baseline = Baseline(daemon, directory)
     before = upgrade_status.read(daemon)
     loses_sessions = before.version == SESSION_LOSING_RELEASE and not daemon.is_edge
     with kept_sessions(daemon, directory, output.warn) if loses_sessions else contextlib.nullcontext():
-        after = _replace(daemon, before, deadline, report)
+        after = live_upgrade.replace(daemon, before, deadline, report)
     try:
         runners.complete_upgrade(daemon.supervisor)
     except (SetupError, ConfigError, OSError) as error:
@@ -116,65 +107,6 @@ def _upgrade(directory: Path, deadline: float, report: Callable[[str], None]) ->
     except OSError as error:
         output.warn(f"the overlay process keeps its version: {error}; run `discovery overlay add` as root")
     return before, after, baseline.losses()
-
-
-def _replace(daemon: Daemon, before: Progress, deadline: float, report: Callable[[str], None]) -> Progress:
-    """Signal the supervisor, and return its progress once it has replaced its children."""
-    try:
-        os.kill(daemon.supervisor, signal.SIGUSR2)
-    except PermissionError as error:
-        message = (
-            f"the supervisor (process {daemon.supervisor}) belongs to another user: run this as that user or as root"
-        )
-        raise RegistryError(message) from error
-    except ProcessLookupError as error:
-        raise NotFound(f"the supervisor (process {daemon.supervisor}) has exited") from error
-    last = before
-    while time.monotonic() < deadline:
-        current = _poll(daemon, last)
-        _report_changes(last, current, report)
-        last = current
-        if current.refused > before.refused or current.failed > before.failed:
-            raise Unavailable(f"{current.error}; nothing has changed")
-        if current.started > before.started and current.step == upgrade_status.STEP_IDLE:
-            if current.node == before.node:
-                raise Unavailable("the daemon was stopped during the upgrade; nothing has changed")
-            return current
-        time.sleep(POLL_INTERVAL_S)
-    step = STEP_DESCRIPTIONS.get(last.step, last.step)
-    raise Unavailable(f"timed out waiting for the upgrade (current step: {step}); check the daemon's log")
-
-
-def _find_daemon(directory: Path) -> Daemon:
-    deadline = time.monotonic() + FIND_TIMEOUT_S
-    while True:
-        try:
-            return upgrade_status.find(directory)
-        except NotFound:
-            if time.monotonic() >= deadline:
-                raise
-        time.sleep(POLL_INTERVAL_S)
-
-
-def _poll(daemon: Daemon, last: Progress) -> Progress:
-    try:
-        os.kill(daemon.supervisor, 0)
-        return upgrade_status.read(daemon)
-    except ProcessLookupError as error:
-        raise Unavailable(f"the supervisor (process {daemon.supervisor}) has exited; check its log") from error
-
-
-def _report_changes(last: Progress, current: Progress, report: Callable[[str], None]) -> None:
-    """Report each change since the previous poll."""
-    if current.step == upgrade_status.STEP_PREFLIGHT != last.step:
-        report("running the preflight check of the installed version")
-    if current.step == upgrade_status.STEP_REPLACING != last.step:
-        report(f"the supervisor now runs version {current.version}; replacing the node process and DNS workers")
-    if current.node and current.node != last.node:
-        report(f"started node process {current.node}")
-    for index, (old, new) in enumerate(zip(last.workers, current.workers, strict=False)):
-        if new and new != old:
-            report(f"started DNS worker {index} (process {new})")
 
 
 def _to_json(before: Progress, after: Progress, elapsed_s: float) -> dict[str, Any]:

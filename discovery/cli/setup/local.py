@@ -14,7 +14,7 @@ import msgspec
 
 from discovery.access import host_tokens, trust
 from discovery.access.join_token import JoinToken
-from discovery.cli.setup import remote
+from discovery.cli.setup import live_upgrade, remote
 from discovery.cli.setup.errors import Refused, SetupError
 from discovery.cli.setup.layout import PRIVATE, Layout, make_way, write
 from discovery.cli.setup.runners import Runner
@@ -25,8 +25,10 @@ from discovery.client.servers import server_url
 from discovery.conditions import Condition
 from discovery.config.loader import load
 from discovery.config.schema import Config
+from discovery.errors import RegistryError
 from discovery.retry import server_list
 from discovery.security import client_tls
+from discovery.supervisor import upgrade_status
 from discovery.supervisor.sockets import dialable
 from discovery.system import user_files
 
@@ -65,6 +67,26 @@ class LocalDaemon:
         runner.restart()
         daemon.wait_until_listening()
         return daemon
+
+    def reconfigured(self, runner: Runner) -> LocalDaemon:
+        """Like :meth:`restarted`, but DNS keeps answering. It cannot apply a change of the listeners or of the unit."""
+        if self._get("/readyz") is None:  # a live upgrade does not finish without a leader
+            return self.restarted(runner)
+        daemon = LocalDaemon(self.layout, load(self.layout.config, {}, {}), runner, self.timeout_s)
+        if not daemon.wait(daemon._replace_processes):
+            raise daemon._timed_out("did not accept its new configuration")
+        return daemon
+
+    def _replace_processes(self) -> bool:
+        try:
+            running = live_upgrade.find_daemon(self.layout.data_dir)
+            deadline = time.monotonic() + self.timeout_s
+            live_upgrade.replace(running, upgrade_status.read(running), deadline, report=lambda _: None)
+        except live_upgrade.Busy:
+            return False
+        except RegistryError as error:
+            raise self.runner.failure(f"{self.config.id} cannot apply its configuration: {error.detail}") from error
+        return True
 
     def wait(self, condition: Callable[[], object], timeout_s: float | None = None) -> bool:
         """Return whether a condition became true in time. Raises SetupError if the daemon exits."""

@@ -44,16 +44,14 @@ HIDDEN_FROM_UNIT: Final = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")  #
 STOP_TIMEOUT_S: Final = 45.0
 LOG_TAIL_BYTES: Final = 4096
 LOG_TAIL_LINES: Final = 5
-_SOCKET_STORE: Final = """\
-[Service]
-# The DNS ports stay open during a restart. Each address has two sockets.
-FileDescriptorStoreMax=64"""
-_FOR_CONTAINERS: Final = f"""\
+_FOR_CONTAINERS: Final = """\
 [Unit]
 # Containers need their name server from their start until they have stopped.
 Before=docker.service podman-restart.service
 
-{_SOCKET_STORE}
+[Service]
+# The DNS ports stay open during a restart. Each address has two sockets.
+FileDescriptorStoreMax=64
 # The container tracker watches processes of other users.
 ProtectProc=default
 """
@@ -238,7 +236,6 @@ class Systemd:
         pid = running_pid(self._layout)
         if pid and str(pid) == _systemctl("show", "--value", "--property=MainPID"):
             # systemd keeps the DNS ports open through a restart, but not between a stop and a start.
-            _add_socket_store()
             _systemctl("restart", "--no-block")
             _wait_for_exit(pid)
             return
@@ -292,16 +289,6 @@ class Systemd:
 
     def instructions(self) -> list[tuple[str, str]]:
         return [("log", self.log_hint()), ("stop", "systemctl stop discovery"), ("start", "systemctl start discovery")]
-
-
-def _add_socket_store() -> None:
-    """Complete the drop-in that 0.9.0 wrote for a host with containers. An upgrade does not change it."""
-    if not ENGINE_DROP_IN.exists():
-        return
-    text = ENGINE_DROP_IN.read_text("utf-8")
-    if "FileDescriptorStoreMax=" not in text:
-        write(ENGINE_DROP_IN, f"{text}\n{_SOCKET_STORE}\n", PUBLIC)
-        run_command("systemctl", "daemon-reload")
 
 
 def _share_ca_file(ca_file: Path, is_running: bool) -> None:

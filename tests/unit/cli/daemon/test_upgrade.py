@@ -123,7 +123,7 @@ def test_signal_failure_is_explained(
 
 
 def test_data_directory_without_a_node_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("discovery.cli.daemon.upgrade.FIND_TIMEOUT_S", 0.0)
+    monkeypatch.setattr("discovery.cli.setup.live_upgrade.FIND_TIMEOUT_S", 0.0)
     for content in (None, f"pid {os.getpid()}\n", "pid 0\n", ""):
         if content is not None:
             (tmp_path / "lock").write_text(content)
