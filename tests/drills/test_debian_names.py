@@ -256,6 +256,21 @@ class TestThreeEngines:
         assert own == first.address
         assert second in [host.address for host in others]
 
+    def test_repeated_init_keeps_the_dns_port_open_while_it_restarts_the_daemon(self, cluster: Cluster) -> None:
+        host = cluster.hosts["n1"]
+        wait_until_healthy(host)
+        as_of_0_9_0 = "sed -i /FileDescriptorStoreMax/d /etc/systemd/system/discovery.service.d/containers.conf"
+        host.output(f"{as_of_0_9_0}; systemctl daemon-reload")
+        show_pid = "systemctl show --value --property=MainPID discovery"
+        show_socket = f"ss -Hlnte src {host.address}:53 | grep -o 'ino:[0-9]*'"
+        pid = host.output(show_pid)
+        socket = host.output(show_socket)
+
+        host.output("discovery init --systemd --containers")
+
+        assert host.output(show_pid) != pid
+        assert host.output(show_socket) == socket
+
     def test_restart_with_an_invalid_configuration_closes_the_port(self, cluster: Cluster) -> None:
         host = cluster.hosts["n3"]
         host.output("echo 'bogus = = 1' >>/etc/discovery/discovery.toml")
