@@ -15,13 +15,14 @@ import weakref
 from collections import Counter, OrderedDict
 from collections.abc import Callable
 from itertools import takewhile
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
 from discovery import limits
 from discovery.api.eureka import formats, mapping
 from discovery.api.request.context import Application
+from discovery.api.request.counts import add_counts
 from discovery.api.request.pagination import in_slices
 from discovery.model import Instance, InstanceRecord
 from discovery.registry.sized_cache import SizedCache
@@ -32,7 +33,6 @@ from discovery.traffic.reach import Viewpoint
 DELTA_S: Final = 180.0  # as in Eureka
 DELETED: Final = "DELETED"
 _WITHHELD_BYTES: Final = 300  # a counter, with its place in a dictionary
-_Key = TypeVar("_Key")
 _Withheld = tuple[float, dict[str, Counter[str]]]
 """The time of a refresh, and the result of :meth:`EurekaListing.withheld` at that time."""
 
@@ -221,12 +221,12 @@ class EurekaListing:
     def _index(self, entry: Entry, step: int) -> None:
         """Add an entry to the counts and indexes if ``step`` is 1, or remove it if that is -1."""
         spec = entry.record.spec
-        _add(self.counts, (spec.service, entry.status), step)
-        _add(self.totals, entry.status, step)
+        add_counts(self.counts, [(spec.service, entry.status)], step)
+        add_counts(self.totals, [entry.status], step)
 
         vips = ",".join(mapping.vips(entry.app, entry.record).values())
         for vip in set(vips.split(",")):
-            _add(self._services_by_vip.setdefault(vip, {}), spec.service, step)
+            add_counts(self._services_by_vip.setdefault(vip, {}), [spec.service], step)
             if not self._services_by_vip[vip]:
                 del self._services_by_vip[vip]
 
@@ -243,10 +243,3 @@ class EurekaListing:
         self.recent[key] = (changed_s, entry)
         self.recent.move_to_end(key)
         self.stamp = object()
-
-
-def _add(counts: dict[_Key, int], key: _Key, step: int) -> None:
-    """Change a count, and remove it when it reaches zero."""
-    counts[key] = counts.get(key, 0) + step
-    if not counts[key]:
-        del counts[key]

@@ -9,13 +9,14 @@ from __future__ import annotations
 import re
 from bisect import bisect_left, bisect_right, insort
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import Final
 
 import msgspec
 
 from discovery.access import mesh
 from discovery.access.acl import Access, AccessTarget
+from discovery.api.request.counts import add_counts
 from discovery.api.request.search import Row, Search, State, state_of
 from discovery.model import OWN_SERVICE, Event, Instance, InstanceRecord
 from discovery.naming import sites
@@ -135,15 +136,6 @@ def _consul_id(store: Store, service: str, id: str) -> str:
     return "" if record is None else record.id.lower()
 
 
-def _add(counter: Counter[str], names: Iterable[str], step: int) -> None:
-    for name in names:
-        total = counter.get(name, 0) + step
-        if total:
-            counter[name] = total
-        else:
-            del counter[name]
-
-
 class HostTally:
     """The instances of this site by the host that they name, or else by address."""
 
@@ -159,9 +151,9 @@ class HostTally:
             return
         host = host_named_by(spec)
         keys = (host,) if host else spec.addresses
-        _add(self.named if host else self.addressed, keys, step)
+        add_counts(self.named if host else self.addressed, keys, step)
         if spec.status == "not_ready":
-            _add(self.critical_named if host else self.critical_addressed, keys, step)
+            add_counts(self.critical_named if host else self.critical_addressed, keys, step)
 
 
 class ServiceTally:
@@ -181,15 +173,15 @@ class ServiceTally:
 
     def count(self, spec: Instance, step: int) -> None:
         """Count an instance as added (1) or removed (-1)."""
-        _add(self.tags, spec.tags, step)
+        add_counts(self.tags, spec.tags, step)
         names = [port.name or "" for port in spec.ports if port.name != mesh.METRICS_PORT]
         in_mesh = [name.startswith(mesh.PORT_PREFIX) for name in names]
         if not any(in_mesh):
-            _add(self.bare, [spec.id], step)
+            add_counts(self.bare, [spec.id], step)
             return
-        _add(self.meshed, [spec.status], step)
+        add_counts(self.meshed, [spec.status], step)
         if not all(in_mesh):
-            _add(self.mixed, [spec.id], step)
+            add_counts(self.mixed, [spec.id], step)
 
 
 class Listing:
