@@ -16,6 +16,7 @@ import sys
 import tempfile
 from collections import Counter
 from collections.abc import Iterator
+from contextvars import ContextVar
 from types import CodeType, FrameType
 from typing import Any, Final
 from unittest import mock
@@ -25,13 +26,14 @@ import uvloop
 
 from discovery import limits
 from discovery.api import routes
+from discovery.api.app import App
 from discovery.api.consul import routes as consul
 from discovery.api.eureka import listing
 from discovery.api.eureka import routes as eureka
 from harness.bench import call_counts
 
 OTHERS: Final = 100  # instances at first
-SAMPLES: Final = 3  # each function gets its lowest count, which leaves out timers
+SAMPLES: Final = 3  # each function gets its lowest count, which leaves out work that is done once
 _REFUSING: Final = {"GET", "PUT", "POST", "DELETE"}  # the methods of the routes for Consul's mesh and ACLs
 ROUTES: Final = (*routes.ROUTES, *eureka.ROUTES, *(each for each in consul.ROUTES if set(each.methods) != _REFUSING))
 
@@ -187,8 +189,12 @@ def _others(numbers: range) -> Iterator[_Write]:
 
 @contextlib.contextmanager
 def _counting_lines() -> Iterator[Counter[str]]:
-    """Count the lines of each product function that this thread executes. The result is complete after the block."""
+    """Count the product's lines that a request executes, by function. The result is complete after the block.
+
+    The tasks and callbacks that it starts count too. The node's timers do not: the slower the host, the more would run.
+    """
     codes: list[CodeType] = []
+    is_in_request = ContextVar("is_in_request", default=False)
 
     def on_line(frame: FrameType, event: str, _: object) -> Any:
         if event == "line":
@@ -196,7 +202,10 @@ def _counting_lines() -> Iterator[Counter[str]]:
         return on_line
 
     def on_call(frame: FrameType, *_: object) -> Any:
-        return on_line if frame.f_code.co_filename.startswith(call_counts.PACKAGE) else None
+        if frame.f_code is App.handle.__code__:
+            is_in_request.set(True)
+        is_counted = is_in_request.get() and frame.f_code.co_filename.startswith(call_counts.PACKAGE)
+        return on_line if is_counted else None
 
     lines: Counter[str] = Counter()
     sys.settrace(on_call)
@@ -266,7 +275,7 @@ def main() -> None:
         mock.patch.multiple(os, fsync=int, fdatasync=int),
         low_limits,
         short_delta,
-        mock.patch.object(limits, "READ_TURN_S_MAX", 60),  # timers would run in the pauses of a slow read
+        mock.patch.object(limits, "READ_TURN_S_MAX", 60),  # on a slow host, a read would pause more often
     ):
         print(json.dumps(uvloop.run(_counts(folder)), indent=1))
 
