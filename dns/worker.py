@@ -87,12 +87,16 @@ class Worker:
         self._liveness = liveness.LivenessSlot(options.pulse)
         settings = msgspec.json.decode(options.settings, type=DnsSettings)
         logs.setup(settings.log_format, settings.log_level, process=f"dns-{options.index}")
+
         self.responder = NetworkResponder(settings, discovery.__version__, _cookies(settings.cookie_fd))
         self._limiter = RateLimiter(settings.rate_limit, settings.rate_slip, settings.rate_exempt, time.monotonic)
         origin = Origin(options.zone.lower(), settings, static=static_file.read(settings))
-        zone = _zone_class(settings)
-        self.feed = FeedClient(self.loop, options.feed, options.index, origin, self.responder, time.monotonic, zone)
+        zone_class = _zone_class(settings)
+        self.feed = FeedClient(
+            self.loop, options.feed, options.index, origin, self.responder, time.monotonic, zone_class
+        )
         self.tcp = TcpServer(self.loop, self.responder.handle_message, time.monotonic)
+
         self.forwarding: ForwardHandler | None = None
         if settings.forward:
             from discovery.dns.forward.handler import ForwardHandler
@@ -102,6 +106,7 @@ class Worker:
             )
         self._site_clients = SiteClients([host for host, _ in options.listen])
         self._follow_site_clients()
+
         self._waiter = IndexWaiter(self.responder, self.forwarding, time.monotonic)
         self._deferred: DeferredHandler = self._waiter
         self._query_log = QueryLog(settings.query_log, time.monotonic) if settings.query_log else None
@@ -109,6 +114,7 @@ class Worker:
             self._deferred = LoggedHandler(self._waiter, self._query_log)
             self.tcp.handler = self._query_log.around_stream(self.tcp.handler)
         self.tcp.defer = partial(handle_stream_message, self._deferred)
+
         self.tsig_handler: TsigHandler | None = None
         self.keys: KeyFiles | None = None
         self.notifier: Notifier | None = None
@@ -120,6 +126,7 @@ class Worker:
             from discovery.dns.transport.encrypted import EncryptedListeners
 
             self.encrypted = EncryptedListeners(self.loop, time.monotonic, settings, options.tls_fd, options.https_fd)
+
         self.udp: list[UdpSocket] = []
         self._depositor = None if settings.keeper_fd is None else Depositor(settings.keeper_fd)
         self._stopping = False
@@ -130,7 +137,8 @@ class Worker:
             self._listen_deadline = time.monotonic() + CLOSED_S_MAX
             # Declare the ports bound now and open them before the first acknowledgment. The node then waits for this
             # worker, and never reports a write as visible in DNS while the ports are closed.
-            self.feed.bound, self.feed.on_full_sync = True, self._start_listening
+            self.feed.bound = True
+            self.feed.on_full_sync = self._start_listening
         self._wakeup_read, self._wakeup_write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
 
     def _start_primary(self, settings: DnsSettings, origin: Origin) -> None:
@@ -141,16 +149,24 @@ class Worker:
         from discovery.dns.primary.notify import Notifier
 
         self.keys = KeyFiles(settings.tsig_keys)
-        clocks = (time.monotonic, time.time)
         if settings.tsig_keys:
             self.tsig_handler = TsigHandler(
-                self.responder, self.keys.keys, self.options.zone.lower(), lambda: self.feed.zone, *clocks,
-                self._deferred, self.feed.update, settings.update_keys,
-            )  # fmt: skip
+                self.responder,
+                self.keys.keys,
+                self.options.zone.lower(),
+                lambda: self.feed.zone,
+                time.monotonic,
+                time.time,
+                self._deferred,
+                self.feed.update,
+                settings.update_keys,
+            )
             self.tcp.defer = self.tsig_handler.handle_stream
         if settings.notify and self.options.index == 0:  # only one worker per node sends NOTIFY
             random = SystemRandom().getrandbits
-            self.notifier = Notifier(self.loop, origin, settings.notify, self.keys.keys, *clocks, random)
+            self.notifier = Notifier(
+                self.loop, origin, settings.notify, self.keys.keys, time.monotonic, time.time, random
+            )
 
     def run(self) -> None:
         """Serve until SIGTERM or until the parent process exits."""
@@ -180,6 +196,7 @@ class Worker:
         self._stopping = True
 
     def _run_once(self) -> None:
+        """Wait for queries and changes until the next timer, and then do a part of the pending work."""
         wait_s = self.feed.tick()
         if self.forwarding is not None:
             wait_s = min(wait_s, self.forwarding.tick())
@@ -190,10 +207,13 @@ class Worker:
             if self.options.join == "first" and self.feed.connected and not has_waiting_queries:
                 self._listen_deadline = min(self._listen_deadline, time.monotonic() + SYNC_S_MAX)
             wait_s = min(wait_s, max(0.0, self._listen_deadline - time.monotonic()))
-        busy = (
-            self.feed.pending or self._waiter.pending or (self.tsig_handler is not None and self.tsig_handler.pending)
-        )
-        self.loop.poll(0 if busy else min(wait_s, self._report_at - time.monotonic()))
+
+        has_signed_work = self.tsig_handler is not None and self.tsig_handler.pending
+        if self.feed.pending or self._waiter.pending or has_signed_work:
+            self.loop.poll(0)
+        else:
+            self.loop.poll(min(wait_s, self._report_at - time.monotonic()))
+
         if self.feed.pending:
             self.feed.work()
         self._waiter.work()
@@ -201,27 +221,35 @@ class Worker:
             self.tsig_handler.work()
         if not self.udp and (self.feed.node_waits_for_acks or time.monotonic() >= self._listen_deadline):
             self._start_listening()
-        if time.monotonic() >= self._report_at or self.responder.stale != self._reported_stale:
-            self._reported_stale = self.responder.stale  # `discovery status` reads this gauge, so it must not lag
-            self._report_at = time.monotonic() + REPORT_INTERVAL_S
-            self._liveness.touch()
-            self._stopping = self._stopping or os.getppid() != self._parent
-            self.tcp.tick()
-            self._follow_site_clients()
-            if self._query_log is not None:
-                self._query_log.admit(0)  # reports what was skipped before a pause
-            if self.tsig_handler is not None and self.keys is not None and self.keys.reload():
-                self.tsig_handler.set_keys(self.keys.keys)
-            if self.forwarding is not None:
-                self.forwarding.reload()
-            if self.encrypted is not None:
-                self.encrypted.tick()
-            self.feed.report(self._samples())
+        staleness_changed = self.responder.stale != self._reported_stale  # `discovery status` must see that at once
+        if staleness_changed or time.monotonic() >= self._report_at:
+            self._run_periodic_tasks()
+
+    def _run_periodic_tasks(self) -> None:
+        """Show that the worker is alive, run timeouts, reload changed files, and report the metrics."""
+        self._reported_stale = self.responder.stale
+        self._report_at = time.monotonic() + REPORT_INTERVAL_S
+        self._liveness.touch()
+        if os.getppid() != self._parent:
+            self._stopping = True
+
+        self.tcp.tick()
+        self._follow_site_clients()
+        if self._query_log is not None:
+            self._query_log.admit(0)  # reports what was skipped before a pause
+        if self.tsig_handler is not None and self.keys is not None and self.keys.reload():
+            self.tsig_handler.set_keys(self.keys.keys)
+        if self.forwarding is not None:
+            self.forwarding.reload()
+        if self.encrypted is not None:
+            self.encrypted.tick()
+        self.feed.report(self._samples())
 
     def _follow_site_clients(self) -> None:
         """Update the clients that may use forwarding and have no rate limit, unless the operator has listed them."""
         hosts = None if self.feed.zone is None else self.feed.zone.hosts
-        if not self._site_clients.update(hosts, is_in_shared_range=shared_range.has_host()):
+        has_changed = self._site_clients.update(hosts, is_in_shared_range=shared_range.has_host())
+        if not has_changed:
             return
         settings = self.responder.settings
         if settings.rate_exempt == FORWARD_CLIENTS:
@@ -230,7 +258,10 @@ class Worker:
             self.forwarding.set_clients(self._site_clients.ranges)
 
     def _awaits_tracker(self) -> bool:
-        """Return whether containers may have swapped the addresses in the zone. The node process limits the wait."""
+        """Return whether the ports must stay closed until the container tracker has reported.
+
+        After a restart, an address in the zone may belong to another container. The node process limits the wait.
+        """
         own = None if self.feed.zone is None else self.feed.zone.hosts.own
         return own is not None and own.awaits_tracker and self.feed.connected
 
@@ -240,20 +271,24 @@ class Worker:
             return
         self._follow_site_clients()
         syscalls.release_free_memory()  # of the imports and the first sync, while no query can be delayed
+
         batched = self.responder.settings.udp_batches
         only_postponed = self.tsig_handler is None and self.forwarding is None
         offered = self._sockets_of_predecessor()
         for host, port in self.options.listen:
             deferring = DeferringServer(self.tsig_handler or self._deferred, only_postponed=only_postponed)
             server = self._udp_server(host, deferring)
-            self.udp.append(UdpSocket(self.loop, host, port, server, batched=batched, bound=offered.get((host, port))))
-            deferring.sock = self.udp[-1].sock
+            udp = UdpSocket(self.loop, host, port, server, batched=batched, bound=offered.get((host, port)))
+            deferring.sock = udp.sock
+            self.udp.append(udp)
         if self._depositor is not None:
             self._depositor.deposit([udp.sock for udp in self.udp])
+
         for fd in self.options.tcp_fd:
             self.tcp.listen(fd)
         if self.encrypted is not None:
             self.encrypted.listen(self.tcp)
+
         self.feed.mark_bound()
         self._report_at = time.monotonic()  # the node process watches for silence from the first report
         log.info("DNS worker is listening", extra={"synced": self.feed.synced})
@@ -275,9 +310,11 @@ class Worker:
         settings = self.responder.settings
         address = ipaddress.ip_address(host)
         is_exempt = address.is_loopback and any(address in ipaddress.ip_network(own) for own in settings.rate_exempt)
-        is_limited = settings.rate_limit and not is_exempt
-        server = RateLimitedServer(server, self.responder, self._limiter) if is_limited else server
-        return server if self._query_log is None else LoggedServer(server, self._query_log)
+        if settings.rate_limit and not is_exempt:
+            server = RateLimitedServer(server, self.responder, self._limiter)
+        if self._query_log is not None:
+            server = LoggedServer(server, self._query_log)
+        return server
 
     def _shut_down(self) -> None:
         """Respond to the queries already received, then close.
@@ -288,6 +325,7 @@ class Worker:
         end = time.monotonic() + LINGER_S
         while (self._has_deferred() or len(self.tcp)) and time.monotonic() < end:
             self._run_once()
+
         if self.forwarding is not None:
             self.forwarding.close()
         if self.notifier is not None:

@@ -312,9 +312,14 @@ class Forwarder:
         key = pending.key
         for _ in range(_CASE_TRIES_MAX):
             query = message.build_query(
-                key.labels, key.rtype, dnssec_ok=key.dnssec_ok, checking_disabled=key.checking_disabled, edns=edns,
-                path=pending.path, bits=self._random(_RANDOM_BITS) | self._random(_RANDOM_BITS) << _RANDOM_BITS,
-            )  # fmt: skip
+                key.labels,
+                key.rtype,
+                dnssec_ok=key.dnssec_ok,
+                checking_disabled=key.checking_disabled,
+                edns=edns,
+                path=pending.path,
+                bits=self._random(_RANDOM_BITS) | self._random(_RANDOM_BITS) << _RANDOM_BITS,
+            )
             if message.is_mixed_case(query.question) or not _has_enough_letters(key.labels):
                 break
         return query

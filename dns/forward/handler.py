@@ -129,7 +129,8 @@ class ForwardHandler:
         zone = self._zone()
         if zone is None or not zone.hosts.have_containers:
             return False
-        return short_names.complete(zone, name.read(body, _NAME_AT)[0]) is not None
+        labels, _ = name.read(body, _NAME_AT)
+        return short_names.complete(zone, labels) is not None
 
     def set_clients(self, clients: Sequence[str]) -> None:
         """Replace the CIDR ranges that may use forwarding."""
@@ -220,8 +221,11 @@ class ForwardHandler:
         if zone is None:
             return None
         labels = short_names.complete(zone, query.labels)
-        if labels is None or (may_be_outside_name and zone.hosts.of_caller(host) is None):
+        if labels is None:
             return None
+        if may_be_outside_name and zone.hosts.of_caller(host) is None:
+            return None
+
         completed = replace(query, labels=labels)  # its question, which owns the records, keeps the short name
         response = self.responder.resolve_locally(completed)
         if response.rcode == codes.NXDOMAIN:
@@ -242,8 +246,10 @@ class ForwardHandler:
 
         def finish(response: Response) -> bytes:
             is_unknown_outside = response.rcode == codes.NXDOMAIN and not (local.answer or response.answer)
-            if is_unknown_outside and (reply := self._answer_short_name(query, packet, host, send)) is not None:
-                return reply
+            if is_unknown_outside:
+                reply = self._answer_short_name(query, packet, host, send)
+                if reply is not None:
+                    return reply
             if zone == SITE and response.rcode == codes.SERVFAIL and _is_denial(local):
                 return self.responder.encode(query, local)  # the site's resolver may forward these names to this server
             if zone is not None:

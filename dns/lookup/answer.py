@@ -52,10 +52,16 @@ from discovery.dns.zone.service import DNSSD_PROTOCOLS, VIRTUAL_PRIORITY, VIRTUA
 
 _WITHOUT_RECORDS: Final = frozenset(
     {
-        Kind.EMPTY_NON_TERMINAL, Kind.NAMESPACE, Kind.PROTOCOL, Kind.TAG_ROOT, Kind.TAGGED_PROTOCOL,
-        Kind.SITE_ROOT, Kind.BROWSE_PROTOCOL, Kind.NONEXISTENT,
+        Kind.EMPTY_NON_TERMINAL,
+        Kind.NAMESPACE,
+        Kind.PROTOCOL,
+        Kind.TAG_ROOT,
+        Kind.TAGGED_PROTOCOL,
+        Kind.SITE_ROOT,
+        Kind.BROWSE_PROTOCOL,
+        Kind.NONEXISTENT,
     }
-)  # fmt: skip
+)
 
 
 def resolve(catalog: Catalog, labels: Labels, rtype: int) -> Response:
@@ -95,13 +101,15 @@ def _resolve_in_zone(catalog: Catalog, origin: Origin, labels: Labels, rtype: in
     """
     result, has_records = _find(catalog, origin, labels, rtype)
     if result.cname is None:
-        return _build_response(catalog, origin, result, rtype, [], None, has_records)
+        return _build_response(catalog, origin, result, rtype, chain=[], owner=None, has_records=has_records)
+
     links = cname_chain.follow(catalog, cname_chain.Link(labels, origin, result, has_records), rtype, _find)
     if links is None:
         return Response(rcode=codes.SERVFAIL, authoritative=False, ede=codes.EDE_OTHER)
     chain: list[RRSet] = []
     owner = None
-    for link in links[: 1 if rtype in (codes.CNAME, codes.ANY) else limits.CNAME_CHAIN_MAX]:
+    links_max = 1 if rtype in (codes.CNAME, codes.ANY) else limits.CNAME_CHAIN_MAX  # the CNAME itself answers these
+    for link in links[:links_max]:
         if link.result.cname is None:
             return _build_response(catalog, link.origin, link.result, rtype, chain, owner, link.has_records)
         chain.append(RRSet(codes.CNAME, link.result.cname_ttl, [rdata(link.result.cname)], owner))
@@ -116,6 +124,7 @@ def _find(catalog: Catalog, origin: Origin, labels: Labels, rtype: int) -> tuple
     relative = labels[: -origin.label_count]
     if not relative:
         return _apex(catalog, origin, rtype), True
+
     if origin is catalog.origin:
         parsed = name.parse(relative)
         if parsed is name.NONEXISTENT and free_names.may_exist(catalog, relative):
@@ -123,10 +132,14 @@ def _find(catalog: Catalog, origin: Origin, labels: Labels, rtype: int) -> tuple
         result = _LOOKUPS[parsed.kind](catalog, parsed, rtype)
         if result is NXDOMAIN and b"_" in parsed.service:
             result = _under_consul_name(catalog, parsed, rtype)
-        return result, parsed.kind not in _WITHOUT_RECORDS and not (parsed.tags and result is NODATA)
+        is_partial_tag = parsed.tags and result is NODATA
+        return result, parsed.kind not in _WITHOUT_RECORDS and not is_partial_tag
+
     if origin is catalog.origin.clusterset:
         result = _find_in_clusterset(catalog, origin, relative, rtype)
         return result, result is not NODATA
+
+    # Only the Consul zone is left.
     if relative == name.CONSUL_NS_LABELS:
         return _server_addresses(origin, rtype), True
     result = consul.find(catalog, origin, relative, rtype)
@@ -147,7 +160,8 @@ def _find_in_clusterset(catalog: Catalog, origin: Origin, relative: Labels, rtyp
 def _find_in_extra_zone(catalog: Catalog, origin: Origin, labels: Labels, rtype: int) -> tuple[LookupResult, bool]:
     """Like :func:`_find`. The apex has generated SOA and NS records, unless a zone file has them."""
     if labels == origin.labels and rtype in (codes.SOA, codes.NS, codes.ANY):
-        rtype = codes.SOA if rtype == codes.ANY else rtype
+        if rtype == codes.ANY:
+            rtype = codes.SOA
         if rtype not in catalog.origin.static.names.get(origin.name, ()):
             return _apex(catalog, origin, rtype), True
     return free_names.find(catalog, origin, labels, rtype, _lookup)
@@ -182,20 +196,21 @@ def _build_response(
     """Build the response for the last name of a CNAME chain: records, NODATA or NXDOMAIN."""
     if result.refused:
         return Response(rcode=codes.REFUSED, authoritative=False, ede=codes.EDE_NOT_SUPPORTED)
+    view = None if chain else result.view  # a chain depends on more than one view, so it is not cached
     rrset = result.rrset
     if rtype == codes.ANY and result.exists and has_records and (rrset is None or not rrset.data):
         rrset = RRSet(codes.HINFO, origin.settings.ttl, [HINFO_RFC8482])  # RFC 8482 section 4.2
+
     if rrset is None or not rrset.data:
         rcode = codes.NOERROR if result.exists else codes.NXDOMAIN  # RFC 2308 section 2.1: refers to the last name
-        view = result.view if not chain else None
         fixed = free_names.fixed_authority(catalog.origin, origin) if origin.is_extra else None
         authority = [_soa(catalog, origin, origin.wire)] if fixed is None else fixed
         extra = result.additional if rrset is None else []
         return Response(
             rcode, chain, authority, extra, view=view, negative=fixed is None, is_free_name=result.is_free_name
         )
+
     rrset.owner = owner
-    view = result.view if not chain else None
     return Response(answer=[*chain, rrset], additional=result.additional, is_free_name=result.is_free_name, view=view)
 
 
@@ -246,7 +261,8 @@ def _with_failover(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupRe
     view = catalog.find(parsed.namespace, parsed.service)
     if view is None:
         return NXDOMAIN
-    lookup, settings = _VIEW_LOOKUPS[parsed.kind], view.settings
+    lookup = _VIEW_LOOKUPS[parsed.kind]
+    settings = view.settings
     if settings is not None and view.failover and (parsed.tags or settings.type == "headless"):
         return failover.find(catalog, view, lambda source: lookup(catalog, source, parsed, rtype))
     return lookup(catalog, view, parsed, rtype)
@@ -257,8 +273,11 @@ def _service(catalog: Catalog, view: ServiceView, parsed: ParsedName, rtype: int
     alias = view.external_name()
     if alias is not None:
         return external_cname(alias, ttl)
-    if view.selects() and not view.is_virtual() and (pool := view.selector(catalog.origin).pool(())):
-        return selected.service(catalog.origin.settings, view, pool, rtype)
+    if view.selects() and not view.is_virtual():
+        pool = view.selector(catalog.origin).pool(())
+        if pool:
+            return selected.service(catalog.origin.settings, view, pool, rtype)
+
     addresses = view.virtual if view.is_virtual() else view.addresses
     if rtype == codes.SRV and (view.with_ports or not addresses.is_alias()):
         return _virtual_srv(catalog, view, None) if view.is_virtual() else _headless_srv(catalog, view, None)
@@ -273,12 +292,15 @@ def _host(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult:
 
 def _site(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult:
     """Look up ``_site`` or a name below it. They exist for the sites in the failover list, and hold the SRV targets."""
-    local, site = catalog.find(parsed.namespace, parsed.service), parsed.site.decode("latin-1")
+    local = catalog.find(parsed.namespace, parsed.service)
+    site = parsed.site.decode("latin-1")
     if local is None:
         return NXDOMAIN
     if parsed.kind is Kind.SITE_ROOT:
         return NODATA if has_failover_instances(catalog, local) else NXDOMAIN
-    view = catalog.find_mirror(parsed.namespace, parsed.service, site) if may_fail_over(local.failover, site) else None
+    if not may_fail_over(local.failover, site):
+        return NXDOMAIN
+    view = catalog.find_mirror(parsed.namespace, parsed.service, site)
     if view is None or parsed.kind is Kind.SITE_HOST:
         return _host_in(catalog, view, parsed, rtype)
     return _service(catalog, view, parsed, rtype)
@@ -308,8 +330,11 @@ def _port(catalog: Catalog, view: ServiceView, parsed: ParsedName, rtype: int) -
         result = dnssd.list_instances(catalog, (view,), key)
         result.view = view
         return result
-    if view.selects() and not view.is_virtual() and (pool := view.selector(catalog.origin).pool(())):
-        return selected.port(catalog.origin.settings, view, pool, rtype, key)
+    if view.selects() and not view.is_virtual():
+        pool = view.selector(catalog.origin).pool(())
+        if pool:
+            return selected.port(catalog.origin.settings, view, pool, rtype, key)
+
     if rtype == codes.SVCB:
         settings = catalog.origin.settings
         return svcb.find(view, rtype, key, view.ttl_cap(settings.ttl), settings.max_answers)
@@ -322,14 +347,17 @@ def _tagged(catalog: Catalog, view: ServiceView, parsed: ParsedName, rtype: int)
     """Look up ``_tag`` or a name below it. These names list instances, even for a virtual service."""
     if parsed.kind is Kind.TAG_ROOT:
         return LookupResult(view=view)
-    selector, settings = view.selector(catalog.origin), catalog.origin.settings
+    selector = view.selector(catalog.origin)
+    settings = catalog.origin.settings
     pool = selector.pool(parsed.tags)
     if pool is None:
-        return NODATA if parsed.kind is Kind.TAGGED_SERVICE and selector.has_name_below(parsed.tags) else NXDOMAIN
+        is_empty_non_terminal = parsed.kind is Kind.TAGGED_SERVICE and selector.has_name_below(parsed.tags)
+        return NODATA if is_empty_non_terminal else NXDOMAIN
     if parsed.kind is Kind.TAGGED_SERVICE:
         return selected.service(settings, view, pool, rtype)
     if parsed.kind is Kind.TAGGED_PROTOCOL:
-        return LookupResult(view=view) if any(key[0] == parsed.protocol for key in pool.ports()) else NXDOMAIN
+        has_protocol = any(protocol == parsed.protocol for protocol, _ in pool.ports())
+        return LookupResult(view=view) if has_protocol else NXDOMAIN
     key = (parsed.protocol, parsed.port)
     return selected.port(settings, view, pool, rtype, key) if key in pool.ports() else NXDOMAIN
 
@@ -358,32 +386,43 @@ def _headless_srv(catalog: Catalog, view: ServiceView, key: tuple[bytes, bytes] 
     """
     count_max = catalog.origin.settings.max_answers
     ttl = view.ttl_cap(catalog.origin.settings.ttl)
-    rotation = view.with_ports if key is None else view.ports[key[0]][key[1]]
+    if key is None:
+        rotation = view.with_ports
+    else:
+        protocol, port_name = key
+        rotation = view.ports[protocol][port_name]
     data, additional = port_records(view, rotation.select_by_priority(count_max), key, ttl, count_max, srv_data)
     return LookupResult(rrset=RRSet(codes.SRV, rotation.ttls.minimum(ttl), data), additional=additional, view=view)
 
 
 def _resolve_reverse_chain(catalog: Catalog, labels: Labels, rtype: int, depth: int = 0) -> Response:
     """Resolve a reverse name from the registry and the static records, and follow a local CNAME (RFC 2317)."""
-    main, response = catalog.origin, _resolve_reverse(catalog, labels, rtype)
+    main = catalog.origin
+    response = _resolve_reverse(catalog, labels, rtype)
     if not main.static.names:
         return response
     response = free_names.with_static_reverse(main, labels, rtype, response)
-    if rtype in (codes.CNAME, codes.ANY) or not response.answer or response.answer[0].rtype != codes.CNAME:
+    is_cname = response.answer and response.answer[0].rtype == codes.CNAME
+    if not is_cname or rtype in (codes.CNAME, codes.ANY):
         return response
     if depth == limits.CNAME_CHAIN_MAX:
         return Response(rcode=codes.SERVFAIL, authoritative=False)
-    owner = response.answer[0].data[0][2:]
+
+    cname = response.answer[0]
+    owner = cname.data[0][2:]  # without RDLENGTH
     target = name.from_wire(owner)
-    if (zone := main.enclosing_zone(target)) is not None:
+    zone = main.enclosing_zone(target)
+    if zone is not None:
         rest = _resolve_in_zone(catalog, zone, target, rtype)
     elif reverse.is_reverse(target):
         rest = _resolve_reverse_chain(catalog, target, rtype, depth + 1)
-        is_forwarded = free_names.is_delegated(main, target)
-        if not rest.answer and rest.rcode != codes.SERVFAIL and (is_forwarded or not rest.authority):
+        is_elsewhere = free_names.is_delegated(main, target) or not rest.authority
+        is_negative = not rest.answer and rest.rcode != codes.SERVFAIL
+        if is_negative and is_elsewhere:  # this server cannot deny the target
             return response
     else:
         return response
+
     if rest.rcode not in (codes.NOERROR, codes.NXDOMAIN):
         return rest
     for rrset in rest.answer:
@@ -405,20 +444,24 @@ def _resolve_reverse(catalog: Catalog, labels: Labels, rtype: int) -> Response:
     if labels == apex:  # 1
         result = _apex(catalog, origin, rtype)
         return _build_reverse_response(catalog, result, apex)
+
     prefix = reverse.parse(labels)
     address = prefix.address() if prefix is not None else None
     ptr_names = catalog.ptr_names(address) if address is not None else None
     if ptr_names is not None:  # 2
         result = LookupResult(rrset=_ptr_rrset(catalog, ptr_names) if rtype in (codes.PTR, codes.ANY) else None)
         return _build_reverse_response(catalog, result, apex)
+
     is_ancestor = prefix is not None and prefix.bits < prefix.address_bits and catalog.has_address_below(prefix)
     if is_ancestor or origin.is_ancestor(labels):  # 3
-        return (
-            _build_reverse_response(catalog, NODATA, apex) if apex is not None else _resolve_out_of_zone(origin, labels)
-        )
+        if apex is None:
+            return _resolve_out_of_zone(origin, labels)
+        return _build_reverse_response(catalog, NODATA, apex)
+
     response = _build_reverse_response(catalog, NXDOMAIN, apex)  # 4
     if apex is None:
-        response.authoritative, response.ede = False, codes.EDE_NOT_AUTHORITATIVE
+        response.authoritative = False
+        response.ede = codes.EDE_NOT_AUTHORITATIVE
     return response
 
 
@@ -437,7 +480,8 @@ def _ptr_rrset(catalog: Catalog, ptr_names: reverse.PtrNames) -> RRSet:
     for text in ptr_names.first(limits.DNS_PTR_NAMES_MAX):
         service, namespace = text.split(b".")[-2:]
         view = catalog.find(namespace, service)
-        ttl = view.ttl_cap(ttl) if view is not None else ttl
+        if view is not None:
+            ttl = view.ttl_cap(ttl)
         data.append(rdata(name.to_wire(ptr_target(text, origin))))
     return RRSet(codes.PTR, ttl, data)
 

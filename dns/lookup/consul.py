@@ -356,7 +356,8 @@ def _node(catalog: Catalog, zone: Origin, labels: Labels, rtype: int) -> LookupR
         node = cname_chain.named(nodes, label)
     if nodes is None or node is None:
         return NXDOMAIN
-    if rtype == codes.TXT and (meta := public_meta(node.spec.meta, settings.txt_meta)):  # 3
+    meta = public_meta(node.spec.meta, settings.txt_meta) if rtype == codes.TXT else ()
+    if meta:  # 3
         data = dict.fromkeys(_txt_rdata(key, value) for key, value in meta)
         result = LookupResult(rrset=RRSet(codes.TXT, settings.ttl, list(data)), view=nodes)
     else:
@@ -412,8 +413,10 @@ def _first_match(
     sites = failover_sites(selection.nearest_n, selection.datacenters, mirrors.all_sites, mirrors.stale)
     for site in ("", *sites):
         view = _find_service(catalog, service, site)
-        group = None if view is None else view.matching(criteria.at_other_site() if site else criteria, rtype)
-        if view is not None and group is not None:
+        if view is None:
+            continue
+        group = view.matching(criteria.at_other_site() if site else criteria, rtype)
+        if group is not None:
             return view, group
     return None
 

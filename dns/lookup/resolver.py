@@ -315,7 +315,8 @@ class StoreCatalog:
         settings = self._source.service(namespace, service)
         if settings is not None:
             view.configure(settings.spec if self._has_policies else replace(settings.spec, policy=None))
-        if (defaults := self._source.service(*DEFAULTS_SERVICE)) or settings:
+        defaults = self._source.service(*DEFAULTS_SERVICE)
+        if defaults or settings:
             view.set_min_healthy(marks.min_healthy_ppm(view.key, view.settings, defaults.spec if defaults else None))
         return view
 

@@ -247,7 +247,9 @@ def _dnssd_records(
                     yield from chunks(rtype, rrset.ttl, owner, rrset.data)
         else:
             cap = view.ttl_cap(zone.origin.settings.ttl)
-            yield from dnssd.instance_records(view, host, key, owner, cap, zone.origin.settings.txt_meta)[:2]
+            srv, txt, *_ = dnssd.instance_records(view, host, key, owner, cap, zone.origin.settings.txt_meta)
+            yield srv
+            yield txt
 
 
 def _host_labels(instances: Iterable[PublishedInstance]) -> Iterable[bytes]:

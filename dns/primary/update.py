@@ -43,10 +43,16 @@ _CLASS_ANY: Final = 255
 _OLDEST_MAX: Final = 64  # instances searched for one that satisfies an "exists" prerequisite
 _DYNAMIC_KINDS: Final = frozenset(
     (
-        Kind.SERVICE, Kind.HOST, Kind.PORT, Kind.TAGGED_SERVICE, Kind.TAGGED_PORT, Kind.BROWSE_TYPE, Kind.BROWSE_META,
+        Kind.SERVICE,
+        Kind.HOST,
+        Kind.PORT,
+        Kind.TAGGED_SERVICE,
+        Kind.TAGGED_PORT,
+        Kind.BROWSE_TYPE,
+        Kind.BROWSE_META,
         Kind.BROWSE_INSTANCE,
     )
-)  # fmt: skip
+)
 """Names whose records depend on registrations. All other names have constant records or none."""
 _META_TYPES: Final = range(128, 256)  # not zone data (RFC 6895 section 3.1)
 

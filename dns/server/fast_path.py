@@ -201,7 +201,7 @@ class FastPath:
         if build is None or view is None or view.external_name() is not None:
             return None
         request = _Request(tag + body, body, end, template, labels, view, catalog.origin.settings)
-        if view.selects() and len(labels) != 4:
+        if view.selects() and len(labels) != 4:  # HOST.SERVICE.NAMESPACE.svc involves no selection
             if len(labels) > 3 and view.failover:  # the port may exist only at another site
                 return None
             reply = build(self, request) if view.is_virtual() else self._with_policy(catalog, request)

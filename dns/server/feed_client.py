@@ -148,7 +148,8 @@ class FeedClient:
 
     def _review_marks(self) -> None:
         """Make the zone ignore the marks whose end would not reach this worker."""
-        is_stale = self._was_stale = self._responder.stale
+        is_stale = self._responder.stale
+        self._was_stale = is_stale
         if self._zone is None:
             return
         has_agent = not is_stale or self._clock() - self._heard_at < limits.STALE_AFTER_S

@@ -90,11 +90,18 @@ class NetworkResponder(Responder):
             self._tags.clear()
         audience = audience_of(client, zone.networks.match(client), zone.hosts, zone.undelivered)
         if audience not in self._by_audience:
-            tag = self._by_audience[audience] = len(self._by_tag).to_bytes(_TAG_BYTES)
-            catalog_class = NetworkCatalog if audience.hidden is None else CommittedCatalog
-            self._by_tag[tag] = zone if audience == Audience() else catalog_class(zone, audience, self._views)
+            tag = len(self._by_tag).to_bytes(_TAG_BYTES)
+            self._by_audience[audience] = tag
+            if audience == Audience():
+                self._by_tag[tag] = zone
+            elif audience.hidden is None:
+                self._by_tag[tag] = NetworkCatalog(zone, audience, self._views)
+            else:
+                self._by_tag[tag] = CommittedCatalog(zone, audience, self._views)
             self._has_many_audiences = len(self._by_tag) > limits.DNS_AUDIENCES_MAX
-        tag = self._tags[key] = self._by_audience[audience]
+
+        tag = self._by_audience[audience]
+        self._tags[key] = tag
         return tag
 
     def _select_tag(self, tag: bytes) -> None:
@@ -121,6 +128,7 @@ class NetworkResponder(Responder):
         else:
             clients = list(map(slots.client, range(count)))
         try:
+            # `itemgetter` looks up all clients in one call, but returns no tuple for a single one.
             return [self._tags[clients[0]]] if count == 1 else itemgetter(*clients)(self._tags)
         except KeyError:
             return self._classify_slots(slots, clients)

@@ -59,6 +59,7 @@ _QUESTION: Final = slice(_NAME_AT, None)  # of a query without records
 _QUESTION_BEFORE_OPT: Final = slice(_NAME_AT, -11)
 _UDP_SIZE: Final = slice(-8, -6)
 _UDP_SIZE_LOW: Final = -7
+_NO_ID: Final = b"\0\0"  # turns a body into a message
 _IPV6_LOOPBACK: Final = bytes(15) + b"\1"
 
 
@@ -110,6 +111,7 @@ class Responder:
         self.settings = settings
         self.catalog: Catalog | None = None
         self._installed: Catalog | None = None  # a subclass may replace `catalog` with the view of a client
+
         self.responses: Counter[int] = Counter()
         self.general_queries = 0
         self.cache_hits = 0
@@ -117,6 +119,7 @@ class Responder:
         self.dropped = 0
         self.truncated = 0
         self.errors = 0
+
         self.should_forward: Callable[[Query, Response], bool] | None = None
         self.may_postpone = False
         self.postponed: Final[dict[bytes, Build]] = {}
@@ -126,6 +129,7 @@ class Responder:
         self._forwarded_queries: Container[bytes] = ()
         self._forwarded_hits = {codes.NOERROR: 0, codes.NXDOMAIN: 0}  # other responses are not cached
         self._stale = False
+
         self.options = EdnsOptions(settings.node, cookies, wall_clock)
         self._address_of: Callable[[Any], bytes] = packed_address  # returns the packed address of ``_sender``
         self._sender: Any = ("",)  # the current client: a socket address or a slot
@@ -142,6 +146,7 @@ class Responder:
             if self._udp_bytes_max(size, _IPV6_LOOPBACK) > self._udp_bytes_max(size)
         }
         self._shared_body_max = settings.udp_size - 2  # the longest response, without its ID, that any client may get
+
         self._cache = ResponseCache()
         self._fast_path = FastPath(self._cache)
         self._nxdomain_cache = self._fast_path.nxdomain_cache
@@ -160,7 +165,8 @@ class Responder:
 
     def use_forwarded(self, replies: ForwardedReplies) -> None:
         """Serve the forwarder's cached responses without parsing the query."""
-        self._forwarded, self._forwarded_queries = replies, replies.cached_queries
+        self._forwarded = replies
+        self._forwarded_queries = replies.cached_queries
 
     @property
     def queries(self) -> int:
@@ -209,13 +215,18 @@ class Responder:
     def serve_slots(self, slots: Slots, count: int) -> int:
         """Overwrite the first ``count`` datagrams with their responses, keeping each ID. Never raises.
 
-        Returns:
-            The number of slots without a response. Their length is set to 0.
+        This is the hottest loop of the worker. It handles cache hits inline, and reads each attribute once per batch.
+        A cache entry is a function that returns the next response, or raises StopIteration at its use limit.
+        Return the number of slots without a response, whose length is set to 0.
         """
         tags = self._start_slots(slots, count)
         self._address_of = slots.client
-        datagrams, bodies, questions, sizes = slots.datagrams, slots.bodies, slots.questions, slots.sizes
-        get, lengths = self._cache.ready.get, slots.lengths
+        datagrams = slots.datagrams
+        bodies = slots.bodies
+        questions = slots.questions
+        sizes = slots.sizes
+        lengths = slots.lengths
+        find_entry = self._cache.ready.get
         misses = lowercase_hits = dropped = 0
         tag = b""
         reply: bytes | None
@@ -225,42 +236,47 @@ class Responder:
                 tag = tags[slot]
                 key = tag + body
             try:
-                if (next_reply := get(key)) is not None:
+                next_reply = find_entry(key)
+                if next_reply is not None:
                     reply = bodies[slot].raw = next_reply()
                     lengths[slot] = len(reply) + 2
                     continue
-                if not body or body[-1] > codes.IN:  # it ends with neither the class IN nor an empty OPT record
-                    reply = None
-                # Outside its name, a key can have a lower-case letter only in its EDNS size. The rest matched exactly.
-                elif (
-                    not body.islower()
-                    and (next_reply := get(key := tag + body.lower())) is not None
-                    and (not (has_opt := body[_ARCOUNT_AT]) or key[_UDP_SIZE_LOW] == body[_UDP_SIZE_LOW])
-                ):
-                    reply = bodies[slot].raw = next_reply()
-                    questions[slot].raw = body[_QUESTION_BEFORE_OPT if has_opt else _QUESTION]
-                    lowercase_hits += 1
-                elif body in self._forwarded_queries:
-                    reply = None
-                # A service that the whole zone lacks exists for no client.
-                elif reply := self._nxdomain_cache.get(self._installed, body, tag):
-                    misses += 1
-                    bodies[slot].raw = reply
+
+                reply = None
+                if body and body[-1] <= codes.IN:  # it ends with the class IN or an empty OPT record
+                    if not body.islower():
+                        key = tag + body.lower()
+                        next_reply = find_entry(key)
+                    if next_reply is not None:
+                        has_opt = body[_ARCOUNT_AT]
+                        # Outside the name, only the EDNS size in a key can look like a lower-case letter.
+                        if not has_opt or key[_UDP_SIZE_LOW] == body[_UDP_SIZE_LOW]:
+                            reply = bodies[slot].raw = next_reply()
+                            questions[slot].raw = body[_QUESTION_BEFORE_OPT if has_opt else _QUESTION]  # as it was sent
+                            lengths[slot] = len(reply) + 2
+                            lowercase_hits += 1
+                            continue
+                    if body not in self._forwarded_queries:
+                        # A service that the whole zone lacks exists for no client.
+                        reply = self._nxdomain_cache.get(self._installed, body, tag)
             except StopIteration:
                 self._cache.remove(key)
                 reply = None
+
+            misses += 1
             if reply is None:
-                misses += 1
                 self._sender = slot
                 if tags:
                     self._select_tag(tag)
-                reply = self._on_miss(body) if sizes[slot] < SLOT_BYTES or not slots.is_truncated(slot) else b""
+                if sizes[slot] < SLOT_BYTES or not slots.is_truncated(slot):
+                    reply = self._on_miss(body)
                 if not reply:
                     dropped += 1
                     lengths[slot] = 0
                     continue
-                bodies[slot].raw = reply
+            bodies[slot].raw = reply
             lengths[slot] = len(reply) + 2
+
         self.cache_hits += count - misses - lowercase_hits
         self.lowercase_hits += lowercase_hits
         self.dropped += dropped
@@ -290,7 +306,7 @@ class Responder:
         return None
 
     def _select_tag(self, tag: bytes) -> None:
-        """Respond to the clients with this result of :meth:`_start_slots` from now on."""
+        """Switch to the clients whose cache keys start with ``tag``, one of the results of :meth:`_start_slots`."""
         self._key_prefix = tag
 
     def _start_batch(self) -> None:
@@ -308,17 +324,24 @@ class Responder:
         try:
             if body in self._forwarded_queries:
                 reply = self._from_forwarder(body, self._shared_body_max)
-            elif len(body) > _ARCOUNT_AT and body[_ARCOUNT_AT] and (cookie := edns.trailing_cookie(body)):
-                reply = self._with_cookie(body, cookie)
             else:
-                reply = self._nxdomain_cache.get(self.catalog, body, self._key_prefix) or self._by_name(
-                    body, self._shared_body_max
-                )
+                may_have_opt = len(body) > _ARCOUNT_AT and body[_ARCOUNT_AT]
+                cookie = edns.trailing_cookie(body) if may_have_opt else None
+                if cookie:
+                    reply = self._with_cookie(body, cookie)
+                else:
+                    reply = self._nxdomain_cache.get(self.catalog, body, self._key_prefix)
+                    if not reply:
+                        reply = self._by_name(body, self._shared_body_max)
         except IndexIncomplete:
             reply = None
         except Exception:
-            return self._internal_error(b"\0\0" + body)[2:]
-        return reply or (self._general_path_guarded(b"\0\0" + body) or b"")[2:]
+            return self._internal_error(_NO_ID + body)[2:]
+        if reply:
+            return reply
+
+        packet = self._general_path_guarded(_NO_ID + body)
+        return packet[2:] if packet else b""
 
     def _with_cookie(self, body: bytes, cookie: bytes) -> bytes | None:
         """Respond to the query without its cookie, and add a cookie for this client. No cache ever holds one.
@@ -330,6 +353,7 @@ class Responder:
         bytes_max = self._bytes_before_cookie.get(plain[_UDP_SIZE])
         if bytes_max is None:
             return None
+
         reply = self._from_cache(self._key_prefix + plain)
         if reply:
             self.cache_hits += 1
@@ -339,7 +363,9 @@ class Responder:
             reply = self._nxdomain_cache.get(self.catalog, plain, self._key_prefix) or self._by_name(plain, bytes_max)
         if not reply:
             return None
-        if len(reply) <= bytes_max or len(reply) + 2 + edns.COOKIE_OPTION_BYTES <= self._sender_bytes_max(plain):
+
+        fits_any_client = len(reply) <= bytes_max
+        if fits_any_client or len(reply) + 2 + edns.COOKIE_OPTION_BYTES <= self._sender_bytes_max(plain):
             return self.options.add_cookie(reply, cookie, self._address_of(self._sender))
         self.general_queries -= 1  # the general path omits records to make it fit, and counts the query again
         self.responses[reply[_RCODE_AT] & 0xF] -= 1
@@ -359,6 +385,7 @@ class Responder:
         lower = name.lower()
         if lower == name:
             return self._from_fast_path(body, end)
+
         body = b"".join((body[:_NAME_AT], lower, body[end:]))
         reply = self._from_cache(self._key_prefix + body)
         if reply:
@@ -407,7 +434,8 @@ class Responder:
             client: the client's IP address.
             idle_s: the connection's idle timeout. With ``None``, the message is treated as a datagram.
         """
-        self._address_of, self._sender = packed_address, (client,)
+        self._address_of = packed_address
+        self._sender = (client,)
         reply = self._general_path_guarded(packet, idle_s)
         if reply is None:
             self.dropped += 1
@@ -433,7 +461,7 @@ class Responder:
 
     def _internal_error(self, packet: bytes) -> bytes:
         self.errors += 1
-        if self.errors & (self.errors - 1) == 0:  # log only at powers of two, so that a flood cannot fill the disk
+        if self.errors.bit_count() == 1:  # log only at powers of two, so that a flood cannot fill the disk
             log.exception("internal error while handling a DNS query", extra={"packet": packet[:512].hex()})
         return message.error_response(packet, codes.SERVFAIL)
 
@@ -445,6 +473,7 @@ class Responder:
             return self.on_rejected(packet, rejection.rcode, idle_s)
         if query is None:
             return None
+
         response = self._resolve(self._annotate(query, idle_s), self.may_postpone)
         if self.should_forward is not None and self.should_forward(query, response):
             return None
@@ -456,28 +485,35 @@ class Responder:
 
     def _remember(self, query: Query, response: Response, reply: bytes | None) -> None:
         """Fill the templates and the cache for a query in its common form. ``reply`` is encoded here if ``None``."""
-        body, opt = cache_key(query), self._opt(query, response)
+        body = cache_key(query)
+        opt = self._opt(query, response)
         bytes_max = self._bytes_max(query)
         shared_bytes_max = min(bytes_max, self.settings.udp_size)
         if response.ede is None:
             self._fast_path.add_template(body, query, opt, shared_bytes_max)
-        key, view = self._key_prefix + body, response.view
+
+        key = self._key_prefix + body
+        view = response.view
         if not isinstance(view, ServiceView) or key in self._cache.ready:
             return
         if response.rcode != codes.NOERROR and not response.is_free_name:
             return
         if response.is_free_name and not self._cache.admit(key, view, limits.DNS_FREE_NAME_RESPONSES_MAX):
             return
+
         dependency = TAGGED if TAG_LABEL in query.labels else ENTIRE_SERVICE
         is_large = self._depends_on_client(query, response, opt)
         positive_key: Key = (key, bytes_max) if is_large else key
         if positive_key in self._cache.ready:
             return
-        if response.answer and isinstance(planned := response.answer[0].planned, Planned):
+
+        planned = response.answer[0].planned if response.answer else None
+        if isinstance(planned, Planned):
             room = (bytes_max if is_large else shared_bytes_max) - cookie_reserve(planned.plan, opt)
             encode = partial(_encode_planned, query, planned, room, opt)
             self._cache.put_plan(positive_key, view, planned.plan, encode, dependency)
             return
+
         reply = (reply or self.encode_for_cache(query, response))[2:]
         has_soa = reply[_NSCOUNT_AT : _NSCOUNT_AT + 2] == b"\0\1"  # unless it did not fit in the response
         if response.rcode == codes.NXDOMAIN:
@@ -493,7 +529,8 @@ class Responder:
         """Return whether loopback clients get more of a response, or of another answer of its plan, than others do."""
         if query.edns is None or query.edns.size.to_bytes(2) not in self._large_sizes or not response.answer:
             return False
-        if not isinstance(planned := response.answer[0].planned, Planned):
+        planned = response.answer[0].planned
+        if not isinstance(planned, Planned):
             return len(message.encode_response(query, response, message.TCP_BYTES_MAX, opt)) > self.settings.udp_size
         encode = partial(_encode_planned, query, planned, message.TCP_BYTES_MAX, opt)
         longest = max([len(encode(group, group.rotation(0))) for group in planned.plan.groups])
@@ -517,13 +554,14 @@ class Responder:
         if idle_s is not None:
             return self._encode_and_count(query, response, self._opt(query, response), reserved_bytes)
         reply = self.encode(query, response)
-        fits = len(reply) + reserved_bytes <= self._bytes_max(query)
-        return reply if fits else self.encode(query, Response(rcode=response.rcode, truncated=True))
+        if len(reply) + reserved_bytes <= self._bytes_max(query):
+            return reply
+        return self.encode(query, Response(rcode=response.rcode, truncated=True))
 
     def _encode_and_count(self, query: Query, response: Response, opt: bytes, reserved_bytes: int = 0) -> bytes:
         reply = message.encode_response(query, response, self._bytes_max(query) - reserved_bytes, opt)
         self.responses[response.rcode] += 1
-        if reply[2] & message.TC >> 8:
+        if reply[2] & (message.TC >> 8):  # the high byte of the flags
             self.truncated += 1
         return reply
 
@@ -536,7 +574,8 @@ class Responder:
     def _udp_bytes_max(self, client_size: int, client: bytes = b"") -> int:
         """Return the client's EDNS size up to the server's. Loopback neither fragments nor reaches another host."""
         is_loopback = client[0] == 127 if len(client) == 4 else client == _IPV6_LOOPBACK
-        own_size = self.settings.udp_max or (SLOT_BYTES if is_loopback else limits.DNS_UDP_BYTES_DEFAULT)
+        default_size = SLOT_BYTES if is_loopback else limits.DNS_UDP_BYTES_DEFAULT
+        own_size = self.settings.udp_max or default_size
         return max(edns.SIZE_MIN, min(client_size, own_size, SLOT_BYTES))
 
     def _opt(self, query: Query, response: Response) -> bytes:
@@ -545,8 +584,10 @@ class Responder:
         if query_edns is None:
             return b""
         ede = response.ede
-        if ede is None and self._stale and query.rclass == codes.IN and query.question and response.authoritative:
-            ede = codes.EDE_STALE
+        if ede is None and self._stale:
+            is_from_zone = query.rclass == codes.IN and query.question and response.authoritative
+            if is_from_zone:
+                ede = codes.EDE_STALE
         options = self.options.encode(query, query_edns) if query_edns.has_options else b""
         return edns.write(self.settings.udp_size, response.rcode, query_edns.dnssec_ok, ede, options)
 
@@ -555,7 +596,8 @@ class Responder:
 
         The query must carry them, because its response may be encoded later, while another client is being served.
         """
-        query.idle_s, query.ra_flag = idle_s, self.ra_flag
+        query.idle_s = idle_s
+        query.ra_flag = self.ra_flag
         if query.edns is not None and (query.edns.cookie is not None or query.edns.size > self.settings.udp_size):
             query.client = self._address_of(self._sender)
         return query
@@ -563,7 +605,8 @@ class Responder:
     def error_response(self, packet: bytes, rcode: int, idle_s: float | None) -> bytes:
         """Return and count an error response that has only a header and possibly an OPT record."""
         self.responses[rcode] += 1
-        query = self._annotate(Query(0, 0, (), 0, 0, b"", message.find_opt(packet)), idle_s)
+        without_question = Query(0, 0, (), 0, 0, b"", edns=message.find_opt(packet))
+        query = self._annotate(without_question, idle_s)
         return message.error_response(packet, rcode, self._opt(query, Response(rcode=rcode)))
 
     def _resolve(self, query: Query, may_postpone: bool = False) -> Response:
@@ -577,7 +620,9 @@ class Responder:
             return self._resolve_chaos(query)
         if self.catalog is None:
             return Response(rcode=codes.SERVFAIL, authoritative=False, ede=codes.EDE_NOT_READY)
-        return (try_resolve if may_postpone else resolve)(self.catalog, query.labels, query.rtype)
+        if may_postpone:
+            return try_resolve(self.catalog, query.labels, query.rtype)
+        return resolve(self.catalog, query.labels, query.rtype)
 
     def _resolve_chaos(self, query: Query) -> Response:
         text = self._chaos.get(query.labels, "")

@@ -47,7 +47,8 @@ class SiteClients:
         known = self._is_public
         self._is_public = {text: known[text] if text in known else _is_public(text) for text in candidates}
         previous = self.ranges
-        self.ranges = (*FORWARD_CLIENTS, *filter(self._is_public.get, self._is_public))
+        public = [text for text, is_public in self._is_public.items() if is_public]
+        self.ranges = (*FORWARD_CLIENTS, *public)
         return self.ranges != previous
 
 

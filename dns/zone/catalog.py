@@ -429,8 +429,8 @@ class Zone:
             return False
         self._is_stale = is_stale
         self._has_agent = has_agent
-        for key, spec in self._marked.items():
-            if spec.id not in self.overridden.get(key[:2], ()):
+        for spec in self._marked.values():
+            if spec.id not in self.overridden.get((spec.namespace, spec.service), ()):
                 self._serve(spec)
         return True
 
@@ -440,7 +440,8 @@ class Zone:
         return marks.believed(spec, self.origin.position.agent, is_stale=self._is_stale)
 
     def _set_min_healthy(self, view: ServiceView) -> None:
-        view.set_min_healthy(marks.min_healthy_ppm(view.key, view.settings, self._view(*DEFAULTS_SERVICE).settings))
+        defaults = self._view(*DEFAULTS_SERVICE).settings
+        view.set_min_healthy(marks.min_healthy_ppm(view.key, view.settings, defaults))
 
     def _serve(self, spec: Instance) -> Instance | None:
         if spec.marks:
@@ -466,10 +467,11 @@ class Zone:
 
     def _note_host(self, key: InstanceKey, spec: Instance | None) -> None:
         """Update the hosts after a pseudo-instance has changed, or was removed if ``spec`` is ``None``."""
+        _, _, store_key = key
         if key == consul_keys.OWN_HOST:
             self.hosts.set_own(consul_keys.host_of(spec))
-        elif key[2].startswith(consul_names.NODES):
-            self.hosts.put(key[2].removeprefix(consul_names.NODES), consul_keys.host_of(spec))
+        elif store_key.startswith(consul_names.NODES):
+            self.hosts.put(store_key.removeprefix(consul_names.NODES), consul_keys.host_of(spec))
 
     def _put(self, view: ServiceView, spec: Instance) -> Instance | None:
         if spec.networks:
@@ -500,8 +502,9 @@ class Zone:
         view = self._view(namespace, service)
         types = view.types()
         if (removed := view.drop_together(instance_ids)) is not None:
-            for instance_id in instance_ids if self._marked else ():
-                self._marked.pop((namespace, service, instance_id), None)
+            if self._marked:
+                for instance_id in instance_ids:
+                    self._marked.pop((namespace, service, instance_id), None)
             self._unpublish(removed)
             self._reindex(view, types)
         return removed
@@ -597,7 +600,8 @@ class Zone:
             if publishes_not_ready(spec) != publishes_not_ready(view.settings):
                 self.unsettled.add((namespace, service))
             self._configure(view, spec)
-            for affected in list(self.views()) if view.key == DEFAULTS_SERVICE else (view,):
+            affected_views = list(self.views()) if view.key == DEFAULTS_SERVICE else [view]
+            for affected in affected_views:
                 if affected.suspects:
                     self._set_min_healthy(affected)
                     self._reindex(affected, affected.types())

@@ -155,7 +155,8 @@ class CommittedCatalog(NetworkCatalog):
 
     def ptr_names(self, address: bytes) -> PtrNames | None:
         """Return the PTR targets of an address."""
-        undelivered, text = self._zone.undelivered, str(ip_address(address))
+        undelivered = self._zone.undelivered
+        text = str(ip_address(address))
         specs = undelivered.by_address.get(text, {}).values()
         names = self._zone.ptr_names(address, without=set(map(relative_name, specs))) or PtrNames()
         for spec in specs:

@@ -114,9 +114,23 @@ class Group(Generic[T]):
     """
 
     __slots__ = (
-        "_bounds", "_is_ranked", "_items_of", "_parts", "_points", "_ranked_turn", "_ring", "_sample_turn", "_tiers",
-        "_turn", "cost", "firsts", "is_small", "items", "parts", "size",
-    )  # fmt: skip
+        "_bounds",
+        "_is_ranked",
+        "_items_of",
+        "_parts",
+        "_points",
+        "_ranked_turn",
+        "_ring",
+        "_sample_turn",
+        "_tiers",
+        "_turn",
+        "cost",
+        "firsts",
+        "is_small",
+        "items",
+        "parts",
+        "size",
+    )
 
     def __init__(
         self,
@@ -159,7 +173,8 @@ class Group(Generic[T]):
 
     def _item_weights(self, weights: Sequence[int]) -> list[float]:
         """Return the weight of the first item of each rotation. The items of an instance share its weight."""
-        items, step = self._ring.take(0, self.items), stride(self.items)
+        items = self._ring.take(0, self.items)
+        step = stride(self.items)
         by_item = dict.fromkeys(items, 0.0)
         for weight, part in zip(weights, self._parts, strict=True):
             for item in part.items:
@@ -196,8 +211,14 @@ class Group(Generic[T]):
         if self._tiers and self._is_ranked:
             return [self._ranked(turn, self.size) for turn in turns]
         items = self._ring.take(0, self.items)
-        size, twice, step = len(items), items * 2, stride(self.items)
-        return [twice[(first := turn * step % size) : first + self.size] for turn in turns]
+        twice = items * 2  # so that a slice can wrap around
+        count = len(items)
+        step = stride(self.items)
+        answers = []
+        for turn in turns:
+            first = turn * step % count
+            answers.append(twice[first : first + self.size])
+        return answers
 
     def sample(self, answers: int, batch: int) -> list[list[T]]:
         """Return some answers of a large group. Successive values of ``batch`` continue the rotation."""

@@ -158,7 +158,8 @@ class PtrIndex:
 def _line_prefixes(prefix: Prefix) -> list[str]:
     """Return the texts with which the lines of the addresses within ``prefix`` start."""
     if prefix.address_bits == 128:
-        digits = f"{prefix.value << 128 - prefix.bits:032x}"[: prefix.bits // 4]
+        address = prefix.value << (128 - prefix.bits)
+        digits = f"{address:032x}"[: prefix.bits // 4]
         return [f":{digits}"]
     if not prefix.bits:
         return list("0123456789")

@@ -230,9 +230,18 @@ class Pool:
     """
 
     __slots__ = (
-        "_cells", "_context", "_filter", "_ladders", "_plan_bytes", "_plans", "_ports", "_selected", "_untested",
-        "bytes", "suspect_cells",
-    )  # fmt: skip
+        "_cells",
+        "_context",
+        "_filter",
+        "_ladders",
+        "_plan_bytes",
+        "_plans",
+        "_ports",
+        "_selected",
+        "_untested",
+        "bytes",
+        "suspect_cells",
+    )
 
     def __init__(self, context: _Context, key_bytes: int = 0) -> None:
         self._context = context
@@ -420,8 +429,10 @@ class Pool:
         having = {family: _with_records(selected, family) for family in _RECORD_SIZES}
         if self.suspect_cells:
             selected = self._without_suspects(selected, rtype, ports)
-        context, policy = self._context, self._context.keys.policy or Policy()
-        count_max, is_weighted = context.count_max, policy.use_weight
+        context = self._context
+        policy = self._context.keys.policy or Policy()
+        count_max = context.count_max
+        is_weighted = policy.use_weight
         if rtype == codes.CNAME:
             if any(having.values()):
                 return None
@@ -513,9 +524,17 @@ class Selector:
     """
 
     __slots__ = (
-        "_build", "_context", "_instances", "_marks_passing", "_stepped", "_stepped_build", "_tag_sets", "_tagged",
-        "_untagged", "updates",
-    )  # fmt: skip
+        "_build",
+        "_context",
+        "_instances",
+        "_marks_passing",
+        "_stepped",
+        "_stepped_build",
+        "_tag_sets",
+        "_tagged",
+        "_untagged",
+        "updates",
+    )
 
     def __init__(
         self,

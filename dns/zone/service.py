@@ -705,7 +705,11 @@ class ServiceView:
         if old is None and new is None:
             return
         had_instances = self._count > 0
-        self._count += (new is not None) - (old is not None)
+        if old is None:
+            self._count += 1
+        elif new is None:
+            self._count -= 1
+
         had_suspects = self.suspects > 0
         if new is not None and new.marks:
             self.suspects += 1
@@ -722,7 +726,8 @@ class ServiceView:
             self.drop_audiences()  # the name ends, even for an audience that saw none of its instances
         if self.on_change is None:
             return
-        if self._had_alias or had_suspects or self.suspects or not had_instances or not self._count:
+        changes_existence = not had_instances or not self._count
+        if changes_existence or self._had_alias or had_suspects or self.suspects:
             self.on_change(self, None)
         else:
             self.on_change(self, dependencies(old, new))

@@ -59,8 +59,10 @@ class Criteria(NamedTuple):
 
     def match(self, instance: PublishedInstance) -> bool:
         """Return whether an instance meets all conditions."""
-        if self.port is not None and not any(instance.port_numbers(*(self.port or (None, None)))):
-            return False
+        if self.port is not None:
+            protocol, port_name = self.port or (None, None)
+            if not any(instance.port_numbers(protocol, port_name)):
+                return False
         traits = _traits(instance)
         is_mirrored_match = bool(self.node_meta) and self.node_meta <= traits
         is_on_node = self.nodes is None or not self.nodes.isdisjoint(traits) or is_mirrored_match
@@ -70,14 +72,15 @@ class Criteria(NamedTuple):
 class InstanceGroup:
     """A set of instances and their addresses."""
 
-    __slots__ = ("_hides", "_nodes", "_profiles", "addresses", "instances")
+    __slots__ = ("_hides", "_hides_ppm", "_nodes", "_profiles", "addresses", "instances")
 
     def __init__(self) -> None:
         self.addresses = Addresses()
         self.instances: PriorityRoundRobin[PublishedInstance] = PriorityRoundRobin()
         self._nodes: frozenset[Trait] | None = None
         self._profiles: Counter[Profile] | None = None  # counted once the service has had a suspect
-        self._hides: tuple[int, bool] | None = None  # the argument and result of `hides_suspects`
+        self._hides: bool | None = None  # the cached result of `hides_suspects`
+        self._hides_ppm = 0  # and its argument
 
     def extend(self, instances: Iterable[PublishedInstance]) -> None:
         """Add instances."""
@@ -110,10 +113,11 @@ class InstanceGroup:
         """Return whether the selection rule leaves out suspects of this group. The result is cached until a change."""
         if self._profiles is None:
             self._profiles = Counter(map(_profile, self.instances))
-        if self._hides is None or self._hides[0] != min_healthy_ppm:
+        if self._hides is None or self._hides_ppm != min_healthy_ppm:
             decision = selection.decide(self._profiles, None, Position(), min_healthy_ppm)
-            self._hides = (min_healthy_ppm, any(group.hidden for group in decision.groups))
-        return self._hides[1]
+            self._hides = any(group.hidden for group in decision.groups)
+            self._hides_ppm = min_healthy_ppm
+        return self._hides
 
     def can_answer_for(self, whole: InstanceGroup, rtype: int) -> bool:
         """Return whether this part of a group has the same kind of answer, with at least half its records."""
@@ -121,7 +125,9 @@ class InstanceGroup:
             return True
         if self.addresses.is_alias() != whole.addresses.is_alias():
             return False
-        return 2 * len(self.addresses.of_type(rtype) or ()) >= len(whole.addresses.of_type(rtype) or ())
+        own_records = self.addresses.of_type(rtype) or ()
+        all_records = whole.addresses.of_type(rtype) or ()
+        return 2 * len(own_records) >= len(all_records)
 
     def size(self) -> int:
         """Return the estimated memory in bytes."""
@@ -150,9 +156,18 @@ class TagIndex:
     """
 
     __slots__ = (
-        "_all", "_all_build", "_by_criteria", "_by_tag", "_by_trait", "_charge", "_criteria_build", "_instances",
-        "_newest", "_tag_build", "_trait_build",
-    )  # fmt: skip
+        "_all",
+        "_all_build",
+        "_by_criteria",
+        "_by_tag",
+        "_by_trait",
+        "_charge",
+        "_criteria_build",
+        "_instances",
+        "_newest",
+        "_tag_build",
+        "_trait_build",
+    )
 
     def __init__(self, instances: Collection[PublishedInstance], charge: Callable[[int], None]) -> None:
         self._instances = instances

@@ -31,12 +31,13 @@ class Undelivered:
 
     def has(self, key: InstanceKey) -> bool:
         """Return whether the zone serves an undelivered version of an instance."""
-        return key[2] in self.by_service.get(key[:2], ())
+        namespace, service, id = key
+        return id in self.by_service.get((namespace, service), ())
 
     def note(self, key: InstanceKey, override: Instance | None) -> bool:
         """Note the override of an instance, or its end. Return whether the undelivered instances have changed."""
-        service, id = key[:2], key[2]
-        by_id = self.by_service.setdefault(service, {})
+        namespace, service, id = key
+        by_id = self.by_service.setdefault((namespace, service), {})
         before = by_id.pop(id, None)
         for address in set(before.addresses if before else ()):
             del self.by_address[address][key]
@@ -47,7 +48,7 @@ class Undelivered:
             for address in override.addresses:
                 self.by_address.setdefault(address, {})[key] = override
         if not by_id:
-            del self.by_service[service]
+            del self.by_service[namespace, service]
         return by_id.get(id) != before
 
     def stored(self, spec: Instance) -> Instance | None:

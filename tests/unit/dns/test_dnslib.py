@@ -245,9 +245,15 @@ def test_unauthenticated_packets_never_reach_dnslib(monkeypatch: pytest.MonkeyPa
     wrong_secret = Key("writer", "hmac-sha256", bytes(48))
     server, submitted = responder(Registry().put(instance("web", "w0", "10.0.0.1"))), []
     handler = TsigHandler(
-        server, keys, "cluster.local", lambda: None, time.monotonic, time.time,
-        update=lambda message, *args: submitted.append(message), writers=["writer"],
-    )  # fmt: skip
+        server,
+        keys,
+        "cluster.local",
+        lambda: None,
+        time.monotonic,
+        time.time,
+        update=lambda message, *args: submitted.append(message),
+        writers=["writer"],
+    )
     mutator, updates, now = Mutator(1), [valid_update(), *MALFORMED.values()], int(time.time())
     mutator.corpus += updates
     packets = [*updates, *(mutator.packet() for _ in range(2000))]

@@ -176,13 +176,18 @@ def random_instance(rng: random.Random, number: int) -> Instance:
     v4, v6 = f"10.0.0.{number % 11}", f"fd00::{number + 1}"
     addresses = rng.choice([[v4], [v4], [v4, v6], [v4, f"10.0.1.{number}"], [v6], [f"h{number}.example"]])
     return instance(
-        "web", f"w{number}", *addresses,
+        "web",
+        f"w{number}",
+        *addresses,
         ports=rng.choice([{}, {"": 9}, {"http": 80}, {"http": 80, "dns/udp": 53}]),
         tags=tuple(rng.sample(["v1", "v2", "v3", "EU"], rng.randint(0, 3))),
-        priority=rng.choice([0, 0, 0, 1]), weight=rng.choice([0, 1, 5]), dns_ttl=rng.choice([None, None, None, 2, 3]),
-        host=rng.choice(["", "n1", "n2"]), locality=rng.choice(["", "eu", "eu/a", "eu/b", "us/a"]),
+        priority=rng.choice([0, 0, 0, 1]),
+        weight=rng.choice([0, 1, 5]),
+        dns_ttl=rng.choice([None, None, None, 2, 3]),
+        host=rng.choice(["", "n1", "n2"]),
+        locality=rng.choice(["", "eu", "eu/a", "eu/b", "us/a"]),
         status=rng.choice(["ready", "ready", "ready", "not_ready", "draining"]),
-    )  # fmt: skip
+    )
 
 
 def random_settings(rng: random.Random) -> Service:
@@ -500,9 +505,13 @@ def test_growing_pool_serves_only_selected_instances_under_changes(seed: int, mo
 
     def random_spec(number: int) -> Instance:
         return instance(
-            "web", f"w{number}", f"10.0.0.{number % (3 if seed == 3 else 250)}", priority=int(rng.random() < 0.5),
-            tags=tuple(tag for tag in "abc" if rng.random() < 0.8), locality=rng.choice(["eu/a", "eu/b"]),
-        )  # fmt: skip
+            "web",
+            f"w{number}",
+            f"10.0.0.{number % (3 if seed == 3 else 250)}",
+            priority=int(rng.random() < 0.5),
+            tags=tuple(tag for tag in "abc" if rng.random() < 0.8),
+            locality=rng.choice(["eu/a", "eu/b"]),
+        )
 
     specs = {number: random_spec(number) for number in range(200)}
     server = responder(web(policy, *specs.values()), replace(HERE, max_answers=4))

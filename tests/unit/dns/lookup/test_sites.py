@@ -158,10 +158,16 @@ def change(rng: random.Random, registry: Registry, zone: Zone) -> None:
     site, id, draw = rng.choice(("", "", *SITES)), rng.choice("ab"), rng.random()
     if draw < 0.35:
         spec = at(
-            site, id, f"10.0.{('', *SITES).index(site)}.{rng.randrange(1, 4)}", "10.9.9.9",
-            networks=("blue", "red"), ports=rng.choice([{"grpc": 81}, {"http": 80}]), tags=rng.choice([(), ("v2",)]),
-            status=rng.choice(["ready", "ready", "ready", "not_ready"]), priority=rng.randrange(2),
-        )  # fmt: skip
+            site,
+            id,
+            f"10.0.{('', *SITES).index(site)}.{rng.randrange(1, 4)}",
+            "10.9.9.9",
+            networks=("blue", "red"),
+            ports=rng.choice([{"grpc": 81}, {"http": 80}]),
+            tags=rng.choice([(), ("v2",)]),
+            status=rng.choice(["ready", "ready", "ready", "not_ready"]),
+            priority=rng.randrange(2),
+        )
         spec = spec if zone.origin.settings.networks else replace(spec, addresses=spec.addresses[:1], networks=())
         registry.put(spec)
         zone.put_instance(spec)

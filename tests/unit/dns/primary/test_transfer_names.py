@@ -22,13 +22,15 @@ def transferred(zone: JournaledZone, owner: str, rtype: int) -> list[str]:
 
 def test_axfr_omits_standbys_and_tags_without_a_share_but_not_other_localities() -> None:
     policy = Policy(("zone",), 1, True, True, (("v0", 0), ("v1", 9000), ("v2", 1000)))
-    zone = make_zone([
-        Service("default", "web", policy=policy),
-        instance("web", "a", "10.0.0.1", ports={"http": 80}, tags=("v1",), locality="eu/a"),
-        instance("web", "b", "10.0.0.2", ports={"http": 80}, tags=("v2",), locality="eu/b", weight=0),
-        instance("web", "c", "10.0.0.3", ports={"http": 80}, tags=("v0",)),
-        instance("web", "d", "10.0.0.4", ports={"http": 80, "admin": 81}, tags=("v1",), priority=1),
-    ])  # fmt: skip
+    zone = make_zone(
+        [
+            Service("default", "web", policy=policy),
+            instance("web", "a", "10.0.0.1", ports={"http": 80}, tags=("v1",), locality="eu/a"),
+            instance("web", "b", "10.0.0.2", ports={"http": 80}, tags=("v2",), locality="eu/b", weight=0),
+            instance("web", "c", "10.0.0.3", ports={"http": 80}, tags=("v0",)),
+            instance("web", "d", "10.0.0.4", ports={"http": 80, "admin": 81}, tags=("v1",), priority=1),
+        ]
+    )
     assert transferred(zone, WEB, codes.A) == ["10.0.0.1", "10.0.0.2"]
     for owner in (WEB, f"_http._tcp.{WEB}"):
         assert transferred(zone, owner, codes.SRV) == [f"0 0 80 b.{WEB}.", f"0 1 80 a.{WEB}."]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
@@ -63,9 +64,15 @@ class Rig:
             self.waiter.work(0)
 
     def send(self, packet, idle_s=0.0):
+        """Return the response, ``b""`` if it comes later, or ``None`` if the query is dropped."""
         reply = self.responder.handle_message(packet, CLIENT, idle_s)
-        if reply is None and (reply := self.waiter.handle(packet, CLIENT, self.replies.append, idle_s)) is not None:
-            self.responder.dropped -= 1
+        if reply is None:
+            queued = []
+            channel = SimpleNamespace(
+                client=CLIENT, idle_s=idle_s, send_deferred=self.replies.append, queue_deferred=queued.append
+            )
+            if deferred.handle_stream_message(self.waiter, packet, channel):
+                reply = b"".join(queued)
         if reply:
             self.replies.append(reply)
         return reply
