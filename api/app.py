@@ -47,7 +47,16 @@ from discovery.api.login.exchange import Logins
 from discovery.api.request import blocking, local_reads, member_news
 from discovery.api.request.candidate_cache import CandidateCache
 from discovery.api.request.coalescing import Coalescer
-from discovery.api.request.context import CLIENT, HISTORY, JSON, REVISION, Call, Resolver, ServedRegistry
+from discovery.api.request.context import (
+    CLIENT,
+    HISTORY,
+    IDEMPOTENCY_KEY,
+    JSON,
+    REVISION,
+    Call,
+    Resolver,
+    ServedRegistry,
+)
 from discovery.api.request.list_cache import ListCache
 from discovery.api.request.listing_cache import COPIES, ListingCache
 from discovery.api.request.quorum import QuorumMonitor
@@ -119,13 +128,13 @@ class ApiSettings(msgspec.Struct, frozen=True):
     elsewhere: Callable[[], str] | None = None
     names: frozenset[str] = frozenset()
     agent: AgentInfo | None = None
-    certificate_names: Callable[[], Iterable[str]] = tuple
+    certificate_names: Callable[[], Iterable[str]] = lambda: ()
     link: Link | None = None
     reload: Callable[[], Awaitable[None]] | None = None
     authority: Authority | None = None
     host: Host | None = None
     dns_addresses: tuple[str, ...] = ()
-    definition_errors: Callable[[], int] = int
+    definition_errors: Callable[[], int] = lambda: 0
     is_unit: bool = False
     balancers: tuple[str, ...] = ()
 
@@ -156,6 +165,7 @@ class App:
         self.logins: Final = Logins(registry)
         self.anonymous: Final = settings.anonymous
         self.allowed: Final = settings.allowed
+
         self.bodies: Final = Uploads()
         self.backups = 0  # downloads in progress
         self.restoring = False
@@ -164,10 +174,12 @@ class App:
         self.view.listeners.append(self.long_polls.follow_view)
         self.quorum: Final = QuorumMonitor(registry)
         self.member_news: Final = member_news.MemberNews(registry, now, settings.own)
+
         self._common_headers: Final = _common_headers(registry.node_id)
         self._raw: Final = RawEncoder(self._common_headers)
         self._head_key: object = None  # the inputs of the cached head prefix, see respond_json
         self._head_prefix = b""
+
         self.group_commit: Final = GroupCommit(registry)
         self.list_cache: Final = ListCache(limits.LISTS_BYTES_MAX)
         self.listing_cache: Final = ListingCache(limits.LISTINGS_BYTES_MAX, COPIES)
@@ -180,38 +192,40 @@ class App:
         self.watches: Final = WatchManager(registry, settings.zone, now, self.consul_view)
         self.counters: Final = HttpCounters()
         self._exposition: Exposition | None = None
+
         self._guard: Final = RequestGuard(
             frozenset(host.lower() for host in settings.hosts), settings.names, settings.certificate_names
         )
         self.tokens: Final = TokenIndex(lambda: registry.store.token_table, settings.own)
         self.authorizer: Final = make_authorizer(registry, settings.anonymous, settings.own, self.tokens)
-        self._stricter_authorizers: Final = {
-            anonymous: make_authorizer(registry, anonymous, settings.own, self.tokens)
-            for anonymous in ("none", "read", "register")
-            if acl.LEVEL.get(anonymous, 0) < acl.LEVEL.get(settings.anonymous, 0)
-        }
+        self._stricter_authorizers: Final = _stricter_authorizers(registry, settings, self.tokens)
         self._callers: Final = callers.Callers(now, settings.balancers)
         self._rate_limiter: Final = RateLimiter(settings.rate_limit) if settings.rate_limit else None
-        routes: Iterable[Route] = (*ROUTES, *consul.ROUTES, *eureka.ROUTES, *consul_login.ROUTES)
-        node_routes = routes
+
         self._key_reads: KeyReads | None = None
-        if self.link is not None:
-            forwarder = Forwarder(self.link, registry, settings.anonymous, self.authorizer, settings.own)
-            routes = edge_routes(routes, forwarder)
-            self._key_reads = KeyReads(registry, forwarder)
-        if settings.host is not None:
-            routes = with_record(routes, node_routes, settings.host)
-        self._router: Final = Router(map(audited, eureka.translated(routes)))
+        self._router: Final = Router(self._set_up_routes(settings))
         patterns = (route.pattern for route in self._router.routes)
         self._foreign_patterns: Final = {pattern for pattern in patterns if pattern.startswith(_FOREIGN_PREFIXES)}
         self._now: Final = now
+
+    def _set_up_routes(self, settings: ApiSettings) -> Iterable[Route]:
+        """Return the routes of all APIs, wrapped so that an edge forwards them and an agent records its services."""
+        node_routes = (*ROUTES, *consul.ROUTES, *eureka.ROUTES, *consul_login.ROUTES)
+        routes: Iterable[Route] = node_routes
+        if self.link is not None:
+            forwarder = Forwarder(self.link, self.registry, settings.anonymous, self.authorizer, settings.own)
+            routes = edge_routes(routes, forwarder)
+            self._key_reads = KeyReads(self.registry, forwarder)
+        if settings.host is not None:
+            routes = with_record(routes, node_routes, settings.host)
+        return map(audited, eureka.translated(routes))
 
     # Requests
 
     async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
         """Handle one request. Raises nothing but CancelledError."""
         started = self._now()
-        route = "unmatched"
+        route_name = "unmatched"
         response: web.StreamResponse
         headers = request.headers
         is_forwarded = CLIENT in headers
@@ -222,30 +236,34 @@ class App:
                 self._rate_limiter.check(connection_of(request).peer, started)
             path, query = self._target(request)
             self._guard.check(headers)
+
             match = self._router.match(path)
             if match is None and path.startswith(eureka.PREFIX):  # Eureka ignores a final slash
                 match = self._router.match(path.removesuffix("/"))
             if match is None:
                 response = self._no_route(request.method, path, query)
-            elif is_forwarded:
-                route, connection = match[0].name, connection_of(request)
-                with forwarded.serving(forwarded.ForwardedRequest(started, connection.is_abandoned)):
-                    response = await self._dispatch(request, match[0], match[1], query)
-                self.watches.hurry(request.remote)  # the edge responds once its copy shows the result
             else:
-                route = match[0].name
-                response = await self._dispatch(request, match[0], match[1], query)
+                route, parameters = match
+                route_name = route.name
+                if is_forwarded:
+                    with forwarded.serving(forwarded.ForwardedRequest(started, connection_of(request).is_abandoned)):
+                        response = await self._dispatch(request, route, parameters, query)
+                    self.watches.hurry(request.remote)  # the edge responds once its copy shows the result
+                else:
+                    response = await self._dispatch(request, route, parameters, query)
         except RegistryError as error:
-            self._reads_rejected += isinstance(error, ReadRejected)
+            if isinstance(error, ReadRejected):
+                self._reads_rejected += 1
             response = self._error_response(request, error)
             if isinstance(error, UnknownHost):
                 response.force_close()
         except Exception as error:
-            log.exception("internal error in a request handler; please report it", extra={"route": route})
+            log.exception("internal error in a request handler; please report it", extra={"route": route_name})
             response = self._error_response(request, problem.internal_error(error))
-        if response.status >= 500 and route != "readyz" and self._callers.uses_balancer(request):
+
+        if response.status >= 500 and route_name != "readyz" and self._callers.uses_balancer(request):
             response.force_close()  # the client can get to another node only with a new connection
-        self.counters.count(route, request.method, response.status, self._now() - started)
+        self.counters.count(route_name, request.method, response.status, self._now() - started)
         return response
 
     def _target(self, request: web.BaseRequest) -> tuple[str, str]:
@@ -273,40 +291,36 @@ class App:
     async def _dispatch(
         self, request: web.BaseRequest, route: Route, parameters: dict[str, str], query: str
     ) -> web.StreamResponse:
+        """Admit and authorize a request, run its handler, and choose how to send the response.
+
+        The conditions are tested here and not in the steps, so that a request makes no call for a step that it skips.
+        """
         method = request.method
         endpoint = route.methods.get("GET" if method == "HEAD" else method)
         if endpoint is None or (endpoint.kind == "stream" and method == "HEAD"):
             return self._other_method(request, route)
-        is_native = route.pattern not in self._foreign_patterns
-        # Before an edge forwards it, or an agent accepts it alone.
-        if not is_native and route.pattern.startswith(consul.PREFIX):
-            consul.check_supported(route.pattern, query, request.headers)
-        if self.registry.removal and route.pattern.startswith(_API_PREFIXES):
-            raise Unavailable(self.registry.removal)
-        if not self.registry.store.history and self._is_member:  # no history ID: the node has no state yet
-            await require_state(self.registry, route, endpoint)
-        call = Call(self, request, parameters, query)
-        call.route = route.name
-        if query and endpoint.kind != "plain":
-            call.query = parse_query(query, endpoint.query | QUERY_BY_KIND[endpoint.kind])
-        response: web.StreamResponse
-        authorizer, end_checks = self.authorizer, None
+        call = await self._admit(request, route, endpoint, parameters, query)
+
+        authorizer = self.authorizer
+        end_token_checks = None
         try:
             if CLIENT in request.headers:
                 authorizer = await self._admit_forwarded(call, route)
             if authorizer is not None:
                 await authorizer.authorize(call, endpoint)
-                if method != "GET" and not self.registry.has_leader():
-                    end_checks = unconfirmed.begin(partial(authorizer.recheck, call.access))
+                if method != "GET" and not self.registry.has_leader():  # this node may have missed a revocation
+                    end_token_checks = unconfirmed.begin(partial(authorizer.recheck, call.access))
+
             if self._key_reads is not None and is_key_read(route, call):
                 endpoint = self._key_reads.start(route, endpoint, call)
-            if self.view.edition:
+            if self.view.edition:  # this host knows of changes that the cluster lacks
                 call.edition = local_reads.edition_for(call)
+
             if endpoint.kind in ("read", "stream"):
                 response = await self._reads.respond(call, endpoint)
             else:
                 if endpoint.kind == "write":
-                    if query or call.has_idempotency_key:
+                    if query or IDEMPOTENCY_KEY in request.headers:
                         _check_write_options(call)
                     if request.content is not EMPTY_PAYLOAD and not endpoint.streams_body:
                         await self._read_body(call, endpoint)
@@ -320,41 +334,71 @@ class App:
         except NotFound as error:
             response = self._error_response(request, error)
         finally:
-            if end_checks is not None:
-                end_checks()
+            if end_token_checks is not None:
+                end_token_checks()
             if self._key_reads is not None:
                 self._key_reads.finish(call)
+
         if member_news.HEADER in request.headers and endpoint.permission != "open":
             self.member_news.add(request, call.access, response)
         if endpoint.permission == "read" and method != "HEAD" and is_large(response):
             return await self.transfers.send(request, response)
-        return response if is_native else self._serialized(request, response)  # native handlers do that themselves
+        if route.pattern in self._foreign_patterns:  # native handlers serialize their own responses
+            return self._serialized(request, response)
+        return response
+
+    async def _admit(
+        self, request: web.BaseRequest, route: Route, endpoint: Endpoint, parameters: dict[str, str], query: str
+    ) -> Call:
+        """Reject a request that this host would serve to no client. Otherwise return it with its query parsed."""
+        if route.pattern in self._foreign_patterns and route.pattern.startswith(consul.PREFIX):
+            # Check here, before an edge forwards the request or an agent accepts it alone.
+            consul.check_supported(route.pattern, query, request.headers)
+        if self.registry.removal and route.pattern.startswith(_API_PREFIXES):
+            raise Unavailable(self.registry.removal)
+        if not self.registry.store.history and self._is_member:  # no history ID: the node has no state yet
+            await require_state(self.registry, route, endpoint)
+
+        call = Call(self, request, parameters, query)
+        call.route = route.name
+        if query and endpoint.kind != "plain":
+            call.query = parse_query(query, endpoint.query | QUERY_BY_KIND[endpoint.kind])
+        return call
 
     def _serialized(self, request: web.BaseRequest, response: web.StreamResponse) -> web.StreamResponse:
         """Serialize a small 200 response, which is cheaper than letting aiohttp send it. Return any other as it is."""
+        if request.method == "HEAD" or not has_bytes_body(response) or response.status != 200:
+            return response
         stays_open = is_keep_alive(request) and request.content.is_eof()
-        if stays_open and request.method != "HEAD" and has_bytes_body(response) and response.status == 200:
-            return response if is_large(response) else self._raw.encode(response)
-        return response
+        if not stays_open or is_large(response):
+            return response
+        return self._raw.encode(response)
 
     async def _admit_forwarded(self, call: Call, route: Route) -> Authorizer | None:
         """Apply the headers with which an edge describes its client, and return the authorizer for that client.
 
         An edge that receives them passes them on, and the node decides.
         """
-        headers, connection = call.request.headers, connection_of(call.request)
+        headers = call.request.headers
+        connection = connection_of(call.request)
         if connection.is_abandoned():  # after a pause, it would undo later writes that another node has applied
             raise NotApplied("the edge has stopped waiting for this request")
-        matters = self._is_member or self._rate_limiter is not None
-        trusted = matters and await callers.is_from_edge(call, self.authorizer)
+
+        needs_trust = self._is_member or self._rate_limiter is not None
+        trusted = needs_trust and await callers.is_from_edge(call, self.authorizer)
         if self._rate_limiter is not None:
-            client = f" {client_of(callers.described_client(call)[0])}" if trusted else ""
-            self._rate_limiter.check(connection.peer + client, self._now())
+            client = connection.peer
+            if trusted:  # each client of an edge has its own limit
+                address, *_ = callers.described_client(call)
+                client += f" {client_of(address)}"
+            self._rate_limiter.check(client, self._now())
         if not self._is_member:
             return self.authorizer
+
         if headers.get(HISTORY, call.store.history) != call.store.history:
             raise NotApplied("the edge has the state of another cluster, or one from before a restore; see its log")
-        if call.request.method not in ("GET", "HEAD") and route.name != identity.ROUTE.name and self._is_cut_off():
+        needs_leader = call.request.method not in ("GET", "HEAD") and route.name != identity.ROUTE.name
+        if needs_leader and self._is_cut_off():
             raise NotApplied("this node has no leader, and nothing was changed; retry")
         call.forwarded = await callers.forwarded_caller(call, trusted, self._callers.uses_balancer(call.request))
         return self._stricter_authorizers.get(headers.get(callers.ANONYMOUS, ""), self.authorizer)
@@ -366,12 +410,13 @@ class App:
     def _no_route(self, method: str, path: str, query: str) -> web.Response:
         if method == "OPTIONS" and path == "*":  # the server as a whole (RFC 9110 section 9.3.7)
             return self.respond(204, None, "", {hdrs.ALLOW: "DELETE, GET, HEAD, OPTIONS, POST, PUT"})
-        # Like Consul, for a base URL with a trailing slash. Not for writes, because curl -f takes a 301 for success.
-        if method in ("GET", "HEAD") and (redirect := consul.redirect(path, query)):
-            return self.respond(301, b"", TEXT, redirect)
-        # The UI's relative links would break below /ui/. The redirect is relative too, for a proxy that adds a prefix.
-        if method in ("GET", "HEAD") and path in ("/ui/", "/docs/"):
-            return self.respond(302, None, "", {hdrs.LOCATION: ".." + path.removesuffix("/")})
+        if method in ("GET", "HEAD"):  # a write is not redirected, because curl -f takes a 301 for success
+            if redirect := consul.redirect(path, query):  # like Consul, for a base URL with a trailing slash
+                return self.respond(301, b"", TEXT, redirect)
+            # Relative links would break below /ui/. The redirect is relative too, for a proxy that adds a prefix.
+            if path in ("/ui/", "/docs/"):
+                return self.respond(302, None, "", {hdrs.LOCATION: ".." + path.removesuffix("/")})
+
         suggestion = self._router.nearest(path)
         hint = f"did you mean {suggestion}? " if suggestion else "the API is under /api/v1. "
         raise NotFound(f"no such path; {hint}See /docs for all paths")
@@ -426,10 +471,8 @@ class App:
         store = self.registry.store
         key = (status, store.revision, store.history, headers)
         if key != self._head_key:  # thousands of heartbeats arrive between two revisions
-            self._head_key, self._head_prefix = (
-                key,
-                self._raw.head_prefix(status, {**self._state_headers(), **headers}),
-            )
+            self._head_prefix = self._raw.head_prefix(status, {**self._state_headers(), **headers})
+            self._head_key = key
         return self._raw.json(self._head_prefix, status, body)
 
     def stream(self, content_type: str, headers: Mapping[str, str]) -> web.StreamResponse:
@@ -530,9 +573,23 @@ def _check_write_options(call: Call) -> None:
     call.idempotency_key()  # reject an invalid key even on endpoints that do not store it
 
 
+def _stricter_authorizers(
+    registry: ServedRegistry, settings: ApiSettings, tokens: TokenIndex
+) -> dict[str, Authorizer | None]:
+    """Return the authorizers for requests from edges that allow anonymous clients less than this node does."""
+    own_level = acl.LEVEL.get(settings.anonymous, 0)
+    stricter = [anonymous for anonymous in ("none", "read", "register") if acl.LEVEL.get(anonymous, 0) < own_level]
+    return {anonymous: make_authorizer(registry, anonymous, settings.own, tokens) for anonymous in stricter}
+
+
 def _link(settings: ApiSettings) -> Link | None:
+    """Return an edge's link to the nodes, or ``None`` on a node."""
+    if settings.link is not None:
+        return settings.link
     node_url = settings.elsewhere
-    return settings.link or (None if node_url is None else Link(Upstream(lambda: [node_url()])))
+    if node_url is None:
+        return None
+    return Link(Upstream(lambda: [node_url()]))
 
 
 async def _drain(request: web.BaseRequest) -> None:

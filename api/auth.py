@@ -148,7 +148,8 @@ class Authorizer:
 
     async def _require_own_container(self, call: Call) -> None:
         """Check that the lease in a request is that of a container of the token's edge. Raises Forbidden."""
-        names, lease = call.instance_in_path(), call.lease_option()
+        names = call.instance_in_path()
+        lease = call.lease_option()
         record = call.store.instance(*names)
         # A cut-off edge must learn that its container has stopped. The node checks a forwarded request again.
         is_known_to_edge = record is not None and record.lease == lease and isinstance(self._registry, EdgeRegistry)
@@ -282,7 +283,7 @@ class EdgeRegistry(Protocol):
 
 
 class EdgeAuthorizer(Authorizer):
-    """The authorizer of an edge (a read-only replica). It checks tokens only while the cluster refuses anonymous reads.
+    """The authorizer of an edge. It checks tokens only while the cluster refuses anonymous reads.
 
     A node authorizes every other request when the edge forwards it, so reading is the only permission to inherit.
     """

@@ -44,7 +44,7 @@ Wrapper = Callable[[Host, Handler, Call], Awaitable[web.StreamResponse]]
 
 
 def with_record(routes: Iterable[Route], node_routes: Iterable[Route], host: Host) -> Iterator[Route]:
-    """Yield the routes, with those that concern the record wrapped. ``node_routes`` are the same at a node."""
+    """Yield the routes, with those that concern the record wrapped. ``node_routes`` are their versions at a node."""
     for route, at_node in zip(routes, node_routes, strict=True):
         methods = dict(route.methods)
         for method, endpoint in route.methods.items():
@@ -80,7 +80,8 @@ def _may_speak_for(host: Host, call: Call, name: Name) -> bool:
 
 
 async def _read_body(call: Call) -> bytes:
-    call.body = call.body or await read_body(call.app.bodies, call.request, limits.HTTP_BODY_BYTES_MAX)
+    if not call.body:
+        call.body = await read_body(call.app.bodies, call.request, limits.HTTP_BODY_BYTES_MAX)
     return call.body
 
 
@@ -118,7 +119,7 @@ async def _note_deregistration(
 
 
 def _is_outcome_unknown(status: int) -> bool:
-    return status >= 500 and status != 503
+    return status >= 500 and status != 503  # 503 promises that nothing was applied
 
 
 def _named_in_path(call: Call) -> set[Name]:
@@ -210,12 +211,18 @@ async def _register_instances(host: Host, handler: Handler, call: Call) -> web.S
 
 async def _report(verb: str, host: Host, handler: Handler, call: Call) -> web.StreamResponse:
     id, started_s = call.parameters["id"], host.clock()
-    if host.declarations.items and await _report_declared(verb, host, call) and host.record.ttl_check(id) is None:
-        return ConsulRequest(call).respond_empty()
-    if (name := host.record.ttl_check(id)) is None or not _is_local(call):
+    if host.declarations.items:
+        is_declared = await _report_declared(verb, host, call)
+        if is_declared and host.record.ttl_check(id) is None:
+            return ConsulRequest(call).respond_empty()
+
+    name = host.record.ttl_check(id)
+    if name is None or not _is_local(call):
         return await handler(call)
     try:
-        status, output = report_of(ConsulRequest(call), verb, await _read_body(call) if verb == "update" else b"")
+        request = ConsulRequest(call)
+        body = await _read_body(call) if verb == "update" else b""
+        status, output = report_of(request, verb, body)
     except ConsulError:
         return await handler(call)  # it reports the error
     if status != "critical":
@@ -226,15 +233,18 @@ async def _report(verb: str, host: Host, handler: Handler, call: Call) -> web.St
         if _may_speak_for(host, call, name):
             host.reporting(id, status, output, started_s)
 
-    if not (host.must_queue(name) and _may_speak_for(host, call, name)):
-        async with contextlib.nullcontext() if status == "passing" else host.saving(), host.requesting(name):
+    accepts_alone = host.must_queue(name) and _may_speak_for(host, call, name)
+    if not accepts_alone:
+        saving = contextlib.nullcontext() if status == "passing" else host.saving()
+        async with saving, host.requesting(name):
             if not host.record.is_settled and _may_speak_for(host, call, name):
                 host.reporting(id, status, output, started_s)
             with IfSlow(host.slow_requests, show_in_outage):
                 response = await handler(call)
             if response.status < 300:
                 host.reported(id, status, output, request_token(call), started_s)
-        if not ((response.status == 404 or response.status >= 500) and _may_speak_for(host, call, name)):
+        has_failed = response.status == 404 or response.status >= 500
+        if not (has_failed and _may_speak_for(host, call, name)):
             return response
 
     async def accept(request: ConsulRequest) -> web.StreamResponse:
@@ -247,13 +257,18 @@ async def _report(verb: str, host: Host, handler: Handler, call: Call) -> web.St
 async def _report_declared(verb: str, host: Host, call: Call) -> bool:
     """Apply a report to the TTL check of an undelivered service, and return whether there is one."""
     try:
-        status, output = report_of(ConsulRequest(call), verb, await _read_body(call) if verb == "update" else b"")
+        request = ConsulRequest(call)
+        body = await _read_body(call) if verb == "update" else b""
+        status, output = report_of(request, verb, body)
     except ConsulError:
         return False  # the handler reports it
     found = host.declarations.find_check(call.parameters["id"])
-    if found is None or found[1].kind != "ttl":
+    if found is None:
         return False
     name, check = found
+    if check.kind != "ttl":
+        return False
+
     async with host.requesting(name):  # a delivery that is under way has the earlier result
         if host.declarations.find_check(check.id) is None or not _may_change_declared(host, call, name):
             return False
@@ -264,7 +279,9 @@ async def _report_declared(verb: str, host: Host, call: Call) -> bool:
 
 def _may_change_declared(host: Host, call: Call, name: Name) -> bool:
     declaration = host.declarations.items.get(name)
-    entry = None if declaration is None else declaration.entry or declaration.base
+    if declaration is None:
+        return False
+    entry = declaration.entry or declaration.base
     access = offline_writes.verified_access(host, call)
     return entry is not None and access is not None and offline_writes.may_change(access, entry)
 
@@ -290,7 +307,8 @@ async def _deregister_service(host: Host, handler: Handler, call: Call) -> web.S
         if was_withdrawn:
             await host.withdraw(name, request_token(call))
 
-    if not (host.is_cut_off and (host.record.is_withdrawn(name) or _may_speak_for(host, call, name))):
+    accepts_alone = host.is_cut_off and (host.record.is_withdrawn(name) or _may_speak_for(host, call, name))
+    if not accepts_alone:
         async with host.requesting(name):
             with IfSlow(host.slow_requests, withdraw_in_outage):
                 response = await handler(call)
@@ -321,7 +339,8 @@ def _is_local_writer(host: Host, call: Call, location: Location, lease: int) -> 
     """Return whether a local client may change an instance. The hooks' token covers only containers, by their lease."""
     if not _is_local(call):
         return False
-    if call.access.allows("register", AccessTarget(*location[:2])):
+    namespace, service, _ = location
+    if call.access.allows("register", AccessTarget(namespace, service)):
         return True
     item = host.record.items.get(Name.of_instance(*location))
     record = None if item is None else item.entry.instance
@@ -361,9 +380,13 @@ async def _heartbeat(host: Host, handler: Handler, call: Call) -> web.StreamResp
 
 async def _is_restored(host: Host, call: Call, status: int, sent_s: float) -> bool:
     """Note a heartbeat that failed. If the registry has lost its instance, wait for the agent to restore that."""
-    is_noted = (status == 404 or status >= 500) and not connection_of(call.request).is_abandoned()
-    is_noted = is_noted and _note_renewal(host, call, _location(call), call.lease_option(), sent_s=sent_s)
-    return is_noted and status == 404 and await host.wait_restored(_location(call))
+    has_failed = status == 404 or status >= 500
+    if not has_failed or connection_of(call.request).is_abandoned():
+        return False
+    is_noted = _note_renewal(host, call, _location(call), call.lease_option(), sent_s=sent_s)
+    if not is_noted or status != 404:
+        return False
+    return await host.wait_restored(_location(call))
 
 
 async def _heartbeats(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
@@ -375,7 +398,8 @@ async def _heartbeats(host: Host, handler: Handler, call: Call) -> web.StreamRes
     finally:
         if not host.record.is_settled or host.declarations.items:
             with contextlib.suppress(InvalidInput):
-                for namespace, service, id, lease in instances.read_batch(call.store, call.body)[0]:
+                beats, _ = instances.read_batch(call.store, call.body)
+                for namespace, service, id, lease in beats:
                     _note_renewal(host, call, (namespace, service, id), lease, sent_s=started_s)
 
 

@@ -102,7 +102,7 @@ class _Rehearsal:
 
 async def declaring(write: Write, host: Host, handler: Handler, call: Call) -> web.StreamResponse:
     """Send a write to the cluster. While that is out of reach, also declare it."""
-    attempt = _Attempt(write, host, call, host.clock(), [])
+    attempt = _Attempt(write, host, call, sent_s=host.clock(), declared=[])
     declared = attempt.declared
     if host.declarations.items or host.is_stale:
         await _declare(attempt)
@@ -128,7 +128,7 @@ async def declaring(write: Write, host: Host, handler: Handler, call: Call) -> w
 async def _declare_while_waiting(attempt: _Attempt) -> None:
     """Declare a slow request as soon as the agent notices an outage. The requests wake in the order of arrival."""
     call = attempt.call
-    if call.request.method == "DELETE":  # that of a container counts at once
+    if call.request.method == "DELETE":  # the removal of a container counts at once
         await _declare(attempt)
     await attempt.host.outage.wait()
     is_reading_body = call.request.body_exists and not call.body
@@ -152,7 +152,10 @@ async def _send_in_order(host: Host, handler: Handler, call: Call, declared: lis
 
 async def _stays_queued(attempt: _Attempt, status: int) -> bool:
     """Apply the cluster's response to the declarations of a request. Return whether they still await delivery."""
-    host, call, sent_s, declared = attempt.host, attempt.call, attempt.sent_s, attempt.declared
+    host = attempt.host
+    call = attempt.call
+    sent_s = attempt.sent_s
+    declared = attempt.declared
     if status >= 500:
         if host.is_stale or call.request.method == "DELETE":  # it may have failed before it could count
             await _declare(attempt)
@@ -176,9 +179,16 @@ def _queued(call: Call) -> web.StreamResponse:
 
 async def _declare(attempt: _Attempt) -> None:
     """Rehearse a request that has declared nothing yet, and record and save what it may declare."""
-    write, host, call, declared = attempt.write, attempt.host, attempt.call, attempt.declared
-    if declared or (access := verified_access(host, call)) is None:
+    write = attempt.write
+    host = attempt.host
+    call = attempt.call
+    declared = attempt.declared
+    if declared:
         return
+    access = verified_access(host, call)
+    if access is None:
+        return
+
     service = None if write.service_of is None else await write.service_of(call)
     registry = _Rehearsal(call)
     rehearsed = copy(call)
@@ -193,7 +203,8 @@ async def _declare(attempt: _Attempt) -> None:
         declaration = each.declaration
         if has_left and declaration.is_status:
             declaration = replace(declaration, is_conditional=True)
-        if (each.is_removal or declaration.is_status or not has_left) and _is_allowed(host, call, access, each):
+        is_abandoned_registration = has_left and not each.is_removal and not declaration.is_status
+        if not is_abandoned_registration and _is_allowed(host, call, access, each):
             is_recorded = host.declare(each.name, declaration, request_token(call), attempt.sent_s)
             if is_recorded:
                 declared.append(each)
@@ -213,10 +224,11 @@ def _effects(host: Host, call: Call, rehearsal: _Rehearsal, service: Name | None
             name = Name.of_instance(*commands.location_of(command))
             before = host.declaration(name)
             after = commands.after_command(before, command, rehearsal.store)
-            if after is not None and after.is_status:
+            if after is None:
+                continue
+            if after.is_status:
                 after = replace(after, is_conditional=call.flag("keep_drain") or commands.is_tracked(after.entry))
-            if after is not None:
-                yield _Declared(name, before, after, is_removal=isinstance(command, Deregister))
+            yield _Declared(name, before, after, is_removal=isinstance(command, Deregister))
 
 
 def verified_access(host: Host, call: Call) -> Access | None:
@@ -244,7 +256,8 @@ def may_change(access: Access, entry: Entry) -> bool:
 
 def _is_allowed(host: Host, call: Call, access: Access, declared: _Declared) -> bool:
     """Return whether a declaration names only this host's instances and addresses, within the client's rules."""
-    base, entry = declared.before.base, declared.declaration.entry
+    base = declared.before.base
+    entry = declared.declaration.entry
     for each in filter(None, (base, declared.before.entry, entry)):
         if each.is_from_file or not each.belongs_to(call.app.agent.name) or not may_change(access, each):
             return False

@@ -53,27 +53,52 @@ REGISTRATION_WAIT_S: Final = 2.0
 POLL_S: Final = 0.02
 BLOCKING_READS_MAX: Final = IN_FLIGHT_MAX * 3 // 4  # leaves connections for writes
 
-RENEWALS: Final = frozenset({
-    ("PUT", "heartbeat"), ("POST", "heartbeats"), ("PUT", "lease"), ("POST", "renewals"), ("PUT", "agent_heartbeat"),
-    ("PUT", "consul_session_renew"), ("POST", "identity"), ("PUT", "eureka_instance"),
-})  # fmt: skip
+RENEWALS: Final = frozenset(
+    {
+        ("PUT", "heartbeat"),
+        ("POST", "heartbeats"),
+        ("PUT", "lease"),
+        ("POST", "renewals"),
+        ("PUT", "agent_heartbeat"),
+        ("PUT", "consul_session_renew"),
+        ("POST", "identity"),
+        ("PUT", "eureka_instance"),
+    }
+)
 """Requests that change no state that an edge has."""
 CHECK_UPDATES: Final = frozenset(f"consul_agent_check_{verb}" for verb in ("pass", "warn", "fail", "update"))
 HONOR_IDEMPOTENCY_KEY: Final = frozenset(
     {"service", "instance", "registrations", "status", "hold", "host_maintenance", "leases", "lease", "kv", "txn"}
 )
 BACKUPS: Final = frozenset({"snapshot", "consul_snapshot"})
-TOKENS: Final = frozenset({
-    "tokens", "token", "token_rotate", "token_retire", "token_extend", "login", "issuer", "consul_acl_login",
-    "consul_acl_logout",
-})  # fmt: skip
+TOKENS: Final = frozenset(
+    {
+        "tokens",
+        "token",
+        "token_rotate",
+        "token_retire",
+        "token_extend",
+        "login",
+        "issuer",
+        "consul_acl_login",
+        "consul_acl_logout",
+    }
+)
 _AGENT_SCOPED: Final = ("consul_agent_service", "consul_agent_check", "consul_agent_maintenance")
 _REGISTRATIONS: Final = frozenset({("PUT", "instance"), ("POST", "registrations"), ("POST", "eureka_app")})
 _CREDENTIALS: Final = (hdrs.AUTHORIZATION.lower(), ANONYMOUS.lower())
 _NOT_RELAYED: Final = frozenset(
-    {"connection", "content-length", "date", "keep-alive", "server", "transfer-encoding", "x-registry-node",
-     REPEATED.lower()}
-)  # fmt: skip
+    {
+        "connection",
+        "content-length",
+        "date",
+        "keep-alive",
+        "server",
+        "transfer-encoding",
+        "x-registry-node",
+        REPEATED.lower(),
+    }
+)
 
 _Beat = tuple[str, ...]
 T = TypeVar("T")
@@ -116,7 +141,7 @@ class Link(msgspec.Struct, frozen=True):
 
     upstream: Upstream
     registration: Registration = _NoAgent()
-    token: Callable[[], str] = str
+    token: Callable[[], str] = lambda: ""
     caught_up: Callable[[str, int], Awaitable[bool]] = _never_visible
     has_certificate: bool = False
 
@@ -298,8 +323,9 @@ class Forwarder:
     async def _send_without_wait(self, request: Request) -> Reply:
         """Return the response that a blocking query would get if it timed out now. Raises ServerError."""
         path, _, query = request.target.partition("?")
-        kept = [part for part in query.split("&") if not part.startswith("wait=")]
-        target = f"{path}?{'&'.join([*kept, 'wait=1ms'])}"
+        parameters = [part for part in query.split("&") if not part.startswith("wait=")]
+        parameters.append("wait=1ms")
+        target = path + "?" + "&".join(parameters)
         if self._registry.staleness_ms() < OUTAGE_MS:  # otherwise, trying would only delay the client's failover
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(LAST_READ_TIMEOUT_S):

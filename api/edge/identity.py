@@ -29,10 +29,19 @@ _CONSUL_TOKEN: Final = "x-consul-token"  # noqa: S105 -- the name of a header
 _PASSED_ON: Final = frozenset(
     name.lower()
     for name in (
-        hdrs.ACCEPT, hdrs.ACCEPT_ENCODING, hdrs.AUTHORIZATION, hdrs.CONTENT_TYPE, hdrs.IF_MATCH, hdrs.IF_NONE_MATCH,
-        IDEMPOTENCY_KEY, hdrs.LAST_EVENT_ID, hdrs.X_FORWARDED_FOR, AGENT_LOCK, AGENT_HELD,
+        hdrs.ACCEPT,
+        hdrs.ACCEPT_ENCODING,
+        hdrs.AUTHORIZATION,
+        hdrs.CONTENT_TYPE,
+        hdrs.IF_MATCH,
+        hdrs.IF_NONE_MATCH,
+        IDEMPOTENCY_KEY,
+        hdrs.LAST_EVENT_ID,
+        hdrs.X_FORWARDED_FOR,
+        AGENT_LOCK,
+        AGENT_HELD,
     )
-)  # fmt: skip
+)
 _AUTHORIZATION: Final = hdrs.AUTHORIZATION.lower()
 
 

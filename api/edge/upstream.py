@@ -89,7 +89,7 @@ class Request(msgspec.Struct, frozen=True):
     attempt_s: float = ATTEMPT_TIMEOUT_S
     retry_s: float = 0.0
     streams: bool = False
-    history: Callable[[], str] = str
+    history: Callable[[], str] = lambda: ""
     is_renewal: bool = False
     needs_leader: bool = False
 

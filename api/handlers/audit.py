@@ -119,8 +119,9 @@ def _matching(records: list[AuditRecord], wanted: _Filter) -> Iterator[AuditReco
 
 async def list_records(call: Call) -> web.StreamResponse:
     """List the changes of keys, tokens, members, settings and statuses, newest first."""
-    times = time_ms(call, "from"), time_ms(call, "to")
-    wanted = _Filter(call.number("after"), *times, call.option("actor") or None, call.option("name") or None)
+    from_ms = time_ms(call, "from")
+    to_ms = time_ms(call, "to")
+    wanted = _Filter(call.number("after"), from_ms, to_ms, call.option("actor") or None, call.option("name") or None)
     trail, revision = call.store.audit, call.store.revision
     about = {"recording": call.registry.level >= feature_levels.AUDIT, "retention": _retention(trail)}
     matching = _matching(trail.records(_kinds(call)), wanted)

@@ -1,4 +1,4 @@
-"""``GET /api/v1/feed``: the stream of changes that keeps an edge (a read-only replica) up to date.
+"""``GET /api/v1/feed``: the stream of changes that keeps an edge up to date.
 
 :mod:`discovery.feed.edge_frames` defines the format.
 """

@@ -43,16 +43,24 @@ class Filters(msgspec.Struct, frozen=True):
 
     def apply(self, records: Iterable[InstanceRecord | None]) -> Iterator[InstanceRecord | None]:
         """Yield the records that pass, and ``None`` after every :data:`SCAN_STEP` items."""
-        status, tags, meta, host, only_impaired = self.status, self.tags, self.meta, self.host, self.only_impaired
+        status = self.status
+        tags = self.tags
+        meta = self.meta
+        host = self.host
+        only_impaired = self.only_impaired
         for number, record in enumerate(records, 1):
             if number % SCAN_STEP == 0:
                 yield None
             if record is None:
                 continue
             spec = record.spec
-            if (status and spec.status != status) or (only_impaired and not spec.is_impaired):
+            if status and spec.status != status:
                 continue
-            if (meta and meta not in spec.meta) or (tags and not tags.issubset(spec.tags)):
+            if only_impaired and not spec.is_impaired:
+                continue
+            if meta and meta not in spec.meta:
+                continue
+            if tags and not tags.issubset(spec.tags):
                 continue
             if not host or self._is_on_host(spec):
                 yield record
@@ -65,12 +73,14 @@ class Filters(msgspec.Struct, frozen=True):
         return self.host_address in spec.addresses
 
     def candidates(self, store: Store) -> Collection[Names] | None:
-        """Return few instances that include all those that pass, or ``None`` if no index has such a set."""
+        """Return a small superset of the instances that pass, or ``None`` if no index has one."""
         sets: list[Collection[Names]] = []
         if self.host:
             sets.append(store.names_at(self.host, self.host_address))
-        if self.meta and self.meta[0] in INDEXED_META:
-            sets.append(store.names_with_meta(self.meta))
+        if self.meta:
+            key, _ = self.meta
+            if key in INDEXED_META:
+                sets.append(store.names_with_meta(self.meta))
         if self.only_impaired or self.status not in (None, "ready"):
             sets.append(store.impaired)
         return min((names for names in sets if len(names) <= CANDIDATES_MAX), key=len, default=None)
@@ -115,7 +125,8 @@ def _meta(call: Call) -> tuple[str, str] | None:
 
 def requested_namespaces(call: Call) -> list[str]:
     """Return the sorted namespaces that ``?namespace=`` and ``?site=`` allow. Raises InvalidInput."""
-    namespace, site = call.name_option("namespace"), call.option("site")
+    namespace = call.name_option("namespace")
+    site = call.option("site")
     namespaces = call.store.namespaces() if namespace is None else [namespace]
     if site is None:
         return namespaces
@@ -139,37 +150,50 @@ def candidate_ids(store: Store, filters: Filters, namespace: str, service: str) 
     candidates = filters.candidates(store) if count > SLICE else None
     if candidates is None or len(candidates) > count:
         return store.instance_ids(namespace, service)
-    return sorted(names[2] for names in candidates if names[:2] == (namespace, service))
+    return sorted(id for parent, name, id in candidates if parent == namespace and name == service)
 
 
 def in_namespaces(
     call: Call, filters: Filters, namespaces: Sequence[str], after: str | None = None
 ) -> Iterator[InstanceRecord | None]:
-    """Yield in order the readable instances of sorted namespaces that pass, after ``namespace/service/id``."""
-    parts = [*(after or "").split("/", 2), "", ""]
-    start = (parts[0], parts[1], parts[2])
+    """Yield the readable instances that pass the filters, in order.
+
+    Args:
+        namespaces: the namespaces to search, sorted.
+        after: the ``namespace/service/id`` at which the previous page ended.
+    """
+    after_namespace, _, rest = (after or "").partition("/")
+    after_service, _, after_id = rest.partition("/")
+    start = (after_namespace, after_service, after_id)
+
     store = call.store
     candidates = filters.candidates(store)
     if candidates is None:
         return filters.apply(_scan(call, store, namespaces, start))
     wanted = set(namespaces)
     ordered = sorted(names for names in candidates if names > start and names[0] in wanted)
-    return filters.apply(store.instance(*names) if call.can_read(*names[:2]) else None for names in ordered)
+    readable = (
+        store.instance(namespace, service, id) if call.can_read(namespace, service) else None
+        for namespace, service, id in ordered
+    )
+    return filters.apply(readable)
 
 
 def _scan(call: Call, store: Store, namespaces: Sequence[str], start: Names) -> Iterator[InstanceRecord | None]:
     """Yield the readable instances after ``start``. Each service yields ``None``, which counts as a scanned item."""
-    for namespace in namespaces[bisect_left(namespaces, start[0]) :]:
+    start_namespace, start_service, start_id = start
+    for namespace in namespaces[bisect_left(namespaces, start_namespace) :]:
         if not call.access.allows_any_in("read", namespace):
             yield None
             continue
         services = store.services(namespace)
-        first = bisect_left(services, start[1]) if namespace == start[0] else 0
+        first = bisect_left(services, start_service) if namespace == start_namespace else 0
         for position in range(first, len(services)):
             service = services[position]
             yield None
             if not call.can_read(namespace, service):
                 continue
             ids = store.instance_ids(namespace, service)
-            is_first = (namespace, service) == start[:2]
-            yield from map(store.instances(namespace, service).get, names_after(ids, start[2]) if is_first else ids)
+            is_first = namespace == start_namespace and service == start_service
+            remaining = names_after(ids, start_id) if is_first else ids
+            yield from map(store.instances(namespace, service).get, remaining)

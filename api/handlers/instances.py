@@ -1,4 +1,9 @@
-"""Handlers for instances: registration, heartbeats, deregistration and lists."""
+"""Handlers for instances: registration, heartbeats, deregistration and lists.
+
+A write handler parses its request into a command, and ``call.write`` replicates it. A heartbeat is not a command: it
+restarts a clock in the leader's memory. A *resubmission* is a registration whose body is an earlier response. An
+``EdgeAccess`` is the access of an edge's own token, with which it registers the containers of its host.
+"""
 
 from __future__ import annotations
 
@@ -74,22 +79,30 @@ _SUPPRESS_DECODE_ERRORS: Final = contextlib.suppress(msgspec.MsgspecError, Unico
 
 
 def _not_found(names: _Name) -> NotFound:
-    return NotFound(f"no instance {names[2]} of service {names[1]} in namespace {names[0]}; register again")
+    namespace, service, instance_id = names
+    return NotFound(f"no instance {instance_id} of service {service} in namespace {namespace}; register again")
 
 
 async def put(call: Call) -> web.StreamResponse:
     """Register, replace or renew an instance."""
     parameters = call.parameters
     registration = requests.registration(
-        parameters["namespace"], parameters["service"], parameters["id"], call.body, lambda: call.caller, True
+        parameters["namespace"],
+        parameters["service"],
+        parameters["id"],
+        call.body,
+        caller=lambda: call.caller,
+        can_complete=True,
     )
     if registration.join:
         await call.require_lease(registration.join)
     command = await register_command(call, registration, call.lease_option(), call.number("if_revision"))
     result = await call.write(command)
+
     # With an idempotency key, the result may be that of an earlier request, so the lease may not have its full TTL.
     renewed = not command.join and not call.has_idempotency_key
-    view = registered_view(call, result, await _remaining_ms(call, result, renewed))
+    remaining_ms = await _remaining_ms(call, result, renewed)
+    view = registered_view(call, result, remaining_ms)
     return await call.write_response(result, 201 if result.created else 200, view)
 
 
@@ -97,7 +110,8 @@ async def register_command(
     call: Call, registration: requests.Registration, holder: int, if_revision: int | None
 ) -> Register:
     """Return the command for a registration. The caller has authorized its service and the lease that it joins."""
-    if (mirror := registration.instance.mirror) is not None:
+    mirror = registration.instance.mirror
+    if mirror is not None:
         _authorize_mirror(call, registration.instance.namespace, mirror.sync)
     is_resubmission = registration.resubmission is not None
     if is_resubmission:
@@ -109,6 +123,7 @@ async def register_command(
         require_own_targets((check.target for check in instance.checks.items), instance.addresses)
     if instance.meta:
         _authorize_other_names(call, instance)
+
     command = Register(
         instance=_place(call, instance, registration, is_resubmission=is_resubmission),
         status_given=registration.status_given,
@@ -131,15 +146,16 @@ def _authorize_other_names(call: Call, spec: Instance) -> None:
         if key not in OTHER_NAMES_META:
             continue
         for name in names.split(","):
+            service = consul_names.labels(name.strip())[-1]
             try:
-                call.require("register", AccessTarget(spec.namespace, consul_names.labels(name.strip())[-1]))
+                call.require("register", AccessTarget(spec.namespace, service))
             except Forbidden as error:
                 field = codec.field_error(f"meta.{key}", "must name only services that the token may register", name)
                 raise Forbidden(f"{key} attracts the calls to {name!r}, but {error.detail}", (field,)) from error
 
 
 def _authorize_mirror(call: Call, namespace: str, sync: str) -> None:
-    """Require the permission for a Consul node, which ``mirror`` describes with its checks, or that of the sync."""
+    """Require the permission for the sync's keys or, as a mirror describes a Consul node, for the whole namespace."""
     if not call.access.allows("register", AccessTarget(namespace)):
         call.require("register", AccessTarget(key=f"{sync_keys.ALL}{sync}/", prefix=True))
 
@@ -173,7 +189,8 @@ def _admit_checks(call: Call, spec: Instance) -> Instance:
         return spec
     for check in spec.checks.items:
         if check.alias is not None:  # the check reveals the health of that service
-            call.require("read", AccessTarget(*check.alias[:2]))
+            namespace, service, _ = check.alias
+            call.require("read", AccessTarget(namespace, service))
     level = call.registry.level
     return checks.admit(spec, call.caller, call.app.allowed, own_agent=call.app.agent.name, level=level)
 
@@ -183,7 +200,10 @@ async def _remaining_ms(call: Call, result: Written, renewed: bool) -> int | Non
     lease = result.lease
     if lease is None:
         return None
-    return lease.ttl_ms if renewed else (await call.registry.remaining([lease.id])).get(lease.id)
+    if renewed:
+        return lease.ttl_ms
+    remaining = await call.registry.remaining([lease.id])
+    return remaining.get(lease.id)
 
 
 async def status_response(call: Call, result: Written, notes: tuple[str, ...] = ()) -> web.StreamResponse:
@@ -199,16 +219,18 @@ async def delete(call: Call, default_detail: str = "") -> web.StreamResponse:
     """Deregister an instance. Also succeeds if it does not exist."""
     names = call.instance_in_path()
     reason, detail = _cause(call)
-    condition = call.number("if_revision")
+    if_revision = call.number("if_revision")
     planned = None if call.option("planned") is None else call.flag("planned")
-    command = Deregister(*names, call.lease_option(), condition, reason, detail or default_detail, planned)
+    holder = call.lease_option()
+    command = Deregister(*names, holder, if_revision, reason, detail or default_detail, planned)
     result = await call.write(command)
     return await call.write_response(result, 204)
 
 
 def _cause(call: Call) -> tuple[DeregisterReason, str]:
     """Return ``?reason=``, which is the kind of the event, and ``?detail=``, a human-readable line."""
-    reason, detail = call.option("reason") or "deregistered", call.option("detail") or ""
+    reason = call.option("reason") or "deregistered"
+    detail = call.option("detail") or ""
     if reason not in REASONS:
         codec.reject("reason", f"must be one of {', '.join(REASONS)}", reason)
     if len(detail) > limits.EVENT_DETAIL_CHARS_MAX or not detail.isprintable():
@@ -223,11 +245,15 @@ async def heartbeat(call: Call) -> web.StreamResponse:
     record = call.store.instance(*names)
     if record is None:  # names that are in the store are known to be valid
         names = call.instance_in_path()
-    result = await call.registry.heartbeat([(*names, call.lease_option())], None if record is None else (record,))
+
+    beat = (*names, call.lease_option())
+    records = None if record is None else (record,)
+    result = await call.registry.heartbeat([beat], records)
     if result.missing:
         raise _not_found(names)
     if result.conflict:
-        raise HolderConflict(f"instance {names[2]} now has another lease; register under another ID, or stop")
+        _, _, instance_id = names
+        raise HolderConflict(f"instance {instance_id} now has another lease; register under another ID, or stop")
     ttl = codec.seconds(result.ttls[0])
     return call.heartbeat_response({"ttl": ttl, "remaining": ttl})
 
@@ -242,6 +268,7 @@ async def heartbeats(call: Call) -> web.StreamResponse:
     elif call.access is not acl.FULL:
         for resource in {AccessTarget(namespace, service) for namespace, service, *_ in items}:
             call.require("register", resource)
+
     result = await call.registry.heartbeat(items, records)
     body: Heartbeats = {"renewed": result.renewed, "missing": result.missing, "conflict": result.conflict}
     return call.heartbeat_response(body)
@@ -266,7 +293,8 @@ def _decode_batch_fast(body: bytes) -> list[Beat] | None:
     """
     limit = limits.HEARTBEATS_PER_REQUEST_MAX
     too_many = len(body) > limit and body.count(b"[") > limit + 1
-    if too_many or body.count(b'"instances"') != 1 or b"\\" in body:
+    may_repeat_field = body.count(b'"instances"') != 1 or b"\\" in body  # an escape could hide the second name
+    if too_many or may_repeat_field:
         return None
     with _SUPPRESS_DECODE_ERRORS:
         return [(namespace, service, id, 0) for namespace, service, id in _decode_plain_batch(body).instances]
@@ -289,9 +317,10 @@ def _parse_item(position: int, item: object) -> Beat:
 
 def _validate_item(position: int, beat: Beat) -> Beat:
     """Return the item with normalized names. Raises InvalidInput."""
-    names = codec.ascii_lower(beat[0]), codec.ascii_lower(beat[1]), beat[2]
+    namespace, service, instance_id, lease = beat
+    names = codec.ascii_lower(namespace), codec.ascii_lower(service), instance_id
     codec.reject_all(_item_errors(validation.names(*names), position))
-    return (*names, beat[3])
+    return (*names, lease)
 
 
 def _item_errors(errors: list[FieldError], position: int) -> Iterator[FieldError]:
@@ -323,13 +352,16 @@ async def list_of_service(call: Call) -> web.StreamResponse:
     # An edge that replaces a corrupt state gets other content at the same revisions.
     cache = call.app.list_cache.of(store)
     names = call.parameters["namespace"], call.parameters["service"]
-    if (cached := cache.get(names)) is None:  # cached names were validated when their list was built
+    cached = cache.get(names)
+    if cached is None:  # cached names were validated when their list was built
         names = requests.names(*names)[:2]
         cached = cache.get(names)
-    state = store.history, store.index_of_service(*names)
+    index = store.index_of_service(*names)
+    state = store.history, index
     unfiltered = PAGED_QUERY.isdisjoint(call.query)
     if unfiltered and cached is not None and cached.state == state:
-        return await _cached_list_response(call, cached)
+        return await _cached_list_response(call, store, cached)
+
     page = page_of(call)
     filters = instance_search.list_filters(call)
     ids = instance_search.requested_ids(call) or instance_search.candidate_ids(store, filters, *names)
@@ -338,11 +370,13 @@ async def list_of_service(call: Call) -> web.StreamResponse:
     settings = _selection_settings(call, *names)
     matches = filters.apply(map(by_id.get, names_after(ids, page.after)))
     records, next_after = await take_page(matches, page.limit, lambda record: record.spec.id, json_size)
-    if not unfiltered or next_after is not None or len(records) > SLICE:
-        return await _page_response(call, records, next_after, state[1], revision, settings)
+
+    is_cacheable = unfiltered and next_after is None and len(records) <= SLICE
+    if not is_cacheable:
+        return await _page_response(call, records, next_after, index, revision, settings)
     entry = build_list(state, records, call.app.zone, settings)
     cache.of(store).put(names, entry, entry.size)
-    return await _cached_list_response(call, entry)
+    return await _cached_list_response(call, call.store, entry)
 
 
 def _selection_settings(call: Call, namespace: str, name: str) -> views.SettingsView | None:
@@ -356,22 +390,24 @@ def _selection_settings(call: Call, namespace: str, name: str) -> views.Settings
 
 def has_short_cached_list(call: Call) -> bool:
     """Return whether :func:`list_of_service` only has to fill in a cached list that is too short to compress."""
-    store, names = call.store, (call.parameters["namespace"], call.parameters["service"])
+    store = call.store
+    names = (call.parameters["namespace"], call.parameters["service"])
     cached = call.app.list_cache.of(store).entries.get(names)
     if cached is None or len(cached.template) > limits.GZIP_BYTES_MIN // 2 or not PAGED_QUERY.isdisjoint(call.query):
         return False
     return cached.state == (store.history, store.index_of_service(*names))
 
 
-async def _cached_list_response(call: Call, cached: CachedList) -> web.StreamResponse:
+async def _cached_list_response(call: Call, store: Store, cached: CachedList) -> web.StreamResponse:
     """Return a cached list with the current remaining lease times."""
-    store = call.store
-    revision, terms = store.revision, store.lease_terms()
+    revision = store.revision
+    terms = store.lease_terms()
     ttls = [terms[id].ttl_ms for id in cached.leases]
     remaining = await call.registry.remaining(cached.leases, recent=not call.strong) if ttls else {}
     headers = call.selection_headers() if cached.has_settings else {}
     headers |= call.viewpoint_headers()
-    return call.bytes_response(cached.render(ttls, remaining, revision), cached.state[1], revision, JSON, headers)
+    _, index = cached.state
+    return call.bytes_response(cached.render(ttls, remaining, revision), index, revision, JSON, headers)
 
 
 async def list_all(call: Call) -> web.StreamResponse:
@@ -383,7 +419,8 @@ async def list_all(call: Call) -> web.StreamResponse:
     """
     store = call.store
     page = page_of(call)
-    index, revision = store.index_of_catalog(), store.revision
+    index = store.index_of_catalog()
+    revision = store.revision
     namespaces = instance_search.requested_namespaces(call)
     matches = instance_search.in_namespaces(call, instance_search.list_filters(call), namespaces, page.after)
     records, next_after = await take_page(matches, page.limit, _full_name, json_size)
@@ -394,7 +431,8 @@ def json_size(record: InstanceRecord) -> int:
     """Estimate the size of an instance as JSON, in bytes."""
     spec = record.spec
     lists_size = 40 * (len(spec.addresses) + len(spec.ports)) + sum(map(len, spec.tags)) + len(spec.node)
-    lists_size += 0 if spec.mirror is None else 100 + 60 * len(spec.mirror.checks) + mirror_size(spec.mirror)
+    if spec.mirror is not None:
+        lists_size += 100 + 60 * len(spec.mirror.checks) + mirror_size(spec.mirror)
     return 500 + lists_size + sum([len(name) + len(value) for name, value in spec.meta])
 
 
@@ -425,7 +463,8 @@ async def instance_views(call: Call, records: Sequence[InstanceRecord]) -> list[
     A long list is built over several loop iterations. The records are immutable, so it still reflects one revision.
     """
     store = call.store
-    leases: dict[int, Lease | None] = {id: store.brief_lease(id) for id in {record.lease for record in records} if id}
+    lease_ids = {record.lease for record in records}
+    leases: dict[int, Lease | None] = {id: store.brief_lease(id) for id in lease_ids if id}
     remaining = await call.registry.remaining(tuple(leases), recent=not call.strong) if leases else {}
     zone = call.app.zone
     items: list[views.InstanceView] = []
@@ -440,16 +479,17 @@ async def instance_views(call: Call, records: Sequence[InstanceRecord]) -> list[
 
 
 def _place(call: Call, spec: Instance, registration: Registration, *, is_resubmission: bool) -> Instance:
-    """Return the instance of a registration with what it inherits. Below feature level 10 it inherits nothing.
+    """Return the instance with the host and locality that it inherits from its agent.
 
-    Neither does a mirrored instance: its host and locality are those in its source.
+    Nothing is inherited below feature level 10, or by a mirrored instance, which keeps those of its source.
 
     Args:
         is_resubmission: the registration repeats a response.
     """
     if call.registry.level < feature_levels.POLICIES or spec.is_mirrored:
         return spec
-    agents, own = AgentDirectory.of(call.registry), call.app.agent
+    agents = AgentDirectory.of(call.registry)
+    own = call.app.agent
     record = call.store.instance(spec.namespace, spec.service, spec.id)
     if record is not None and is_resubmission:
         stored = record.spec
@@ -457,18 +497,17 @@ def _place(call: Call, spec: Instance, registration: Registration, *, is_resubmi
             is_same = (spec.addresses, spec.networks) == (stored.addresses, stored.networks)
             return msgspec.structs.replace(completed, follows_host=stored.follows_host and is_same)
         spec = placement.without_inherited(spec, stored)
+
     caller = call.forwarded or call.caller  # an edge that is not registered yet can still forward registrations
     local_agent = caller.agent if caller.is_local else ""
     is_permanent = registration.ttl_given and registration.ttl_ms is None and not registration.join
     if record is not None and is_permanent and placement.is_elsewhere(spec, record.spec, agents, local_agent):
         local_agent = ""
+    locality = own.locality if caller.agent == own.name else agents.locality(caller.agent)
     spec = placement.inherit(
-        spec,
-        agents,
-        host_given=registration.host_given,
-        local_agent=local_agent,
-        locality=own.locality if caller.agent == own.name else agents.locality(caller.agent) or "",
+        spec, agents, host_given=registration.host_given, local_agent=local_agent, locality=locality or ""
     )
+
     if registration.address_given or not spec.host or call.registry.level < feature_levels.ADDRESSES:
         return spec
     return msgspec.structs.replace(spec, follows_host=spec.host in (local_agent, agents.at(spec)))

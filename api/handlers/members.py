@@ -26,7 +26,9 @@ async def add(call: Call) -> web.StreamResponse:
     """Add a member, at first as a learner. Repeating the request changes nothing."""
     fields = ADD.read(call.body)
     admin = call.registry.consensus().admin
-    id, raft, http = fields["id"], fields["raft"], fields.get("http", "")
+    id = fields["id"]
+    raft = fields["raft"]
+    http = fields.get("http", "")
     if fields.get("if_empty"):
         call.app.refuse_during_rotation()
         await admin.admit(id, raft, http, actor=call.actor)

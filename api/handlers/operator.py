@@ -52,7 +52,8 @@ async def events(call: Call) -> web.StreamResponse:
     index, revision = index_of(store, topics.events(call)), store.revision
     candidates = store.events(since, namespace, service)
     if (site := call.option("site")) is not None:
-        codec.reject_all(validation.site(site := codec.ascii_lower(site)))
+        site = codec.ascii_lower(site)
+        codec.reject_all(validation.site(site))
         suffix = sites.mirror_namespace("", site)
         candidates = [event for event in candidates if event.namespace.endswith(suffix)]
     if (text := call.option("id")) is not None:

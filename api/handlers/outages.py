@@ -68,12 +68,13 @@ async def _add_healthy(call: Call, store: Store, survey: Survey, namespace: str)
     """Add the other services of a namespace. If they all count, those beyond the limit are not visited."""
     if not (is_surveyed(namespace, "") and call.access.allows_any_in("read", namespace)):
         return
-    all_count = namespace != OWN_SERVICE[0] and call.access.allows("read", AccessTarget(namespace))
+    own_namespace, _ = OWN_SERVICE
+    includes_all = namespace != own_namespace and call.access.allows("read", AccessTarget(namespace))
     for number, service in enumerate(store.service_states(namespace), 1):
-        if all_count and survey.is_full:
+        if includes_all and survey.is_full:
             survey.add_rest(namespace, store.populated_services(namespace))
             return
-        if all_count or (is_surveyed(namespace, service.name) and call.can_read(namespace, service.name)):
+        if includes_all or (is_surveyed(namespace, service.name) and call.can_read(namespace, service.name)):
             survey.add(service, None)
         if number % SLICE == 0:
             await read_budget.checkpoint()

@@ -114,12 +114,14 @@ async def list_all(call: Call) -> web.StreamResponse:
     if kind is None:
         return await instances.list_all(call)
     call.with_etag = False  # failures also leave with their events, which does not advance the index
-    index, revision = call.store.index_of_catalog(), call.store.revision
+    index = call.store.index_of_catalog()
+    revision = call.store.revision
     body: AllInstances = {"instances": [], "revision": revision}
     if kind != "hosts":
         await _add_page(call, body, with_rows=kind == "instances")
     elif (host := call.option("host")) is not None:
-        body["instances"] = [_instance_view(call, record) async for record in in_slices(await _on_host(call, host))]
+        records = await _on_host(call, host)
+        body["instances"] = [_instance_view(call, record) async for record in in_slices(records)]
     else:
         await _add_hosts(call, body)
     return call.read_response(body, index, revision)
@@ -161,7 +163,9 @@ def _search(call: Call) -> Search:
 @contextlib.asynccontextmanager
 async def _listing(call: Call, search: Search) -> AsyncIterator[Listing]:
     """Yield the current listing, which does not change within the block. Clients with equal permissions share it."""
-    store, scope, access = call.registry.store, _scope(call), call.access
+    store = call.registry.store
+    scope = _scope(call)
+    access = call.access
     key = store.history, access.view, scope, search
     cache = call.app.listing_cache
     shared = cache.of(store).get(key) or SharedListing()
@@ -204,7 +208,8 @@ async def _failures(call: Call) -> Failures:
 
 
 async def _add_page(call: Call, body: AllInstances, *, with_rows: bool) -> None:
-    page, search = page_of(call), _search(call)
+    page = page_of(call)
+    search = _search(call)
     async with _listing(call, search) as found:
         select = _rows if with_rows else _services
         items, next_after = await take_page(
@@ -213,8 +218,11 @@ async def _add_page(call: Call, body: AllInstances, *, with_rows: bool) -> None:
             lambda item: item.place,
             lambda item: _weight(call, item) if with_rows else 0,
         )
-        async with _listing(call, Search()) if search else contextlib.nullcontext(found) as everything:
+        # The counts cover all instances, whatever the search.
+        unfiltered = _listing(call, Search()) if search else contextlib.nullcontext(found)
+        async with unfiltered as everything:
             await _add_counts(call, body, everything, items, with_settings=with_rows or "service" in call.query)
+
     if next_after is not None:
         body["next"] = next_after
     body["failures"] = []
@@ -228,7 +236,8 @@ async def _add_page(call: Call, body: AllInstances, *, with_rows: bool) -> None:
 def _services(call: Call, listing: Listing, after: str) -> Iterator[_Item | None]:
     services: Iterable[ListedService] = listing.services_from(after)
     if (names := call.option("services")) is not None:
-        named = filter(None, map(listing.services.get, set(codec.ascii_lower(names).split(","))))
+        wanted = set(codec.ascii_lower(names).split(","))
+        named = filter(None, map(listing.services.get, wanted))
         services = sorted(named, key=lambda service: service.place)
     for service in services:
         if service.place > after:
@@ -276,14 +285,18 @@ async def _add_counts(
     store = call.store
     body["totals"] = copy(listing.totals)
     body["services"] = []
-    async for names in in_slices(dict.fromkeys((item.service.namespace, item.service.name) for item in items)):
+    services_on_page = dict.fromkeys((item.service.namespace, item.service.name) for item in items)
+    async for names in in_slices(services_on_page):
         service = listing.services.get("/".join(names))
         counts = Counts() if service is None else copy(service.counts)
         summary = ServiceSummary(*names, counts, store.index_of_service(*names), consul_name(store, *names))
-        if with_settings and (record := store.service(*names)) is not None:
+        record = store.service(*names) if with_settings else None
+        if record is not None:
             summary.settings = views.settings(record.spec)
         body["services"].append(summary)
-    if isinstance(tally := listing.tally, ServiceTally):
+
+    tally = listing.tally
+    if isinstance(tally, ServiceTally):
         body["details"] = {
             "tags": _examples(tally.tags),
             "meshed": dict(tally.meshed),
@@ -317,7 +330,8 @@ async def _add_hosts(call: Call, body: AllInstances) -> None:
     async with _listing(call, Search()) as listing:
         tally = listing.tally
         assert isinstance(tally, HostTally)
-        hosts, critical = tally.named.copy(), tally.critical_named.copy()
+        hosts = tally.named.copy()
+        critical = tally.critical_named.copy()
         async for name, address in in_slices(_agent_addresses(call).items()):
             hosts[name] += tally.addressed[address]
             critical[name] += tally.critical_addressed[address]
@@ -327,14 +341,17 @@ async def _add_hosts(call: Call, body: AllInstances) -> None:
 
 async def _on_host(call: Call, host: str) -> list[InstanceRecord]:
     """Return the first of the instances that :func:`_add_hosts` counts for a host, starting with the unready ones."""
-    store, limit, scope = call.store, page_of(call).limit, _scope(call)
+    store = call.store
+    limit = page_of(call).limit
+    scope = _scope(call)
     address = _agent_addresses(call).get(host, "")
     mirrored = [(consul_names.NAMESPACE, *names) for names in store.mirrored_nodes.get(host, ())]
     candidates = {(*OWN_SERVICE, host), *store.names_at(host.lower(), address), *mirrored}
     first: list[tuple[bool, tuple[str, ...], InstanceRecord]] = []
     async for names in in_slices(candidates):
         record = store.instance(*names)
-        is_visible = names[: len(scope)] == scope and call.can_read(*names[:2])
+        namespace, service, _ = names
+        is_visible = names[: len(scope)] == scope and call.can_read(namespace, service)
         if record is None or not is_visible or sites.is_mirror(record.spec.namespace):
             continue
         named = host_named_by(record.spec)

@@ -107,7 +107,8 @@ def _service(call: Call) -> Service:
     service = Service(namespace, name) if record is None else record.spec
     if (text := call.option("split")) is None:
         return service
-    command = requests.service(sites.split(namespace)[0], name, b'{"split": %b}' % text.encode())
+    local_namespace, _ = sites.split(namespace)
+    command = requests.service(local_namespace, name, b'{"split": %b}' % text.encode())
     given = command.service.policy or Policy()
     policy = replace(service.policy or Policy(), split=given.split)
     return replace(service, policy=None if policy == Policy() else policy)

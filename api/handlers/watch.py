@@ -147,12 +147,14 @@ def _check_resumable(call: Call, since: int | None) -> None:
         raise Compacted(
             f"revision {since} was compacted and the log starts after {store.floor}; watch again without since"
         )
-    if since is not None and since <= call.app.view.forgotten_revision and local_reads.takes_corrections(call):
+    is_before_view = since is not None and since <= call.app.view.forgotten_revision
+    if is_before_view and local_reads.takes_corrections(call):
         raise Compacted(f"the view of this host has changed too much after revision {since}; watch again without since")
 
 
 def _check_history(call: Call) -> None:
     """Raise Compacted if ``?history=`` names another sequence of revisions, such as the one before a restore."""
-    requested, history = call.option("history"), call.history
+    requested = call.option("history")
+    history = call.history
     if requested is not None and history and requested != history:
         raise Compacted(f"history {codec.excerpt(requested)} was replaced by {history}; read the state again")

@@ -102,10 +102,25 @@ class Connection(web.RequestHandler):
     """
 
     __slots__ = (
-        "_filter", "_framing", "_head", "_head_bytes", "_is_body_paused", "_open_body", "_pending_checks", "_phase",
-        "_requests_paused", "_unsent", "allowance", "in_transfer", "local", "long_poll", "peer", "queued", "server",
+        "_filter",
+        "_framing",
+        "_head",
+        "_head_bytes",
+        "_is_body_paused",
+        "_open_body",
+        "_pending_checks",
+        "_phase",
+        "_requests_paused",
+        "_unsent",
+        "allowance",
+        "in_transfer",
+        "local",
+        "long_poll",
+        "peer",
+        "queued",
+        "server",
         "stream",
-    )  # fmt: skip
+    )
 
     def __init__(self, server: Server) -> None:
         super().__init__(
@@ -481,7 +496,8 @@ class Server(web.Server):
         self._flushes.append(flush)
 
     def _flush_all(self) -> None:
-        flushes, self._flushes = self._flushes, []
+        flushes = self._flushes
+        self._flushes = []
         for flush in flushes:
             try:
                 flush()

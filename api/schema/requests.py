@@ -435,9 +435,15 @@ def decoded_registration(
     reject_all(_rename_address_errors(validation.instance(spec), "address" in fields))
     resubmission = _resubmission(fields, spec, can_complete)
     return Registration(
-        spec, "status" in fields, ttl_ms, ttl_given, join, resubmission,
-        host_given="host" in fields, address_given="address" in fields or "addresses" in fields,
-    )  # fmt: skip
+        spec,
+        "status" in fields,
+        ttl_ms,
+        ttl_given,
+        join,
+        resubmission,
+        host_given="host" in fields,
+        address_given="address" in fields or "addresses" in fields,
+    )
 
 
 def _mirror(fields: dict[str, Any]) -> Mirror:

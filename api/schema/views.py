@@ -176,7 +176,7 @@ def ports(items: Iterable[Port]) -> tuple[PortView, ...]:
 
 
 def lease(id: int, ttl_ms: int, remaining_ms: int | None) -> LeaseView:
-    """Return the view of a lease. ``ttl_ms`` is 0 if unknown, as on a read-only replica just after the lease ended."""
+    """Return the view of a lease. ``ttl_ms`` is 0 if unknown, as on an edge just after the lease ended."""
     return LeaseView(lease_text(id), seconds(ttl_ms or None), seconds(remaining_ms))
 
 

@@ -1,1 +1,1 @@
-"""Long-lived response streams: watches for clients, and the change feed for edges (read-only replicas)."""
+"""Long-lived response streams: watches for clients, and the change feed for edges."""

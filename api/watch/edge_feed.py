@@ -1,4 +1,4 @@
-"""Encode the change feed, the stream that keeps edges (read-only replicas) up to date.
+"""Encode the change feed, the stream that keeps edges up to date.
 
 Changes are sent as frames in watch chunks, and a complete state as a file. An edge is a watcher of all topics
 (:mod:`.manager`). Each revision is encoded once for all edges. An edge that does not read is skipped, and one that

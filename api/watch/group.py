@@ -4,7 +4,7 @@
 with a full send buffer is skipped and catches up from the group's backlog later. The backlog is bounded. A watcher that
 falls behind it resumes from the change log, or is terminated.
 
-A *round* writes the new chunks to every watcher. The rounds of edges (read-only replicas) are paced (:mod:`.pacing`).
+A *round* writes the new chunks to every watcher. The rounds of edges are paced (:mod:`.pacing`).
 Changes then wait unencoded, so that they share a frame.
 
 A watch group is not a :class:`discovery.model.Group`, which holds the changes of one revision.
@@ -40,7 +40,7 @@ class WatchGroup:
         behind: those of ``watchers`` whose send buffer is full.
         state: the initial state that some watchers are reading.
         quiet_since: when the last chunk was added.
-        tokens: the token table that was last sent to edges (read-only replicas).
+        tokens: the token table that was last sent to edges.
     """
 
     def __init__(self, topic: Topic, format: Format, encode: Encoder, now: Callable[[], float]) -> None:

@@ -55,7 +55,7 @@ class WatchManager:
         blocked: watchers whose send buffer is full, oldest first.
         count: the number of watchers.
         ended: the number of ended watches, by reason.
-        files: complete states for edges (read-only replicas).
+        files: complete states for edges.
     """
 
     def __init__(
@@ -142,7 +142,8 @@ class WatchManager:
 
     def feed_transports(self, address: str) -> list[asyncio.Transport]:
         """Return the connections of the feeds to an IP address."""
-        return [transport for watcher in self._feeds.get(address, ()) if (transport := watcher.transport)]
+        transports = [watcher.transport for watcher in self._feeds.get(address, ())]
+        return [transport for transport in transports if transport is not None]
 
     def _group_for(self, topic: Topic, format: Format) -> WatchGroup:
         group = self._groups.get((topic, format))
@@ -168,7 +169,8 @@ class WatchManager:
             state = self._state_for(watcher)
             has_slot = self._large_states < limits.WATCH_STATES_MAX
             if state.readers or not state.large or has_slot:
-                self._large_states += state.large and not state.readers
+                if state.large and not state.readers:
+                    self._large_states += 1
                 state.readers += 1
                 if state.shared and watcher.own_store is None:
                     group.state = state

@@ -98,7 +98,7 @@ class Watcher:
             self._join()
             await self.sleep()
             await self._catch_up()
-            if self.group.format.feed:  # an edge (read-only replica) may also have missed status and token updates
+            if self.group.format.feed:  # an edge may also have missed status and token updates
                 self._send_synced()
 
     def _send_synced(self) -> None:
