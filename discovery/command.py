@@ -43,6 +43,7 @@ class Register(msgspec.Struct, frozen=True, array_like=True, tag="register"):
         holder: the request's ``?lease=``, or 0. A different holder replaces the instance and gets a new lease.
         new_lease: random 63-bit ID to use if a lease has to be granted.
         ttl_given: False if the body had no ``ttl``; the service's ``default_ttl`` or 15 s applies.
+        if_revision: apply only if this is the instance's ``mod_revision``; with 0, only if it does not exist.
     """
 
     instance: Instance
@@ -543,7 +544,7 @@ SINCE_FIELD: Final[dict[type, tuple[tuple[str, int], ...]]] = {
     ReportChecks: (("is_extended", feature_levels.AGENTS),),
 }
 """Fields added to existing command types, and the level required when such a field is not 0 or empty."""
-# The latest field comes first, because one that is set spares testing the earlier ones.
+# Reversed, so that the highest level comes first. If that field is set, the others need not be read.
 _FIELD_LEVELS: Final = {
     kind: tuple((attrgetter(field), level) for field, level in reversed(fields)) for kind, fields in SINCE_FIELD.items()
 }
@@ -595,7 +596,9 @@ def format_level(command: Command) -> int:
     for value_of, level in _FIELD_LEVELS.get(kind, ()):
         if level > needed and value_of(command):
             needed = level
-    return max(needed, command.level) if isinstance(command, Stage) else needed
+    if isinstance(command, Stage):
+        return max(needed, command.level)
+    return needed
 
 
 class Idempotency(msgspec.Struct, frozen=True, array_like=True):

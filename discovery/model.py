@@ -9,6 +9,9 @@ that level, port names are RFC 6335 section 5.1 service names.
 
 The eviction *brake* delays expiry that would leave a service with less than ``min_healthy`` of its instances. *Log
 time* is the timestamp that the leader puts on Raft entries; it never decreases.
+
+A *feature level* numbers the formats and rules that all members support (:mod:`discovery.feature_levels`). Records are
+encoded as arrays, so a new field goes at the end.
 """
 
 from __future__ import annotations
@@ -260,6 +263,7 @@ class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
         return self.mirror is not None or "@" in self.namespace  # see discovery.naming.sites
 
 
+# The number of fields that earlier feature levels know; see `canonical_record`.
 _BASIC_CHECK_FIELDS: Final = Check.__struct_fields__.index("method")
 _BASIC_INSTANCE_FIELDS: Final = Instance.__struct_fields__.index("node")
 _EXTENDED_INSTANCE_FIELDS: Final = Instance.__struct_fields__.index("host")
@@ -559,7 +563,8 @@ def canonical_record(record: InstanceRecord) -> Any:
     elif spec.is_extended:
         fields = astuple(spec)[:_EXTENDED_INSTANCE_FIELDS]
     else:
-        fields = (*astuple(spec)[: _BASIC_INSTANCE_FIELDS - 1], canonical_checks(spec.checks))
+        before_checks = astuple(spec)[: _BASIC_INSTANCE_FIELDS - 1]
+        fields = (*before_checks, canonical_checks(spec.checks))
     return fields, *astuple(record)[1:]
 
 
@@ -571,7 +576,8 @@ def canonical_settings(record: ServiceRecord) -> Any:
     fields = astuple(spec)[:_BASIC_SERVICE_FIELDS]
     if spec.has_routing or spec.allow_from:
         policy_fields = _FAILOVER_POLICY_FIELDS if spec.failover or spec.allow_from else _BASIC_POLICY_FIELDS
-        fields += (spec.policy and astuple(spec.policy)[:policy_fields], spec.aliases)
+        policy = None if spec.policy is None else astuple(spec.policy)[:policy_fields]
+        fields += (policy, spec.aliases)
     if spec.allow_from:
         fields += (spec.allow_from,)
     return fields, *astuple(record)[1:]

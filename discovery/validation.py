@@ -37,6 +37,7 @@ from discovery.model import (
 )
 from discovery.naming import sites
 from discovery.reserved_keys import consul_names
+from discovery.syntax.inputs import IPV4
 from discovery.traffic.selection import TIERS
 
 LEASE_ID_MAX: Final = 2**63 - 1
@@ -87,8 +88,6 @@ GRPC_SERVICE_RULE: Final = f"must be at most {limits.CHECK_SERVICE_CHARS_MAX} ch
 
 _PATH = re.compile(rf"/[!\"$-~]{{0,{limits.CHECK_PATH_CHARS_MAX - 1}}}")
 _GRPC_SERVICE = re.compile(rf"[A-Za-z0-9._/-]{{0,{limits.CHECK_SERVICE_CHARS_MAX}}}")
-_OCTET = "(?:25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"
-_IPV4 = re.compile(rf"{_OCTET}(?:\.{_OCTET}){{3}}")
 _IPV4_MULTICAST = re.compile(r"2(?:2[4-9]|3[0-9])\.")
 _HOST_LABEL = "[a-z0-9_](?:[a-z0-9_-]{0,61}[a-z0-9_])?"  # container runtimes put underscores in host names
 _HOST_NAME = re.compile(rf"{_HOST_LABEL}(?:\.{_HOST_LABEL})*")
@@ -148,7 +147,7 @@ def canonical_address(text: str) -> str:
 
     A client may send ``2001:DB8:0::1``, but only ``2001:db8::1`` is stored. :func:`address_rule` validates the result.
     """
-    ip = None if _IPV4.fullmatch(text) else _parse_ipv6(text)
+    ip = None if IPV4.fullmatch(text) else _parse_ipv6(text)
     return text if ip is None or ip.ipv4_mapped else ip.compressed
 
 
@@ -157,7 +156,7 @@ def address_rule(text: str) -> str | None:
 
     It must be canonical, unicast, specified, unmapped and unzoned.
     """
-    if _IPV4.fullmatch(text):
+    if IPV4.fullmatch(text):
         if text == "0.0.0.0":  # noqa: S104 - compared, never bound
             return "must not be the unspecified address"
         return "must not be a multicast address" if _IPV4_MULTICAST.match(text) else None

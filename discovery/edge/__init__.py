@@ -1,1 +1,1 @@
-"""The edge process: a read-only replica that follows a node over HTTP."""
+"""The edge process: a daemon outside Raft that follows a node over HTTP."""

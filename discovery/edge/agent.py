@@ -146,7 +146,7 @@ class ClusterClient:
         self._upstream = Upstream(lambda: related(servers.order()), servers)
         self._token = token
         self._revision = revision
-        self.conditions: Callable[[], Sequence[Condition]] = tuple
+        self.conditions: Callable[[], Sequence[Condition]] = lambda: ()
         self.wall_clock = EdgeClock()
         self._announced_ca = ""
         self._bundle: trust.Bundle | None = None

@@ -1,6 +1,6 @@
 """The edge's client of the change feed, an HTTP stream of every change that a node applies.
 
-An edge is a read-only replica. It switches to another node if the current one is silent, stale or behind.
+An edge switches to another node if the current one is silent, stale or behind.
 It learns the members from the status that the node sends every second.
 
 A *history* is a sequence of revisions with a random id; each bootstrap or restore starts a new one. Within one history,

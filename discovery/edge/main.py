@@ -1,4 +1,4 @@
-"""The edge process, ``python -m discovery.edge``: a read-only replica that is not a Raft member.
+"""The edge process, ``python -m discovery.edge``: an agent that has a copy of the registry but no vote.
 
 The supervisor runs it in place of the node process. It follows a node over HTTP, passes the changes on to this host's
 DNS workers, serves API reads and xDS, and forwards writes. It registers as an agent for its host.
@@ -278,14 +278,22 @@ class Edge:
         self._agent_loop.on_removal = Removal(Path(config.data_dir), self._replica).update
         self._host.is_duplicate = lambda: self._agent_loop.is_duplicate
         self._checks = check_runner(
-            self._replica, config, self._address, self._post_results, self._on_fatal,
+            self._replica,
+            config,
+            self._address,
+            self._post_results,
+            self._on_fatal,
             lambda: self._agent_loop.is_contested or self._agent_loop.is_duplicate,
-        )  # fmt: skip
+        )
         self._replica.samples += [self._samples, self._checks.samples]
         transport = EdgeTransport(
-            self._replica, self._upstream, self._agent_loop, lambda: self._frontend.agent, self._token,
+            self._replica,
+            self._upstream,
+            self._agent_loop,
+            lambda: self._frontend.agent,
+            self._token,
             lambda: self._feed_client.following and self._feed_client.synced.is_set(),
-        )  # fmt: skip
+        )
         self._host.tokens.request_voucher = transport.voucher
         self._services = LocalServices(config, self._host, transport, self._checks, control.request_reload)
         self._agent_loop.reconciler = self._services.reconciler

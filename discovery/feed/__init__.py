@@ -1,1 +1,1 @@
-"""The change feed: the stream that carries the registry's state to DNS workers and edges (read-only replicas)."""
+"""The change feed: the stream that carries the registry's state to DNS workers and edges."""

@@ -1,6 +1,6 @@
 """Wire format of the feed to edges (``GET /api/v1/feed``): a full state, then incremental frames. No I/O.
 
-An edge is a read-only replica outside the Raft cluster. A full state is a gzip-compressed snapshot
+An edge keeps a copy of the registry outside the Raft cluster. A full state is a gzip-compressed snapshot
 (:mod:`discovery.store.snapshot`) without the sections that only nodes need. An edge stores its state on disk in the
 same format. Frames are length-prefixed msgpack arrays, as in :mod:`discovery.feed.frames`:
 

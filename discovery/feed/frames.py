@@ -408,9 +408,11 @@ def full_view(begin: Begin, instances: Sequence[InstanceRecord], services: Seque
     for part in _batches(services):
         yield encode(Items(services=part))
     for batch in _batches(instances):
-        converted = (_to_format(record, begin.format) for record in batch)
-        is_understood = begin.format >= _FORMAT_WITH_MIRRORS
-        yield from _fitting_frames(Items, batch if is_understood else tuple(filter(None, converted)))
+        if begin.format >= _FORMAT_WITH_MIRRORS:
+            yield from _fitting_frames(Items, batch)
+        else:
+            converted = (_to_format(record, begin.format) for record in batch)
+            yield from _fitting_frames(Items, tuple(filter(None, converted)))
     yield encode(End(begin.revision))
 
 

@@ -21,6 +21,8 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
+import msgspec
+
 from discovery import limits
 from discovery.conditions import SILENT_WORKER, Condition
 from discovery.feed import consul_keys, frames, silence
@@ -40,6 +42,15 @@ def kill_worker(pid: int) -> None:
     if pid > 1 and pid != os.getpid():
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
+
+
+class _Waiter(msgspec.Struct, frozen=True, order=True):
+    """A write that waits until the workers serve its revision. ``sequence`` is unique, so it breaks every tie."""
+
+    revision: int
+    sequence: int
+    result: asyncio.Future[bool]
+    deadline: float
 
 
 class FeedHub:
@@ -65,20 +76,24 @@ class FeedHub:
         self._connections: dict[WorkerConnection, None] = {}
         self._on_port: dict[int, float] = {}  # by PID: since when the node has been waiting for the worker to connect
         self._supervised: dict[int, int] | None = None  # worker index by PID, as listed by the supervisor
-        self._waiters: list[tuple[int, int, asyncio.Future[bool], float]] = []  # revision, order, result, deadline
-        self._waiter_timer: tuple[float, asyncio.TimerHandle] | None = None
+
+        self._waiters: list[_Waiter] = []  # a heap
+        self._waiter_timer: asyncio.TimerHandle | None = None
+        self._waiter_timer_at = 0.0
         self._sequence = itertools.count()
         self._dns_revision = 0  # the last revision that affected DNS
         # By PID: the history ID and revision in the Hello of a worker that was already bound.
         self._initial_views: dict[int, tuple[str, int]] = {}
         self._state = (False, 0)  # whether a leader is known, and the ms without one
         self._is_removed = False
+
         self._server: asyncio.Server | None = None
         self._path = ""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
         self._silence_timer: asyncio.TimerHandle | None = None
         self._suspects: set[int] = set()  # PIDs that were overdue at the last check
+
         self._on_serving: Callable[[list[int]], None] = lambda pids: None
         self._serving: list[int] = []
         self.on_update: Callable[[WorkerConnection, frames.Update], None] = reject_update
@@ -110,10 +125,10 @@ class FeedHub:
         for connection in list(self._connections):
             connection.abort()
         if self._waiter_timer is not None:
-            self._waiter_timer[1].cancel()
+            self._waiter_timer.cancel()
             self._waiter_timer = None
-        for _, _, waiter, _ in self._waiters:
-            waiter.cancel()
+        for waiter in self._waiters:
+            waiter.result.cancel()
         self._waiters.clear()
         await asyncio.sleep(0)
         if self._path:
@@ -130,7 +145,8 @@ class FeedHub:
         """
         self._store = store
         self._store_format = view_format
-        self.overrides = self.overrides or self._own_host
+        if not self.overrides:
+            self.overrides = self._own_host
         self._sync_all(store)
 
     def override(self, instances: Mapping[tuple[str, str, str], InstanceRecord | None]) -> None:
@@ -172,15 +188,17 @@ class FeedHub:
             return
         if frame is None:
             return
+
         self._dns_revision = group.revision
         for connection in self._connections:
             if connection.phase == "waiting":
                 self._sync(connection)
-            else:
-                converted = (
-                    None if connection.format == frames.FORMAT else frames.changes_frame(group, connection.format)
-                )
+            elif connection.format == frames.FORMAT:
+                connection.publish(group.revision, frame)
+            else:  # a worker of another release
+                converted = frames.changes_frame(group, connection.format)
                 connection.publish(group.revision, converted or frame)
+
         # A check that is already scheduled before this revision's deadline is enough.
         if self._timer is None or self._timer_at > self.clock() + limits.VISIBLE_TIMEOUT_S:
             self._schedule_check()
@@ -228,31 +246,36 @@ class FeedHub:
         A revision that does not affect DNS is visible as soon as the last revision that does.
         """
         target = revision if self._store is None else min(revision, self._dns_revision)
-        if self._waiters and self._waiters[0][0] <= target and not (earlier := self._waiters[0][2]).done():
-            loop = earlier.get_loop()  # an earlier write still waits, so this one must too
+        earliest = self._waiters[0] if self._waiters else None
+        if earliest is not None and earliest.revision <= target and not earliest.result.done():
+            loop = earliest.result.get_loop()  # an earlier write still waits, so this one must too
         elif self._min_acked_revision() >= target:
             return True
         else:
             loop = asyncio.get_running_loop()
-        waiter: asyncio.Future[bool] = loop.create_future()
+
+        result: asyncio.Future[bool] = loop.create_future()
         deadline = loop.time() + timeout_s
-        heapq.heappush(self._waiters, (target, next(self._sequence), waiter, deadline))
-        if self._waiter_timer is None or deadline < self._waiter_timer[0]:
+        heapq.heappush(self._waiters, _Waiter(target, next(self._sequence), result, deadline))
+        if self._waiter_timer is None or deadline < self._waiter_timer_at:
             self._expire_waiters_at(deadline)
-        return await waiter
+        return await result
 
     def _expire_waiters_at(self, when: float) -> None:
         """Set the one timer of all waiters, which is much cheaper than a timer for each."""
         if self._waiter_timer is not None:
-            self._waiter_timer[1].cancel()
-        self._waiter_timer = when, asyncio.get_running_loop().call_at(when, self._expire_waiters, when)
+            self._waiter_timer.cancel()
+        self._waiter_timer = asyncio.get_running_loop().call_at(when, self._expire_waiters, when)
+        self._waiter_timer_at = when
 
     def _expire_waiters(self, due: float) -> None:
-        self._waiter_timer, now = None, max(due, asyncio.get_running_loop().time())
-        for _, _, waiter, deadline in self._waiters:
-            if deadline <= now:
-                resolve_waiter(waiter, False)
-        if later := [deadline for *_, deadline in self._waiters if deadline > now]:
+        self._waiter_timer = None
+        now = max(due, asyncio.get_running_loop().time())  # a timer may fire slightly early
+        for waiter in self._waiters:
+            if waiter.deadline <= now:
+                resolve_waiter(waiter.result, False)
+        later = [waiter.deadline for waiter in self._waiters if waiter.deadline > now]
+        if later:
             self._expire_waiters_at(max(min(later), now + RECHECK_S))
 
     def lagging_workers(self) -> list[str]:
@@ -265,9 +288,11 @@ class FeedHub:
             index = indexes.get(pid, -1) if connection is None else connection.worker
             if connection is None:
                 messages.append(f"DNS worker {index} (pid {pid}) is not connected")
-            elif connection.silence.is_long:
+                continue
+            served = self._served_revision(connection)
+            if connection.silence.is_long:
                 messages.append(f"DNS worker {index} (pid {pid}) does not respond")
-            elif (served := self._served_revision(connection)) < 0:
+            elif served < 0:
                 messages.append(f"DNS worker {index} (pid {pid}) has no view yet")
             elif served < self._dns_revision and connection.is_late(self.clock()):
                 messages.append(f"DNS worker {index} (pid {pid}) serves revision {served} of {self._dns_revision}")
@@ -277,7 +302,7 @@ class FeedHub:
         return messages
 
     def conditions(self) -> Iterator[Condition]:
-        """Yield a condition if a worker is silent. Only this way does the cluster learn that of an edge."""
+        """Yield a condition if a worker is silent. An edge has no other way to report that to the cluster."""
         if any(connection.silence.is_long for connection in self._connections):
             yield SILENT_WORKER
 
@@ -286,21 +311,22 @@ class FeedHub:
 
         A worker is in sync if it is on the port and serves the last revision that affected DNS.
         """
-        indexes, connections = self._supervised or {}, self._by_pid()
+        indexes = self._supervised or {}
+        connections = self._by_pid()
         workers = []
         for pid in {**indexes, **self._on_port}:
             connection = connections.get(pid)
             served = -1 if connection is None else self._served_revision(connection)
             index = indexes.get(pid, -1) if connection is None else connection.worker
-            workers.append(
-                (index, served if served >= 0 else None, pid in self._on_port and served >= max(self._dns_revision, 0))
-            )
+            is_in_sync = pid in self._on_port and served >= max(self._dns_revision, 0)
+            workers.append((index, served if served >= 0 else None, is_in_sync))
         return sorted(workers, key=lambda worker: worker[0])
 
     def _served_revision(self, connection: WorkerConnection) -> int:
         """Return the revision that a worker serves, or -1. A worker that is ahead of this node serves its own view."""
         history, revision = self._initial_views.get(connection.pid, ("", 0))
-        is_ahead = connection.phase == "waiting" and self._store is not None and "" != history == self._store.history
+        has_same_history = self._store is not None and history != "" and history == self._store.history
+        is_ahead = connection.phase == "waiting" and has_same_history
         return revision if is_ahead else connection.acked
 
     def stats(self) -> dict[int, tuple[frames.Sample, ...]]:
@@ -322,16 +348,16 @@ class FeedHub:
 
     def on_hello(self, connection: WorkerConnection) -> None:
         """Close older connections of the same process and synchronize the worker."""
-        for duplicate in [
-            old
-            for old in self._connections
-            if old is not connection and old.pid == connection.pid and old.phase != "new"
-        ]:
-            duplicate.abort()
+        for other in list(self._connections):
+            is_same_worker = other.pid == connection.pid and other.phase != "new"
+            if is_same_worker and other is not connection:
+                other.abort()
+
         if connection.bound:
             self._initial_views[connection.pid] = (connection.history, connection.revision)
             self._on_port.setdefault(connection.pid, self.clock())
             self.update_serving()
+
         if self._is_removed:  # before the view, which a new worker would serve at once
             self._send_state(connection)
         if self._store is None:
@@ -345,8 +371,9 @@ class FeedHub:
         """Wake visibility waiters. A worker counts as on the port from its first acknowledgment."""
         if first:
             self._on_port.setdefault(connection.pid, self.clock())
-            for unbound in [other for other in self._connections if other is connection or not other.bound]:
-                self._send_state(unbound)
+            for other in list(self._connections):
+                if other is connection or not other.bound:  # it may have been waiting to bind; see `_all_have_view`
+                    self._send_state(other)
         if self._waiters:
             self._wake_waiters()
 
@@ -374,18 +401,15 @@ class FeedHub:
         store = self._store
         if store is None or connection.phase == "new":
             return
-        connection.sync(
-            store,
-            max(
-                (revision for history, revision in self._initial_views.values() if history == store.history), default=0
-            ),
-            self._store_format,
-        )
+        # Clients may have seen these revisions, so no worker may go back behind them.
+        served = [revision for history, revision in self._initial_views.values() if history == store.history]
+        connection.sync(store, max(served, default=0), self._store_format)
 
     def _send_state(self, connection: WorkerConnection) -> None:
         revision = self._store.revision if self._store is not None else 0
         counted = connection.pid in self._on_port and (connection.bound or self._all_have_view())
-        connection.send_state(*self._state, revision, counted, self._is_removed)
+        has_leader, stale_ms = self._state
+        connection.send_state(has_leader, stale_ms, revision, counted, self._is_removed)
 
     def _all_have_view(self) -> bool:
         """Return whether every worker on the port has a view.
@@ -412,8 +436,12 @@ class FeedHub:
 
     def _wake_waiters(self) -> None:
         reached = self._min_acked_revision()
-        while self._waiters and (self._waiters[0][0] <= reached or self._waiters[0][2].done()):
-            resolve_waiter(heapq.heappop(self._waiters)[2], True)
+        while self._waiters:
+            earliest = self._waiters[0]
+            if earliest.revision > reached and not earliest.result.done():
+                break
+            heapq.heappop(self._waiters)
+            resolve_waiter(earliest.result, True)
 
     def _forget_if_idle(self, pid: int) -> None:
         if not any(connection.pid == pid and connection.acked >= 0 for connection in self._connections):
@@ -430,9 +458,10 @@ class FeedHub:
     def _schedule_check(self) -> None:
         """Schedule a check for the earliest deadline."""
         first = self._first_deadline()
-        if first is None or (self._timer is not None and self._timer_at <= first):
+        if first is None:
             return
-        self._schedule_check_at(first)
+        if self._timer is None or first < self._timer_at:
+            self._schedule_check_at(first)
 
     def _schedule_check_at(self, when: float) -> None:
         if self._timer is not None:
@@ -442,18 +471,18 @@ class FeedHub:
         self._timer = asyncio.get_running_loop().call_later(delay, self._check_deadlines)
 
     def _first_deadline(self) -> float | None:
-        deadlines = [
-            deadline for connection in self._connections if (deadline := connection.next_deadline()) is not None
-        ]
-        deadlines += [
-            connection.connected_at + limits.FEED_HELLO_S_MAX
-            for connection in self._connections
-            if connection.phase == "new"
-        ]
+        """Return when the next acknowledgment, Hello or connection is due."""
+        deadlines = []
+        for connection in self._connections:
+            ack_deadline = connection.next_deadline()
+            if ack_deadline is not None:
+                deadlines.append(ack_deadline)
+            if connection.phase == "new":
+                deadlines.append(connection.connected_at + limits.FEED_HELLO_S_MAX)
         connections = self._by_pid()
-        deadlines += [
-            since + limits.WORKER_CONNECT_S_MAX for pid, since in self._on_port.items() if pid not in connections
-        ]
+        for pid, since in self._on_port.items():
+            if pid not in connections:
+                deadlines.append(since + limits.WORKER_CONNECT_S_MAX)
         return min(deadlines, default=None)
 
     def _check_deadlines(self) -> None:
@@ -466,6 +495,8 @@ class FeedHub:
         if now - self._timer_at > STALL_S:
             for connection in self._connections:
                 connection.extend_deadlines()
+        self._disconnect_without_hello(now)
+
         overdue = self._overdue_pids(now)
         for pid in overdue & self._suspects:
             self._kill_lagging(pid)
@@ -475,15 +506,14 @@ class FeedHub:
         else:
             self._schedule_check()
 
+    def _disconnect_without_hello(self, now: float) -> None:
+        for connection in list(self._connections):
+            if connection.phase == "new" and connection.connected_at + limits.FEED_HELLO_S_MAX <= now:
+                logger.warning("feed: timed out waiting for Hello, disconnecting process %d", connection.pid)
+                connection.abort()
+                self._connections.pop(connection, None)
+
     def _overdue_pids(self, now: float) -> set[int]:
-        for connection in [
-            pending
-            for pending in self._connections
-            if pending.phase == "new" and pending.connected_at + limits.FEED_HELLO_S_MAX <= now
-        ]:
-            logger.warning("feed: timed out waiting for Hello, disconnecting process %d", connection.pid)
-            connection.abort()
-            self._connections.pop(connection, None)
         connections = self._by_pid()
         overdue = {pid for pid, connection in connections.items() if connection.is_overdue(now)}
         for pid, since in self._on_port.items():
@@ -493,9 +523,10 @@ class FeedHub:
 
     def _kill_lagging(self, pid: int) -> None:
         connection = self._by_pid().get(pid)
+        indexes = self._supervised or {}
         logger.error(
             "killing lagging DNS worker %d (pid %d), which is at revision %s instead of %d; it will be replaced",
-            (self._supervised or {}).get(pid, -1) if connection is None else connection.worker,
+            indexes.get(pid, -1) if connection is None else connection.worker,
             pid,
             "unknown" if connection is None else connection.acked,
             self._dns_revision,

@@ -53,9 +53,12 @@ class Silence:
 def _cpu_ticks_if_idle(pid: int) -> int | None:
     """Return the CPU time of a process that sleeps or is stopped, or else ``None`` (proc(5), fields 3, 14 and 15)."""
     try:
-        state, *fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+        stat = Path(f"/proc/{pid}/stat").read_bytes()
     except OSError:
         return None
+    _, _, after_name = stat.rpartition(b")")  # the name may contain spaces and parentheses
+    state, *fields = after_name.split()
     if state not in (b"S", b"T", b"t"):
         return None
-    return int(fields[10]) + int(fields[11])
+    user_ticks, system_ticks = fields[10:12]
+    return int(user_ticks) + int(system_ticks)

@@ -112,7 +112,8 @@ def load(file: Path) -> tuple[Store, backup.Header]:
     """Restore a file into a scratch store. Blocks; raises CorruptData."""
     store, splitter = Store(), backup.Splitter()
     for command in _commands(file, splitter):
-        if isinstance(result := store.apply(encode(command), Meta(0, 0, 0)).result, Failure):
+        result = store.apply(encode(command), Meta(index=0, term=0, time_ms=0)).result
+        if isinstance(result, Failure):
             raise CorruptData(result.detail)
     return store, splitter.header
 

@@ -1,4 +1,4 @@
-"""The client-facing part of nodes and edges (read-only replicas): the HTTP API, xDS and the feed to the DNS workers."""
+"""The client-facing part of nodes and edges: the HTTP API, xDS and the feed to the DNS workers."""
 
 from __future__ import annotations
 
@@ -214,7 +214,9 @@ class Frontend:
     def set_agent(self, agent: AgentInfo) -> None:
         """Replace the description of this agent, also while serving. Add the current network of its host."""
         network = msgspec.structs.replace(self._network.read(agent.address), project_names=self._contested_names())
-        self.agent = agent = msgspec.structs.replace(agent, network=network)
+        agent = msgspec.structs.replace(agent, network=network)
+        self.agent = agent
+
         own = Host(agent.name, agent.address, network, agent.locality)
         AgentDirectory.of(self._registry).set_own(own)
         if self._hub is not None:

@@ -89,6 +89,7 @@ class Node:
         self._stop = asyncio.Event()
         self._tasks = BackgroundTasks(abort_process)
         self._agent_tasks = BackgroundTasks(abort_process)  # the agent stays alive until the requests have finished
+
         self._hub = FeedHub()
         self._registry = Registry(
             settings.config.id, self._hub, history=lambda: secrets.token_hex(8), fatal=abort_process
@@ -97,14 +98,17 @@ class Node:
         self._registry.samples.append(self._certificates.samples)
         self._raft = self._open_raft(_raft_config(settings, self._certificates))
         self._registry.attach(self._raft)
+
         self._bootstrap = Bootstrap(self._registry, self._raft, Path(settings.config.data_dir), settings.config.restore)
         self._member_reaper = MemberReaper(self._registry)
         self._raft.admin.after_removal = self._member_reaper.clean_up
         self._raft.on_copy(self._registry.agents.claims.refused)
         self._raft.admin.before_change = self._registry.prepare_write
+
         self._self_registration = _create_self_registration(settings, self._registry)
         self._frontend = Frontend(settings, self._registry, self._tasks, self._certificates.renewer)
         self._rotator = Rotator(self._raft, self._registry, self._certificates, self._cert_reloaders())
+
         file = record_file.RecordFile(
             Path(settings.config.data_dir), settings.config.id, record_file.boot_id(), is_upgrade=control.is_upgrade
         )
@@ -113,6 +117,7 @@ class Node:
         self._client_files = ClientFiles(find_ca_file(settings.config, settings.config_file))
         self._agent = NodeAgent(self._registry, self._frontend.agent, self._client_files)
         self._frontend.on_new_network = self._agent.update
+
         self._checks = check_runner(
             self._registry, settings.config, lambda: self._frontend.agent.address, abort_process
         )
@@ -123,6 +128,7 @@ class Node:
             self._host, self._registry, lambda ports: self._registry.write(MarkPorts(settings.config.id, ports))
         )
         self._registry.conditions.append(self._ports.conditions)
+
         parts = (control, self._certificates, self._client_files, self._host, self._services.reconciler)
         self._registry.conditions += [part.conditions for part in parts]
         self._registry.conditions.append(self._registry.agents.wall_clock.conditions)
@@ -154,8 +160,8 @@ class Node:
         could lose acknowledged writes or votes.
         """
         if isinstance(error, OSError | CorruptData | UnsupportedFeatureLevel):
-            code = 2 if isinstance(error, UnsupportedFeatureLevel) else 1
-            self._control.fatal(code, f"{task_name} ({self._settings.config.data_dir}): {error}")
+            exit_code = 2 if isinstance(error, UnsupportedFeatureLevel) else 1
+            self._control.fatal(exit_code, f"{task_name} ({self._settings.config.data_dir}): {error}")
         abort_process(task_name, error)
 
     async def run(self) -> None:
@@ -164,31 +170,39 @@ class Node:
         loop.add_signal_handler(signal.SIGTERM, self._stop.set)
         await self._start()
         await self._checks.start()
+        self._spawn_tasks()
+        await self._stop.wait()
+        await self._drain()
+
+    def _spawn_tasks(self) -> None:
+        """Start the background tasks that need a running registry and API."""
+        config = self._settings.config
         self._tasks.spawn("readiness", self._report_readiness())
         self._tasks.spawn("bootstrap", self._bootstrap.run())
         self._tasks.spawn("edges after a rebuild", self._bootstrap.watch_edges())
-        if (config := self._settings.config).backup.dir:
+        if config.backup.dir:
             backups = BackupScheduler(self._registry, config.backup, config.zone, datacenter=config.datacenter)
             self._registry.samples.append(backups.samples)
             self._tasks.spawn("backups", backups.run())
         if self._self_registration is not None:
             self._tasks.spawn("self-registration", self._self_registration.run())
+
         self._services.start(self._tasks)
         self._tasks.spawn("ports", self._ports.watch())
         self._tasks.spawn("port reports", self._ports.deliver())
-        following = self._client_files.run(self._registry.status, self._bundle, self._agent.loop.wake)
-        self._tasks.spawn("client files", following)
+        update_client_files = self._client_files.run(self._registry.status, self._trust_bundle, self._agent.loop.wake)
+        self._tasks.spawn("client files", update_client_files)
         self._tasks.spawn("addresses", self._frontend.addresses.run())
+
         self._tasks.spawn("consul", CheckReaper(self._registry).run())
         self._tasks.spawn("former members", self._member_reaper.run())
         self._tasks.spawn("clock", self._registry.agents.wall_clock.run())
         self._tasks.spawn("hosts", self._host_monitor.run(WatchManager.of(self._registry)))
         self._tasks.spawn("locality", Relocator(self._registry).run())
         self._tasks.spawn("sync settings", SyncReaper(self._registry).run())
-        await self._stop.wait()
-        await self._drain()
 
-    async def _bundle(self) -> trust.Bundle | None:
+    async def _trust_bundle(self) -> trust.Bundle | None:
+        """Return the CAs that clients must trust, or ``None`` if this node cannot tell."""
         with contextlib.suppress(RegistryError):
             if self._certificates.authority is not None:
                 certificates = self._certificates.authority.certificates()
@@ -196,6 +210,7 @@ class Node:
         return None
 
     async def _start(self) -> None:
+        """Start the feed, Raft and the API, in that order."""
         settings = self._settings
         updates = UpdateHandler(self._registry, settings.config.zone, msgspec.convert(settings.dns, DnsSettings))
         self._hub.on_update = lambda connection, update: (
@@ -204,26 +219,28 @@ class Node:
         if self._host.record.trusts_containers:
             self._frontend.hold_dns_for_tracker()
         await self._frontend.start_feed(self._hub, self._control, self._reload)
+
         for reloader in self._cert_reloaders():
             self._tasks.spawn("certificate", reloader.run())
         if self._certificates.renewer is not None:
             self._tasks.spawn("certificate renewal", self._certificates.renewer.run(self._reload_certificates))
         if self._frontend.cert_reloader is not None:
             self._tasks.spawn("expiry pause", self._certificates.pause_expiry(self._frontend.cert_reloader))
+
         await self._raft.start([socket.socket(fileno=settings.raft_fd)])
         await self._registry.start()
-        # early, because its lease has been running since the last process stopped
+        # The agent starts early, because its lease has been running since the last process stopped.
         self._agent_tasks.spawn("agent", self._agent.loop.run())
-        # start only now, because reading the data directory has no time limit
+        # Liveness reports start only now, because reading the data directory has no time limit.
         self._tasks.spawn("liveness", report_liveness(self._liveness))
+
         if self._raft.cluster:  # a new node starts its API at once, so that the API can report what it is waiting for
             await self._registry.current.wait()
         await self._frontend.start(self._services, self._checks.allowlist, authority=self._certificates.authority)
 
     def _cert_reloaders(self) -> list[CertReloader]:
-        return [
-            reloader for reloader in (self._certificates.peer, self._frontend.cert_reloader) if reloader is not None
-        ]
+        reloaders = (self._certificates.peer, self._frontend.cert_reloader)
+        return [reloader for reloader in reloaders if reloader is not None]
 
     def _reload_certificates(self) -> None:
         for reloader in self._cert_reloaders():
@@ -252,14 +269,15 @@ class Node:
         Report a missing leader first, as it explains the rest.
         """
         await self._frontend.has_current_addresses.wait()
-        while missing := self._registry.readiness():
-            if REGISTERING in missing:
+        while problems := self._registry.readiness():
+            if REGISTERING in problems:
                 await self._agent.finish_startup()
                 continue
-            details = "; ".join(problem.detail for problem in missing)
-            serves_dns = not any("dns" in problem.areas for problem in missing)
+            details = "; ".join(problem.detail for problem in problems)
+            serves_dns = not any("dns" in problem.areas for problem in problems)
             self._control.waiting(self._raft.waiting() or f"start-up to finish: {details}", serves_dns=serves_dns)
             await asyncio.sleep(READY_POLL_S)
+
         gc.collect()  # only now, because it would hold up the workers while they receive the state
         gc.freeze()
         syscalls.release_free_memory()  # the buffers that loaded the state and sent it to the workers

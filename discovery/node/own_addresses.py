@@ -63,7 +63,7 @@ class AddressWatch:
         self._had = self._saved = read(data_dir)
         self._noted = asyncio.Event()
         self._condition: Condition | None = None
-        self.is_copy: Callable[[], bool] = bool
+        self.is_copy: Callable[[], bool] = lambda: False
 
     def conditions(self) -> Iterator[Condition]:
         """Yield a condition if a lost address is still in use."""

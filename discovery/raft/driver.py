@@ -32,8 +32,8 @@ from discovery.system.abort import abort_process
 
 _log: Final = logging.getLogger(__name__)
 _CLOSE_TIMEOUT_S: Final = 5.0
-_GATHER_FROM: Final = 3  # commands and reads; fewer clients never wait
-_GATHER_ITERATIONS: Final = 3  # of the event loop, which an HTTP request needs from its socket to the engine
+_GATHER_FROM: Final = 3  # with this many new commands and reads, a pass waits for more, so that they share its sync
+_GATHER_ITERATIONS: Final = 3  # loop iterations that an HTTP request needs from its socket to the engine
 _GATHER_S_MAX: Final = 0.005
 _SWITCH_INTERVAL_S: Final = 0.001
 _TIMER_RESOLUTION_S: Final = 0.001
@@ -71,7 +71,9 @@ class LogWriter:
         on_written: Callable[[DiskFull | None], None],
         fatal: Callable[[str, BaseException], object],
     ) -> None:
-        self._wal, self._on_written, self._fatal = wal, on_written, fatal
+        self._wal = wal
+        self._on_written = on_written
+        self._fatal = fatal
         self._batches: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
         self._loop = asyncio.get_running_loop()
         self._thread = threading.Thread(target=self._run, name="log writer", daemon=True)
@@ -118,26 +120,34 @@ class Driver:
         clock: Callable[[], float] = time.monotonic,
         fatal: Callable[[str, BaseException], object] = abort_process,
     ) -> None:
-        self._engine, self._snapshots, self._machine, self._transport = engine, snapshots, machine, transport
-        self._clock, self._fatal = clock, fatal
+        self._engine = engine
+        self._snapshots = snapshots
+        self._machine = machine
+        self._transport = transport
+        self._clock = clock
+        self._fatal = fatal
         engine.send_now = self._send
         self._loop = asyncio.get_running_loop()
         # By default a thread that builds a snapshot would hold the GIL, and block the event loop, for 5 ms at a time.
         sys.setswitchinterval(min(sys.getswitchinterval(), _SWITCH_INTERVAL_S))
         self._writer = LogWriter(wal, self._on_written, fatal)
         self._jobs: set[asyncio.Future[object]] = set()
-        self._running = self._scheduled = False
+
+        self._running = False
+        self._scheduled = False
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = float("inf")
         self._syncing: Output | None = None  # the output whose batch is being written
         self._woken_during_sync = False
         self._requests = 0  # commands and reads since the last pass started
         self._changed_peers: set[str] = set()  # connected or disconnected since the last pass started
-        self._published_configuration = engine.members()[1]  # the applied one, as of the last ``after_pass``
+        _, applied = engine.members()
+        self._published_configuration = applied  # as of the last ``after_pass``
         self._held_reads: list[tuple[Hashable, int | Exception]] = []
         self._pass_waiters: list[asyncio.Future[None]] = []
         self.after_pass: Callable[[], None] = _noop
         """Called after each pass and its sync."""
+
         self.passes = 0
         self._disk_full = False
         self.disk_full_count = 0
@@ -217,21 +227,34 @@ class Driver:
         self.wake()
 
     def _on_wake(self, delays: int = 0, since: float = 0.0) -> None:
-        """Run a pass. With many clients, first let the requests that were already read reach the engine too."""
-        if self._requests >= _GATHER_FROM and self._syncing is None and delays < _GATHER_ITERATIONS:
-            since = since if delays else self._clock()
+        """Run a pass. With many clients, first let the requests that were already read reach the engine too.
+
+        Args:
+            delays: the loop iterations for which the pass has been put off.
+            since: when it was first put off.
+        """
+        should_gather = self._requests >= _GATHER_FROM and self._syncing is None
+        if should_gather and delays < _GATHER_ITERATIONS:
+            if delays == 0:
+                since = self._clock()
             if self._clock() - since < _GATHER_S_MAX:
                 self._loop.call_soon(self._on_wake, delays + 1, since)
                 return
+
         self._scheduled = False
-        if self._running:
-            self._guarded(self._begin_pass if self._syncing is None else self._step_rounds)
+        if not self._running:
+            return
+        if self._syncing is None:
+            self._guarded(self._begin_pass)
+        else:
+            self._guarded(self._step_rounds)
 
     def _on_written(self, disk_full: DiskFull | None) -> None:
         self._guarded(self._end_sync, disk_full)
 
     def _on_timer(self) -> None:
-        self._timer, self._timer_at = None, float("inf")
+        self._timer = None
+        self._timer_at = float("inf")
         if self._running and self._syncing is None:
             self._schedule_pass()
 
@@ -246,10 +269,12 @@ class Driver:
     # -- the pass -----------------------------------------------------------------------------------------------------
 
     def _begin_pass(self) -> None:
+        """Step the engine and start the write. Without a batch to write, the pass ends at once."""
         self._transport.mark_processed()
         self._changed_peers.clear()
         self._requests = 0
         self._woken_during_sync = False
+
         started_at = self._clock()
         output = self._engine.step()
         self._deliver_early(output)
@@ -258,16 +283,20 @@ class Driver:
         self.passes += 1
         now = self._clock()
         self.pass_s_max = max(self.pass_s_max, now - started_at)
+
         if output.batch is None:
             self._engine.synced()
             self._end_pass(output, output.late)
         else:
-            self._syncing, self._sync_started_at = output, now
+            self._syncing = output
+            self._sync_started_at = now
             self._writer.write(output.batch)
 
     def _step_rounds(self) -> None:
+        """Advance confirmation rounds during a sync. Everything else waits for the next pass."""
         self._woken_during_sync = True
-        if (output := self._engine.step_rounds()) is not None:
+        output = self._engine.step_rounds()
+        if output is not None:
             self._deliver_early(output)
 
     def _deliver_early(self, output: Output) -> None:
@@ -276,16 +305,19 @@ class Driver:
         if output.confirmed:
             _resolve_futures(output.confirmed)
         if output.readable:
-            if self._engine.members()[1] is self._published_configuration:
+            _, applied = self._engine.members()
+            if applied is self._published_configuration:
                 _resolve_futures(output.readable)
             else:  # the reader must see the new members and feature level, which ``after_pass`` publishes
                 self._held_reads += output.readable
 
     def _end_sync(self, disk_full: DiskFull | None) -> None:
         """Report the outcome of the write to the engine. If the disk is full, drop the late messages."""
-        output, self._syncing = self._syncing, None
+        output = self._syncing
+        self._syncing = None
         assert output is not None
-        was_full, self._disk_full = self._disk_full, disk_full is not None
+        was_full = self._disk_full
+        self._disk_full = disk_full is not None
         if disk_full is not None:
             self.disk_full_count += 1
             if not was_full:
@@ -293,8 +325,9 @@ class Driver:
                     "cannot write the Raft log; this node will not vote, lead or accept writes: %s", disk_full.detail
                 )
             self._engine.sync_failed(disk_full.detail)
-            self._end_pass(output, [])
+            self._end_pass(output, late=[])
             return
+
         if was_full:
             _log.warning("disk space is available again; resuming normal operation")
         self.syncs += 1
@@ -307,13 +340,16 @@ class Driver:
             self._send(late)
         if output.resolved:
             _resolve_futures(output.resolved)
+
         self.after_pass()
-        self._published_configuration = self._engine.members()[1]
+        _, applied = self._engine.members()
+        self._published_configuration = applied
         if self._held_reads:
             _resolve_futures(self._held_reads)
             self._held_reads = []
         while self._pass_waiters:
             _resolve(self._pass_waiters.pop(0))
+
         # The next pass comes after the callers that just got a result, so that their next writes share its batch.
         if self._woken_during_sync:
             self.wake()
@@ -334,14 +370,15 @@ class Driver:
 
     def _send(self, outgoing: Iterable[tuple[str, messages.RaftMessage]]) -> None:
         """Send messages with one write per peer. Drop those whose connection ended after the pass started."""
-        encoded: dict[int, bytes] = {}
+        encoded: dict[int, bytes] = {}  # a message for several peers is encoded once
         frames: dict[str, list[bytes]] = {}
         for peer, message in outgoing:
             if peer in self._changed_peers:
                 continue
             frame = encoded.get(id(message))
             if frame is None:
-                frame = encoded[id(message)] = messages.frame(messages.encode(message))
+                frame = messages.frame(messages.encode(message))
+                encoded[id(message)] = frame
             frames.setdefault(peer, []).append(frame)
         for peer, group in frames.items():
             self._transport.send(peer, group)

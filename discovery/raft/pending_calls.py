@@ -28,7 +28,7 @@ class PendingCalls:
 
     @cached_property
     def _loop(self) -> asyncio.AbstractEventLoop:
-        return asyncio.get_running_loop()  # that makes a system call
+        return asyncio.get_running_loop()  # cached, because each lookup makes a system call
 
     def create(self, timeout_s: float, error: type[RegistryError], message: str) -> asyncio.Future[Any]:
         """Return a future for the engine that fails with ``error(message)`` on timeout. Pass it to :meth:`wait`."""
@@ -66,7 +66,8 @@ class PendingCalls:
         self._timer = self._loop.call_at(when, self._expire)
 
     def _expire(self) -> None:
-        now, self._next_check = self._loop.time(), float("inf")
+        now = self._loop.time()
+        self._next_check = float("inf")
         for future, (deadline, error, message) in self._pending.items():
             if deadline <= now and not future.done():
                 future.set_exception(error(message))

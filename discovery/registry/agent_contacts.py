@@ -106,7 +106,7 @@ class AgentContacts:
         self._exists = exists
         self._clock = clock
         self.claims = NameClaims(clock)
-        self.own_conditions: Callable[[], tuple[Condition, ...]] = tuple
+        self.own_conditions: Callable[[], tuple[Condition, ...]] = lambda: ()
         self.wall_clock = NodeClock(raft, clock)
         # edge -> revisions behind, time and conditions, oldest first
         self._reports: dict[str, tuple[int, float, tuple[Condition, ...]]] = {}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterator
 from ipaddress import IPv4Network
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 import msgspec
 
@@ -42,6 +42,13 @@ class _Node(msgspec.Struct):
     network: HostNetwork = HostNetwork()
 
 
+class _Entry(NamedTuple):
+    """The locality of a node, and its address if that identifies a host."""
+
+    locality: str = ""
+    address: str = ""
+
+
 _decode: Final = msgspec.json.Decoder(_Node).decode
 
 
@@ -58,7 +65,7 @@ class AgentDirectory:
     def __init__(self, source: Source) -> None:
         self.version = 0
         self._source: Final = source
-        self._entries: Final[dict[str, tuple[str, str]]] = {}  # name -> locality, and address if it identifies a host
+        self._entries: Final[dict[str, _Entry]] = {}  # by name
         self._names: Final[dict[str, set[str]]] = {}  # by address
         self.hosts: Final = Hosts()
         self._watchers: Final[dict[Callable[[], None], None]] = {}
@@ -83,12 +90,12 @@ class AgentDirectory:
         """Return the locality of an agent or Consul node, which may be empty, or ``None`` if there is no such name."""
         entry = self._entries.get(name)
         if entry is not None:
-            return entry[0]
+            return entry.locality
         return None if self._source.store.key(NODES + name) is None else ""
 
     def new_address(self, spec: Instance) -> str:
         """Return the address of an instance's host if the instance inherits it and has another one, or else ""."""
-        address = self._entries.get(spec.host, ("", ""))[1] if spec.follows_host else ""
+        address = self._entries.get(spec.host, _Entry()).address if spec.follows_host else ""
         return "" if spec.addresses == (address,) else address
 
     def at(self, spec: Instance) -> str:
@@ -188,15 +195,16 @@ class AgentDirectory:
         old = self._entries.pop(name, None)
         new = None if node is None else _entry(node)
         self.hosts.put(name, _host(node))
-        if old is not None and old[1]:
-            self._names[old[1]].remove(name)
-            if not self._names[old[1]]:
-                del self._names[old[1]]
+        if old is not None and old.address:
+            self._names[old.address].remove(name)
+            if not self._names[old.address]:
+                del self._names[old.address]
         if new is not None:
             self._entries[name] = new
-            if new[1]:
-                self._names.setdefault(new[1], set()).add(name)
-        self.version += old != new
+            if new.address:
+                self._names.setdefault(new.address, set()).add(name)
+        if old != new:
+            self.version += 1
 
 
 def _read(name: str, value: bytes) -> _Node | None:
@@ -216,7 +224,6 @@ def _host(node: _Node | None) -> Host | None:
     return Host(node.name, node.address, node.network, placement.from_consul(node.locality))
 
 
-def _entry(node: _Node) -> tuple[str, str]:
-    """Return the locality of a node, and its address if that identifies a host."""
+def _entry(node: _Node) -> _Entry:
     identifies_host = node.role and is_label(node.name) and not is_loopback(node.address)
-    return placement.from_consul(node.locality), node.address if identifies_host else ""
+    return _Entry(placement.from_consul(node.locality), node.address if identifies_host else "")

@@ -109,7 +109,7 @@ class LeadershipStats(Protocol):
 
 
 class NodeStats(Protocol):
-    """The registry of a node or edge (read-only replica), as the source of all other statistics."""
+    """The registry of a node or edge, as the source of all other statistics."""
 
     node_id: str
     store: Store

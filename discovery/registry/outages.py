@@ -79,7 +79,9 @@ class Survey:
     def _count_unready(self, service: ServiceState) -> dict[str, int]:
         ids: Iterable[str] = service.instances
         if len(self._impaired) < len(service.instances):
-            ids = [names[2] for names in self._impaired if names[:2] == (service.namespace, service.name)]
+            ids = [
+                id for namespace, name, id in self._impaired if namespace == service.namespace and name == service.name
+            ]
         records = map(service.instances.get, ids)  # after a restore, the view is that of the former state
         statuses = [record.spec.status for record in records if record is not None]
         return Counter([status for status in statuses if status != "ready"])

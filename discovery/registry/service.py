@@ -71,7 +71,8 @@ BOOTSTRAP_RETRY_S: Final = 0.1
 WRITE_S_MIN: Final = 1.0  # for a write that has used up its time waiting for this node to catch up
 _VISIBLE: Final = "visible"
 _EFFECT_LEASE: Final = attrgetter("id")
-_YES, _NO = b"\x01", b"\x00"
+_YES = b"\x01"
+_NO = b"\x00"
 _encoder: Final = msgspec.msgpack.Encoder()
 _revisions: Final[msgspec.msgpack.Decoder[tuple[int, int]]] = msgspec.msgpack.Decoder(tuple[int, int])
 
@@ -122,13 +123,16 @@ class Registry:
         self._tasks = BackgroundTasks(fatal)
         self._raft: Consensus | None = None
         self._level = feature_levels.BASE
+
         self._started_at = float("inf")
         self._leader_since = float("-inf")
         self.current = asyncio.Event()
         self._feeding = False  # whether changes are being sent to the DNS workers
         self._catch_up_check: asyncio.Handle | None = None
-        self._was_reverted = self._was_lagging = False
+        self._was_reverted = False
+        self._was_lagging = False
         self._freshness_timer: asyncio.Handle | None = None
+
         self.waiting = ChangeNotifier(lambda: self.store)
         self.samples: list[Callable[[], Iterable[Sample]]] = []
         self.fleet_samples: list[Callable[[], Iterable[Sample]]] = []
@@ -148,6 +152,7 @@ class Registry:
             raft, self.lead, lambda: self.store, self.evictions, self.checkpoints, self._remaining
         )
         self._carryover = Carryover(raft, self.lead, self._tasks, lambda: self.store, self.evictions)
+
         self.agents = AgentContacts(
             raft,
             self._tasks,
@@ -158,6 +163,7 @@ class Registry:
         )
         self.agents.own_conditions = lambda: conditions_of(self)
         self.fleet_samples.append(self.agents.samples)
+
         self._freshness = Freshness(raft.status, self._clock)
         self.conditions.append(lambda: readiness.conditions(raft.status()))
         self._disk_health = DiskHealth(raft, self._clock)
@@ -193,6 +199,7 @@ class Registry:
         outcome = self._apply_to_store(command, meta)
         if outcome.leases:
             self._apply_lease_effects(outcome.leases)
+
         if history != self.store.history:
             self._on_new_history()
         elif not self._feeding:
@@ -251,16 +258,19 @@ class Registry:
         if self._feeding or self._raft is None:
             return
         self._check_removal()
+
         status = self._raft.status()
-        caught_up = status.leader is not None and status.caught_up and (status.ready or status.leader != status.node)
+        is_unready_leader = status.leader == status.node and not status.ready  # its commit index may be stale
+        caught_up = status.leader is not None and status.caught_up and not is_unready_leader
         in_grace_period = self._clock() - self._started_at < limits.STALE_AFTER_S
-        if status.applied >= status.commit and (caught_up or not in_grace_period):
+        has_applied_all = status.applied >= status.commit
+        if has_applied_all and (caught_up or not in_grace_period):
             self.current.set()
             if self.store.history:
                 self._feeding = True
                 self.hub.set_store(self.store)
-        # Poll, because the missing entry may be a no-op, which does not trigger `apply`.
         elif in_grace_period and not status.caught_up:
+            # Poll, because the missing entry may be a no-op, which does not trigger `apply`.
             self._catch_up_check = asyncio.get_running_loop().call_later(CATCH_UP_POLL_S, self._check_caught_up)
 
     def role(self, role: Role, term: int, leader: str | None, ready: bool) -> None:
@@ -271,11 +281,13 @@ class Registry:
             self._carryover.step_down()
         if leader is not None and leader != leadership.leader:
             self._leader_since = self._clock()
+
         leadership.update(leader, term, ready)
         if not ready:
             self._demote()
         elif promoted:
             self._promote(term)
+
         self._freshness.invalidate()
         self._schedule_catch_up_check()
         self._check_removal()
@@ -283,10 +295,15 @@ class Registry:
 
     def _check_removal(self) -> None:
         """Stop serving after a removal, and resume if it was never committed or the node is added again."""
-        if (is_removed := self._freshness.is_removed()) != bool(self.removal):
-            self.removal = REMOVED if is_removed else ""
-            self.hub.set_removed(is_removed)
-            self.waiting.close() if is_removed else self.waiting.reopen()
+        is_removed = self._freshness.is_removed()
+        if is_removed == bool(self.removal):
+            return
+        self.removal = REMOVED if is_removed else ""
+        self.hub.set_removed(is_removed)
+        if is_removed:
+            self.waiting.close()
+        else:
+            self.waiting.reopen()
 
     def _promote(self, term: int) -> None:
         leadership = self.lead
@@ -309,7 +326,8 @@ class Registry:
         if not self.lead.ready:
             self._remaining.forget(map(_EFFECT_LEASE, effects))
             return
-        lessor, now = self.lead.lessor, self.lead.now()
+        lessor = self.lead.lessor
+        now = self.lead.now()
         for effect in effects:
             if effect.kind == "started":
                 lessor.start(effect.id, effect.version, effect.ttl_ms, now)
@@ -345,18 +363,20 @@ class Registry:
         elif self._was_lagging and not status.lagging:
             logger.info("this node no longer lags behind the leader")
         self._was_lagging = status.lagging
-        if not self._was_reverted and (peer := status.reverted_by):
+        if status.reverted_by and not self._was_reverted:
             self._was_reverted = True
             logger.warning(
                 "this node started from an older copy of its data directory: it lacked entries that %s has seen it "
                 "store. It votes again once it has caught up with a leader",
-                peer,
+                status.reverted_by,
             )
 
     def _publish_freshness(self) -> None:
         """Tell the DNS workers whether the state is current, and again as soon as that may change."""
-        is_current, staleness_ms = self.has_leader(), self.staleness_ms()
+        is_current = self.has_leader()
+        staleness_ms = self.staleness_ms()
         self.hub.publish_state(is_current, 0 if is_current else staleness_ms)
+
         if self._freshness_timer is not None:
             self._freshness_timer.cancel()
         delay_s = max(limits.STALE_AFTER_S - staleness_ms / 1000, FRESHNESS_POLL_S)
@@ -388,16 +408,19 @@ class Registry:
         data = encode(command, idempotency, actor)
         if len(data) > limits.COMMAND_BYTES_MAX:
             raise TooLarge(f"the command has {len(data)} bytes, at most {limits.COMMAND_BYTES_MAX} are allowed")
+
         try:
             timeout_s = await self.prepare_write(timeout_s)
-            if (request := forwarded.current()) is None:
+            edge_request = forwarded.current()
+            if edge_request is None:
                 result = await raft.propose(data, timeout_s)
             else:
-                request.check(self._leader_since)
+                edge_request.check(self._leader_since)
                 result = await raft.propose(data, timeout_s, send_s=forwarded.PATIENCE_S)
         except (NotApplied, OutcomeUnknown) as error:
             self._disk_health.annotate_error(error)
             raise
+
         if isinstance(result, Failure):
             raise to_exception(result)
         assert isinstance(result, Written | TxnDone)
@@ -414,11 +437,14 @@ class Registry:
             Unauthorized: the token was revoked while this node was cut off or behind.
         """
         if not self.has_leader():
-            raft, started, wait_s = self.consensus(), self._clock(), timeout_s
+            raft = self.consensus()
+            started = self._clock()
+            wait_s = timeout_s
             if cause := raft.status().disk.full:
                 raise DiskFull(cause)
             if forwarded.current():
-                wait_s = 0.0 if self.staleness_ms() >= limits.STALE_AFTER_S * 1000 else forwarded.PATIENCE_S
+                is_stale = self.staleness_ms() >= limits.STALE_AFTER_S * 1000
+                wait_s = 0.0 if is_stale else forwarded.PATIENCE_S
             try:
                 await raft.read_barrier(wait_s)
             except Unavailable as error:
@@ -436,20 +462,25 @@ class Registry:
             Whether every DNS worker of *this* node served it within ``limits.VISIBLE_TIMEOUT_S``, and the IDs of the
                 other nodes that did not confirm in that time, including dead ones (only with ``cluster``).
         """
-        dns = result.dns if isinstance(result, Written) else 0
+        dns_revision = result.dns if isinstance(result, Written) else 0
         if not cluster:
-            return not dns or await self.hub.visible(dns), []
+            if not dns_revision:
+                return True, []
+            return await self.hub.visible(dns_revision), []
+
         others = [member.id for member in self.consensus().status().members if member.id != self.node_id]
-        local, *remote = await asyncio.gather(
-            self._wait_for_workers(dns), *(self._visible_at(node, result.revision, dns) for node in others)
-        )
-        return local, [node for node, seen in zip(others, remote, strict=True) if not seen]
+        requests = [self._visible_at(node, result.revision, dns_revision) for node in others]
+        is_visible_here, *confirmations = await asyncio.gather(self._wait_for_workers(dns_revision), *requests)
+        late_nodes = [node for node, confirmed in zip(others, confirmations, strict=True) if not confirmed]
+        return is_visible_here, late_nodes
 
-    async def _wait_for_workers(self, dns: int) -> bool:
-        return not dns or await self.hub.visible(dns)
+    async def _wait_for_workers(self, dns_revision: int) -> bool:
+        if not dns_revision:
+            return True
+        return await self.hub.visible(dns_revision)
 
-    async def _visible_at(self, node: str, revision: int, dns: int) -> bool:
-        payload = _encoder.encode([revision, dns])
+    async def _visible_at(self, node: str, revision: int, dns_revision: int) -> bool:
+        payload = _encoder.encode([revision, dns_revision])
         try:
             return await self.consensus().request(node, _VISIBLE, payload, limits.VISIBLE_TIMEOUT_S) == _YES
         except RegistryError:
@@ -457,16 +488,16 @@ class Registry:
 
     def _handle_visible(self, peer: str, payload: bytes) -> Awaitable[bytes]:
         try:
-            revision, dns = _revisions.decode(payload)
+            revision, dns_revision = _revisions.decode(payload)
         except msgspec.MsgspecError as error:
             raise InvalidInput(f"cannot decode a peer's request to wait until DNS serves a write: {error}") from error
-        return self._visible_here(revision, dns)
+        return self._visible_here(revision, dns_revision)
 
-    async def _visible_here(self, revision: int, dns: int) -> bytes:
+    async def _visible_here(self, revision: int, dns_revision: int) -> bytes:
         try:
             async with asyncio.timeout(limits.VISIBLE_TIMEOUT_S):
                 await self.waiting.reached(revision)
-                return _YES if await self._wait_for_workers(dns) else _NO
+                return _YES if await self._wait_for_workers(dns_revision) else _NO
         except TimeoutError:
             return _NO
 
@@ -486,7 +517,8 @@ class Registry:
 
     async def renew_lease(self, id: int) -> Lease:
         """Renew a lease by ID and return it. Raises NotFound or NotApplied."""
-        (ttl_ms,) = await self._heartbeats.beat([("", "", "", id)])
+        without_instance = ("", "", "", id)
+        (ttl_ms,) = await self._heartbeats.beat([without_instance])
         if ttl_ms == MISSING:
             raise NotFound(f"lease {lease_text(id)} does not exist or has expired: grant a new one")
         return self.store.brief_lease(id) or Lease(id, ttl_ms)
@@ -497,7 +529,9 @@ class Registry:
         Args:
             recent: a follower may reuse earlier answers, and hardly waits for the leader.
         """
-        return await (self._remaining.recent if recent else self._remaining.exact)(lease_ids)
+        if recent:
+            return await self._remaining.recent(lease_ids)
+        return await self._remaining.exact(lease_ids)
 
     # Reads and status
 

@@ -47,7 +47,9 @@ def layered(original: Tables, changes: Sequence[Change], ttls_ms: Mapping[int, i
     for change in instances:
         record = change.record
         if isinstance(record, InstanceRecord) and record.lease in ttls_ms:
-            tables.leases.records[record.lease] = LeaseRecord(ttls_ms[record.lease], 1, None, True, record.spec)
+            tables.leases.records[record.lease] = LeaseRecord(
+                ttls_ms[record.lease], version=1, remaining_ms=None, implicit=True, attached=record.spec
+            )
     return tables
 
 

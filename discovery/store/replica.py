@@ -1,4 +1,4 @@
-"""Replication to an edge (a read-only replica), which applies changes directly instead of commands. No I/O.
+"""Replication to an edge, which applies changes directly instead of commands. No I/O.
 
 A *group* is all changes of one revision. Other effects of a command that readers can see travel as *side data*: events,
 the TTLs of referenced leases, and each service's *braked* leases (expired, but kept to preserve ``min_healthy``).

@@ -3,9 +3,9 @@
 ``apply`` is deterministic: the same log gives the same state, results and changes on every node. It is also total: it
 returns a result for any input. It uses no clock or randomness; commands carry both.
 
-A *group* is all changes of one revision. An *edge* is a read-only replica. The eviction *brake* keeps expired leases
-while their service would fall below ``min_healthy``. Failure texts are replicated state and must not change;
-:mod:`.failure_text` rewords them for users.
+A *group* is all changes of one revision. An *edge* is a host outside Raft, whose store follows a node's groups instead
+of applying commands. The eviction *brake* keeps expired leases while their service would fall below ``min_healthy``.
+Failure texts are replicated state and must not change; :mod:`.failure_text` rewords them for users.
 """
 
 from __future__ import annotations
@@ -199,9 +199,11 @@ class Store:
         envelope = commands.decode(command)
         if isinstance(envelope, Failure):
             return Outcome(envelope)
-        if (needed := commands.format_level(envelope.command)) > meta.level:
+        needed = commands.format_level(envelope.command)
+        if needed > meta.level:
             # Behave like a version that does not know this command: change nothing, not even the log time.
             return Outcome(Failure("invalid_input", f"needs feature level {needed}, the cluster is at {meta.level}"))
+
         now_ms = max(self._tables.time_ms, meta.time_ms)
         ctx = ApplyContext(self._tables, meta.term, now_ms, envelope.actor, meta.level, meta.wall_ms)
         request = envelope.idempotency
@@ -211,32 +213,39 @@ class Store:
         return self._execute_once(ctx, envelope.command, request)
 
     def _execute(self, ctx: ApplyContext, command: Command) -> Outcome:
+        """Run the command's handler and, unless it fails, publish its changes as one revision."""
         tokens_before = self._tables.tokens
         ctx.by_operator = type(command) is commands.SetStatus and not command.holder
         result = _HANDLERS[type(command)](ctx, command)
         if isinstance(result, Failure):
             return Outcome(result)
+
         if self._tables.tokens is not tokens_before:
             for entry in audit.tokens(tokens_before, self._tables.tokens, ctx.wall_ms):
                 ctx.audit(*entry)
-        self._tables, self.last_command = ctx.tables, command
+        self._tables = ctx.tables  # a restore replaces them
+        self.last_command = command
         self._tables.time_ms = ctx.time_ms
         restore.drop_stale(self._tables)
         return Outcome(result, ctx.finish(), tuple(ctx.effects))
 
     def _execute_once(self, ctx: ApplyContext, command: Command, request: Idempotency) -> Outcome:
+        """Return the result that is stored under the idempotency key, or run the command and store its result."""
         table = self._tables.idempotency
         self._tables.time_ms = ctx.time_ms
         stored = table.find(request, ctx.time_ms, ctx.level)
         if stored is not None:
             return Outcome(stored)
+
         if refusal := table.refusal(command, request.key, ctx.owner, ctx.level):
             if ctx.level < feature_levels.QUOTAS or not is_essential(command, self._tables.catalog):
                 return Outcome(refusal)
-            if not table.has_reserve(ctx.owner):
+            if not table.has_reserve(ctx.owner):  # an essential command runs even if its result cannot be stored
                 return self._execute(ctx, command)
+
         outcome = self._execute(ctx, command)
-        if not (isinstance(outcome.result, Failure) and outcome.result.code == "overloaded"):
+        is_temporary_failure = isinstance(outcome.result, Failure) and outcome.result.code == "overloaded"
+        if not is_temporary_failure:
             self._tables.idempotency.store(request, ctx.time_ms, outcome.result, ctx.owner)
         return outcome
 
@@ -320,7 +329,7 @@ class Store:
         return self._tables.catalog.instances_at(*places)
 
     def names_with_meta(self, pair: tuple[str, str]) -> set[Names]:
-        """Do what :meth:`names_at` does, for a metadata pair whose key is in ``instance_index.INDEXED_META``."""
+        """Return the instances with a metadata pair, as :meth:`names_at` does. The key must be in ``INDEXED_META``."""
         return self._tables.catalog.by_term.find(pair)
 
     @property
@@ -361,7 +370,8 @@ class Store:
 
     def held_instances(self) -> list[tuple[str, str, str]]:
         """Return the sorted names of the instances that may have an :meth:`intent`."""
-        return sorted({*self._tables.keys.holds.instances, *(drain.key for drain in self._tables.drains.rows())})
+        drained = {drain.key for drain in self._tables.drains.rows()}
+        return sorted(drained.union(self._tables.keys.holds.instances))
 
     @property
     def held_hosts(self) -> Mapping[str, Intent]:
@@ -440,12 +450,16 @@ class Store:
         Commands may be applied between two items. The states are live and must not be modified. Edges do not have the
         losses.
         """
-        table, losses = self._tables.catalog, self._tables.losses
-        impaired = {names[:2] for names in table.impaired}
+        table = self._tables.catalog
+        losses = self._tables.losses
+        impaired = {(namespace, service) for namespace, service, _ in table.impaired}
         for key in sorted(impaired.union(losses.services, losses.crashes)):
-            state, loss = table.find(*key), losses.services.get(key)
-            if state is not None or loss is not None:
-                yield state or ServiceState(*key, None, {}), loss
+            state = table.find(*key)
+            loss = losses.services.get(key)
+            if state is not None:
+                yield state, loss
+            elif loss is not None:
+                yield ServiceState(*key, None, {}), loss
 
     def service_states(self, namespace: str) -> list[ServiceState]:
         """Return the services of a namespace, oldest first. The states are live and must not be modified."""
@@ -495,14 +509,16 @@ class Store:
     def is_restored_lease(self, lease_id: int) -> bool:
         """Return whether the lease came from a restore and no registration has used it since."""
         lease = self._tables.leases.records.get(lease_id)
-        return lease is not None and 0 < self._tables.base == lease.version
+        base = self._tables.base
+        return lease is not None and base > 0 and lease.version == base  # a restore gives every lease that version
 
     def lease_weight(self, lease_id: int) -> int:
         """Return the number of instances and keys that change when a lease ends, in O(1); 0 if it does not exist."""
         lease = self._tables.leases.records.get(lease_id)
         if lease is None:
             return 0
-        return self._tables.leases.count(lease_id) + len(self._tables.catalog.local.get(lease_agent(lease), ()))
+        agent_instances = self._tables.catalog.local.get(lease_agent(lease), ())
+        return self._tables.leases.count(lease_id) + len(agent_instances)
 
     def leases(self) -> Iterable[Lease]:
         """Return all leases, without their attachments."""
@@ -616,9 +632,12 @@ class Store:
     def totals(self) -> Totals:
         """Return the size of the state in O(1)."""
         tables = self._tables
-        keys, catalog_table = tables.keys, tables.catalog
         return Totals(
-            catalog_table.instances, catalog_table.services, len(keys.records), keys.bytes, len(tables.leases.records)
+            instances=tables.catalog.instances,
+            services=tables.catalog.services,
+            keys=len(tables.keys.records),
+            key_bytes=tables.keys.bytes,
+            leases=len(tables.leases.records),
         )
 
     def occupied(self) -> Failure | None:

@@ -112,7 +112,8 @@ class ConfChanges:
                     f"held back by {'; '.join(blockers)}. Upgrade and start those nodes first"
                 )
             raise NotApplied(f"the cluster is being raised to feature level {feature_levels.MEMBERS}; try again")
-        if isinstance(change, Add | Admit) and (peer_level := self.peer_levels.get(change.node, level)) < level:
+        peer_level = self.peer_levels.get(change.node, level)
+        if isinstance(change, Add | Admit) and peer_level < level:
             raise Conflict(
                 f"{change.node} supports feature level {peer_level}, but the cluster is at {level}: install the "
                 f"version that the other members run"

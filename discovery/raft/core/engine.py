@@ -102,34 +102,35 @@ class Engine:
         level: int = feature_levels.LEVEL,
     ) -> None:
         syncobj_patch.verify_source()
-        self._clock, self._random = clock, random
-        self._inbox: list[tuple[Callable[..., None], tuple[Any, ...]]] = []
-        self._awaiting_sync = self._batch_pending = False
-        self._expected_at = self._flush_at = self._timer_at = float("inf")
-        self._role: tuple[Role, int, str | None, bool] | None = None
-        self._freeze_time()
-        self._leaderless_since: float | None = frozen.now
-        seed = members or initial_configuration({node: Member("", "") for node in (node_id, *peers)})
         settings = settings or RaftSettings()
-        self._settings, self._machine, self._wall_ms = settings, machine, wall_ms
+        self._settings = settings
+        self._clock = clock
+        self._wall_ms = wall_ms
+        self._random = random
+        self._machine = machine
+        self._snapshots = snapshots
+        self.before_round: Callable[[], None] | None = None
+        self.send_now: Callable[[list[tuple[str, messages.RaftMessage]]], None] | None = None
+        self._freeze_time()
+        self._init_pass_state()
+
+        seed = members or initial_configuration({node: Member("", "") for node in (node_id, *peers)})
         configurations = ConfigurationHistory(seed, level)
         snapshot = snapshots.latest()
         reconcile(wal, snapshot)
         if snapshot is not None:
             release_covered_entries(wal, snapshot.index, settings.startup_retained_bytes)
-        self._core = core = core_class(node_id, incarnation, configurations, wal, settings)
-        self.before_round: Callable[[], None] | None = None
-        self.send_now: Callable[[list[tuple[str, messages.RaftMessage]]], None] | None = None
-        self._snapshots = snapshots
+        core = core_class(node_id, incarnation, configurations, wal, settings)
+        self._core = core
         self._installer = SnapshotInstaller(core, snapshots)
-        self._snapshot_index, self._applied_term = 1, 0
+        self._snapshot_index = 1
+        self._applied_term = 0
         self._restore(snapshot)
-        self._bytes_at_snapshot = wal.bytes_written - sum(
-            len(entry[0]) for entry in wal[:] if entry[1] > self._snapshot_index
-        )
-        self._saving = self._stopping = False
-        self._jobs: list[Job] = []
-        process_id = random.getrandbits(64)
+        bytes_since_snapshot = sum(len(command) for command, index, _ in wal[:] if index > self._snapshot_index)
+        self._bytes_at_snapshot = wal.bytes_written - bytes_since_snapshot
+        self._log_end = (core.last_index, core.last_term)
+
+        process_id = random.getrandbits(64)  # tells this process's requests from those before a restart
         self._proposals = Proposals(process_id.to_bytes(8, "big"), settings)
         self._forwarded = ForwardedProposals(settings)
         self._replication = Replication(core, snapshots, settings)
@@ -140,25 +141,45 @@ class Engine:
         self._disk_full = DiskFullHandler(self._disk_space, core, self._prevote, self._proposals)
         self._rounds = read_index.ConfirmationRounds(core.majority)
         self._reads = read_index.PendingReads(process_id >> 16)
-        self._confirmed: list[tuple[Hashable, int | Exception]] = []
+        self._changes = ConfChanges(core, settings, self._stamped)
+        self._transfer = LeadershipTransfer(core, settings)
+        self._handlers = self._message_handlers()
+        self._start_core()
+
+    def _init_pass_state(self) -> None:
+        """Initialize what one pass leaves for the next. None of it is stored."""
+        self._inbox: list[tuple[Callable[..., None], tuple[Any, ...]]] = []  # handlers and their arguments
+        self._inbox_scanned = 0  # the number of events that `step_rounds` has read
+        self._step_again = True  # the next pass is due at once
+        self._awaiting_sync = False
+        self._batch_pending = False
+        self._timer_at = float("inf")
+        self._expected_at = float("inf")  # a pass that starts much later shows that the process has stalled
+        self._flush_at = float("inf")  # when the commit index gets a batch of its own
+
+        self._role: tuple[Role, int, str | None, bool] | None = None  # as last reported to the state machine
+        self._leaderless_since: float | None = frozen.now
         self._last_contact: dict[str, float] = {}
-        self._last_round = (0, 0)
-        self._echo_due = False  # a follower has seen a round that it has not responded to
-        self._rounds_until = float("-inf")  # rounds advance during the current sync until this time
-        self._inbox_scanned = 0
         self._log_clock = entries.LogClock(0, frozen.now)
         self._log_changed_at = frozen.now
-        self._changes, self._transfer = ConfChanges(core, settings, self._stamped), LeadershipTransfer(core, settings)
-        self._step_again = True
-        self._handlers = self._message_handlers()
-        self._log_end = core.wal.entries[-1][1:]
-        self._start_core()
+
+        self._saving = False
+        self._stopping = False
+        self._jobs: list[Job] = []
+
+        self._confirmed: list[tuple[Hashable, int | Exception]] = []
+        self._last_round = (0, 0)  # term and number
+        self._echo_due = False  # a follower has seen a round that it has not responded to
+        self._rounds_until = float("-inf")  # rounds advance during the current sync until this time
 
     def _start_core(self) -> None:
         """Set the core's callbacks. A sole voter campaigns in the first pass."""
         core = self._core
-        core.on_elected, core.on_deposed, core.on_members = self._on_elected, self._on_deposed, self._on_members
-        core.on_pack, core.on_apply = self._on_pack, self._on_apply
+        core.on_elected = self._on_elected
+        core.on_deposed = self._on_deposed
+        core.on_members = self._on_members
+        core.on_pack = self._on_pack
+        core.on_apply = self._on_apply
         if not core.voters:
             core.election_deadline = frozen.now
 
@@ -169,7 +190,8 @@ class Engine:
             members, state = load_snapshot(snapshot, self._machine, core.configurations.known_level)
             self._machine.install(state)
             self._installer.advance_to(snapshot.index, snapshot.term, members)
-            self._snapshot_index, self._applied_term = snapshot.index, snapshot.term
+            self._snapshot_index = snapshot.index
+            self._applied_term = snapshot.term
         else:
             core.configurations.rebuild(None, core.wal, 0)
             core.members_changed()
@@ -207,11 +229,14 @@ class Engine:
     def _is_surplus(self, peer: str, message: messages.NextIndex) -> bool:
         """Return whether a response comes after those of a majority, so that the leader only has to record it."""
         core = self._core
-        if message.term != core.term or message.reset or message.next > core.commit + 1 or core.state != LEADER:
+        if message.term != core.term or core.state != LEADER or peer not in core.voters:
             return False
-        if peer not in core.voters or self._rounds.awaits(message.round) or self._transfer.active:
+        may_advance_commit = message.next > core.commit + 1
+        if may_advance_commit or message.reset:
             return False
-        return core.next[core.nodes[peer]] > core.last_index
+        if self._rounds.awaits(message.round) or self._transfer.active:
+            return False
+        return core.next[core.nodes[peer]] > core.last_index  # nothing is left to send to the peer
 
     def connected(self, peer: str, incarnation: str = "") -> None:
         """Queue a new connection to a node of this cluster. The configuration decides whether it is a member."""
@@ -278,6 +303,7 @@ class Engine:
         """
         if self._awaiting_sync:
             raise RuntimeError("step() was called before the previous pass was synced")
+
         core = self._core
         self._freeze_time()
         self._disk_space.expire(frozen.now)
@@ -288,16 +314,24 @@ class Engine:
         self._disk_full.begin_pass()
         if frozen.now > self._expected_at + self._settings.stall_s:
             self._prevote.on_stall(frozen.now - self._expected_at)
-        inbox, self._inbox, self._inbox_scanned = self._inbox, [], 0
+
+        inbox = self._inbox
+        self._inbox = []
+        self._inbox_scanned = 0
         for handle, arguments in inbox:
             handle(*arguments)
         self._proposals.drop_bound(core.term if core.state == LEADER else None)
+
         self._prevote.tick()
         core.tick()
         if self._disk_space.cause:
             self._disk_full.reject_writes()
             self._disk_space.retry_receive(frozen.now, self._installer.request_resend)
-        self._leader_step() if core.state == LEADER else self._follower_step()
+
+        if core.state == LEADER:
+            self._leader_step()
+        else:
+            self._follower_step()
         self._snapshot_if_due()
         self._currency.advance()
         self._expire()
@@ -312,21 +346,28 @@ class Engine:
         """
         core = self._core
         leading = core.state == LEADER
-        if (leading and not self._rounds.pending) or self._clock() >= self._rounds_until:
+        is_idle_leader = leading and not self._rounds.pending
+        if is_idle_leader or self._clock() >= self._rounds_until:
             return None
+
         self._freeze_time()
-        events, self._inbox_scanned = self._inbox[self._inbox_scanned :], len(self._inbox)
+        events = self._inbox[self._inbox_scanned :]
+        self._inbox_scanned = len(self._inbox)
         for handle, arguments in events:
             if handle == self._deliver:
                 self._scan_for_round(*arguments)
+
         if leading:
             self._advance_rounds()
             self._replication.send_round()
             self._reads.on_applied(core.applied)
         self._echo_round()
-        early, core.outbox.early = core.outbox.early, []
+
+        early = core.outbox.early
+        core.outbox.early = []
         output = Output(early, confirmed=self._confirmed, readable=self._reads.readable)
-        self._confirmed, self._reads.readable = [], []
+        self._confirmed = []
+        self._reads.readable = []
         return output
 
     def _scan_for_round(self, peer: str, message: messages.RaftMessage) -> None:
@@ -343,21 +384,26 @@ class Engine:
     def _echo_round(self) -> None:
         """Respond to a new round ahead of the sync. The response acknowledges no entry and requests none."""
         core = self._core
-        if self._echo_due and core.leader is not None and self._last_round[0] == core.term:
-            echo = messages.NextIndex(core.term, core.commit + 1, False, False, self._last_round[1], core.applied)
+        term, number = self._last_round
+        if self._echo_due and core.leader is not None and term == core.term:
+            echo = messages.NextIndex(
+                term, core.commit + 1, reset=False, success=False, round=number, applied=core.applied
+            )
             core.outbox.early.append((core.leader, echo))
         self._echo_due = False
 
     def synced(self) -> None:
         """Report that the batch of the last output is durable."""
-        self._awaiting_sync, self._rounds_until = False, float("-inf")
+        self._awaiting_sync = False
+        self._rounds_until = float("-inf")
         if self._disk_space.log_blocked and self._batch_pending:
             self._disk_space.log_written()
             self._step_again = True
 
     def sync_failed(self, cause: str) -> None:
         """Report that the last batch was not written because the disk is full. Drop its ``late`` messages."""
-        self._awaiting_sync, self._rounds_until = False, float("-inf")
+        self._awaiting_sync = False
+        self._rounds_until = float("-inf")
         self._core.last_ack = None
         self._disk_space.log.failed(cause, self._clock())
         self._reads.reset_request(None)  # the request may have been among the dropped messages
@@ -380,7 +426,8 @@ class Engine:
         return min(timer, self._flush_at, self._proposals.next_deadline())
 
     def _freeze_time(self) -> None:
-        frozen.now, frozen.rng = self._clock(), self._random
+        frozen.now = self._clock()
+        frozen.rng = self._random
 
     def _leader_step(self) -> None:
         core = self._core
@@ -454,10 +501,13 @@ class Engine:
         if self._guard.reported_by and not self._currency.is_known:
             return "this node started from an older copy of its data, and has no leader: see `discovery status`"
         voters = len(core.configurations.active.voters())
-        reachable = core.connected_voters() - (core.member_role != "voter")
+        reachable = core.connected_voters()
+        if core.member_role != "voter":
+            reachable -= 1  # the count includes this node
         if 2 * reachable > voters:
             return default
-        return f"no quorum: only {reachable} of {voters} voting nodes {'is' if reachable == 1 else 'are'} reachable"
+        verb = "is" if reachable == 1 else "are"
+        return f"no quorum: only {reachable} of {voters} voting nodes {verb} reachable"
 
     def _report_role(self) -> None:
         core = self._core
@@ -476,7 +526,8 @@ class Engine:
         A node that restarts without a quorum applies its log only up to the stored commit index.
         """
         wal = self._core.wal
-        flush_at, self._flush_at = self._flush_at, float("inf")
+        flush_at = self._flush_at
+        self._flush_at = float("inf")
         if self._disk_space.log_blocked and frozen.now < self._disk_space.log.retry_at:
             return None
         if frozen.now >= flush_at:
@@ -487,10 +538,14 @@ class Engine:
         return batch
 
     def _output(self) -> Output:
+        """Collect the results of the pass, decide which messages must wait for the sync, and plan the next pass."""
         core = self._core
-        end = core.wal.entries[-1][1:]  # an entry may be replaced by another at the same index
+        _, last_index, last_term = core.wal.entries[-1]
+        end = (last_index, last_term)  # an entry may be replaced by another at the same index
         if end != self._log_end:
-            self._log_end, self._log_changed_at = end, frozen.now
+            self._log_end = end
+            self._log_changed_at = frozen.now
+
         log_blocked = self._disk_space.log_blocked
         batch = self._take_batch()
         self._batch_pending = batch is not None
@@ -498,24 +553,31 @@ class Engine:
             self._rounds_until = frozen.now + self._settings.sync_rounds_s
             self._echo_round()
         self._echo_due = False
+
         early, late = core.outbox.take()
         if log_blocked:  # the early messages are still sent: they are a follower's requests and promise nothing
-            late = late if self._batch_pending else []
+            if not self._batch_pending:
+                late = []
             core.last_ack = None
         elif core.wal.hard_state_changed:  # even an append would carry a term that a crash could undo
-            early, late = [], early + late
-        jobs, self._jobs = self._jobs, []
+            late = early + late
+            early = []
+
+        jobs = self._jobs
+        self._jobs = []
         if not self._saving:  # two jobs never write snapshots at the same time
             jobs += self._installer.take_jobs()
         resolved = self._proposals.resolved + self._changes.resolved
         output = Output(early, batch, late, jobs, resolved, self._confirmed, self._reads.readable)
-        self._proposals.resolved, self._confirmed, self._reads.readable = [], [], []
+        self._proposals.resolved = []
+        self._confirmed = []
+        self._reads.readable = []
         self._changes.resolved = []
+
         self._awaiting_sync = True
         # A sole voter receives no acknowledgment that would wake it, so it needs another pass after its own sync.
-        self._step_again = self._step_again or (
-            not core.voters and core.state == LEADER and core.commit < core.last_index
-        )
+        if not core.voters and core.state == LEADER and core.commit < core.last_index:
+            self._step_again = True
         self._timer_at = self._next_timer()
         self._expected_at = self.next_deadline()
         return output
@@ -526,7 +588,9 @@ class Engine:
         core = self._core
         self._replication.on_elected()
         self._reads.reset_request(None)
-        previous_ms = next(filter(None, (entries.time_of(command) for command, _, _ in reversed(core.wal[:]))), 0)
+        # Log time continues from the last entry that has one, so that it never decreases.
+        times_ms = (entries.time_of(command) for command, _, _ in reversed(core.wal[:]))
+        previous_ms = next((time_ms for time_ms in times_ms if time_ms), 0)
         self._log_clock = entries.LogClock(max(previous_ms, self._machine.time_ms), self._log_changed_at)
 
     def _on_deposed(self) -> None:
@@ -542,49 +606,62 @@ class Engine:
 
     def _on_pack(self) -> None:
         """Pack queued commands into a few size-limited entries that share one batch (group commit)."""
-        core, proposals, forwarded = self._core, self._proposals, self._forwarded
+        core = self._core
+        proposals = self._proposals
+        forwarded = self._forwarded
         if not (proposals.has_queued or len(forwarded)) or self._transfer.active:
             return
-        budget, entry_limit = self._settings.window_bytes, self._settings.entry_bytes - 64 * 1024
+        budget = self._settings.window_bytes
+        entry_limit = self._settings.entry_bytes - 64 * 1024
         while budget > 0 and (proposals.has_queued or len(forwarded)):
-            items = forwarded.take(entry_limit // 2)
-            used_bytes = sum(len(item[1]) + entries.ITEM_BYTES for item in items) if items else 0
+            items = forwarded.take(entry_limit // 2)  # leave room for this node's own commands
+            used_bytes = sum(len(command) + entries.ITEM_BYTES for _, command in items) if items else 0
             self._append_packed(items + proposals.take(core.term, entry_limit - used_bytes, frozen.now))
             if items:  # a follower's client waits until that follower learns of the commit
                 self._replication.announce_promptly(core.last_index)
             budget -= entry_limit
-        self._step_again = self._step_again or proposals.has_queued or len(forwarded) > 0
+        if not self._step_again:
+            self._step_again = proposals.has_queued or len(forwarded) > 0
 
     def _append_packed(self, items: list[messages.Item]) -> None:
-        core, entry_limit = self._core, self._settings.entry_bytes
+        core = self._core
+        entry_limit = self._settings.entry_bytes
         start = size = 0
-        for position, item in enumerate(items):
-            size += len(item[1]) + entries.ITEM_BYTES
+        for position, (_, command) in enumerate(items):
+            item_bytes = len(command) + entries.ITEM_BYTES
+            size += item_bytes
             if size > entry_limit:
                 core.wal.add(self._stamped(items[start:position]), core.last_index + 1, core.term)
-                start, size = position, len(item[1]) + entries.ITEM_BYTES
+                start = position
+                size = item_bytes
         if items:
             core.wal.add(self._stamped(items[start:]), core.last_index + 1, core.term)
 
     def _stamped(self, items: list[messages.Item]) -> bytes:
         """Return a regular entry with the current log time and, if all members support that, the wall clock."""
-        wall_ms, has_wall_clock = self._wall_ms(), self._core.configurations.active.level >= feature_levels.AUDIT
+        wall_ms = self._wall_ms()
+        has_wall_clock = self._core.configurations.active.level >= feature_levels.AUDIT
         return entries.pack(self._log_clock.stamp(frozen.now, wall_ms), items, wall_ms if has_wall_clock else 0)
 
     def _on_apply(self) -> None:
-        core, count = self._core, 0
+        """Apply committed entries. After about ``_APPLY_MAX`` commands, leave the rest to the next pass."""
+        core = self._core
+        count = 0
         while core.applied < core.commit and count < _APPLY_MAX:
             index = core.applied + 1
             entry = core.wal.entries[index - core.first_index]
-            if len(entry[0]) > _LARGE_ENTRY_BYTES and core.state == LEADER and self._replication.commit < index:
+            payload, _, term = entry
+            if len(payload) > _LARGE_ENTRY_BYTES and core.state == LEADER and self._replication.commit < index:
                 self._announce_now()
-            term, level = entry[2], core.configurations.at(index).level
+            level = core.configurations.at(index).level
             if term > self._applied_term:
                 self._applied_term = term
                 self._proposals.on_term_applied(term)
-            count += 1 + entries.apply_entry(entry, level, self._machine.apply, self._proposals.on_applied)
+            command_count = entries.apply_entry(entry, level, self._machine.apply, self._proposals.on_applied)
+            count += 1 + command_count
             core.applied = index
-        self._step_again = self._step_again or core.applied < core.commit
+        if core.applied < core.commit:
+            self._step_again = True
 
     def _announce_now(self) -> None:
         """Send the commit index in the middle of a pass, so that all nodes apply a large entry at the same time."""
@@ -592,14 +669,17 @@ class Engine:
         if self.send_now is not None and not core.wal.hard_state_changed:
             self._replication.announce_promptly(core.commit)
             self._replication.send_all(due=False)
-            early, core.outbox.early = core.outbox.early, []
+            early = core.outbox.early
+            core.outbox.early = []
             self.send_now(early)
 
     # -- messages -------------------------------------------------------------------------------------------------
 
     def _deliver(self, peer: str, message: messages.RaftMessage) -> None:
         core = self._core
-        if peer not in core.links or (type(message) in _MEMBER_ONLY_MESSAGES and not core.is_member(peer)):
+        if peer not in core.links:
+            return
+        if type(message) in _MEMBER_ONLY_MESSAGES and not core.is_member(peer):
             return
         self._last_contact[peer] = frozen.now
         core.adopt_term(message.term)
@@ -664,7 +744,8 @@ class Engine:
                 parts.append([])
                 size = 0
             parts[-1].append(item)
-            size += len(item[1]) + entries.ITEM_BYTES
+            _, command = item
+            size += len(command) + entries.ITEM_BYTES
         return [tuple(part) for part in parts]
 
     def _on_disconnected(self, peer: str, closed_by_peer: bool) -> None:
@@ -705,7 +786,8 @@ class Engine:
     def _on_round(self, term: int, number: int) -> None:
         """Record the round number of an append, and call ``before_round`` if it is new."""
         if self._last_round < (term, number):
-            self._last_round, self._echo_due = (term, number), number > 0
+            self._last_round = (term, number)
+            self._echo_due = number > 0
             if self.before_round is not None and number:
                 self.before_round()
 
@@ -725,7 +807,7 @@ class Engine:
         """Accept forwarded commands only as the leader of exactly the term they were sent to (hazard 24)."""
         core = self._core
         if core.state != LEADER or message.term != core.term:
-            ids = tuple(item[0] for item in message.items)
+            ids = tuple(wire_id for wire_id, _ in message.items)
             core.outbox.late.append((peer, messages.ProposeRefused(core.term, ids)))
             return
         refused = self._forwarded.offer(peer, message.items)
@@ -740,10 +822,11 @@ class Engine:
     def _on_chunk(self, peer: str, message: messages.SnapshotChunk) -> None:
         core = self._core
         if message.term < core.term:
-            core.send_next_index(peer, 0, core.commit + 1, success=False)
+            core.send_next_index(peer, round_number=0, next_index=core.commit + 1, success=False)
             return
         self._prevote.cancel()
         core.follow(peer)
+
         if self._disk_space.log_blocked:
             self._on_chunk_dropped(peer, message, self._disk_space.cause)
             core.forget_leader(peer, core.term)
@@ -773,6 +856,7 @@ class Engine:
             self._fail_waiter(waiter)
         elif core.ready and core.majority <= 2 and peer in core.voters and core.is_member(peer):
             # The request shows that its sender was in this term after the read started, just as an echo would.
+            # The sender and this node are a majority, so no round is needed.
             self._replication.announce_promptly(core.commit)
             self._complete_waiter(waiter, core.commit)
         else:
@@ -790,10 +874,12 @@ class Engine:
     # -- snapshots ------------------------------------------------------------------------------------------------
 
     def _snapshot_if_due(self) -> None:
-        core, retry = self._core, self._disk_space.save
+        core = self._core
+        retry = self._disk_space.save
         if self._saving or self._installer.installing or core.applied <= self._snapshot_index:
             return
-        if not (retry.cause or self._snapshot_threshold_reached()) or frozen.now < retry.retry_at:
+        is_needed = bool(retry.cause) or self._snapshot_threshold_reached()
+        if not is_needed or frozen.now < retry.retry_at:
             return
         self._saving = True
         self._bytes_at_snapshot = core.wal.bytes_written
@@ -807,8 +893,9 @@ class Engine:
             return False
         latest = self._snapshots.latest()
         interval = max(self._settings.snapshot_bytes, 0 if latest is None else latest.size)
-        early = self._stopping and not self._disk_space.cause
-        return written >= interval * (_STOP_SNAPSHOT_FRACTION if early else 1)
+        if self._stopping and not self._disk_space.cause:
+            return written >= interval * _STOP_SNAPSHOT_FRACTION
+        return written >= interval
 
     def _on_job_done(self, job: Job, result: Any) -> None:
         if isinstance(job, InstallSnapshot):
@@ -817,6 +904,7 @@ class Engine:
             if isinstance(result, DiskFull):
                 self._disk_space.receive_failed(result.detail, frozen.now)
             return
+
         self._saving = False
         if isinstance(result, DiskFull):
             self._disk_space.save.failed(result.detail, frozen.now)
@@ -860,16 +948,17 @@ class Engine:
 
     def status(self) -> EngineStatus:
         """Return the Raft state of this node."""
-        core, now = self._core, self._clock()
+        core = self._core
+        now = self._clock()
         leading = core.state == LEADER
         peers = []
         for peer, node in core.nodes.items():
             contact = self._last_contact.get(peer)
             applied = self._replication.progress[node].applied if leading else None
             match = core.match.get(node) if leading else None
-            peers.append(
-                PeerStatus(peer, node in core.connected, None if contact is None else now - contact, applied, match)
-            )
+            silent_s = None if contact is None else now - contact
+            peers.append(PeerStatus(peer, node in core.connected, silent_s, applied, match))
+
         since = self._leaderless_since
         return EngineStatus(
             node=core.node_id,

@@ -102,7 +102,10 @@ class Core(SyncObj):  # type: ignore[misc]
         self.suppress_ack_until = float("-inf")
         self.leader_contact_at = float("-inf")
         self.outbox = Outbox()
-        self.node_id, self.incarnation, self.configurations = node_id, incarnation, configurations
+
+        self.node_id = node_id
+        self.incarnation = incarnation
+        self.configurations = configurations
         self.links: dict[str, str] = {}
         """The incarnation of each connected peer, including peers that are not members (hazard 22)."""
         self.removed_at = 0
@@ -113,12 +116,14 @@ class Core(SyncObj):  # type: ignore[misc]
         self.on_deposed: Callable[[], None] = _noop
         self.on_pack: Callable[[], None] = _noop
         self.on_apply: Callable[[], None] = _noop
+
         super().__init__(Peer(node_id), [], syncobj_conf(settings), transport=self.outbox)
         self._poller = NoPoller()
         # The base constructor accepts no journal object, and has read the term and vote from an empty one.
         self._SyncObj__raftLog = wal
         self._SyncObj__setCurrentTerm(wal.term, wal.voted_for)
         self._initialized = True
+
         # The base class changes these containers only in place.
         self.connected: set[Node] = self._SyncObj__connectedNodes
         """The connected members."""
@@ -128,6 +133,7 @@ class Core(SyncObj):  # type: ignore[misc]
         """Raft's nextIndex: the next index to send to each peer (leader only)."""
         self.last_response: dict[Node, float] = self._SyncObj__lastResponseTime
         """The time of each peer's last response, adjusted by :meth:`discount_stall` (leader only)."""
+
         # The stored commit index may point past entries that were lost in a crash (hazard 6).
         self.commit = max(1, min(wal.getRaftCommitIndex(), self.last_index))
         self._votes: set[str] = set()
@@ -138,24 +144,27 @@ class Core(SyncObj):  # type: ignore[misc]
 
     def members_changed(self) -> None:
         """Adopt the active configuration. It takes effect at once, whether or not it is committed."""
-        previous, members = self.nodes, self.configurations.active.members
-        self.nodes = {
-            peer: previous[peer]
-            if peer in previous and self._incarnations.get(peer) == member.incarnation
-            else Peer(peer)
-            for peer, member in members.items()
-            if peer != self.node_id
-        }
+        previous = self.nodes
+        members = self.configurations.active.members
+        self.nodes = {}
+        for peer, member in members.items():
+            if peer == self.node_id:
+                continue
+            is_unchanged = peer in previous and self._incarnations.get(peer) == member.incarnation
+            self.nodes[peer] = previous[peer] if is_unchanged else Peer(peer)
+
         for peer, node in previous.items():
             if self.nodes.get(peer) is not node:  # removed, or the same id with a different data directory
                 self.connected.discard(node)
                 self._discounted.discard(node)
                 for table in (self.match, self.next, self.last_response):
                     table.pop(node, None)
+
         if self.state == LEADER:
             for node in self.nodes.values():
                 if node not in self.match:
-                    self.match[node], self.next[node] = 0, self.last_index + 1
+                    self.match[node] = 0
+                    self.next[node] = self.last_index + 1
                     self.last_response[node] = frozen.now
         self._update_voters()
         self.on_members()
@@ -167,7 +176,8 @@ class Core(SyncObj):  # type: ignore[misc]
         voter_nodes = {self.nodes[peer] for peer in self.voters}
         self._SyncObj__otherNodes = voter_nodes
         self._SyncObj__readonlyNodes = set(self.nodes.values()) - voter_nodes
-        self.majority = (len(self.voters) + 1) // 2 + 1
+        voter_count = len(self.voters) + 1  # `voters` omits this node
+        self.majority = voter_count // 2 + 1
 
     @property
     def member_role(self) -> MemberRole:
@@ -273,28 +283,35 @@ class Core(SyncObj):  # type: ignore[misc]
     @property
     def first_index(self) -> int:
         """Index of the first entry in the log. Its term is known; earlier entries are compacted."""
-        return self._entries[0][1]
+        _, index, _ = self._entries[0]
+        return index
 
     @property
     def last_index(self) -> int:
         """Index of the last entry."""
-        return self._entries[-1][1]
+        _, index, _ = self._entries[-1]
+        return index
 
     @property
     def last_term(self) -> int:
         """Term of the last entry."""
-        return self._entries[-1][2]
+        _, _, term = self._entries[-1]
+        return term
 
     def term_at(self, index: int) -> int:
         """Return the term of an entry that is in the log."""
-        return self._entries[index - self._entries[0][1]][2]
+        _, first_index, _ = self._entries[0]
+        _, _, term = self._entries[index - first_index]
+        return term
 
     def entries_from(self, index: int, bytes_max: int) -> tuple[Entry, ...]:
         """Return the entries from ``index`` on: at least one, and up to about ``bytes_max`` bytes."""
         position = index - self.first_index
-        end, size = position, 0
+        end = position
+        size = 0
         for end in range(position, len(self._entries)):
-            size += len(self._entries[end][0])
+            command, _, _ = self._entries[end]
+            size += len(command)
             if size >= bytes_max:
                 break
         return tuple(self._entries[position : end + 1])
@@ -364,12 +381,14 @@ class Core(SyncObj):  # type: ignore[misc]
                 "last_log_index": message.last_log_index,
             },
         )
-        if len(late) == before:
+        if len(late) == before:  # PySyncObj responds only if it grants the vote
             late.append((peer, ResponseVote(self.term, granted=False)))
 
     def on_response_vote(self, peer: str, message: ResponseVote) -> None:
         """Count each voter once per term, so that a duplicate response cannot elect a minority (hazard 11)."""
-        if not message.granted or message.term != self.term or peer in self._votes or peer not in self.voters:
+        if not message.granted or message.term != self.term:
+            return
+        if peer in self._votes or peer not in self.voters:
             return
         self._votes.add(peer)
         self._base_receive(self.nodes[peer], {"type": "response_vote", "term": message.term})
@@ -403,17 +422,21 @@ class Core(SyncObj):  # type: ignore[misc]
         if message.term < self.term:
             self.send_next_index(peer, message.round, self.commit + 1, success=False)
             return
+
         self.follow(peer)
         matches, index = self._match_log(message)
         if not matches:
             self.send_next_index(peer, message.round, index, success=False, reset=True)
             return
         self.advance_commit(min(message.commit, index))
+
         # Every write is followed by an empty append that carries the new commit index. Repeating the last
         # acknowledgment would only wake the leader, so skip it. Heartbeats are far enough apart to get a response.
         ack = (peer, self.term, index + 1, message.round)
-        if message.entries or ack != self.last_ack or frozen.now >= self.suppress_ack_until:
-            self.last_ack, self.suppress_ack_until = ack, frozen.now + self._SyncObj__conf.appendEntriesPeriod / 2
+        is_repetition = not message.entries and ack == self.last_ack
+        if not is_repetition or frozen.now >= self.suppress_ack_until:
+            self.last_ack = ack
+            self.suppress_ack_until = frozen.now + self._SyncObj__conf.appendEntriesPeriod / 2
             self.send_next_index(peer, message.round, index + 1, success=True)
 
     def send_next_index(
@@ -466,7 +489,8 @@ class Core(SyncObj):  # type: ignore[misc]
         members_changed = False
         for command, index, term in entries:
             self.wal.add(command, index, term)
-            members_changed = self.configurations.on_append(command, index) or members_changed
+            if self.configurations.on_append(command, index):
+                members_changed = True
         if members_changed:
             self.members_changed()
 
@@ -483,8 +507,9 @@ class Core(SyncObj):  # type: ignore[misc]
             return False
         node = self.nodes[peer]
         self.record_response(node)
-        if message.success and message.next - 1 <= self.last_index:
-            self.match[node] = max(self.match[node], message.next - 1)
+        acknowledged = message.next - 1
+        if message.success and acknowledged <= self.last_index:
+            self.match[node] = max(self.match[node], acknowledged)
             self.next[node] = max(self.next[node], message.next)
         elif message.reset and message.next > self.match[node]:
             self.next[node] = min(message.next, self.last_index + 1)

@@ -9,6 +9,8 @@ Failure texts are replicated state and must not change; :mod:`discovery.store.fa
 
 from __future__ import annotations
 
+from typing import Final
+
 import msgspec
 
 from discovery import feature_levels, limits, validation
@@ -37,6 +39,17 @@ from discovery.traffic import marks, placement, removals
 from discovery.traffic.holds import NO_INTENT, Intent, own
 
 
+class _LeaseChoice(msgspec.Struct, frozen=True, gc=False):
+    """The lease that an instance will be attached to. It may not exist yet."""
+
+    id: int
+    ttl_ms: int
+    implicit: bool
+
+
+_NO_LEASE: Final = _LeaseChoice(0, 0, implicit=False)
+
+
 def register(ctx: ApplyContext, command: Register) -> Result:
     """Create or replace an instance, and grant, join or renew its lease."""
     requested = command.instance
@@ -51,20 +64,28 @@ def register(ctx: ApplyContext, command: Register) -> Result:
     lease = _resolve_lease(ctx, command, state, record)
     if isinstance(lease, Failure):
         return lease
-    drain, intent = None, NO_INTENT
+
+    # What operators and hosts have said about the instance can outlast a registration.
+    drain = None
+    intent = NO_INTENT
     if ctx.level >= feature_levels.HOLDS:
         replaces_status = record is not None and command.status_given
         spec, intent = _with_holds(ctx, spec, command.holder, replaces_status=replaces_status)
-    elif lease[0] and (drain := ctx.tables.drains.after_registration(command, ctx.time_ms)):
-        spec = msgspec.structs.replace(spec, status=drain.status)
+    elif lease.id:
+        drain = ctx.tables.drains.after_registration(command, ctx.time_ms)
+        if drain:
+            spec = msgspec.structs.replace(spec, status=drain.status)
     if record is not None and record.spec.marks:
-        spec = _with_marks(command, spec, record, lease[0])
+        spec = _with_marks(command, spec, record, lease.id)
+
     if record is not None and _is_unchanged(ctx, record, spec, lease):
         result = _renew(ctx, ctx.put_marks(record, spec), lease)
-    elif refusal := _quota_refusal(ctx, record, spec, lease[0]):
-        return refusal
     else:
+        if refusal := _quota_refusal(ctx, record, spec, lease.id):
+            return refusal
         result = _replace(ctx, record, spec, lease, _event_detail(command, record, spec, drain))
+
+    # The intent is saved last, because a refused command must change nothing.
     if ctx.level >= feature_levels.HOLDS:
         if intent is not NO_INTENT:
             _save_intent(ctx, spec, intent)
@@ -100,11 +121,14 @@ def _save_intent(ctx: ApplyContext, spec: Instance, intent: Intent) -> None:
 
 
 def _event_detail(command: Register, old: InstanceRecord | None, spec: Instance, drain: Drain | None) -> str:
-    if old is None and spec.declared and spec.declared.status != spec.status:
+    if old is not None:
+        has_other_holder = old.lease not in (0, command.holder, command.join)
+        return "replaced by another holder" if has_other_holder else ""
+    if spec.declared and spec.declared.status != spec.status:
         return f"status {spec.status}, set by an operator"
-    if old is None:
-        return f"status {drain.status}, set by an operator before the lease was lost" if drain else ""
-    return "" if old.lease in (0, command.holder, command.join) else "replaced by another holder"
+    if drain:
+        return f"status {drain.status}, set by an operator before the lease was lost"
+    return ""
 
 
 def permanent_refusal(ctx: ApplyContext, command: Register) -> Failure | None:
@@ -113,7 +137,9 @@ def permanent_refusal(ctx: ApplyContext, command: Register) -> Failure | None:
     state = ctx.tables.catalog.find(requested.namespace, requested.service)
     record = None if state is None else state.instances.get(requested.id)
     _, errors = _resolve_spec(ctx, command, state, record)
-    return invalid(errors) if errors else _registration_refusal(ctx, command, state, record)
+    if errors:
+        return invalid(errors)
+    return _registration_refusal(ctx, command, state, record)
 
 
 def put_permanent(ctx: ApplyContext, command: Register) -> None:
@@ -122,18 +148,22 @@ def put_permanent(ctx: ApplyContext, command: Register) -> None:
     state = ctx.tables.catalog.find(requested.namespace, requested.service)
     record = None if state is None else state.instances.get(requested.id)
     spec, _ = _resolve_spec(ctx, command, state, record)
+
     if ctx.level < feature_levels.HOLDS:
         ctx.tables.drains.on_replacement(spec)
     else:
-        spec, intent = _with_holds(ctx, spec, 0, replaces_status=False)  # in a batch, the status is that of the checks
+        # In a batch, the status is that of the checks.
+        spec, intent = _with_holds(ctx, spec, holder=0, replaces_status=False)
         if intent is not NO_INTENT:
             _save_intent(ctx, spec, intent)
     if record is not None and record.spec.marks:
-        spec = _with_marks(command, spec, record, 0)
-    if record is not None and _is_unchanged(ctx, record, spec, (0, 0, False)):
+        spec = _with_marks(command, spec, record, lease_id=0)
+
+    if record is not None and _is_unchanged(ctx, record, spec, _NO_LEASE):
         ctx.put_marks(record, spec)
     else:
-        _replace(ctx, record, spec, (0, 0, False), "replaced by another holder" if record and record.lease else "")
+        detail = "replaced by another holder" if record and record.lease else ""
+        _replace(ctx, record, spec, _NO_LEASE, detail)
 
 
 def _quota_refusal(ctx: ApplyContext, old: InstanceRecord | None, spec: Instance, lease_id: int) -> Failure | None:
@@ -164,23 +194,33 @@ def _resolve_spec(
         errors += validation.ttl(command.ttl_ms)
         if command.join:
             errors.append(FieldError("lease", "must not be given together with ttl"))
-    namespace, service = (requested.namespace, requested.service) if state is None else (state.namespace, state.name)
+
+    if state is None:
+        namespace = requested.namespace
+        service = requested.service
+    else:  # equal strings, but shared by all instances of the service
+        namespace = state.namespace
+        service = state.name
     spec = ctx.tables.interner.instance(requested, namespace, service, errors, ctx.level)
-    if record is not None and not command.status_given:
+    if record is None:
+        return spec, errors
+
+    if not command.status_given:
         is_takeover = record.spec.mirror is not None and spec.mirror is None  # the source's status no longer applies
         stored = ctx.own(record.spec)
         if stored.status != spec.status and not is_takeover:
             # A successor only inherits the status, so an operator can release it.
             is_reported = stored.status_is_reported and record.lease in (command.holder, command.join)
             spec = msgspec.structs.replace(spec, status=stored.status, status_is_reported=is_reported)
-    if record is not None and spec.inherits_host:
+    if spec.inherits_host:
         same_client = record.lease != 0 and record.lease in (command.holder, command.join)
         spec = placement.keep(spec, record.spec, same_client=same_client)
-    if record is not None and spec.checks and record.spec.checks and spec.checks.items == record.spec.checks.items:
+    if spec.checks and record.spec.checks and spec.checks.items == record.spec.checks.items:
         # Registering the same checks keeps their result. It changes which agent runs them only if they probe
         # the agent's own host.
         old, new = record.spec.checks, spec.checks
-        checks = new if old.loopback or old.local or new.loopback or new.local else old
+        probes_own_host = old.loopback or old.local or new.loopback or new.local
+        checks = new if probes_own_host else old
         spec = msgspec.structs.replace(spec, checks=checks, warning=record.spec.warning)
     return spec, errors
 
@@ -195,9 +235,12 @@ def _registration_refusal(
     if state is not None and state.record is not None and state.record.spec.type == "external":
         text = f"service {state.name} is external and has no instances: change its type first"
         return Failure("conflict", text, "type", "must not be external")
-    if command.instance.local and (refusal := _agent_refusal(ctx, command.instance)):
-        return refusal
-    if ctx.level >= feature_levels.QUOTAS:
+    if command.instance.local:
+        refusal = _agent_refusal(ctx, command.instance)
+        if refusal is not None:
+            return refusal
+
+    if ctx.level >= feature_levels.QUOTAS:  # quotas replace the limits below
         return None
     catalog = ctx.tables.catalog
     if record is None and catalog.instances >= limits.INSTANCES_MAX:
@@ -209,7 +252,8 @@ def _registration_refusal(
 
 def _agent_refusal(ctx: ApplyContext, spec: Instance) -> Failure | None:
     """Bound the number of instances that change when one agent's lease expires."""
-    names, limit = ctx.tables.catalog.local.get(spec.node, ()), limits.AGENT_INSTANCES_MAX
+    names = ctx.tables.catalog.local.get(spec.node, ())
+    limit = limits.AGENT_INSTANCES_MAX
     if len(names) < limit or (spec.namespace, spec.service, spec.id) in names:
         return None
     text = f"agent {spec.node} already has {limit} local services: deregister some first"
@@ -218,33 +262,39 @@ def _agent_refusal(ctx: ApplyContext, spec: Instance) -> Failure | None:
 
 def _resolve_lease(
     ctx: ApplyContext, command: Register, state: ServiceState | None, record: InstanceRecord | None
-) -> tuple[int, int, bool] | Failure:
-    """Return the lease that the instance will be attached to, as (ID or 0, TTL in ms, implicit)."""
+) -> _LeaseChoice | Failure:
+    """Choose the lease of a registration: the one that it joins, none, its holder's, or a new one."""
     if command.join:
         return _join_lease(ctx, command)
     ttl_ms = command.ttl_ms
     if not command.ttl_given:
         settings = None if state is None else state.record
-        ttl_ms = (settings and settings.spec.default_ttl_ms) or limits.LEASE_TTL_MS_DEFAULT
+        service_ttl_ms = None if settings is None else settings.spec.default_ttl_ms
+        ttl_ms = service_ttl_ms or limits.LEASE_TTL_MS_DEFAULT
     if ttl_ms is None:
-        return 0, 0, False
+        return _NO_LEASE
+
     leases = ctx.tables.leases.records
-    if record is not None and record.lease and record.lease == command.holder and leases[record.lease].implicit:
-        return record.lease, ttl_ms, True
+    is_holder = record is not None and record.lease != 0 and record.lease == command.holder
+    if is_holder and leases[command.holder].implicit:
+        return _LeaseChoice(command.holder, ttl_ms, implicit=True)
+
     if errors := validation.lease_id(command.new_lease, "new_lease"):
         return invalid(errors)
     if command.new_lease in leases:
         return lease_exists(command.new_lease)
     if ctx.level < feature_levels.QUOTAS and len(leases) >= limits.LEASES_MAX:
         return limit_reached("leases", limits.LEASES_MAX)
-    return command.new_lease, ttl_ms, True
+    return _LeaseChoice(command.new_lease, ttl_ms, implicit=True)
 
 
-def _join_lease(ctx: ApplyContext, command: Register) -> tuple[int, int, bool] | Failure:
+def _join_lease(ctx: ApplyContext, command: Register) -> _LeaseChoice | Failure:
     lease = ctx.tables.leases.records.get(command.join)
     if lease is None:
         return unknown_lease(command.join)
-    return check_attachment_limit(ctx, command.join, [command.instance]) or (command.join, lease.ttl_ms, lease.implicit)
+    if refusal := check_attachment_limit(ctx, command.join, [command.instance]):
+        return refusal
+    return _LeaseChoice(command.join, lease.ttl_ms, lease.implicit)
 
 
 def check_attachment_limit(ctx: ApplyContext, lease_id: int, items: list[Instance] | list[str]) -> Failure | None:
@@ -252,7 +302,10 @@ def check_attachment_limit(ctx: ApplyContext, lease_id: int, items: list[Instanc
     leases = ctx.tables.leases
     count = leases.count(lease_id)
     limit = limits.LEASE_ATTACHMENTS_MAX
-    if count + len(items) <= limit or count + sum(not leases.is_attached(lease_id, item) for item in items) <= limit:
+    if count + len(items) <= limit:
+        return None
+    added = [item for item in items if not leases.is_attached(lease_id, item)]
+    if count + len(added) <= limit:
         return None
     text = f"lease {lease_text(lease_id)} would carry more than {limit} instances and keys: use another lease"
     return Failure("conflict", text, "lease", f"must carry at most {limit} things")
@@ -264,42 +317,39 @@ def lease_exists(lease_id: int) -> Failure:
     return Failure("conflict", text, "lease", "must be new")
 
 
-def _is_unchanged(ctx: ApplyContext, record: InstanceRecord, spec: Instance, lease: tuple[int, int, bool]) -> bool:
-    lease_id, ttl_ms, _ = lease
-    if record.lease != lease_id or marks.unmarked(record.spec) != marks.unmarked(spec):
+def _is_unchanged(ctx: ApplyContext, record: InstanceRecord, spec: Instance, lease: _LeaseChoice) -> bool:
+    if record.lease != lease.id or marks.unmarked(record.spec) != marks.unmarked(spec):
         return False
-    return not lease_id or ctx.tables.leases.records[lease_id].ttl_ms == ttl_ms
+    return not lease.id or ctx.tables.leases.records[lease.id].ttl_ms == lease.ttl_ms
 
 
-def _renew(ctx: ApplyContext, record: InstanceRecord, lease: tuple[int, int, bool]) -> Result:
+def _renew(ctx: ApplyContext, record: InstanceRecord, lease: _LeaseChoice) -> Result:
     """Handle an identical registration from the same holder: restart the lease and change nothing else."""
-    lease_id, ttl_ms, implicit = lease
-    if lease_id:
-        ctx.start_lease(lease_id, ttl_ms, implicit=implicit)
+    if lease.id:
+        ctx.start_lease(lease.id, lease.ttl_ms, implicit=lease.implicit)
         spec = record.spec  # restarting a lease kept by the eviction brake may change the record's revision
         record = ctx.tables.catalog.instance(spec.namespace, spec.service, spec.id) or record
-    return ctx.written(dns=record.mod_revision, instance=record, lease=ctx.brief_lease(lease_id))
+    return ctx.written(dns=record.mod_revision, instance=record, lease=ctx.brief_lease(lease.id))
 
 
-def _replace(
-    ctx: ApplyContext, old: InstanceRecord | None, spec: Instance, lease: tuple[int, int, bool], detail: str
-) -> Result:
-    lease_id, ttl_ms, implicit = lease
+def _replace(ctx: ApplyContext, old: InstanceRecord | None, spec: Instance, lease: _LeaseChoice, detail: str) -> Result:
+    """Store a new or changed instance, and move it to its lease."""
     revision = ctx.revision
     if old is None:
-        record = InstanceRecord(spec, lease_id, revision, revision, 1)
+        record = InstanceRecord(spec, lease.id, create_revision=revision, mod_revision=revision, version=1)
         ctx.put_instance(record, "registered", detail)
     else:
-        record = InstanceRecord(spec, lease_id, old.create_revision, revision, old.version + 1)
+        record = InstanceRecord(spec, lease.id, old.create_revision, mod_revision=revision, version=old.version + 1)
         if spec.node != old.spec.node or spec.mirror is not None:  # it moves to another agent, or to a sync
             ctx.record_departure(old.spec, "deregistered")
         ctx.put_instance(record, "updated", detail)
-        if old.lease and old.lease != lease_id:
+        if old.lease and old.lease != lease.id:
             ctx.detach(old.lease, spec)
-    if lease_id:
-        ctx.start_lease(lease_id, ttl_ms, implicit=implicit)
-        ctx.attach(lease_id, spec)
-    return ctx.written(created=old is None, instance=record, lease=ctx.brief_lease(lease_id))
+
+    if lease.id:
+        ctx.start_lease(lease.id, lease.ttl_ms, implicit=lease.implicit)
+        ctx.attach(lease.id, spec)
+    return ctx.written(created=old is None, instance=record, lease=ctx.brief_lease(lease.id))
 
 
 def check_holder(record: InstanceRecord, holder: int) -> Failure | None:
@@ -319,20 +369,13 @@ def deregister(ctx: ApplyContext, command: Deregister) -> Result:
     if errors := validation.names(*names, ctx.level) + validation.revision(command.if_revision):
         return invalid(errors)
     record = ctx.tables.catalog.instance(*names)
-    refusal = check_revision(command.if_revision, record.mod_revision if record else 0)
-    if refusal is None and record is not None:
-        refusal = check_holder(record, command.holder)
-    if refusal is not None:
+    if refusal := check_revision(command.if_revision, record.mod_revision if record else 0):
         return refusal
     if record is None:
-        if ctx.level >= feature_levels.HOLDS:
-            intents.on_deregistration(ctx, command, None)
-        else:
-            ctx.tables.drains.discard(names)
-        is_correction = _take_back_loss(ctx, command)
-        if ctx.level >= feature_levels.CONVERGENCE and command.reason not in INVOLUNTARY and not is_correction:
-            ctx.tables.departures.on_missing(*names, ctx.departure_revision)
-        return ctx.written(dns=ctx.tables.catalog.index(ctx.tables.log.floor, *names))
+        return _deregister_missing(ctx, command)
+    if refusal := check_holder(record, command.holder):
+        return refusal
+
     ctx.remove_instance(record, command.reason, None, command.detail, command.planned)
     if ctx.level >= feature_levels.HOLDS:
         intents.on_deregistration(ctx, command, record.spec)
@@ -341,12 +384,28 @@ def deregister(ctx: ApplyContext, command: Deregister) -> Result:
     return ctx.written(deleted=1)
 
 
+def _deregister_missing(ctx: ApplyContext, command: Deregister) -> Result:
+    """Update what outlasts an instance that is already gone: its holds, its loss and its departure."""
+    names = (command.namespace, command.service, command.id)
+    if ctx.level >= feature_levels.HOLDS:
+        intents.on_deregistration(ctx, command, None)
+    else:
+        ctx.tables.drains.discard(names)
+
+    is_correction = _take_back_loss(ctx, command)
+    is_new_departure = command.reason not in INVOLUNTARY and not is_correction
+    if is_new_departure and ctx.level >= feature_levels.CONVERGENCE:
+        ctx.tables.departures.on_missing(*names, ctx.departure_revision)
+    return ctx.written(dns=ctx.tables.catalog.index(ctx.tables.log.floor, *names))
+
+
 def _take_back_loss(ctx: ApplyContext, command: Deregister) -> bool:
     """Stop counting a missing instance as lost if its stop was planned after all.
 
     Return whether the command only corrects an earlier deregistration, which has recorded the departure.
     """
-    key, losses = (command.namespace, command.service), ctx.tables.losses
+    key = (command.namespace, command.service)
+    losses = ctx.tables.losses
     if ctx.level < feature_levels.CRASHES:
         is_correction = ctx.level >= feature_levels.LOSSES and command.detail.endswith(removals.STOP_REQUESTED)
         if is_correction:
@@ -360,6 +419,7 @@ def _take_back_loss(ctx: ApplyContext, command: Deregister) -> bool:
         return False
     if not removals.is_planned(command.reason, command.detail, command.planned):
         return False
+
     losses.take_back(lost)
     state = ctx.tables.catalog.find(*key)
     was_last = state is None or not state.instances
@@ -382,11 +442,16 @@ def _last_change(ctx: ApplyContext, location: tuple[str, str, str]) -> int:
 
     For an instance, a change to its service's settings counts too.
     """
-    catalog, floor = ctx.tables.catalog, max(ctx.tables.log.floor, ctx.tables.base)
+    catalog = ctx.tables.catalog
+    floor = max(ctx.tables.log.floor, ctx.tables.base)
     names = [name for name in location if name]
-    state = catalog.find(*location[:2]) if location[2] else None
-    settings = 0 if state is None or state.record is None else state.record.mod_revision
-    return max(floor, settings, catalog.index(floor, *names) if names else catalog.changed)
+    changed = catalog.index(floor, *names) if names else catalog.changed
+
+    namespace, service, instance_id = location
+    state = catalog.find(namespace, service) if instance_id else None
+    if state is not None and state.record is not None:
+        changed = max(changed, state.record.mod_revision)
+    return max(floor, changed)
 
 
 def status_refusal(record: InstanceRecord, command: SetStatus) -> Failure | None:
@@ -411,14 +476,23 @@ def set_status(ctx: ApplyContext, command: SetStatus) -> Result:
     refusal = refusal or check_holder(record, command.holder) or status_refusal(record, command)
     if refusal is not None:
         return refusal
+
     if ctx.level >= feature_levels.HOLDS:
         return holds.set_status(ctx, command, record)
+    return _set_status_with_drains(ctx, command, record)
+
+
+def _set_status_with_drains(ctx: ApplyContext, command: SetStatus, record: InstanceRecord) -> Result:
+    """Change a status by the rules below feature level 14, where holds do not exist."""
     before = record.spec.status
+    status = command.status
     # Drains are retained from feature level 7 (RETENTION). The nodes' own instances are exempt: a restore replaces
     # them.
-    retains_drain = record.lease and ctx.level >= feature_levels.RETENTION and names[:2] != OWN_SERVICE
-    is_unready = before == "not_ready" and ctx.level >= feature_levels.CONVERGENCE
-    status = ctx.tables.drains.on_status(command, ctx.owner, is_unready=is_unready) if retains_drain else command.status
+    is_own_service = (command.namespace, command.service) == OWN_SERVICE
+    if record.lease and ctx.level >= feature_levels.RETENTION and not is_own_service:
+        is_unready = before == "not_ready" and ctx.level >= feature_levels.CONVERGENCE
+        status = ctx.tables.drains.on_status(command, ctx.owner, is_unready=is_unready)
+
     if before != status:
         spec = msgspec.structs.replace(record.spec, status=status)
         record = ctx.update_instance(record, spec, "updated", f"status {before} -> {status}")
@@ -430,6 +504,7 @@ def set_service(ctx: ApplyContext, command: SetService) -> Result:
     spec = command.service
     if errors := validation.service(spec, ctx.level) + validation.revision(command.if_revision):
         return invalid(errors)
+
     catalog = ctx.tables.catalog
     state = catalog.find(spec.namespace, spec.name)
     old = None if state is None else state.record
@@ -443,6 +518,8 @@ def set_service(ctx: ApplyContext, command: SetService) -> Result:
         return limit_reached("services", limits.SERVICES_MAX)
     if refusal := _alias_refusal(ctx, command, None if old is None else old.spec):
         return refusal
+
+    # A client that does not know these two settings must not erase them.
     if old is not None and not spec.allow_from and not command.clears_callers:
         spec = msgspec.structs.replace(spec, allow_from=old.spec.allow_from)
     replaces_limit = spec.max_addresses or command.clears_max_addresses or spec.type == "external"
@@ -450,19 +527,23 @@ def set_service(ctx: ApplyContext, command: SetService) -> Result:
         spec = spec.with_max_addresses(old.spec.max_addresses)
     if old is not None and old.spec == spec:
         return ctx.written(dns=old.mod_revision, service=old)
+
     growth = Growth(ctx)
     growth.put_service(spec)
     if refusal := growth.refusal():
         return refusal
-    created, version = (ctx.revision, 1) if old is None else (old.create_revision, old.version + 1)
-    record = ServiceRecord(spec, created, ctx.revision, version)
+    if old is None:
+        record = ServiceRecord(spec, create_revision=ctx.revision, mod_revision=ctx.revision, version=1)
+    else:
+        record = ServiceRecord(spec, old.create_revision, mod_revision=ctx.revision, version=old.version + 1)
     ctx.put_service(record)
     return ctx.written(created=old is None, service=record)
 
 
 def _alias_refusal(ctx: ApplyContext, command: SetService, old: Service | None) -> Failure | None:
     """Check the aliases that the command adds. The text omits the other service, which the client may not read."""
-    index, aliases = ctx.tables.catalog.aliases, command.service.aliases
+    index = ctx.tables.catalog.aliases
+    aliases = command.service.aliases
     current = () if old is None else old.aliases
     for position, alias in enumerate(aliases):
         if alias in current:
@@ -486,7 +567,8 @@ def delete_service(ctx: ApplyContext, command: DeleteService) -> Result:
         return invalid(errors)
     catalog = ctx.tables.catalog
     state = catalog.find(command.namespace, command.service)
-    if refusal := check_revision(command.if_revision, state.record.mod_revision if state and state.record else 0):
+    revision = state.record.mod_revision if state and state.record else 0
+    if refusal := check_revision(command.if_revision, revision):
         return refusal
     if state is None:
         return ctx.written(dns=catalog.index(ctx.tables.log.floor, command.namespace, command.service))
@@ -497,13 +579,15 @@ def delete_service(ctx: ApplyContext, command: DeleteService) -> Result:
         remedy = f"discovery service set {command.namespace}/{command.service} --unset allow-from"
         text = f"service {command.service} has allowed callers: remove them first with `{remedy}`"
         return Failure("conflict", text, "allow_from", "must be empty")
+
     ctx.remove_service(command.namespace, command.service)
     return ctx.written(deleted=1)
 
 
 def dismiss(ctx: ApplyContext, command: Dismiss) -> Result:
     """Forget the lost instances and the crashes of a service. Having none is not an error."""
-    key, losses = (command.namespace, command.service), ctx.tables.losses
+    key = (command.namespace, command.service)
+    losses = ctx.tables.losses
     if loss := losses.services.get(key):
         ctx.audit("status", "dismissed", "/".join(key), f"lost instances: {loss.count}")
     elif crashes := losses.crashes.get(key):
@@ -528,15 +612,19 @@ def relocate(ctx: ApplyContext, command: Relocate) -> Result:
 
 def _move(ctx: ApplyContext, move: Relocation, record: InstanceRecord) -> None:
     errors: list[FieldError] = []
-    host = move.host and ctx.tables.interner.agents.intern(move.host, errors)
-    locality = move.locality and ctx.tables.interner.localities.intern(move.locality, errors)
+    interner = ctx.tables.interner
+    host = interner.agents.intern(move.host, errors) if move.host else ""
+    locality = interner.localities.intern(move.locality, errors) if move.locality else ""
     old = ctx.own(record.spec)
-    addresses = ctx.tables.interner.hosts.intern((move.address,), errors) if move.address else old.addresses
+    addresses = interner.hosts.intern((move.address,), errors) if move.address else old.addresses
     if errors or (host, locality, addresses) == (old.host, old.locality, old.addresses):
         return
     if addresses != old.addresses and not old.follows_host:
         return
+
     spec = msgspec.structs.replace(placement.relocated(old, host, locality), addresses=addresses)
     spec = marks.after_registration(marks.unmarked(spec), old, is_rewrite=True)
     detail = f"host {spec.agent or 'unknown'}, locality {locality or 'unknown'}"
-    ctx.update_instance(record, spec, "updated", f"{detail}, address {move.address}" if move.address else detail)
+    if move.address:
+        detail += f", address {move.address}"
+    ctx.update_instance(record, spec, "updated", detail)

@@ -171,8 +171,9 @@ class ApplyContext:
             self._audit_status(spec)
         before, after = self._catalog.put_instance(record)
         self.tables.departures.on_registration(spec)
-        has_losses = self.tables.losses.services or self.tables.losses.instances
-        is_replacement = has_losses and self._replace_loss(spec, is_new=before is None)
+        is_replacement = False
+        if self.tables.losses.services or self.tables.losses.instances:
+            is_replacement = self._replace_loss(spec, is_new=before is None)
         if before is None and not is_replacement and self.level >= feature_levels.CRASHES:
             self.tables.arrivals.add((spec.namespace, spec.service), spec.id, self.wall_ms)
         if self.owner or self._ledger.owners:
@@ -213,11 +214,13 @@ class ApplyContext:
         """Remove an instance. The caller must detach or drop its lease."""
         spec = record.spec
         size = self._catalog.remove_instance(record, self.revision)
-        has_field = self.level >= feature_levels.CRASHES
-        is_planned = removals.is_planned(kind, detail, planned if has_field else None)
+
+        knows_planned = self.level >= feature_levels.CRASHES
+        is_planned = removals.is_planned(kind, detail, planned if knows_planned else None)
         if self.level >= feature_levels.LOSSES:
             is_lost = not is_planned and not self._is_out_of_service(spec, kind, detail)
             self._record_loss(record, kind, last_heartbeat_ms, is_lost=is_lost)
+
         names = (spec.namespace, spec.service, spec.id)
         if self.level < feature_levels.HOLDS:
             self.tables.drains.on_removal(names, kind, self.time_ms)
@@ -234,7 +237,7 @@ class ApplyContext:
         if self.tables.brakes.services:
             self._prune_brake((spec.namespace, spec.service))
         self._changes.append(Change("delete", "instance", spec.namespace, spec.service, spec.id, None, kind))
-        self._add_event(kind, spec, last_heartbeat_ms, detail, is_planned if has_field else None)
+        self._add_event(kind, spec, last_heartbeat_ms, detail, is_planned if knows_planned else None)
         self._touch_dns(spec)
 
     def retain_holds(self, spec: Instance) -> None:
@@ -255,7 +258,8 @@ class ApplyContext:
 
     def _replace_loss(self, spec: Instance, *, is_new: bool) -> bool:
         """Let a new instance replace a lost one, and return whether it did."""
-        key, losses = (spec.namespace, spec.service), self.tables.losses
+        key = (spec.namespace, spec.service)
+        losses = self.tables.losses
         losses.instances.pop((key, spec.id), None)  # later reports are about the new run
         return losses.on_put(key, self.wall_ms, is_new=is_new, is_ready=spec.status == "ready")
 
@@ -274,12 +278,15 @@ class ApplyContext:
     ) -> None:
         """Count a removed instance if it is lost. Removing the last one on purpose ends all loss."""
         key = (record.spec.namespace, record.spec.service)
-        losses, arrivals = self.tables.losses, self.tables.arrivals
+        losses = self.tables.losses
+        arrivals = self.tables.arrivals
         arrivals.discard(key, record.spec.id)
         state = self._catalog.find(*key)
         is_down = state is None or not state.ready
         if is_lost and self.level >= feature_levels.CRASHES:
-            is_replaced = last_heartbeat_ms is not None and arrivals.take(key, last_heartbeat_ms)
+            is_replaced = False
+            if last_heartbeat_ms is not None:
+                is_replaced = arrivals.take(key, after_ms=last_heartbeat_ms)
             losses.on_failure(record, kind, self.wall_ms, self.revision, is_down=is_down, is_replaced=is_replaced)
         elif is_lost:
             losses.add(key, self.wall_ms, is_down=is_down)
@@ -552,7 +559,7 @@ class ApplyContext:
             intents.prune(self, self.time_ms)
             self._follow_hold_keys()
         if self._unmarking_keys and self.level >= feature_levels.MARKS:
-            for key in self._unmarking_keys.copy():
+            for key in self._unmarking_keys.copy():  # ending a mark removes its key, which extends the list
                 self._end_marks(key)
         for reason, keys in self._deleted_keys.items():
             for entry in audit.deleted_keys(keys, reason):

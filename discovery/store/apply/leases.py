@@ -43,6 +43,7 @@ def grant(ctx: ApplyContext, command: Grant) -> Result:
     growth.add_leases(1)
     if refusal := growth.refusal():
         return refusal
+
     ctx.start_lease(command.id, command.ttl_ms, implicit=False)
     return ctx.written(created=True, lease=ctx.brief_lease(command.id))
 
@@ -76,6 +77,7 @@ def evict(ctx: ApplyContext, command: Evict) -> Result:
     braked: list[tuple[int, int]] = []
     expired = 0
     has_brake = cache(lambda *key: policy_of(ctx.tables.catalog, key, ctx.level) is not None)
+
     for lease_id, version, last_heartbeat_ms in command.leases:
         lease = leases.get(lease_id)
         if lease is None:
@@ -83,9 +85,12 @@ def evict(ctx: ApplyContext, command: Evict) -> Result:
         if not same_term or lease.version != version:
             ctx.effects.append(LeaseEffect("kept", lease_id, lease.version, lease.ttl_ms))
             continue
-        spec = lease.attached
-        is_free = isinstance(spec, Instance) and not has_brake(spec.namespace, spec.service)
-        left_ms = None if is_free else _apply_brake(ctx, lease_id, lease, last_heartbeat_ms, lease_id in overdue)
+
+        attached = lease.attached  # usually one instance of a service without a brake
+        if isinstance(attached, Instance) and not has_brake(attached.namespace, attached.service):
+            left_ms = None
+        else:
+            left_ms = _apply_brake(ctx, lease_id, lease, last_heartbeat_ms, overdue=lease_id in overdue)
         if left_ms is not None:
             braked.append((lease_id, left_ms))
         else:
@@ -98,15 +103,20 @@ def _apply_brake(
     ctx: ApplyContext, lease_id: int, lease: LeaseRecord, last_heartbeat_ms: int | None, overdue: bool
 ) -> int | None:
     """Return the ms for which the brake holds back an expired lease, or record the loss and return ``None``."""
-    tables, brakes = ctx.tables, ctx.tables.brakes
+    tables = ctx.tables
+    brakes = ctx.tables.brakes
     services, policies = braked_services(lease, tables.catalog, ctx.level)
     if not services:
         if tables.catalog.local and lease_agent(lease):
             _fail_checked_instances(ctx, lease_id, lease)
         return None
-    blocking_service = next(
-        (key for key, count in services.items() if brakes.headroom(policies[key], ctx.time_ms) < count), None
-    )
+
+    blocking_service = None  # the first service that cannot afford to lose the lease's instances
+    for key, count in services.items():
+        if brakes.headroom(policies[key], ctx.time_ms) < count:
+            blocking_service = key
+            break
+
     if blocking_service is not None and _can_brake_singly(ctx, lease_id, lease, services):
         _brake_singly(ctx, lease_id, lease, policies, last_heartbeat_ms)
         return None
@@ -117,6 +127,7 @@ def _apply_brake(
         left_ms = brakes.since_ms(lease_id) + policy.timeout_ms - ctx.time_ms
         if left_ms > 0:
             return left_ms
+
     for key, count in services.items():
         brakes.record_loss(key, count, ctx.time_ms, policies[key].timeout_ms)
         # If the brake has timed out, accept the smaller service as its new normal size.
@@ -127,7 +138,8 @@ def _apply_brake(
 
 
 def _hold(ctx: ApplyContext, lease_id: int, policy: Policy, last_heartbeat_ms: int | None) -> None:
-    service, min_ready = policy.service, ctx.tables.brakes.min_ready(policy, ctx.time_ms)
+    service = policy.service
+    min_ready = ctx.tables.brakes.min_ready(policy, ctx.time_ms)
     detail = f"held back: {service.ready} are ready, {min_ready} must stay"
     ctx.brake(lease_id, (service.namespace, service.name), last_heartbeat_ms, detail)
 
@@ -166,7 +178,8 @@ def _brake_singly(
         service = (spec.namespace, spec.service)
         if ctx.own(spec).status != "ready":
             continue
-        policy = policies.get(service) if spec.mirror is None and spec.status == "ready" else None
+        counts_for_brake = spec.mirror is None and spec.status == "ready"
+        policy = policies.get(service) if counts_for_brake else None
         if policy is not None and not brakes.headroom(policy, ctx.time_ms):
             key = consul_names.brake_key(spec.service, spec.id)
             own_lease = _unused_lease_id(ctx, f"{lease_id} {key}")
@@ -184,7 +197,8 @@ def _unused_lease_id(ctx: ApplyContext, seed: str) -> int:
     digest = seed.encode()
     while True:
         digest = hashlib.blake2b(digest, digest_size=8).digest()
-        if (lease_id := int.from_bytes(digest, "big") >> 1) and lease_id not in ctx.tables.leases.records:
+        lease_id = int.from_bytes(digest, "big") >> 1  # lease IDs have 63 bits, and 0 means none
+        if lease_id and lease_id not in ctx.tables.leases.records:
             return lease_id
 
 
@@ -200,11 +214,15 @@ def _fail_checked_instances(ctx: ApplyContext, lease_id: int, lease: LeaseRecord
     agent = lease_agent(lease) if ctx.level >= feature_levels.AGENTS else ""
     for record in dependent_instances(lease, ctx.tables.catalog, ctx.level):
         spec = record.spec
-        if record.lease != lease_id and ctx.own(spec).status == "ready":
-            was_braked = ctx.level >= feature_levels.CONVERGENCE and ctx.tables.leases.is_attached(
-                lease_id, consul_names.brake_key(spec.service, spec.id)
-            )
-            _fail(ctx, record, _agent_failure(agent or spec.node) if agent or was_braked else "TTL expired")
+        if record.lease == lease_id or ctx.own(spec).status != "ready":
+            continue
+        was_braked_singly = ctx.level >= feature_levels.CONVERGENCE and ctx.tables.leases.is_attached(
+            lease_id, consul_names.brake_key(spec.service, spec.id)
+        )
+        if agent or was_braked_singly:
+            _fail(ctx, record, _agent_failure(agent or spec.node))
+        else:
+            _fail(ctx, record, "TTL expired")
 
 
 def _fail(ctx: ApplyContext, record: InstanceRecord, detail: str) -> None:

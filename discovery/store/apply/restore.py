@@ -291,9 +291,8 @@ def switch(ctx: ApplyContext, command: Switch) -> Result:
     _drop_marks(fresh, ctx.level)
     fresh.audit = audit.combine(fresh.audit, tables.audit)
     ctx.tables = fresh
-    ctx.audit(
-        "cluster", "restored", fresh.history, f"backup of revision {command.revision}{', forced' * command.force}"
-    )
+    forced = ", forced" if command.force else ""
+    ctx.audit("cluster", "restored", fresh.history, f"backup of revision {command.revision}{forced}")
     return Written(fresh.revision, True, True, fresh.revision)
 
 

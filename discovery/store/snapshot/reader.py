@@ -194,7 +194,8 @@ class Loader:
             if not state.instances:
                 catalog.namespaces[spec.namespace].populated += 1
             state.instances[spec.id] = record
-            state.ready += spec.status == "ready"
+            if spec.status == "ready":
+                state.ready += 1
             catalog.instances += 1
             catalog.bytes += instance_size(spec)
             catalog.index_instance(spec)

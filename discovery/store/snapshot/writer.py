@@ -157,7 +157,7 @@ NODE_ONLY: Final = frozenset(
         "revocations",
     }
 )
-"""The sections that are not sent to edges (read-only replicas)."""
+"""The sections that are not sent to edges."""
 
 
 class Snapshot:

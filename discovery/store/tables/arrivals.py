@@ -38,7 +38,8 @@ class Arrivals:
         self._times_ms[key, id] = time_ms
         insort(self._by_service.setdefault(key, []), (time_ms, id))
         if len(self._times_ms) > limits.LOSS_INSTANCES_MAX:
-            self.discard(*next(iter(self._times_ms)))
+            oldest_key, oldest_id = next(iter(self._times_ms))
+            self.discard(oldest_key, oldest_id)
 
     def discard(self, key: ServiceKey, id: str) -> None:
         """Forget an instance, if it is remembered."""

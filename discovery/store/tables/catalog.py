@@ -29,10 +29,20 @@ def instance_size(spec: Instance) -> int:
 
     Status, weight and flags are left out, so that a health change never needs capacity.
     """
-    size = len(spec.node) + len(spec.host) + len(spec.locality) + len(_encode((
-        spec.namespace, spec.service, spec.id, spec.addresses, spec.ports,
-        spec.hostname, spec.tags, spec.meta, spec.networks, spec.checks and canonical_checks(spec.checks),
-    )))  # fmt: skip
+    checks = None if spec.checks is None else canonical_checks(spec.checks)
+    fields = (
+        spec.namespace,
+        spec.service,
+        spec.id,
+        spec.addresses,
+        spec.ports,
+        spec.hostname,
+        spec.tags,
+        spec.meta,
+        spec.networks,
+        checks,
+    )
+    size = len(_encode(fields)) + len(spec.node) + len(spec.host) + len(spec.locality)
     return size if spec.mirror is None else size + mirror_size(spec.mirror)
 
 
@@ -111,9 +121,22 @@ class Catalog:
     """
 
     __slots__ = (
-        "aliases", "by_term", "bytes", "changed", "configured", "hosted", "impaired", "instances", "local",
-        "mirrored_nodes", "mirrors", "namespaces", "services", "suspects", "tombstones",
-    )  # fmt: skip
+        "aliases",
+        "by_term",
+        "bytes",
+        "changed",
+        "configured",
+        "hosted",
+        "impaired",
+        "instances",
+        "local",
+        "mirrored_nodes",
+        "mirrors",
+        "namespaces",
+        "services",
+        "suspects",
+        "tombstones",
+    )
 
     def __init__(self) -> None:
         self.namespaces: dict[str, NamespaceState] = {}
@@ -247,15 +270,19 @@ class Catalog:
 
     def instances_at(self, *places: str) -> list[InstanceRecord]:
         """Return the records of :meth:`names_at`, sorted by namespace, service and ID."""
-        return [record for names in sorted(self.names_at(*places)) if (record := self.instance(*names))]
+        return self._sorted_records(self.names_at(*places))
 
     def on_host(self, host: str) -> list[InstanceRecord]:
         """Return the instances that an agent's marks apply to, sorted by namespace, service and ID."""
-        return [record for names in sorted(self.hosted.get(host, ())) if (record := self.instance(*names))]
+        return self._sorted_records(self.hosted.get(host, ()))
 
     def marked(self) -> list[InstanceRecord]:
         """Return the suspect instances, sorted by namespace, service and ID."""
-        return [record for names in sorted(self.suspects) if (record := self.instance(*names))]
+        return self._sorted_records(self.suspects)
+
+    def _sorted_records(self, instances: Iterable[Names]) -> list[InstanceRecord]:
+        records = [self.instance(*names) for names in sorted(instances)]
+        return [record for record in records if record is not None]
 
     def index_mirrored(self, spec: Instance) -> None:
         """Record the node of a mirrored instance, if it has one."""
@@ -411,7 +438,7 @@ def _sorted_names(state: ServiceState | NamespaceState, names: Collection[str]) 
         order = state.order.copy()  # a paused reader may still use the old list
         for name in state.unsorted:
             position = bisect_left(order, name)
-            if order[position : position + 1] == [name]:
+            if position < len(order) and order[position] == name:
                 del order[position]
             if name in names:
                 order.insert(position, name)

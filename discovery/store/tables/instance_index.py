@@ -23,7 +23,8 @@ def terms_of(spec: Instance, indexed_host: str) -> tuple[Term, ...]:
     if host != indexed_host:
         terms += (host,)
     for pair in spec.meta:
-        if pair[0] in INDEXED_META:
+        key, _ = pair
+        if key in INDEXED_META:
             terms += (pair,)
     return terms
 

@@ -88,9 +88,23 @@ class Interner:
     """The pools for all instance fields and lease TTLs. ``instances`` returns the number of instances."""
 
     __slots__ = (
-        "addresses", "agents", "checks", "hosts", "legacy_checks", "legacy_ports", "localities", "meta",
-        "mirror_parts", "mirrors", "networks", "nodes", "ports", "stored_tags", "tags", "ttls",
-    )  # fmt: skip
+        "addresses",
+        "agents",
+        "checks",
+        "hosts",
+        "legacy_checks",
+        "legacy_ports",
+        "localities",
+        "meta",
+        "mirror_parts",
+        "mirrors",
+        "networks",
+        "nodes",
+        "ports",
+        "stored_tags",
+        "tags",
+        "ttls",
+    )
 
     def __init__(self, instances: Callable[[], int]) -> None:
         self.addresses: InternPool[tuple[str, ...]] = InternPool(

@@ -154,7 +154,8 @@ class Losses:
         if loss is None:
             return False
         if is_ready:
-            loss = self.services[key] = replace(loss, until_ms=min(loss.until_ms, now_ms + limits.LOSS_MS))
+            loss = replace(loss, until_ms=min(loss.until_ms, now_ms + limits.LOSS_MS))
+            self.services[key] = loss
         if is_new:
             self._reduce(key, loss)
         return is_new and loss.until_ms > now_ms

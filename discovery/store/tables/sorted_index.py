@@ -104,9 +104,11 @@ class SortedIndex:
             if block[0].startswith(prefix) and block[-1].startswith(prefix):
                 last = max(last, self._changed[position])
                 continue
-            end = bisect_right(block, prefix, key=itemgetter(slice(len(prefix))))
+            cut_to_prefix = itemgetter(slice(len(prefix)))
+            end = bisect_right(block, prefix, key=cut_to_prefix)
             matches = block[bisect_left(block, prefix) : end]
-            last = max(last, *map(self._index, matches)) if matches else last
+            if matches:
+                last = max(last, *map(self._index, matches))
             if end < len(block):
                 break
         return last

@@ -55,7 +55,7 @@ class Tables:
     """The tables of one state machine.
 
     Only :class:`discovery.store.apply.context.ApplyContext` modifies them, or :mod:`discovery.store.replica` on an
-    edge (a read-only replica).
+    edge.
 
     Attributes:
         history: ID of this sequence of revisions; empty until the cluster is bootstrapped.

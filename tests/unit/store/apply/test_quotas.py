@@ -279,19 +279,21 @@ def random_command(rng, store):
     service, id, size = rng.choice("stuvw"), rng.choice("0123"), rng.randrange(100)
     key = rng.choice(("k/", "consul/kv/", "consul/check/")) + id
     lease = rng.choice([0, *store.lease_terms()])
-    return rng.choice((
-        padded(id, service, size, rng.choice((None, 1_000))),
-        msgspec.structs.replace(padded(id, service, size), join=lease),
-        Deregister("default", service, id),
-        SetStatus("default", service, id, "maintenance"),
-        SetService(Service("default", service, "virtual", ("10.0.0.1", "10.0.0.2")[: 1 + size % 2])),
-        DeleteService("default", service),
-        Grant(next(LEASE_IDS), 1_000),
-        Revoke(lease),
-        Evict(1, ((lease, 1, None),)),
-        Put(key, bytes(size), lease),
-        Txn((), (Delete("consul/", prefix=True), Put(f"k/{id}", bytes(size))), ()),
-    ))  # fmt: skip
+    return rng.choice(
+        (
+            padded(id, service, size, rng.choice((None, 1_000))),
+            msgspec.structs.replace(padded(id, service, size), join=lease),
+            Deregister("default", service, id),
+            SetStatus("default", service, id, "maintenance"),
+            SetService(Service("default", service, "virtual", ("10.0.0.1", "10.0.0.2")[: 1 + size % 2])),
+            DeleteService("default", service),
+            Grant(next(LEASE_IDS), 1_000),
+            Revoke(lease),
+            Evict(1, ((lease, 1, None),)),
+            Put(key, bytes(size), lease),
+            Txn((), (Delete("consul/", prefix=True), Put(f"k/{id}", bytes(size))), ()),
+        )
+    )
 
 
 @pytest.mark.parametrize("seed", range(scaled(3, 10)))

@@ -99,8 +99,9 @@ def staged(log, parts, id=ID):
 
 
 def switch_of(store, parts, **fields):
-    return Switch(**{"id": ID, "parts": len(parts), "history": "h3", "revision": store.revision,
-                     "serial": store.serial, **fields})  # fmt: skip
+    return Switch(
+        **{"id": ID, "parts": len(parts), "history": "h3", "revision": store.revision, "serial": store.serial, **fields}
+    )
 
 
 def restored(log, store):
@@ -143,9 +144,15 @@ def test_restore_starts_new_history_with_older_revisions_compacted(saved, empty)
     for revision in (0, saved.revision, store.revision - 1):
         with pytest.raises(Compacted):
             store.changes_since(revision)
-    indexes = [store.index_of_catalog(), store.index_of_prefix(""), store.index_of_prefix("k/"),
-               store.index_of_key("k/1"), store.index_of_namespace("default"), store.index_of_service("default", "web"),
-               store.index_of_instance("default", "web", "web-1")]  # fmt: skip
+    indexes = [
+        store.index_of_catalog(),
+        store.index_of_prefix(""),
+        store.index_of_prefix("k/"),
+        store.index_of_key("k/1"),
+        store.index_of_namespace("default"),
+        store.index_of_service("default", "web"),
+        store.index_of_instance("default", "web", "web-1"),
+    ]
     assert indexes == [store.revision] * len(indexes)
 
 
@@ -230,8 +237,13 @@ def test_restore_requires_empty_cluster(saved, empty, refused, occupant):
 def test_unordered_foreign_or_missing_parts_are_rejected(saved, empty):
     parts = parts_of(saved)
     staged(empty, parts[:2])
-    wrong = [Stage(ID, 1, parts[1]), Stage(ID, 3, parts[2]), Stage(6, 2, parts[2]), switch_of(saved, parts),
-             switch_of(saved, parts[:2], id=6)]  # fmt: skip
+    wrong = [
+        Stage(ID, 1, parts[1]),
+        Stage(ID, 3, parts[2]),
+        Stage(6, 2, parts[2]),
+        switch_of(saved, parts),
+        switch_of(saved, parts[:2], id=6),
+    ]
     assert [empty(command).code for command in wrong] == ["conflict"] * len(wrong)
     staged(empty, parts, id=6)  # a new restore replaces the staged one
     assert empty(Stage(ID, 2, parts[2])).code == "conflict"
