@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import sys
 from typing import Any
 
@@ -45,10 +44,9 @@ def attend(directory: str) -> None:
     sys.exit(run_attendant(records, _print))
 
 
-def _print(text: str) -> None:
-    is_routine = text.partition(": ")[2].startswith(("registered as", "no process left"))
+def _print(text: str, level: int) -> None:
     line = f"discovery attend: {_one_line(text)}"
-    click.echo(for_stderr(line, logging.INFO if is_routine else logging.WARNING), err=True)
+    click.echo(for_stderr(line, level), err=True)
 
 
 @click.command("oci-hook", add_help_option=False, context_settings={"ignore_unknown_options": True})
@@ -63,7 +61,7 @@ def main(arguments: list[str]) -> Any:
     import syslog
 
     syslog.openlog("discovery-attend", syslog.LOG_PID, syslog.LOG_DAEMON)
-    return run_attendant(RecordDirectory(*arguments[:1]), lambda text: syslog.syslog(_one_line(text)))
+    return run_attendant(RecordDirectory(*arguments[:1]), lambda text, _level: syslog.syslog(_one_line(text)))
 
 
 if __name__ == "__main__":

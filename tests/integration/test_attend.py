@@ -282,7 +282,9 @@ def test_hook_starts_a_detached_agent(
 def test_failing_deregistration_gives_up_when_lease_expires(records: RecordDirectory, container: Container) -> None:
     messages: list[str] = []
     stopped = Record("web-0", {"discovery.service": "web"}, ["http://127.0.0.1:1"], pid=container.pid)
-    tracked = TrackedContainer("oci-a", stopped, records, ClientPool(), messages.append, {PATH: "00aa"})
+    tracked = TrackedContainer(
+        "oci-a", stopped, records, ClientPool(), lambda text, level: messages.append(text), {PATH: "00aa"}
+    )
     records.write("oci-a", stopped)
     tracked.finished = True
     retry_s = tracked.deregister()
@@ -306,7 +308,7 @@ def test_missing_address_is_logged_once_and_retried(
 ) -> None:
     messages: list[str] = []
     stored = Record("a", {"discovery.service": "web"} | labels, ["http://127.0.0.1:1"], pid=container.pid)
-    tracked = TrackedContainer("oci-a", stored, records, ClientPool(), messages.append, {})
+    tracked = TrackedContainer("oci-a", stored, records, ClientPool(), lambda text, level: messages.append(text), {})
     delays = [tracked.step() for _ in range(8)]
     assert delays == sorted(delays)
     assert 0 < delays[0] < delays[-1] <= 2
@@ -324,7 +326,12 @@ def test_full_record_directory_does_not_break_logging(
 
     monkeypatch.setattr(records, "write_message", full)
     messages: list[str] = []
-    TrackedContainer("oci-a", Record("a", {}, [], pid=container.pid), records, ClientPool(), messages.append, {}).log(
-        "here"
-    )
+    TrackedContainer(
+        "oci-a",
+        Record("a", {}, [], pid=container.pid),
+        records,
+        ClientPool(),
+        lambda text, level: messages.append(text),
+        {},
+    ).log("here")
     assert messages == ["oci-a: here"]

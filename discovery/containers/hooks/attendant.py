@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import heapq
 import itertools
+import logging
 import os
 import selectors
 import signal
@@ -161,7 +162,7 @@ class Attendant:
             if record != self._records.read(key):  # deleted or replaced in the meantime, so `gone` may be stale
                 return None
         except InvalidRecord as error:
-            self._log(str(error))
+            self._log(str(error), logging.WARNING)
             return self._records.remove(key)
         if record is None:
             return None
@@ -181,7 +182,8 @@ class Attendant:
             self._deregister(previous)
         if len(self._containers) >= limits.CONTAINERS_ATTENDED_MAX:
             self._log(
-                f"{key}: not registered: reached the limit of {limits.CONTAINERS_ATTENDED_MAX} containers per host"
+                f"{key}: not registered: reached the limit of {limits.CONTAINERS_ATTENDED_MAX} containers per host",
+                logging.WARNING,
             )
             return None
         leases = {} if previous else self._records.read_leases(key, record.start_time)
@@ -248,7 +250,7 @@ class Attendant:
         pid = liveness.oldest_processes({namespace_id}).get(namespace_id)
         if pid is not None:
             return self._watch(container, pid, None)
-        container.log("no process left in the network namespace, deregistering")
+        container.log("no process left in the network namespace, deregistering", logging.INFO)
         self._deregister(container)
         return None
 
@@ -293,7 +295,7 @@ def run_attendant(records: RecordDirectory, log: LogFunction) -> int:
         is_holder_stopping = not records.has_attendant()
         timeout_s = LOCK_TIMEOUT_S + STOP_TIMEOUT_S if is_holder_stopping else LOCK_TIMEOUT_S
         if time.monotonic() >= started + timeout_s:
-            log(f"another attendant is already running on {records.path}")
+            log(f"another attendant is already running on {records.path}", logging.WARNING)
             return 0
         time.sleep(0.02)
     with process.signal_pipe((signal.SIGTERM, signal.SIGINT)) as stop:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import logging
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -28,7 +29,8 @@ from discovery.system.host import source_address
 IDLE_S: Final = 3600.0  # the delay when there is nothing to do
 ERROR_RETRY_S: Final = 5.0
 DEREGISTER_RETRY_S: Final = 0.5
-LogFunction = Callable[[str], None]
+LogFunction = Callable[[str, int], None]
+"""Receives a message and its level, as in :mod:`logging`."""
 
 
 def _settings(servers: Sequence[str], token_file: str = "") -> profile.ConnectionSettings:
@@ -111,12 +113,12 @@ class TrackedContainer:
         self._address_failures = 0
         self._deregister_deadline: float | None = None
 
-    def log(self, text: str) -> None:
+    def log(self, text: str, level: int = logging.WARNING) -> None:
         """Log a message about this container and store it in ``KEY.said``.
 
         Write errors are ignored, so that a full disk does not stop the heartbeats of other containers.
         """
-        self._log(f"{self.key}: {text}")
+        self._log(f"{self.key}: {text}", level)
         with suppress(OSError):
             self._records.write_message(self.key, text)
 
@@ -201,6 +203,7 @@ class TrackedContainer:
         body = spec.body(tuple(addresses))
         body.setdefault("meta", {})[META_ID] = self.record.id  # the token of an edge may register only containers
         registration = Registration(get_client, instance_path, body, None, self.log, only_new=True)
+        registration.log_success = functools.partial(self.log, level=logging.INFO)
         registration.lease = self._leases.get(instance_path)
         return registration
 

@@ -129,10 +129,10 @@ def test_journal_gets_a_usage_error_as_an_error(command: str, tmp_path: Path) ->
     assert line.startswith("<3>error: ")
 
 
-@pytest.mark.parametrize(("message", "priority"), [("web: registered as web-0", "<6>"), ("web: retrying: 503", "<4>")])
-def test_journal_gets_the_problems_of_the_attendant_as_warnings(message: str, priority: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("level", "priority"), [(logging.INFO, "<6>"), (logging.WARNING, "<4>")])
+def test_journal_gets_the_level_of_a_message_of_the_attendant(level: int, priority: str, tmp_path: Path) -> None:
     script = (
-        f"from discovery.cli import attend; attend.run_attendant = lambda _, log: log({message!r}); attend.attend()"
+        f"from discovery.cli import attend; attend.run_attendant = lambda _, log: log('hi', {level}); attend.attend()"
     )
     lines = run_with_journal(tmp_path, "-c", script, "--dir", str(tmp_path / "records"))
-    assert lines == [f"{priority}discovery attend: {message}"]
+    assert lines == [f"{priority}discovery attend: hi"]

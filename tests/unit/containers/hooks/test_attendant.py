@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import logging
 import os
 import queue
 import socket
@@ -33,7 +34,7 @@ def records() -> Iterator[RecordDirectory]:
 
 @pytest.fixture
 def attendant(records: RecordDirectory) -> Iterator[Attendant]:
-    agent = Attendant(records, lambda text: None)
+    agent = Attendant(records, lambda text, level: None)
     stop_reader, stop_writer = socket.socketpair()
     thread = threading.Thread(target=agent.run, args=(stop_reader,))
     thread.start()
@@ -122,7 +123,7 @@ def test_pending_deregistration_does_not_affect_new_container_with_same_key(
 def test_reactivation_cancels_failing_deregistration(records: RecordDirectory, server: http_server.Server) -> None:
     web = record("web", servers=[server.url], addresses=("10.0.0.7",))
     clients = ClientPool()
-    tracked = TrackedContainer("cni-web", web, records, clients, lambda text: None, {})
+    tracked = TrackedContainer("cni-web", web, records, clients, lambda text, level: None, {})
     server.respond_with((200, {"lease": {"id": "00aa", "ttl": 30.0}}))
     tracked.step()
     tracked.inactive = True
@@ -178,7 +179,10 @@ def test_invalid_profile_is_the_reason_for_a_retry(
     monkeypatch.setenv(profile.VARIABLE, str(tmp_path / "client.toml"))
     messages: list[str] = []
     web = record("web", servers=[], addresses=("10.0.0.7",))
-    assert TrackedContainer("cni-web", web, records, ClientPool(), messages.append, {}).step() < IDLE_S
+    assert (
+        TrackedContainer("cni-web", web, records, ClientPool(), lambda text, level: messages.append(text), {}).step()
+        < IDLE_S
+    )
     assert "invalid client profile" in messages[0]
 
 
@@ -188,5 +192,19 @@ def test_lease_of_a_previous_attendant_is_renewed_within_its_own_ttl(
     web, clients = record("web", servers=[server.url], addresses=("10.0.0.7",)), ClientPool()
     leases = {"/api/v1/namespaces/default/services/web/instances/web": "00aa"}
     server.respond_with((200, {"ttl": 3.0, "remaining": 3.0}))
-    assert TrackedContainer("cni-web", web, records, clients, lambda text: None, leases).step() <= 1.0
+    assert TrackedContainer("cni-web", web, records, clients, lambda text, level: None, leases).step() <= 1.0
     clients.client((server.url,), "").close()
+
+
+@pytest.mark.parametrize(
+    ("response", "expected"),
+    [((200, {"lease": {"id": "00aa", "ttl": 30.0}}), logging.INFO), ((503, {"detail": "no leader"}), logging.WARNING)],
+)
+def test_registration_is_a_warning_only_if_it_fails(records, server, response, expected):
+    web = record("web", servers=[server.url], addresses=("10.0.0.7",))
+    clients = ClientPool()
+    levels = []
+    server.respond_with(response)
+    TrackedContainer("cni-web", web, records, clients, lambda text, level: levels.append(level), {}).step()
+    clients.close()
+    assert levels == [expected]
