@@ -17,9 +17,10 @@ A *history* is the registry's sequence of revisions. A restore starts a new one,
 have revisions up to ``store.base``. All times are arguments, in seconds of a monotonic clock. See
 ``docs/decisions/043-host-record.md``.
 
-The record holds only what the registry has accepted at some time. A request that the registry has *not* accepted is a
-*declaration* (:mod:`.declarations`). An entry can have both a doubt and a declaration. :mod:`.host` then shows and
-delivers the declaration, and the record copies the result from the store.
+The record holds only entries that the registry has accepted at some time, with the TTL reports and Consul
+deregistrations that the agent has acknowledged in its place. Any other undelivered change is a *declaration*
+(:mod:`.declarations`). An entry can have both a doubt and a declaration. :mod:`.host` then shows and delivers the
+declaration, and the record copies the result from the store.
 
 The states of an entry:
 
