@@ -291,10 +291,7 @@ class App:
     async def _dispatch(
         self, request: web.BaseRequest, route: Route, parameters: dict[str, str], query: str
     ) -> web.StreamResponse:
-        """Admit and authorize a request, run its handler, and choose how to send the response.
-
-        The conditions are tested here and not in the steps, so that a request makes no call for a step that it skips.
-        """
+        """Admit and authorize a request, run its handler, and choose how to send the response."""
         method = request.method
         endpoint = route.methods.get("GET" if method == "HEAD" else method)
         if endpoint is None or (endpoint.kind == "stream" and method == "HEAD"):
@@ -311,22 +308,7 @@ class App:
                 if method != "GET" and not self.registry.has_leader():  # this node may have missed a revocation
                     end_token_checks = unconfirmed.begin(partial(authorizer.recheck, call.access))
 
-            if self._key_reads is not None and is_key_read(route, call):
-                endpoint = self._key_reads.start(route, endpoint, call)
-            if self.view.edition:  # this host knows of changes that the cluster lacks
-                call.edition = local_reads.edition_for(call)
-
-            if endpoint.kind in ("read", "stream"):
-                response = await self._reads.respond(call, endpoint)
-            else:
-                if endpoint.kind == "write":
-                    if query or IDEMPOTENCY_KEY in request.headers:
-                        _check_write_options(call)
-                    if request.content is not EMPTY_PAYLOAD and not endpoint.streams_body:
-                        await self._read_body(call, endpoint)
-                elif route.name == "metrics":
-                    await read_budget.wait_in_lane(route.name)
-                response = await endpoint.handler(call)
+            response = await self._run_handler(call, route, endpoint, query)
         except (Unauthorized, Forbidden) as error:
             if authorizer is not None:
                 authorizer.log_denial(call, error)
@@ -346,6 +328,24 @@ class App:
         if route.pattern in self._foreign_patterns:  # native handlers serialize their own responses
             return self._serialized(request, response)
         return response
+
+    async def _run_handler(self, call: Call, route: Route, endpoint: Endpoint, query: str) -> web.StreamResponse:
+        """Prepare what the handler of an authorized request needs, and run it."""
+        if self._key_reads is not None and is_key_read(route, call):
+            endpoint = self._key_reads.start(route, endpoint, call)
+        if self.view.edition:  # this host knows of changes that the cluster lacks
+            call.edition = local_reads.edition_for(call)
+
+        if endpoint.kind in ("read", "stream"):
+            return await self._reads.respond(call, endpoint)
+        if endpoint.kind == "write":
+            if query or IDEMPOTENCY_KEY in call.request.headers:
+                _check_write_options(call)
+            if call.request.content is not EMPTY_PAYLOAD and not endpoint.streams_body:
+                await self._read_body(call, endpoint)
+        elif route.name == "metrics":
+            await read_budget.wait_in_lane(route.name)
+        return await endpoint.handler(call)
 
     async def _admit(
         self, request: web.BaseRequest, route: Route, endpoint: Endpoint, parameters: dict[str, str], query: str

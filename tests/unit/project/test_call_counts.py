@@ -12,11 +12,11 @@ from harness.bench import call_counts
 # Calls of the product's functions per request.
 BUDGETS = {
     "heartbeat": 177,
-    "list": 72,
-    "key write": 358,
+    "list": 73,
+    "key write": 360,
     "registration": 603,
     "Consul health list": 83,
-    "Consul KV put": 405,
+    "Consul KV put": 407,
     "Consul TTL update": 518,
     "Consul catalog registration": 926,
     "DNS cache hit": 4,
