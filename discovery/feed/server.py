@@ -3,7 +3,8 @@
 It tracks the revision of each worker's *view* (its copy of the DNS data). :meth:`FeedHub.visible` waits until every
 worker on the DNS port serves a revision (docs/guarantees.md, guarantee 3). A worker counts as on the port from the
 moment it might be: when the supervisor lists it at node startup, when its Hello says so, or with its first
-acknowledgment. A counted worker that falls behind or freezes is killed, and the supervisor replaces it.
+acknowledgment. A counted worker that falls behind or freezes is killed, and the supervisor replaces it. A write and a
+worker both get ``limits.VISIBLE_TIMEOUT_S``, so the write that reveals a stuck worker is reported as not yet visible.
 """
 
 from __future__ import annotations
@@ -74,7 +75,8 @@ class FeedHub:
         self._store: Store | None = None
         self._store_format = frames.FORMAT
         self._connections: dict[WorkerConnection, None] = {}
-        self._on_port: dict[int, float] = {}  # by PID: since when the node has been waiting for the worker to connect
+        # The counted workers by PID, each with the time since which the node has been waiting for it to connect.
+        self._on_port: dict[int, float] = {}
         self._supervised: dict[int, int] | None = None  # worker index by PID, as listed by the supervisor
 
         self._waiters: list[_Waiter] = []  # a heap
@@ -141,7 +143,8 @@ class FeedHub:
         """Feed workers from this store. Called at startup, after bootstrap, and after installing a snapshot.
 
         Args:
-            view_format: lower for a state that an older edge saved. A view of it is never resumed from a complete one.
+            view_format: lower for a state that an older edge saved, which lacks the newer fields. A worker that got
+                its view from such a state needs a full copy once the edge has a complete one.
         """
         self._store = store
         self._store_format = view_format
@@ -191,7 +194,7 @@ class FeedHub:
 
         self._dns_revision = group.revision
         for connection in self._connections:
-            if connection.phase == "waiting":
+            if connection.phase == "waiting":  # the node had no state for it, or an older one than its view
                 self._sync(connection)
             elif connection.format == frames.FORMAT:
                 connection.publish(group.revision, frame)
