@@ -35,7 +35,7 @@ def test_default_group_is_empty_in_each_spelling():
 
 
 def test_bridge_with_the_hosts_own_address_is_not_for_containers():
-    state = HostState((DOCKER,))
+    state = HostState((Link("wg0", "wireguard"), DOCKER))
     assert state.container_bridges("10.0.0.1") == [DOCKER]
     assert state.container_bridges("172.17.0.1") == []
 

@@ -2,6 +2,8 @@
 
 import asyncio
 import contextlib
+import signal
+from functools import partial
 from ipaddress import IPv4Network
 from types import SimpleNamespace
 
@@ -77,8 +79,8 @@ class Host:
         self.membership = StateFile(directory / overlay_files.MEMBERSHIP, Membership())
         self.membership.save(Membership(OWN), durable=False)
 
-    def start(self, url=None):
-        settings = Containers(engines=(url or self.engine.tcp_url,), overlay=RANGE)
+    def start(self, url=None, **options):
+        settings = Containers(engines=(url or self.engine.tcp_url,), overlay=RANGE, **options)
         self.tasks.start(main.Overlay(settings, self.directory, self.tasks).run())
 
     def report(self):
@@ -263,3 +265,46 @@ async def test_podman_is_recognized(host, name, is_unisolated):
     host.start()
     await until(host.address)
     assert host.kernel.plans[-1].targets[ADDRESS].is_unisolated == is_unisolated
+
+
+@pytest.mark.parametrize("option", ["registrator", "registrator_internal", "registrator_strict"])
+async def test_containers_are_selected_with_the_options_of_the_tracker(host, option):
+    host.engine.containers[ID]["Config"] = {"Labels": {"SERVICE_NAME": "web"}, "ExposedPorts": {"80/tcp": {}}}
+    host.engine.containers[ID]["NetworkSettings"]["Ports"] = {"80/tcp": [{"HostIp": "", "HostPort": "8080"}]}
+    host.start(**{option: True})
+    await until(lambda: ID in host.report().containers)
+    assert bool(host.address()) == (option == "registrator_internal")  # the others register the published port
+
+
+async def test_unreachable_engine_is_reported_and_the_tunnel_stays(host, monkeypatch):
+    monkeypatch.setattr(main, "ENGINE_WAIT_S", 0)
+    host.kernel.has_tunnel = True
+    host.start(f"unix://{host.directory}/missing.sock")
+    await host.condition("missing.sock")
+    assert host.report().block == OWN.block
+
+
+async def test_exit_that_the_engine_has_not_reported_ends_the_mapping(running, monkeypatch):
+    monkeypatch.setattr(engines.EngineWatcher, "has_exited", lambda watcher, container: True)
+    await until(lambda: not running.kernel.plans[-1].targets)
+
+
+@pytest.mark.parametrize(("event", "starts_again"), [(signal.SIGTERM, False), (signal.SIGHUP, True), ("edit", True)])
+async def test_process_leaves_the_tunnel_when_it_stops_or_restarts(host, monkeypatch, caplog, event, starts_again):
+    caplog.set_level("ERROR", "discovery.containers")  # restores the level that the process sets
+    edited = asyncio.Event()
+    triggers = {"edit": edited.set}
+
+    def add_signal_handler(number, *callback):
+        triggers[number] = partial(*callback)
+
+    monkeypatch.setattr(asyncio.get_running_loop(), "add_signal_handler", add_signal_handler)
+    config = SimpleNamespace(containers=Containers(overlay=RANGE))
+    settings = SimpleNamespace(config=config, directory=host.directory, is_outdated=edited.is_set)
+    process = asyncio.create_task(main.run(settings))
+    await until(lambda: host.report().block)
+
+    triggers[event]()
+
+    assert await process == starts_again
+    assert host.kernel.has_tunnel

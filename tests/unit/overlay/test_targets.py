@@ -120,3 +120,14 @@ def test_any_second_network_makes_a_container_multihomed():
 def test_port_that_is_also_published_beyond_loopback_is_open():
     published = {"81/tcp": (Binding("127.0.0.1", 8081), Binding("10.0.0.1", 8081))}
     assert (81, "tcp") in target(container(published=published)).ports
+
+
+def test_services_of_one_container_share_its_target_and_each_can_keep_it_out():
+    labels = {"port": "80", "network": "bridge", "service.2": "admin", "2.port": "81", "2.network": "quiet"}
+    found = target(container(("bridge", "quiet"), **labels))
+    assert found.ports == {(80, "tcp"): "172.17.0.2", (81, "tcp"): "172.18.0.2"}
+    assert {each.bridge for each in found.attachments} == {"br17", "br18"}
+    assert {service for _, service, _ in found.instances} == {"web", "admin"}
+
+    labels["2.overlay"] = "false"
+    assert target(container(("bridge", "quiet"), **labels)) is None

@@ -7,7 +7,8 @@ import pytest
 from msgspec.structs import replace
 
 from discovery import command as c
-from discovery.model import Instance, Verdict
+from discovery import limits
+from discovery.model import Check, Checks, Instance, Verdict
 from discovery.reserved_keys import consul_names
 from discovery.reserved_keys.agents import SETTINGS_KEY, ClusterSettings, liveness_key
 from discovery.store import Store
@@ -192,3 +193,79 @@ def test_restore_brings_back_no_marks(log):
     assert not log.store.suspects
     assert not log.store.suspect_hosts
     assert Store.load(log.store.snapshot().chunks()).digest() == log.store.digest()
+
+
+@pytest.mark.parametrize(
+    ("fields", "is_marked"),
+    [
+        pytest.param({"ttl_ms": 15_000}, True, id="sends heartbeats"),
+        pytest.param({"ttl_ms": 15_000, "checks": Checks("e1", (Check("tcp", 80),))}, False, id="only checked there"),
+        pytest.param({"node": "e1", "local": True}, True, id="local Consul client"),
+        pytest.param({"follows_host": True}, True, id="follows the host"),
+        pytest.param({"inherits_host": False}, True, id="names the host"),
+    ],
+)
+def test_host_mark_of_an_instance_with_another_address(log, fields, is_marked):
+    assert log(register(addresses=("10.9.9.9",), **fields)).changed
+
+    log(c.MarkHost("e1", True, log.store.revision))
+
+    assert stored(log).spec.is_suspect == is_marked
+
+
+@pytest.mark.parametrize("address", ["10.0.0.1", "10.1.0.1"])
+def test_host_mark_covers_every_address_of_the_host(log, address):
+    node = {"name": "e1", "address": "10.0.0.1", "role": "edge", "network": {"addresses": ["10.1.0.1"]}}
+    log(c.Put(NODE, msgspec.json.encode(node)))
+    log(register(addresses=("10.9.9.9", address)))
+
+    log(c.MarkHost("e1", True, log.store.revision))
+
+    assert stored(log).spec.is_suspect
+
+
+def test_host_mark_must_be_newer_than_the_registration_of_the_agent(log):
+    late = c.MarkHost("e1", True, log.store.revision)
+    log(agent("e1", 103))
+
+    assert not log(late).changed
+    assert log(c.MarkHost("e1", True, log.store.revision)).changed
+
+
+def test_failed_agent_is_marked_once(log):
+    log(c.Revoke(AGENT_LEASE))
+
+    log(c.MarkHost("e1", True, log.store.revision))
+    assert log.store.suspect_hosts == {"e1": log.time_ms}
+
+    log.time_ms += 1
+    assert not log(c.MarkHost("e1", True, log.store.revision)).changed
+
+
+def test_only_agents_are_marked(log, refused):
+    log(c.Put(consul_names.NODES + "external", b'{"name":"external","address":"10.0.0.9"}'))
+
+    assert not log(c.MarkHost("external", True, log.store.revision)).changed
+    assert not log(c.MarkHost("unknown", True, log.store.revision)).changed
+    refused(c.MarkHost("x" * (limits.INSTANCE_NODE_CHARS_MAX + 1), True), "invalid_input")
+
+
+def test_last_report_of_a_port_counts_even_after_one_that_is_skipped(log):
+    mark(log)
+    gone = c.PortState("default", "web", "gone", 1, True)
+    [still_closed] = closed(log).ports
+
+    log(c.MarkPorts("e1", (gone, still_closed, replace(still_closed, is_closed=False))))
+
+    assert stored(log).spec.marks == ("host",)
+
+
+def test_ports_of_one_command_are_bounded(log, refused):
+    most = closed(log).ports * limits.VERDICTS_PER_COMMAND_MAX
+
+    refused(c.MarkPorts("e1", most + closed(log).ports), "invalid_input")
+    assert log(c.MarkPorts("e1", most)).changed
+
+
+def test_return_of_an_unmarked_host_changes_nothing(log):
+    assert not log(c.MarkHost("e1", False, log.store.revision)).changed

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from discovery.model import Instance, Policy
-from discovery.traffic.selection import TIERS, Position, effective_weights, profile, select
+from discovery.traffic.selection import TIERS, Position, decide, effective_weights, profile, select
 
 HERE = Position("h1", "eu/a")
 CANARY = (("v1", 9000), ("v2", 1000))
@@ -140,3 +140,20 @@ def test_selection_equals_the_model(seed):
             expected = {profile(item, policy, HERE) for item in instances if not group.tag or group.tag in item.tags}
             assert len(ranked) == len(expected)
             assert set(ranked) == expected
+
+
+def test_steps_tell_standbys_from_missing_instances():
+    instances = [instance(str(priority), tags=("v1",), priority=priority) for priority in range(3)]
+    details = dict(steps(instances, Policy(("host",), prefer_min=2, use_priority=True, split=CANARY)))
+    assert "2 instances" in details["priority"]
+    assert "standby" not in details["split"]
+    assert "fewer than 2" in details["locality"]
+
+
+def test_profile_whose_instances_are_gone_does_not_count():
+    policy = Policy(use_priority=True)
+    primary = profile(instance("a"), policy, HERE)
+    standby = profile(instance("b", priority=1), policy, HERE)
+    [group] = decide({primary: 0, standby: 1}, policy, HERE).groups
+    assert group.profiles == {standby}
+    assert decide({primary: 0}, policy, HERE).groups == ()

@@ -13,6 +13,7 @@ from discovery.command import (
     Evict,
     Grant,
     Put,
+    PutToken,
     ReportChecks,
     Revoke,
     SetHold,
@@ -21,8 +22,10 @@ from discovery.command import (
     Stage,
     Switch,
     Written,
+    encode,
 )
-from discovery.model import CONTAINER_ID, Check, Checks, Verdict
+from discovery.model import CONTAINER_ID, EUREKA_TIMESTAMP, Check, Checks, Mirror, Token, Verdict
+from discovery.reserved_keys import consul_names
 from discovery.store import Store
 from discovery.store.snapshot.writer import NODE_ONLY
 from discovery.traffic import holds
@@ -30,6 +33,8 @@ from discovery.traffic import holds
 WEB = ("default", "web", "web-0")
 COLUMNS = {"drain": 1, "host_drain": 1, "maintenance": 2, "host_maintenance": 3, "weight": 4}
 CHECKS = Checks("n1", (Check("tcp", 80),))
+MIRROR = Mirror("consul/old")
+CONTAINER = ((CONTAINER_ID, "c"),)
 
 
 def record(log):
@@ -68,7 +73,7 @@ def fail_and_pass(log):
 
 
 def move_container(log):
-    lease = register(log, holder=record(log).lease, meta=((CONTAINER_ID, "c"),)).lease.id
+    lease = register(log, holder=record(log).lease, meta=CONTAINER).lease.id
     log.deregister(holder=lease)
     log.deregister(holder=lease)  # the response was lost
     register(log, holder=lease, status="ready", addresses=("10.9.9.9",))
@@ -180,7 +185,7 @@ class TestEndOfTheLastHold:
         assert status(log) == expected
 
     def test_leaves_a_stopping_or_paused_container(self, log, kind):
-        register(log, status=holds.STATUS_OF[kind], meta=((CONTAINER_ID, "c"),))
+        register(log, status=holds.STATUS_OF[kind], meta=CONTAINER)
         change(log, kind, "end")
         assert status(log) == holds.STATUS_OF[kind]
 
@@ -247,7 +252,19 @@ def test_audit_trail_has_the_changes_that_no_status_shows(log):
     ]
 
 
-@pytest.mark.parametrize("value", [b"", b"\xff", b'{"holds":["x"]}', b'{"holds":["weight"],"weight":-1}'])
+@pytest.mark.parametrize(
+    "value",
+    [
+        b"",
+        b"\xff",
+        b'{"holds":["x"]}',
+        b'{"holds":["weight"],"weight":-1}',
+        b'{"holds":["weight"],"weight":65536}',
+        b'{"holds":["drain","drain"]}',
+        b'{"holds":["drain"],"since_ms":-1}',
+        b'{"holds":["drain"],"since_ms":999999999999999}',
+    ],
+)
 def test_damaged_record_counts_as_no_hold(log, value):
     log(Put("consul/hold/default/web/web-0", value))
     assert register(log).instance.spec.declared is None
@@ -319,3 +336,338 @@ def test_instance_follows_direct_changes_of_a_hold_key(log, kind, host):
     assert record(log).spec == held
     log(Revoke(77))
     assert record(log).spec == free
+
+
+def intent(log):
+    return log.store.intent(*WEB)
+
+
+def audit(log):
+    return sorted(log.store.audit.records(), key=lambda each: each.id)
+
+
+def register_through_consul(log, **fields):
+    log(Put(consul_names.key(consul_names.SERVICES, "web", "web-0"), b"{}"))
+    return register(log, **fields)
+
+
+class TestRequests:
+    @pytest.mark.parametrize(
+        ("command", "code"),
+        [
+            (SetHold("default", "", "web-0", "drain", "expect"), "invalid_input"),
+            (SetHold(*WEB, "host_maintenance", "start"), "invalid_input"),
+            (SetHold(*WEB, "weight", "start", -1), "invalid_input"),
+            (SetHold(*WEB, "weight", "start", 65536), "invalid_input"),
+            (SetHold("default", "web", "unknown", "drain", "start"), "not_found"),
+            (SetHostMaintenance("x" * (limits.INSTANCE_NODE_CHARS_MAX + 1), True), "invalid_input"),
+        ],
+    )
+    def test_bad_one_is_refused(self, log, refused, command, code):
+        register(log)
+        refused(command, code)
+
+    @pytest.mark.parametrize("weight", [0, 65535])
+    def test_weight_can_be_changed_and_outlasts_other_holds(self, log, weight):
+        register(log)
+        change(log, "weight")
+        result = log(SetHold(*WEB, "weight", "start", weight))
+        assert result.instance == record(log)
+        assert result.dns == record(log).mod_revision
+        assert result.lease.id == record(log).lease
+        assert f"weight={weight}" in audit(log)[-1].detail
+        change(log, "drain")
+        assert record(log).spec.weight == weight
+
+    def test_condition_is_on_the_latest_revision(self, log):
+        change(log, "weight", "expect", if_revision=0)
+        first = register(log).instance.mod_revision
+        change(log, "drain", if_revision=first)
+        assert not isinstance(log(SetHold(*WEB, "drain", "end", if_revision=first)), Written)
+        assert status(log) == "draining"
+
+    @pytest.mark.parametrize(
+        "command", [SetHold(*WEB, "maintenance", "start"), SetHostMaintenance("e1", True, "10.0.0.1")]
+    )
+    def test_repeated_one_changes_nothing_even_at_the_limit(self, log, monkeypatch, command):
+        monkeypatch.setattr(limits, "MAINTENANCE_MAX", 1)
+        register(log)
+        log(command)
+        assert log.store.held_hosts.get("e1", intent(log)).since_ms == log.time_ms
+        log.time_ms += 1
+        assert not log(command).changed
+
+    def test_host_maintenance_keeps_its_address_if_a_request_has_none(self, log):
+        register(log, host="", addresses=("10.0.0.1",))
+        change(log, "host_maintenance", "end", address="10.0.0.1")
+        change(log, "host_maintenance", address="10.0.0.1")
+        change(log, "host_maintenance")
+        assert status(log) == "maintenance"
+        change(log, "host_maintenance", "end", is_unready=True)
+        assert status(log) == "not_ready"
+        assert not log.store.held_hosts
+        assert [each.action for each in audit(log) if each.name == "e1"] == ["maintenance", "resumed"]
+
+    def test_end_of_host_maintenance_skips_another_host_with_that_address(self, log):
+        register(log, host="e2", addresses=("10.0.0.1",), status="maintenance")
+        change(log, "host_maintenance", "end", address="10.0.0.1")
+        assert status(log) == "maintenance"
+
+    def test_host_maintenance_ignores_the_case_of_a_consul_node(self, log):
+        register(log, host="", node="E1")
+        change(log, "host_maintenance")
+        assert status(log) == "maintenance"
+        log(Delete("consul/hold/e1"))
+        assert status(log) == "ready"
+
+    def test_second_spelling_of_a_key_is_no_hold(self, log):
+        log(Put("consul/hold/e%", b'{"holds":["host_maintenance"]}'))
+        assert not log.store.held_hosts
+        log(Put("consul/hold/e%25", b'{"holds":["host_maintenance"]}'))
+        assert list(log.store.held_hosts) == ["e%"]
+
+    @pytest.mark.parametrize(
+        ("own", "expected"), [("ready", "ready"), ("draining", "not_ready"), ("maintenance", "maintenance")]
+    )
+    def test_unready_concerns_only_an_instance_that_is_released(self, log, own, expected):
+        register(log, status=own)
+        change(log, "drain", "end", is_unready=True)
+        assert status(log) == expected
+
+    def test_unready_does_not_overrule_the_client(self, log):
+        log(SetStatus(*WEB, "draining", register(log).lease.id))
+        change(log, "drain", "end", is_unready=True)
+        assert status(log) == "draining"
+
+    def test_unready_applies_below_another_hold(self, log):
+        register(log)
+        change(log, "drain")
+        change(log, "maintenance")
+        change(log, "drain", "end", is_unready=True)
+        change(log, "maintenance", "end")
+        assert status(log) == "not_ready"
+
+    @pytest.mark.parametrize(("namespace", "expected"), [("default", "maintenance"), ("shop", "ready")])
+    def test_maintenance_of_consul_does_not_end_with_a_hold(self, log, namespace, expected):
+        register_through_consul(log, status="maintenance", namespace=namespace)
+        assert log(SetHold(namespace, "web", "web-0", "maintenance", "end")).instance.spec.status == expected
+
+    def test_audit_trail_has_the_end_of_maintenance_that_reveals_a_drain(self, log):
+        register(log)
+        change(log, "drain")
+        change(log, "maintenance")
+        change(log, "maintenance", "end")
+        change(log, "weight")
+        log(SetHold(*WEB, "weight", "start", 8))
+        assert [each.action for each in audit(log) if each.detail.startswith("holds")] == ["released", "held", "held"]
+
+
+class TestStatusFromAnOperator:
+    @pytest.mark.parametrize(("wanted", "kind"), [("draining", "drain"), ("maintenance", "maintenance")])
+    def test_starts_a_hold(self, log, wanted, kind):
+        register(log)
+        log(SetStatus(*WEB, wanted))
+        assert intent(log).holds == (kind,)
+
+    @pytest.mark.parametrize("own", ["ready", "not_ready", "draining", "maintenance"])
+    @pytest.mark.parametrize("wanted", ["ready", "not_ready"])
+    def test_replaces_the_registered_status(self, log, own, wanted):
+        register(log, status=own)
+        log(SetStatus(*WEB, wanted))
+        assert status(log) == wanted
+
+    @pytest.mark.parametrize(("own", "wanted"), [("ready", "not_ready"), ("not_ready", "ready")])
+    def test_ends_a_drain_but_needs_the_client_to_be_ready_too(self, log, own, wanted):
+        register(log, status=own)
+        change(log, "drain")
+        log(SetStatus(*WEB, wanted))
+        assert status(log) == "not_ready"
+
+    @pytest.mark.parametrize(("through", "checks"), [(register, CHECKS), (register_through_consul, None)])
+    def test_does_not_overrule_failing_checks(self, log, through, checks):
+        through(log, status="not_ready", checks=checks)
+        log(SetStatus(*WEB, "ready"))
+        assert status(log) == "not_ready"
+
+    def test_does_not_overrule_a_client_that_drains(self, log):
+        log(SetStatus(*WEB, "draining", register(log).lease.id))
+        log(SetStatus(*WEB, "ready"))
+        assert status(log) == "draining"
+
+
+def test_report_of_an_unchanged_status_changes_nothing(log):
+    assert not log(SetStatus(*WEB, "ready", register(log).lease.id)).changed
+
+
+class TestAbsence:
+    def test_expected_instance_starts_drained_only_once(self, log):
+        change(log, "drain", "expect")
+        log.time_ms += limits.DRAIN_RETENTION_MS - 1
+        change(log, "drain", "expect")
+        log.time_ms += 1
+        register(log, status="ready")
+        assert status(log) == "draining"
+        assert intent(log).absence is None
+        reboot(log)
+        assert status(log) == "ready"
+
+    def test_end_of_one_hold_does_not_pass_a_drain_to_the_next_process(self, log):
+        register(log)
+        change(log, "drain")
+        expire(log)
+        change(log, "weight", "end")
+        register(log)
+        assert status(log) == "ready"
+
+    def test_expected_instance_keeps_its_last_host(self, log):
+        register(log)
+        change(log, "maintenance")
+        expire(log)
+        change(log, "drain", "expect")
+        assert intent(log).absence.host == "e1"
+
+    def test_new_hold_does_not_revive_a_lapsed_one(self, log):
+        change(log, "drain", "expect")
+        log.time_ms += limits.DRAIN_RETENTION_MS
+        change(log, "weight", "expect")
+        assert intent(log).holds == ("weight",)
+
+    @pytest.mark.parametrize(
+        ("before", "after", "address", "expected"),
+        [
+            ("5", "5", "10.0.0.1", "draining"),
+            ("5", "6", "10.0.0.1", "ready"),
+            ("5", "5", "10.0.0.2", "ready"),
+            ("0", "0", "10.0.0.1", "ready"),
+        ],
+    )
+    def test_eureka_client_is_known_by_its_timestamp_and_address(self, log, before, after, address, expected):
+        register(log, meta=((EUREKA_TIMESTAMP, before),), addresses=("10.0.0.1",))
+        change(log, "drain")
+        expire(log)
+        register(log, meta=((EUREKA_TIMESTAMP, after),), addresses=(address,))
+        assert status(log) == expected
+
+    @pytest.mark.parametrize(
+        ("meta", "reason", "by_holder", "stays"),
+        [
+            ((), "check_failed", False, True),
+            ((), "deregistered", True, False),
+            (CONTAINER, "deregistered", True, True),
+            (CONTAINER, "deregistered", False, False),
+            (CONTAINER, "container_died", True, False),
+        ],
+    )
+    def test_drain_stays_only_if_the_process_may_return(self, log, meta, reason, by_holder, stays):
+        lease = register(log, meta=meta).lease.id
+        change(log, "drain")
+        log.deregister(reason=reason, holder=lease if by_holder else 0)
+        assert bool(intent(log).holds) == stays
+
+    def test_mirror_leaves_the_drain_for_the_client(self, log, refused):
+        register(log)
+        change(log, "drain")
+        lease = expire(log)
+        register(log, mirror=MIRROR)
+        assert status(log) == "ready"
+        refused(SetHold(*WEB, "maintenance", "start"), "conflict")
+        assert intent(log).holds == ("drain",)
+        change(log, "weight", "expect")
+        assert log(SetStatus(*WEB, "not_ready", record(log).lease)).changed
+        assert intent(log).absence is not None
+        log.deregister()
+        register(log, holder=lease)
+        assert intent(log).holds == ("drain", "weight")
+
+    def test_intent_follows_the_consul_node(self, log):
+        register(log, node="n1")
+        change(log, "maintenance")
+        assert intent(log).node == "n1"
+        restart(log, node="n2")
+        assert intent(log).node == "n2"
+
+    def test_oldest_hold_lapses_first(self, log):
+        for id in ("c", "b", "a"):
+            log(SetHold("default", "web", id, "drain", "expect"))
+            log.time_ms += limits.DRAIN_RETENTION_MS // 2
+        assert [id for _, _, id in log.store.held_instances()] == ["a", "b"]
+
+
+class TestSharesOfTokens:
+    @pytest.fixture
+    def hold(self, log):
+        for name in "abc":
+            log(PutToken(Token(name, bytes(32), ("register",))))
+
+        def hold(token, id, kind):
+            log.time_ms += 1
+            command = encode(SetHold("default", "web", id, kind, "expect"), actor=f"10.0.0.1 {token}")
+            return isinstance(log(command), Written)
+
+        return hold
+
+    def test_one_token_gets_half_of_all_maintenance(self, hold, monkeypatch):
+        monkeypatch.setattr(limits, "MAINTENANCE_MAX", 4)
+        assert hold("a", "0", "drain")
+        assert hold("a", "1", "maintenance")
+        assert hold("a", "2", "maintenance")
+        assert hold("b", "2", "drain")  # this must not move the maintenance to b
+        assert not hold("a", "3", "maintenance")
+        assert hold("b", "3", "maintenance")
+        assert hold("b", "4", "maintenance")
+        assert not hold("c", "5", "maintenance")
+
+    def test_token_with_the_most_absent_instances_loses_its_oldest(self, log, hold, monkeypatch):
+        monkeypatch.setattr(limits, "DRAINS_RETAINED_MAX", 3)
+        for id, token in enumerate("baaca"):
+            assert hold(token, str(id), "drain")
+        assert [id for _, _, id in log.store.held_instances()] == ["0", "3", "4"]
+
+
+class TestHoldFromBeforeTheUpgrade:
+    @pytest.fixture
+    def log(self, new_log):
+        return new_log(level=feature_levels.HOLDS - 1)
+
+    @pytest.mark.parametrize(
+        ("reported", "checks", "expected"),
+        [
+            ("ready", CHECKS, "not_ready"),
+            ("not_ready", None, "not_ready"),
+            ("draining", CHECKS, "draining"),
+            ("maintenance", None, "maintenance"),
+        ],
+    )
+    def test_reveals_the_report_of_the_client_unless_checks_must_confirm_it(self, log, reported, checks, expected):
+        lease = register(log, checks=checks).lease.id
+        log(SetStatus(*WEB, "draining"))
+        log(SetStatus(*WEB, reported, lease))
+        log.level = feature_levels.HOLDS
+        change(log, "drain", "end")
+        change(log, "maintenance", "end")
+        assert status(log) == expected
+
+    def test_outlasts_the_end_of_another_kind(self, log):
+        register(log)
+        log(SetStatus(*WEB, "maintenance"))
+        log.level = feature_levels.HOLDS
+        change(log, "drain", "end")
+        assert status(log) == "maintenance"
+
+    @pytest.mark.parametrize(
+        ("held", "absent_ms", "expected"),
+        [
+            ("draining", 0, "ready"),
+            ("maintenance", limits.DRAIN_RETENTION_MS - 1, "maintenance"),
+            ("maintenance", limits.DRAIN_RETENTION_MS, "ready"),
+        ],
+    )
+    def test_applies_to_a_new_process_only_if_it_is_recent_maintenance(self, log, held, absent_ms, expected):
+        register(log)
+        log(SetStatus(*WEB, held))
+        expire(log)
+        log.level = feature_levels.HOLDS
+        log.time_ms += absent_ms
+        register(log, "web-1")  # advances the log time
+        register(log)
+        assert status(log) == expected
