@@ -84,3 +84,10 @@ def test_one_pod_address_marks_a_token_as_for_kubernetes() -> None:
     assert replace(TOKEN, servers=("https://a", "https://node-0.peers.infra.svc:8500")).is_for_kubernetes
     assert join_token.is_pod_address("node-0.peers.infra.svc.cluster.local:8300")
     assert not join_token.is_pod_address("node-0.peers.infra.svcs.example:8300")
+
+
+def test_unrelated_text_is_not_taken_for_a_token_or_a_certificate() -> None:
+    with pytest.raises(InvalidInput, match="discovery tokens join"):
+        join_token.decode("web.s3cr3t")
+    with pytest.raises(InvalidInput):
+        join_token.fingerprint("text")

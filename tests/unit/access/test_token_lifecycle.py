@@ -122,6 +122,11 @@ def test_lifetime_counts_from_the_last_renewal():
     assert lifecycle.lifetime_ms(lifecycle.rotate(token(), digest(1), DAY, NOW + HOUR)) == DAY
 
 
+@pytest.mark.parametrize("ttl_ms", [None, HOUR])
+def test_permanent_and_short_lived_tokens_need_no_notice(ttl_ms):
+    assert lifecycle.notice_ms(token(ttl_ms)) == 0
+
+
 def test_token_that_may_do_more_than_join_warns_before_it_expires():
     assert lifecycle.notice_ms(replace(token(28 * DAY), rules=("read", join_token.RULES["edge"]))) == 7 * DAY
 

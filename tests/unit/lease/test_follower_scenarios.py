@@ -169,6 +169,11 @@ def test_follower_shows_the_remaining_time_after_its_own_heartbeat(follower, nod
     assert ask(follower.registry.remaining([7], recent=True))[7] > 9_000
 
 
+def test_first_read_of_remaining_times_hardly_waits_for_a_silent_leader(follower):
+    read = follower.spawn(follower.registry.remaining([7], recent=True))
+    assert follower.finish(read, 0.1) == {7: None}
+
+
 # Relaying
 
 
@@ -223,6 +228,7 @@ def test_next_leader_continues_the_ttls_except_those_that_have_restarted(node, f
     node.spawn(node.before_transfer())
     node.round_s = 0.1
     node.elect("n2")
+    assert peers(node) == [], "it must first apply the new leader's entries"
     node.apply(leased("b", 5_000, holder=8))
     transfer = node.spawn(node.after_transfer())
     follower.loop.run(follower.registry.role, "leader", follower.term, "n1", True)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import weakref
+
 import pytest
 
 from discovery import limits
@@ -285,6 +287,7 @@ def test_paused_leader_neither_evicts_nor_spins(node):
 
 
 def test_follower_runs_no_lease_timers(node):
+    node.elect()
     node.elect("n2")
     node.wait(2)
     timers = node.world.events
@@ -372,6 +375,57 @@ def test_obsolete_timeout_does_not_end_a_later_brake(node):
     assert ids(node) == {"a"}
     node.wait(0.2)
     assert ids(node) == set()
+
+
+def test_braked_lease_expires_once_its_service_no_longer_needs_it(node):
+    set_brake(node)
+    expire(node)
+    node.apply(SetService(Service("default", "web")))
+    node.wait(1.1)
+    assert ids(node) == set()
+
+
+def test_brake_holds_if_the_replacement_leaves_before_the_eviction(node):
+    set_brake(node)
+    expire(node)
+    node.commit_s = 1
+    node.apply(SetService(Service("default", "web", min_healthy_ppm=500_000, brake_timeout_ms=5_500)))
+    node.apply(leased("b", None))
+    node.wait(1.1)
+    assert sizes(node) == [1, 1]
+    node.apply(Deregister("default", "web", "b"))
+    node.wait(2)
+    assert ids(node) == {"a"}
+
+
+@pytest.mark.parametrize("election", [False, True])
+def test_timeout_of_a_brake_counts_neither_after_a_heartbeat_nor_in_a_later_term(node, election):
+    set_brake(node)
+    expire(node)
+    node.round_s = 2
+    node.wait(5.6)
+    if election:
+        node.elect()
+    else:
+        node.beat("a")
+    node.wait(4.5)
+    evictions = [command for command in node.proposals if isinstance(command, Evict)]
+    assert [command.overdue for command in evictions] == [(), ()]
+
+
+def test_finished_rounds_and_evictions_leave_no_tasks(node, monkeypatch):
+    tasks = weakref.WeakSet()
+    create_task = node.loop.create_task
+
+    def track(work, **options):
+        task = create_task(work, **options)
+        tasks.add(task)
+        return task
+
+    monkeypatch.setattr(node.loop, "create_task", track)
+    expire(node)
+    node.finish(node.beat("a"))
+    assert len(tasks) == 0
 
 
 # Checkpoints

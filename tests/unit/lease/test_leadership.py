@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from types import SimpleNamespace
 
 import pytest
 
 from discovery.command import DropToken
 from discovery.errors import Conflict
-from discovery.lease.leadership import require_feature_level
+from discovery.lease.leadership import BackgroundTasks, require_feature_level
 from discovery.raft.protocol.status import MemberStatus, RaftStatus
 
 UNREACHABLE = (False, None)
@@ -20,7 +21,7 @@ CURRENT = (True, 7)
     [
         (None, (UNREACHABLE, UNREACHABLE), "the cluster has not formed because n1 cannot reach n2, n3 (check the"),
         ("n1", (CURRENT, UNREACHABLE), "the level cannot rise because n1 cannot reach n3 (check the"),
-        ("n1", ((True, 3), CURRENT), "upgrade n2 to a version that supports it"),
+        ("n1", ((True, 3), (True, 4)), "upgrade n2 to a version that supports it"),
         ("n1", (CURRENT, CURRENT), "the level rises once a leader has heard from every member, so retry"),
     ],
     ids=["not formed", "member unreachable", "member outdated", "about to rise"],
@@ -36,3 +37,22 @@ def test_feature_level_error_names_cause(leader, peers, cause):
     detail = caught.value.detail
     assert detail.startswith(f"this request needs feature level 4, but the cluster is at level 1: {cause}")
     assert detail.endswith("; nothing was written")
+
+
+def test_command_is_allowed_from_its_own_level(node):
+    node.level = 4
+    assert require_feature_level(DropToken("a"), node) == DropToken("a")
+
+
+def test_failed_background_task_is_fatal_but_a_canceled_one_is_not(node):
+    async def fail():
+        await asyncio.sleep(1)
+        raise Conflict("bug")
+
+    failures = []
+    tasks = BackgroundTasks(lambda name, error: failures.append(name))
+    node.loop.run(tasks.spawn, "canceled", fail())
+    node.loop.run(tasks.cancel)
+    node.loop.run(tasks.spawn, "failed", fail())
+    node.wait(2)
+    assert failures == ["failed"]

@@ -489,3 +489,29 @@ def test_long_ttl_is_carried_over_exactly_and_never_extended():
     new = lessor(Lease(1, 1_000_000), Lease(2, 5_000))
     new.shorten(exported.items(), 0.0)
     assert new.remaining([1, 2], 0.0) == {1: 900_000, 2: 5_000}
+
+
+def test_carried_lease_leaves_time_for_a_heartbeat_that_the_transfer_delayed():
+    clocks = lessor(Lease(1, 5_000))
+    clocks.shorten([(1, 0)], 1.0)
+    assert clocks.due(1.2) == []
+    assert ids(clocks.due(1.5)) == [1]
+
+
+@pytest.mark.parametrize("moved", [False, True])
+def test_removed_leases_leave_nothing_on_the_wheel(moved):
+    leases = range(SLOT_LEASES + 1)
+    clocks = lessor(*(Lease(id, 10_000) for id in leases))
+    if moved:
+        clocks.renew_all(leases, 9.0)
+        assert clocks.due(11.0) == []
+    for id in [*leases, 0]:
+        clocks.forget(id)
+    assert clocks.next_due() is None
+
+
+def test_every_stall_of_a_third_of_the_shortest_ttl_is_excluded_and_counted():
+    clock = LeaseClock(0.0)
+    clock.now(0.33)
+    assert clock.now(0.66) == pytest.approx(0.0)
+    assert clock.stalls == 2

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from discovery.containers.linux import pidfd
 from discovery.containers.model.desired import Options
+from discovery.containers.model.selection import Sources
 from discovery.containers.tracker import watcher
 from discovery.containers.tracker.engine import EngineUnavailable, Event, Summary
 from discovery.containers.tracker.plan import DIED
@@ -79,7 +80,7 @@ class ScriptedEngine(contextlib.nullcontext):
 class Host(VirtualTime):
     """The real watcher. This class is its kernel, its sink and its observer."""
 
-    def __init__(self, monkeypatch):
+    def __init__(self, monkeypatch, registrator=False, **options):
         super().__init__()
         self.loop.expected_error = EngineUnavailable
         self.tasks = self.loop.run(BackgroundTasks)
@@ -105,11 +106,12 @@ class Host(VirtualTime):
         self.watcher = watcher.EngineWatcher(
             "unix:///run/d.sock",
             self,
-            Options("h1"),
+            Options("h1", sources=Sources(registrator=registrator)),
             self.telemetry,
             self.tasks,
             lambda: self.resyncs.append(self.world.now),
             observers=[self],
+            **options,
         )
         self.engine = self.watcher.engine = ScriptedEngine()
 
@@ -401,11 +403,22 @@ def test_restarted_container_whose_pid_was_reused_is_dead(host):
     assert host.statuses == ["ready", DIED]
 
 
+def test_container_without_a_process_counts_as_a_death(host):
+    host.open_error = pidfd.ProcessGone()
+    host.start()
+    assert host.statuses == []
+    assert host.metric("deaths_total") == 1
+
+
 def test_container_is_registered_although_no_pidfd_can_be_opened(host):
     host.open_error = OSError("too many open files")
+    host.pids_in_cgroup = {WEB.pid}
     host.start()
+    host.emit("update")
+    host.wait(10)
     assert host.statuses == ["ready"]
     assert host.metric("unwatched") == 1
+    assert len(host.resyncs) == 1
 
 
 @pytest.mark.parametrize(("is_socket", "is_local"), [(True, False), (False, True)])
@@ -440,6 +453,16 @@ def test_pids_are_probed_before_the_first_registration(host):
     host.wait(0.5)
     assert host.statuses == []
     assert list(host.watcher.running) == [OTHER]
+
+
+def test_container_that_disappears_before_the_probe_is_ignored(host):
+    host.is_local = False
+    host.engine.delays_s = {"list": 0.1}
+    host.start()
+    host.engine.containers.clear()
+    host.wait(0.2)
+    assert host.watcher.synced
+    assert host.statuses == []
 
 
 # Inspections
@@ -511,6 +534,15 @@ def test_health_is_polled_until_there_is_nothing_to_wait_for(host, change):
     assert len(host.statuses) == 2
 
 
+def test_health_check_that_ends_before_the_first_inspection_is_polled(host):
+    host.start()
+    host.change(OTHER, health="starting")
+    host.emit("exec_died", OTHER, at=5.0)
+    host.change(OTHER, health="healthy", checked_at=5.0)
+    host.wait(0.2)
+    assert host.watcher.running[OTHER].healthy
+
+
 def test_failed_inspection_is_repeated_with_backoff_and_keeps_the_last_state(host):
     host.change(OTHER)
     host.start()
@@ -570,6 +602,7 @@ def test_engine_is_retried_with_a_backoff_that_ends_on_success(host, request_nam
     host.wait(2.1)
     assert host.telemetry.unreachable_engines == 0
     host.loop.run(host.engine.stream.put_nowait, None)
+    assert host.telemetry.unreachable_engines == 1
     host.wait(0.11)
     assert len(host.resyncs) == 2
 
@@ -597,7 +630,26 @@ def test_late_event_stream_causes_a_second_resync(host):
     assert len(host.resyncs) == 2
 
 
-# Notices
+# Claims and notices
+
+
+def test_claim_does_not_wait_for_its_check_if_checks_are_off(monkeypatch):
+    host = Host(monkeypatch, registrator=True, runs_checks=False)
+    host.engine.containers[ID] = container(
+        Config={"Labels": {"discovery.address": "127.0.0.1", "SERVICE_NAME": "web", "SERVICE_CHECK_TCP": "true"}},
+        NetworkSettings={"Ports": {"80/tcp": [{"HostIp": "127.0.0.1", "HostPort": "8080"}]}},
+    )
+    host.start()
+    host.loop.unwind()
+    assert host.statuses == ["ready"]
+
+
+def test_reason_for_skipping_a_labeled_container_is_logged(host, caplog):
+    caplog.set_level(logging.INFO)
+    host.change(infra=True)
+    host.start()
+    assert host.causes[0].detail
+    assert host.causes[0].detail in caplog.text
 
 
 def test_invalid_label_is_reported_until_it_is_valid(host):
