@@ -49,6 +49,8 @@ class Programs:
     def run(self, command, stdin=""):
         if command in self.failing:
             raise kernel.CommandFailed(command)
+        if command == SET_TABLES:
+            self.failing.discard(TABLE)
         if command in self.outputs:
             return self.outputs[command]
         self.changes[command] = stdin
@@ -101,6 +103,12 @@ def test_change_by_another_program_is_repaired(programs, query, output, repair):
     programs.apply()
     programs.outputs[query] = output
     assert programs.apply() == repair
+
+
+def test_deleted_table_is_restored(programs):
+    programs.apply()
+    programs.failing = {TABLE}
+    assert programs.apply() == [SET_TABLES, FORGET_FLOWS]
 
 
 @pytest.mark.parametrize("next_plan", [PLAN, Plan(TUNNEL)])

@@ -116,7 +116,10 @@ async def host(tmp_path, monkeypatch):
     async with host.engine:
         other_tasks = asyncio.all_tasks()
         with contextlib.closing(host.tasks):
+            failure = asyncio.create_task(host.tasks.wait_for_failure())
             yield host
+            assert not failure.done(), failure.exception()
+            failure.cancel()
         canceled = [task for task in asyncio.all_tasks() - other_tasks if task.cancelling()]
         await asyncio.gather(*canceled, return_exceptions=True)
 
@@ -228,6 +231,16 @@ async def test_only_a_lasting_failure_closes_the_tunnel(running):
 
         running.kernel.is_failing = False
         await until(running.address)
+
+
+async def test_failure_from_the_start_is_logged_once(host, monkeypatch, caplog):
+    monkeypatch.setattr(main, "FAILING_S_MAX", 0)
+    host.kernel.is_failing = True
+    host.start()
+    await host.condition("no VXLAN")
+    await host.full_round()
+    await host.full_round()
+    assert caplog.text.count("no VXLAN") == 1
 
 
 async def test_dropped_calls_are_reported_for_a_while(running):
