@@ -102,7 +102,7 @@ class RequestGuard:
         self,
         names: frozenset[str],
         own_names: frozenset[str] = frozenset(),
-        certificate_names: Callable[[], Iterable[str]] = tuple,
+        certificate_names: Callable[[], Iterable[str]] = lambda: (),
     ) -> None:
         self._origins: Final = names - {"localhost"}
         self._names: Final = names | own_names | {"localhost"}

@@ -100,7 +100,7 @@ class Backend(msgspec.Struct, frozen=True):
     renewals_max: int = limits.HEARTBEATS_PER_REQUEST_MAX
     cluster: Registry | None = None
     runs_scripts: bool = False
-    is_suspended: Callable[[], bool] = bool
+    is_suspended: Callable[[], bool] = lambda: False
 
 
 class Runner:

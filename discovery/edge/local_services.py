@@ -140,7 +140,7 @@ def check_runner(
     address: Callable[[], str],
     post: Callable[[str, bytes], Awaitable[object]],
     fatal: Callable[[str, BaseException], object],
-    is_suspended: Callable[[], bool] = bool,
+    is_suspended: Callable[[], bool] = lambda: False,
 ) -> Runner:
     """Return a runner that sends its results to a node.
 
