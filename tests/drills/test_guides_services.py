@@ -81,7 +81,7 @@ def test_commands_guide(operator: Operator) -> None:
     require_client("consul")
     *_, namespaces = operator.follow(COMMANDS, "Other HTTP clients")
     assert json.loads(namespaces) == {"namespaces": ["default"]}
-    operator.follow(Page("guides/consul.md"), "Example")
+    operator.follow(Page("guides/consul.md"), "Example", "Connect an application")
     operator.run("export CONSUL_HTTP_TOKEN=$(discovery tokens create keys --allow 'register:key:consul/kv/*')")
     operator.run("consul kv put shape round")
     operator.follow(COMMANDS, "Keys")
