@@ -83,6 +83,8 @@ def register(ctx: ApplyContext, command: Register) -> Result:
     else:
         if refusal := _quota_refusal(ctx, record, spec, lease.id):
             return refusal
+        if command.holder and ctx.level >= feature_levels.CRASHES:
+            ctx.tables.losses.on_return((spec.namespace, spec.service), spec.id, command.holder)
         result = _replace(ctx, record, spec, lease, _event_detail(command, record, spec, drain))
 
     # The intent is saved last, because a refused command must change nothing.

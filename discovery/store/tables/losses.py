@@ -138,7 +138,16 @@ class Losses:
         loss = self.services.get(key)
         if loss is not None and loss.since_revision <= lost.revision and not lost.was_replaced:
             self._reduce(key, loss)
+        self._take_back_crash(lost)
 
+    def on_return(self, key: ServiceKey, id: str, lease: int) -> None:
+        """Take back the crash of an instance whose client names the expired lease: it was only out of reach."""
+        lost = self.instances.get((key, id))
+        if lost is not None and lost.kind == "expired" and lost.lease == lease:
+            self._take_back_crash(lost)
+
+    def _take_back_crash(self, lost: LostInstance) -> None:
+        key = lost.key
         crashes = self.crashes.get(key)
         is_latest_crash = crashes is not None and crashes.revision == lost.revision
         if not is_latest_crash:

@@ -268,3 +268,30 @@ def test_node_that_restarts_from_snapshots_counts_the_same(new_log, monkeypatch,
             if log is restarting:
                 log.store = Store.load(log.store.snapshot().chunks())
     assert restarting.store.digest() == steady.store.digest()
+
+
+@pytest.mark.parametrize("returning_first", ["web-0", "web-1"])
+def test_instances_that_outlive_their_leases_have_not_crashed(log, returning_first):
+    leases = {id: log.register(id).instance.lease for id in ("web-0", "web-1")}
+    for _ in range(limits.CRASH_LOOP_MIN):
+        expire(log, "web-0")
+        expire(log, "web-1")
+        for id in sorted(leases, key=lambda id: id != returning_first):
+            leases[id] = log.register(id, holder=leases[id]).instance.lease
+    assert log.store.crashes("default", "web") is None
+
+
+def test_instance_that_returns_with_its_lease_leaves_earlier_crashes(log):
+    log.register()
+    expire(log)
+    lease = log.register().instance.lease
+    expire(log)
+    log.register(holder=lease)
+    assert log.store.crashes("default", "web").count == 1
+
+
+def test_failed_check_counts_as_a_crash_although_its_client_returns(log):
+    lease = log.register().instance.lease
+    log.deregister(reason="check_failed")
+    log.register(holder=lease)
+    assert log.store.crashes("default", "web").count == 1
