@@ -60,6 +60,7 @@ class Probes:
         rules = "; ".join(f"ufw allow from {peer.address} to any port {PORT} proto udp" for peer in named)
         remedy = (
             f"allow UDP port {PORT} between the hosts in both directions, and check that each runs the overlay. "
-            f"If it has ufw, run `{rules}` on it"
+            f"If it has ufw, run `{rules}` on it. "
+            "Repeat any `discovery overlay remove` that has failed"
         )
         yield Condition("overlay_tunnel", what, remedy)

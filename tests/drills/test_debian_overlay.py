@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import re
 
 import pytest
 
+from discovery import limits
 from harness.cluster.container_site import TIMEOUT_S, Site, lookup
 from harness.cluster.debian_hosts import DOCKER_28, ENGINES, NETWORK_TOOLS, PODMAN, code_blocks, debian_hosts
 from harness.cluster.setup_hosts import join_commands
@@ -254,6 +256,57 @@ def test_host_leaves_and_returns_and_keeps_its_block_through_a_restore(hosts):
     node.output("discovery snapshot restore --force without-worker.snapshot")
     eventually(lambda: blocks(node) == before, TIMEOUT_S, "the same blocks")
     wait_for_calls(hosts)
+
+
+@contextlib.contextmanager
+def cut_off(edge, node):
+    edge.output(f"ip route add blackhole {node.address}")
+    try:
+        yield
+    finally:
+        edge.output(f"ip route delete blackhole {node.address}")
+
+
+def test_calls_return_after_repeated_cuts_which_are_no_crash_loop(hosts):
+    node, edge = hosts
+    start(edge, "survivor", service="survivor")
+    wait_for_answer(node, "survivor", "survivor")
+
+    for _ in range(limits.CRASH_LOOP_MIN):
+        with cut_off(edge, node):
+            eventually(lambda: not lookup(node, "survivor"), TIMEOUT_S, "the expiry")
+        wait_for_answer(node, "survivor", "survivor")
+
+    assert "survivor" not in node.shell("discovery status").stdout
+
+
+def test_cut_off_edge_leaves_without_a_restart(hosts):
+    node, edge = hosts
+    show_pid = "systemctl show --value --property=MainPID discovery"
+    pid = edge.output(show_pid)
+    with cut_off(edge, node):
+        eventually(lambda: edge.shell("curl --fail 127.0.0.1:8500/readyz").returncode, TIMEOUT_S, "the outage")
+        assert "could not tell the cluster" in edge.shell("discovery overlay remove").stderr
+        wait_for_answer(edge, "on-worker", "on-worker")
+
+    edge.output("discovery overlay add")
+
+    wait_for_calls(hosts)
+    assert edge.output(show_pid) == pid
+
+
+def test_interrupted_removal_is_completed_without_a_restart(hosts):
+    _, edge = hosts
+    show_pid = "systemctl show --value --property=MainPID discovery"
+    pid = edge.output(show_pid)
+    until_configured = """until grep -q 'overlay = ""' /etc/discovery/discovery.toml; do sleep 0.1; done"""
+    edge.output(f"discovery overlay remove & {until_configured}; kill -KILL $!")
+
+    edge.output("discovery overlay remove")
+
+    assert list(blocks(edge)) == ["n1"]
+    assert edge.output(show_pid) == pid
+    edge.output("discovery overlay add")
 
 
 def test_removed_member_loses_access_until_it_joins_again(hosts):

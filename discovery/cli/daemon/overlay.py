@@ -59,6 +59,7 @@ def add(cidr: str | None, overlay_public: bool, config_dir: Path | None, timeout
         daemon = _local_daemon(layout, timeout_s)
         if not runners.running_pid(daemon.layout):
             daemon.runner.start()
+        progress.label = "waiting for the daemon to reach the cluster's leader"
         daemon.wait_until_ready()
         daemon = setup.add(daemon, setup.OverlayOptions(cidr or "", overlay_public), progress)
         summary = setup.summary(daemon)
@@ -71,8 +72,8 @@ def add(cidr: str | None, overlay_public: bool, config_dir: Path | None, timeout
 def remove(config_dir: Path | None, timeout_s: float) -> None:
     """Remove the overlay from this host.
 
-    Removes the unit, the interface and the rules, and gives the host's block back. DNS keeps answering, and
-    containers keep running. Connections to cluster addresses end.
+    Removes the unit, the interface and the rules, and gives the host's block back. Containers keep running, and
+    DNS keeps answering, except that a node without a leader restarts. Connections to cluster addresses end.
     """
     from discovery.cli.setup import overlay as setup
 

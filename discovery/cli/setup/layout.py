@@ -45,6 +45,8 @@ class Layout:
         self.backup = self.data_dir / "restore.snapshot"
         # This file exists from a change of the daemon's files until its restart.
         self.restart_marker = self.data_dir / "restart-pending"
+        # Likewise for a change of the overlay's settings, which needs only new processes.
+        self.overlay_marker = self.data_dir / "overlay-pending"
 
 
 def default_layout(is_root: bool, environ: Mapping[str, str]) -> Layout:

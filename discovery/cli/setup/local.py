@@ -32,6 +32,7 @@ from discovery.supervisor import upgrade_status
 from discovery.supervisor.sockets import dialable
 from discovery.system import user_files
 
+SETTLE_S: Final = 10.0  # for an election, or a live upgrade that an interrupted command has started
 POLL_INTERVAL_S: Final = 0.2
 PROBE_TIMEOUT_S: Final = 3.0
 
@@ -70,7 +71,9 @@ class LocalDaemon:
 
     def reconfigured(self, runner: Runner) -> LocalDaemon:
         """Like :meth:`restarted`, but DNS keeps answering. It cannot apply a change of the listeners or of the unit."""
-        if self._get("/readyz") is None:  # a live upgrade does not finish without a leader
+        # A live upgrade ends when the new process is ready. For that, a node needs a leader, but an edge only DNS.
+        readiness = "/readyz?for=dns" if self.is_edge else "/readyz"
+        if not self.wait(lambda: self._get(readiness) is not None, SETTLE_S):
             return self.restarted(runner)
         daemon = LocalDaemon(self.layout, load(self.layout.config, {}, {}), runner, self.timeout_s)
         if not daemon.wait(daemon._replace_processes):

@@ -207,7 +207,7 @@ def advice(engines: Sequence[Engine], server: str) -> Iterator[Condition]:
         with contextlib.suppress(OSError, ValueError):  # the engine itself reports an invalid file
             if flaw := engine.flaw(server):
                 what = f"lacks the name server setting for {engine.name}'s containers: {flaw}"
-                remedy = "apply the setting that `init` or `join` has printed; see docs/guides/containers.md"
+                remedy = "repeat `init` or `join`, and apply the setting that it prints; see docs/guides/containers.md"
                 yield Condition("container_dns", what, remedy, "advice")
         if commands := firewall.missing_commands(engine.traffic):
             what = f"has no ufw rule for the DNS queries of {engine.name}'s containers"

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import shutil
 import time
-from collections.abc import Callable
 from dataclasses import dataclass
 from http import HTTPStatus
 from ipaddress import IPv4Network
@@ -99,26 +98,18 @@ def add(daemon: LocalDaemon, wanted: OverlayOptions, progress: Progress) -> Loca
         check_bridges(client, daemon.config.id, wanted.range)
 
     runner = runners.installed(layout, daemon.is_edge)
-    apply_configuration = _way_to_apply(daemon)
     if wanted.range != current.overlay or not overlay_runner.directory_of(layout).exists():
-        layout.restart_marker.touch()
+        layout.overlay_marker.touch()
     configure(layout, wanted)
 
     progress.label = "starting the overlay"
     overlay_runner.restart(layout, isinstance(runner, runners.Systemd))
-    if layout.restart_marker.exists():
-        daemon = apply_configuration(runner)
-        layout.restart_marker.unlink()
+    if layout.overlay_marker.exists():
+        daemon = daemon.reconfigured(runner)
+        layout.overlay_marker.unlink()
         daemon.wait_until_ready()
     _wait_for_tunnel(daemon)
     return daemon
-
-
-def _way_to_apply(daemon: LocalDaemon) -> Callable[[runners.Runner], LocalDaemon]:
-    """Return how the daemon gets its new configuration. Call this before touching the restart marker."""
-    if daemon.layout.restart_marker.exists():  # an interrupted command may have changed the listeners
-        return daemon.restarted
-    return daemon.reconfigured
 
 
 def _choose_range(daemon: LocalDaemon, given: str) -> str:
@@ -179,17 +170,16 @@ def remove(daemon: LocalDaemon, progress: Progress) -> None:
     """Take this host out of the overlay. Its containers lose their cluster addresses before the tunnel closes."""
     _require_root()
     layout = daemon.layout
-    apply_configuration = _way_to_apply(daemon)
     if daemon.config.containers.overlay:
-        layout.restart_marker.touch()
+        layout.overlay_marker.touch()
         configure(layout, OverlayOptions())
-    if layout.restart_marker.exists() and runners.running_pid(layout):
+    if layout.overlay_marker.exists() and runners.running_pid(layout):
         progress.label = f"reconfiguring {daemon.config.id}"
-        daemon = apply_configuration(daemon.runner)
+        daemon = daemon.reconfigured(daemon.runner)
         progress.label = "waiting for cached answers to expire"
         daemon.wait(lambda: _has_tracker_started(daemon), DRAIN_S_MAX)
         time.sleep(min(daemon.config.dns.ttl + 1, DRAIN_S_MAX))
-    layout.restart_marker.unlink(missing_ok=True)
+    layout.overlay_marker.unlink(missing_ok=True)
 
     # The peers must stop trusting this host before it stops filtering its containers' packets.
     failure = _release_block(daemon)

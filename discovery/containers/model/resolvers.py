@@ -19,7 +19,7 @@ CONDITION: Final = "container_dns"
 NAMES_SHOWN_MAX: Final = 5
 _DOCKER_UPSTREAMS: Final = re.compile(r"(?m)^# ExtServers: \[(.*)\]$")  # since Docker 26
 _APPLY: Final = (
-    "unless that is intended, apply the engine's setting that `init` or `join` has printed "
+    "unless that is intended, repeat `init` or `join`, apply the engine's setting that it prints "
     "(docs/guides/containers.md), and create them again without"
 )
 _TEXTS: Final[dict[Flaw, tuple[str, str]]] = {
