@@ -345,7 +345,8 @@ class App:
                 await self._read_body(call, endpoint)
         elif route.name == "metrics":
             await read_budget.wait_in_lane(route.name)
-        return await endpoint.handler(call)
+        response: web.StreamResponse = await endpoint.handler(call)
+        return response
 
     async def _admit(
         self, request: web.BaseRequest, route: Route, endpoint: Endpoint, parameters: dict[str, str], query: str
