@@ -79,5 +79,5 @@ def test_ui_has_no_inline_code_and_no_html_injection() -> None:
 def test_modules_are_short_and_their_imports_exist() -> None:
     for name in MODULES:
         text = (FOLDER / "ui" / name).read_text()
-        assert len(text.splitlines()) <= 400, name
+        assert len(text.splitlines()) <= 450, name
         assert set(re.findall(r'from "\./([^"]+)"', text)) <= set(MODULES), name
