@@ -19,6 +19,7 @@ from harness.waiting import eventually, throughout
 pytestmark = [pytest.mark.long, pytest.mark.system, pytest.mark.timeout(900)]
 
 GUIDE = Page("guides/eureka.md")
+MIGRATION = Page("guides/eureka-migration.md")
 SERVICES = ("orders", "stock")
 OLD_URL = f"http://{EDGE}:{SERVER_PORT}/eureka/"
 FETCH_S = 30
@@ -92,8 +93,8 @@ def start_on_eureka(operator: Operator) -> tuple[Program, list[Program]]:
 
 
 def switch(operator: Operator, eureka: Program) -> None:
-    operator.follow(GUIDE, "Prepare")
-    copy, stop, proxy = GUIDE.steps("Switch")
+    operator.follow(MIGRATION, "Prepare")
+    copy, stop, proxy = MIGRATION.steps("Switch")
     operator.step(copy)
     assert stop.command == "systemctl stop eureka"
     eureka.stop()
@@ -121,7 +122,7 @@ def test_move_from_eureka_fails_no_call(operator):
 
     for app in apps:
         app.stop()
-    operator.follow(GUIDE, "Finish")
+    operator.follow(MIGRATION, "Finish")
     operator.resolves("orders.default.svc.cluster.local", operator.host.address)
 
 
@@ -132,7 +133,7 @@ def test_roll_back_fails_no_call(operator):
         switch(operator, eureka)
         eureka_server(operator.host, port=8762).wait_ready()
         throughout(lambda: set(results) == {"a"}, FETCH_S + 5, "the calls through the cluster")
-        operator.follow(GUIDE, "Roll back")
+        operator.follow(MIGRATION, "Roll back")
         throughout(lambda: set(results) == {"a"}, OUTLAST_S, "the calls through Eureka")
 
     assert set(results) == {"a"}

@@ -42,18 +42,27 @@ def test_names_guide(operator: Operator) -> None:
 
 
 def test_secondary_servers_guide(tmp_path: Path, require_tool) -> None:
-    """Only nodes serve transfers and updates."""
+    """Only nodes serve transfers."""
     page = Page("guides/dns-servers.md")
     with operating(tmp_path, "n1") as operator:
         operator.replacements["tsig-keygen"] = require_tool("tsig-keygen", "bind9")
         operator.follow(page, "Example")
         operator.expect(page.steps("Example")[-1].command, "…SOA…discovery.system.svc.cluster.local…XFR size…")
 
-        operator.run("tsig-keygen dhcp.example | install -m 600 /dev/stdin /etc/discovery/dhcp.key")
         [options] = page.blocks("Options", "toml")
         operator.write(CONFIG, options.text)
         operator.run("systemctl restart discovery")
-        operator.follow(page, "Registering by DNS")
+        operator.expect(page.steps("Example")[-1].command, "…XFR size…")
+
+
+def test_dynamic_updates_guide(tmp_path: Path, require_tool) -> None:
+    """Only nodes accept updates."""
+    page = Page("guides/dns-updates.md")
+    with operating(tmp_path, "n1") as operator:
+        operator.replacements["tsig-keygen"] = require_tool("tsig-keygen", "bind9")
+        operator.follow(page, "Example")
+        [update] = page.steps("Register an instance")
+        operator.expect(f"{update.command}\necho exit $?", "exit 0")  # repeats until the reload has finished
         operator.resolves(
             "_http._tcp.web.default.svc.cluster.local SRV", "0 1 8080 web-0.web.default.svc.cluster.local."
         )
