@@ -165,13 +165,16 @@ class AgentLoop:
 
         if self.reconciler is not None and not self.is_duplicate:
             await self.reconciler.send_removals()
+        has_same_address = self._agent is not None and self._agent.address == agent.address
+        is_update = bool(self._registration) and has_same_address  # such as for a new container network
         self._registration = await self._register(agent)
         self._agent = agent
         self.refusal = ""
         self.is_contested = False
         self.on_removal(False)
         self._decided.set()
-        logger.info("registered as agent %s with the address %s", agent.name, agent.address)
+        if not is_update:
+            logger.info("registered as agent %s with the address %s", agent.name, agent.address)
         return HEARTBEAT_S
 
     async def _register(self, agent: AgentInfo) -> str:

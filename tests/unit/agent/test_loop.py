@@ -65,6 +65,23 @@ async def test_changed_description_is_registered_and_renewed_at_shutdown() -> No
     assert cluster.calls.get_nowait() == "renew 10.0.0.5"
 
 
+async def test_registration_is_logged_only_if_it_is_new_or_has_another_address(caplog) -> None:
+    caplog.set_level(logging.INFO)
+    cluster = Cluster()
+    await cluster.run(1)
+    cluster.agent = replace(cluster.agent, ca="another")
+    await cluster.run(1)
+    assert caplog.text.count("registered as agent") == 1
+
+    cluster.agent = replace(cluster.agent, address="10.0.0.5")
+    await cluster.run(1)
+    assert caplog.text.count("registered as agent") == 2
+
+    cluster.errors = [errors.NotFound("expired")]
+    await cluster.run(2)
+    assert caplog.text.count("registered as agent") == 3
+
+
 async def test_host_that_is_moving_does_not_renew_at_shutdown() -> None:
     cluster = Cluster()
     await cluster.run(1)
