@@ -280,6 +280,17 @@ def test_calls_return_after_repeated_cuts_which_are_no_crash_loop(hosts):
     assert "survivor" not in node.shell("discovery status").stdout
 
 
+def test_addition_on_a_cut_off_edge_names_the_cause(hosts):
+    node, edge = hosts
+    with cut_off(edge, node):
+        eventually(lambda: edge.shell("curl --fail 127.0.0.1:8500/readyz").returncode, TIMEOUT_S, "the outage")
+        result = edge.shell("discovery overlay add --wait 2s")
+    wait_for_calls(hosts)
+
+    assert result.returncode == 1
+    assert "no contact with a node" in result.stderr
+
+
 def test_cut_off_edge_leaves_without_a_restart(hosts):
     node, edge = hosts
     show_pid = "systemctl show --value --property=MainPID discovery"

@@ -109,9 +109,17 @@ class LocalDaemon:
     def wait_until_ready(self) -> None:
         """Wait until the daemon serves DNS, reads and writes, and the cluster knows its host."""
         if not self.wait(lambda: self._get("/readyz") is not None):
-            raise self._timed_out("did not become ready")
+            raise self._timed_out("did not become ready", self._why_not_ready())
         if self.is_edge and not self.wait(self._is_agent):
             raise self._timed_out("did not register as its host's agent")
+
+    def _why_not_ready(self) -> str:
+        """Return the daemon's own reasons, or an empty string if it gives none."""
+        with self.client() as client, contextlib.suppress(Unreachable):
+            response = client.send("GET", "/readyz", timeout_s=PROBE_TIMEOUT_S)
+            if not response.ok:
+                return format_problem(response).partition("\n")[0]  # the other lines repeat the reasons
+        return ""
 
     def _is_agent(self) -> bool:
         return b"\ndiscovery_edge_is_agent 1" in (self._get("/metrics") or b"")
@@ -120,8 +128,11 @@ class LocalDaemon:
         """Return whether the edge follows the cluster and is its host's agent."""
         return self._get("/readyz") is not None and self._is_agent()
 
-    def _timed_out(self, what: str) -> SetupError:
-        return self.runner.failure(f"{self.config.id} {what} within {self.timeout_s:g} s")
+    def _timed_out(self, what: str, cause: str = "") -> SetupError:
+        message = f"{self.config.id} {what} within {self.timeout_s:g} s"
+        if cause:
+            message += f": {cause}"
+        return self.runner.failure(message)
 
     def votes(self) -> bool:
         """Return whether the node is a voter and knows a leader."""
