@@ -190,6 +190,7 @@ class Host:
         self.dropped = DroppedChanges(lambda name: entries.read(self._state.store, self.record.agent, name))
         self._warned_full = False
         state.waiting.catalog_listeners.append(self)
+        state.waiting.on_snapshot.append(self._is_unsaved.set)
         self._publish()
 
     def identify(self, agent: AgentInfo) -> AgentInfo:
@@ -456,7 +457,8 @@ class Host:
     async def save_regularly(self) -> None:
         """Save the record until canceled. If it is unchanged, touch its file to show that the agent still runs.
 
-        An edge saves a change at once, because it has no Raft log in which to find the change after a crash.
+        An edge saves a change at once, because it has no Raft log in which to find the change after a crash. For the
+        same reason, a node saves at once when a snapshot replaces its log.
         """
         while True:
             with contextlib.suppress(TimeoutError):

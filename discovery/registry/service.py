@@ -223,6 +223,8 @@ class Registry:
 
     def snapshot(self) -> Callable[[], Iterator[bytes]]:
         """Take a cheap copy of the state. The returned function yields its chunks and may run in another thread."""
+        for notify in self.waiting.on_snapshot:
+            notify()
         return self.store.snapshot().chunks
 
     def load(self, chunks: Iterator[bytes]) -> Store:

@@ -93,6 +93,7 @@ class ChangeNotifier:
         listeners: notified synchronously of every revision.
         catalog_listeners: the same, but only of revisions for which :func:`affects_catalog` is true.
         on_close: called by :meth:`close`.
+        on_snapshot: called when a node takes a snapshot. After a restart, no listener hears of the revisions in it.
         derived: the sources of further kinds of topic, by kind.
         closed: set at shutdown and after a removal. Nothing waits then.
     """
@@ -109,6 +110,7 @@ class ChangeNotifier:
         self.listeners: list[ChangeListener] = []
         self.catalog_listeners: list[ChangeListener] = []
         self.on_close: list[Callable[[], None]] = []
+        self.on_snapshot: list[Callable[[], None]] = []
         self.derived: dict[str, DerivedTopics] = {}
         self.closed = False
 

@@ -10,6 +10,7 @@ import pytest
 
 from discovery.agent.record import HostRecord
 from discovery.consul.planner import CatalogPlan
+from discovery.raft.core.engine import Engine
 from discovery.store import Store
 from harness.fleet.model import Action, Kind
 from harness.fleet.plan import EDGES, NODES, Fault, FaultKind, Operation, Plan, Round
@@ -62,6 +63,25 @@ def test_seed_reproduces_the_run():
 def test_seed_reproduces_the_run_in_a_process_with_other_string_hashes():
     first, second = (run_command("--seeds", "5", "--verbose", PYTHONHASHSEED=n) for n in "12")
     assert first == second
+
+
+@pytest.mark.parametrize("kind", scaled([Kind.LEASED], [Kind.PLAIN, Kind.TCP, Kind.TTL, Kind.HEARTBEAT, Kind.LEASED]))
+@pytest.mark.parametrize("hold", [Action.DRAIN, Action.MAINTAIN])
+def test_entry_that_an_operator_held_and_removed_returns_from_a_backup_with_its_hold(kind, hold, monkeypatch):
+    """Its node is killed before the record's next regular save, and snapshots have replaced its log."""
+    monkeypatch.setattr("discovery.agent.host.SAVE_INTERVAL_S", 3600)
+    monkeypatch.setattr(Engine, "_snapshot_threshold_reached", lambda self: True)
+    plan = Plan()
+    entry = plan.add(kind, NODES[2], "web")
+    plan.setup.append(Operation(Action.REGISTER, entry.id))
+    after_backup = [Operation(action, entry.id, NODES[0]) for action in (hold, Action.REMOVE)]
+    plan.rounds.append(Round(quiet=after_backup, faults=[Fault(FaultKind.KILL, entry.host)], restore=True, brief_s=1))
+
+    simulation = AgentSimulation(1, plan)
+    simulation.run()  # compares every host with the model
+
+    assert simulation.model.entries[entry.id].registered
+    assert simulation.model.entries[entry.id].alive is False
 
 
 # Mutants. Each scenario passes with its safeguard.
