@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from discovery.reserved_keys.agents import HEARTBEAT_S, liveness_key
 from harness.cluster.requirements import require_client
 from harness.cluster.setup_hosts import join_commands, machines
 from harness.consul.deployment import deployment
@@ -41,6 +42,17 @@ def site(shared_site):
     yield shared_site
     shared_site.network.heal()
     shared_site.wait_healthy()
+    # An agent can be alive with its lease almost used up, which the next test's fault would then end.
+    eventually(lambda: all(has_renewed(shared_site, host) for host in shared_site), WAIT_S, "renewed leases")
+
+
+def has_renewed(site, host):
+    leader = site.leader()
+    key = leader.request("GET", f"/api/v1/kv/{liveness_key(host.name)}")
+    if key.status != 200:
+        return False
+    lease = leader.request("GET", f"/api/v1/leases/{key.headers['x-key-lease']}").json()
+    return (lease.get("remaining") or 0) > AGENT_TTL_S - HEARTBEAT_S
 
 
 def holder_command(client, name):
