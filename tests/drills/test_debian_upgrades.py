@@ -23,6 +23,8 @@ from harness.waiting import eventually
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
 LOOKUPS_MIN = 1000
+# Docker runs with its defaults: it lacks the setting for name servers, and has the same subnet on every host.
+EXPECTED_ADVICE = ("do not use its name server", "lacks the name server setting", "the address is withheld there")
 DROP_IN = "/etc/systemd/system/discovery.service.d/override.conf"
 # The tracker of these releases does not trust its own node without the variable.
 TRACKER_DROP_IN = """
@@ -123,6 +125,15 @@ def set_up_by_hand(site: Site) -> None:
     edge.output("systemctl daemon-reload; systemctl enable --now discovery discovery-agent")
 
 
+def allow_netlink(site: Site) -> None:
+    """Change the unit as in "Before the upgrade from 0.1.0", and restart the hosts that run containers."""
+    for host in site.hosts:
+        host.output("sed -i '/^RestrictAddressFamilies=/s/$/ AF_NETLINK/' /etc/systemd/system/discovery.service")
+        host.output("systemctl daemon-reload")
+    for host in site.node, site.edge:
+        host.output("systemctl restart discovery")
+
+
 def set_up_with_init(site: Site) -> None:
     """Set up 0.7.0 or 0.8.0. They lack `--containers`, and the token of a joined edge cannot register any."""
     first, *others, edge = site.hosts
@@ -154,6 +165,7 @@ def test_cluster_with_containers_upgrades_without_a_failed_lookup(tmp_path: Path
             host.import_busybox()
         if release == "0.1.0":
             set_up_by_hand(site)
+            allow_netlink(site)
         else:
             set_up_with_init(site)
         site.wait_until_healthy()
@@ -170,8 +182,8 @@ def test_cluster_with_containers_upgrades_without_a_failed_lookup(tmp_path: Path
 
         status = json.loads(hosts[0].output("discovery status --json"))
         assert status["healthy"]
-        for finding in status["findings"]:  # Docker runs without the setting for name servers
-            assert "do not use its name server" in finding["what"]
+        for finding in status["findings"]:
+            assert any(advice in finding["what"] for advice in EXPECTED_ADVICE), finding
         assert status["level"] == feature_levels.LEVEL
         for host in site.node, site.edge:
             site.start(host, f"later-{host.name}")
