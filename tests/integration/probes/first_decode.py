@@ -24,9 +24,16 @@ class Control(msgspec.Struct):
     """A type that the probe must report."""
 
 
-def record(frame, kind, argument):
-    if kind == "call" and frame.f_code.co_name == "get_class_annotations":  # msgspec calls it once for each type
-        inspected.add(frame.f_locals["obj"].__name__)
+def record_inspections():
+    """Wrap a function that msgspec calls once for each type. With a profile hook, CPython 3.11.2 sometimes crashes."""
+    inspect = msgspec._utils._get_class_mro_and_typevar_mappings
+
+    def record(struct):
+        if threading.current_thread() is not threading.main_thread():
+            inspected.add(struct.__name__)
+        return inspect(struct)
+
+    msgspec._utils._get_class_mro_and_typevar_mappings = record
 
 
 def mirror(api, pool):
@@ -50,7 +57,7 @@ def read_backup_header():
         backup.Reader().push(backup.MAGIC + b"1\n{}\n")
 
 
-threading.setprofile(record)
+record_inspections()
 with contextlib.closing(ApiServer()) as server, ThreadPoolExecutor(1) as threads:
     threads.submit(msgspec.convert, {}, Control).result()
     threads.submit(read_backup_header).result()
