@@ -13,6 +13,7 @@ from unittest.mock import patch
 
 import hypothesis
 import pytest
+import uvloop
 
 import discovery.raft  # noqa: F401 - must come before any import of PySyncObj, which would patch the socket module
 from harness.cluster import requirements
@@ -23,6 +24,11 @@ from harness.scale import scaled
 
 CI = os.environ.get("TESTS_FORBID_SKIPS") == "1"  # set by .ci/run
 MUTATING = os.environ.get("TESTS_MUTATING") == "1"  # set by tests/mutate
+# The paths, below tests/, of the tests that run parts of the daemon in their own process.
+DAEMON_TESTS = re.compile(
+    r"unit/(agent|api|checks|consul|edge|feed|lease|node|raft|registry)/"
+    r"|integration/test_(dns_hub|raft|retention|rotation)"
+)
 
 # A slow machine is not a failure. CI uses fixed seeds, so that its result depends on the commit and not on chance.
 hypothesis.settings.register_profile(
@@ -63,10 +69,28 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             assert is_found, f"`make test-system` would miss {item.nodeid}: mark it with pytest.mark.system"
 
 
+def pytest_asyncio_loop_factories(item: pytest.Item) -> dict[str, Callable[[], asyncio.AbstractEventLoop]]:
+    """Run the daemon's code on uvloop, as the daemon does. Commands and clients use asyncio's own loop.
+
+    Their transports differ. For example, asyncio leaks a connection that it accepted just before its server closed.
+    """
+    path = item.path.relative_to(Path(__file__).parent)
+    if DAEMON_TESTS.match(path.as_posix()):
+        return {"uvloop": uvloop.new_event_loop}
+    return {"asyncio": asyncio.new_event_loop}
+
+
 def pytest_collection_finish() -> None:
     """Keep the garbage collector from scanning thousands of collected tests."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _collect_garbage() -> Iterator[None]:
+    """Make a leaked socket fail the file that leaked it, and not a test that runs minutes later."""
+    yield
+    gc.collect(1)
 
 
 @pytest.fixture(name="require_root")

@@ -273,3 +273,20 @@ def test_hello_carries_the_protocol_version():
 )
 def test_is_loopback(peername, loopback):
     assert _is_loopback(peername) is loopback
+
+
+@pytest.mark.parametrize("iterations", range(5))
+async def test_stop_closes_a_connection_that_is_just_being_accepted(iterations, monkeypatch):
+    monkeypatch.setattr(limits, "PEER_HANDSHAKE_S_MAX", 600.0)  # the timeout would close it, too
+    sockets = {"n2": socket.create_server(("127.0.0.1", 0))}
+    peer = Peer("n2", sockets, None, None)
+    await peer.start()
+    with socket.create_connection(sockets["n2"].getsockname(), timeout=10) as stranger:
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+
+        await peer.transport.stop()
+        sockets["n2"].close()
+
+        with contextlib.suppress(ConnectionResetError):  # it was still in the kernel's queue
+            assert await asyncio.to_thread(stranger.recv, 1) == b""

@@ -227,6 +227,7 @@ class Transport:
         for task in dialers:
             task.cancel()
         await asyncio.gather(*dialers, return_exceptions=True)
+        await asyncio.sleep(0)  # the loop reports an accepted connection only in its next iteration
         closed_futures = [connection.closed for connection in self.connections()]
         for connection in self.connections():
             connection.close()

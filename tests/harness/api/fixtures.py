@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Mapping
-from typing import Any
+from collections.abc import AsyncIterator
 
 import pytest
-import uvloop
 
 from discovery import feature_levels
 from harness.api.registry import MemoryRegistry
@@ -37,8 +35,3 @@ async def client(registry: MemoryRegistry) -> AsyncIterator[Client]:
     """A client of a node that serves ``registry``."""
     async with serving(registry) as connected:
         yield connected
-
-
-def pytest_asyncio_loop_factories(config: pytest.Config, item: pytest.Item) -> Mapping[str, Callable[[], Any]]:
-    """Run the tests on uvloop, like the node process."""
-    return {"uvloop": uvloop.new_event_loop}

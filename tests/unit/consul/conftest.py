@@ -1,5 +1,5 @@
 """Fixtures that serve the API from the real store, without Raft."""
 
-from harness.api.fixtures import agent_scope, client, level, pytest_asyncio_loop_factories, registry
+from harness.api.fixtures import agent_scope, client, level, registry
 
-__all__ = ["agent_scope", "client", "level", "pytest_asyncio_loop_factories", "registry"]
+__all__ = ["agent_scope", "client", "level", "registry"]

@@ -7,6 +7,7 @@ import os
 import socket
 import stat
 import time
+from unittest.mock import Mock
 
 import pytest
 from msgspec import structs
@@ -69,17 +70,14 @@ async def test_changes_of_one_iteration_are_sent_in_one_write(feed, worker, monk
     await until(counted(feed, first))
     [connection] = feed.hub._connections
     await until(lambda: not connection._unsent)
-    written, write = [], connection._transport.writelines
-
-    def writelines(batch):
-        written.append(len(batch))
-        write(batch)
-
-    monkeypatch.setattr(connection._transport, "writelines", writelines)
+    transport = Mock(wraps=connection._transport)
+    monkeypatch.setattr(connection, "_transport", transport)
     for number in range(50):
         feed.write(leased(f"i{number}"))
     assert await feed.hub.visible(feed.store.revision, 30)
-    assert written == [50]
+    transport.writelines.assert_called_once()
+    [batch] = transport.writelines.call_args.args
+    assert len(batch) == 50
 
 
 async def test_new_worker_gets_full_view_then_changes(feed, worker):
