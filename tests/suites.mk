@@ -13,8 +13,8 @@ SLOW_FILES := $(call files,drills,rolling_upgrade containers_secured containers)
 	$(call files,integration,cluster mtls join_command edge upgrade enroll)
 ORDERED_FILES := $(SLOW_FILES) $(filter-out $(SLOW_FILES),$(PROCESS_FILES))
 
-# Split a part that takes more than 30 minutes on two cores. A file that no part names belongs to `features`.
-LONG_PARTS := properties fleet hosts live_hosts maintenance year faults load containers container_calls engines names overlay systemd packages arm64 kubernetes kubelets helm helm_hosts consul eureka migration grpc mesh calls guides browser python fresh upgrades features
+# Split a part that takes more than 30 minutes on two cores. A file that no part names belongs to `drills` or `features`.
+LONG_PARTS := properties fleet hosts live_hosts maintenance year faults load containers container_calls engines names overlay systemd packages arm64 kubernetes kubelets helm helm_hosts consul eureka migration grpc mesh calls guides browser python fresh upgrades drills features
 LONG_fleet := $(call files,drills,fleet)
 LONG_hosts := $(call files,drills,agents checks closed_ports dead_hosts edge_hosts partitioned_hosts restore sites drill*)
 LONG_live_hosts := $(call files,drills,live_hosts)
@@ -46,7 +46,9 @@ LONG_browser := $(call files,integration,ui*)
 LONG_python := $(call files,integration,package python_client*)
 LONG_fresh := $(call files,drills,fresh_host)
 LONG_upgrades := $(call files,drills,*_upgrade*)
-LONG_features := $(filter-out $(foreach part,$(LONG_PARTS),$(LONG_$(part))),$(PROCESS_FILES))
+OTHER_FILES := $(filter-out $(foreach part,$(LONG_PARTS),$(LONG_$(part))),$(PROCESS_FILES))
+LONG_drills := $(filter tests/drills/%,$(OTHER_FILES))
+LONG_features := $(filter tests/integration/%,$(OTHER_FILES))
 
 # `properties` repeats the unit tests with all their examples and seeds.
 # Each fleet needs a core of its own: with less, its clients miss their heartbeats, and their instances expire.
