@@ -175,8 +175,8 @@ def test_pod_with_a_lost_volume_is_replaced(installation: Installation) -> None:
     installation.start(lost)
     wait_for_probes(lost, kinds=("liveness",))
     assert lost.probe("startup").status == 503
-    installation.run_from_manual("members remove")
-    installation.run_from_manual("members add")
+    installation.run_from_manual("members remove discovery-2")
+    installation.run_from_manual("members add discovery-2")
     wait_for_probes(lost)
     installation.change_and_resolve("10.1.3.1")
 
