@@ -370,8 +370,7 @@ class Store:
 
     def held_instances(self) -> list[tuple[str, str, str]]:
         """Return the sorted names of the instances that may have an :meth:`intent`."""
-        drained = {drain.key for drain in self._tables.drains.rows()}
-        return sorted(drained.union(self._tables.keys.holds.instances))
+        return intents.held_instances(self._tables)
 
     @property
     def held_hosts(self) -> Mapping[str, Intent]:

@@ -43,6 +43,12 @@ def names_of(spec: Instance) -> InstanceKey:
     return spec.namespace, spec.service, spec.id
 
 
+def held_instances(tables: Tables) -> list[InstanceKey]:
+    """Return the sorted names of the instances that may have an intent."""
+    drained = {drain.key for drain in tables.drains.rows()}
+    return sorted(drained.union(tables.keys.holds.instances))
+
+
 def find(tables: Tables, names: InstanceKey) -> Intent:
     """Return the intent for an instance, which need not be registered."""
     drain = tables.drains.get(names)

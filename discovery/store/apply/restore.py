@@ -23,6 +23,7 @@ from discovery.command import Failure, Result, Stage, Switch, Unstage, Written
 from discovery.errors import CorruptData, FieldError, InvalidInput
 from discovery.model import OWN_SERVICE, InstanceRecord, KeyRecord, Token
 from discovery.reserved_keys import consul_names, overlay_blocks
+from discovery.store.apply import restored_holds
 from discovery.store.apply.context import ApplyContext, invalid
 from discovery.store.apply.leases import check_history_id
 from discovery.store.snapshot.reader import Loader, frame_decoder, frames
@@ -289,6 +290,8 @@ def switch(ctx: ApplyContext, command: Switch) -> Result:
     if ctx.level >= feature_levels.ISSUERS:
         _keep_issuers(tables, fresh)
     _drop_marks(fresh, ctx.level)
+    if ctx.level >= feature_levels.HOLDS:
+        restored_holds.keep(tables, fresh, ctx.time_ms, ctx.wall_ms)
     fresh.audit = audit.combine(fresh.audit, tables.audit)
     ctx.tables = fresh
     forced = ", forced" if command.force else ""

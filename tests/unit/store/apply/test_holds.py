@@ -671,3 +671,84 @@ class TestHoldFromBeforeTheUpgrade:
         register(log, "web-1")  # advances the log time
         register(log)
         assert status(log) == expected
+
+
+def restore_in_place(log, snapshot):
+    log(Stage(1, 0, b"".join(snapshot.content()), snapshot.level(), force=True))
+    assert log(Switch(1, 1, "restored", snapshot.head.revision, 10, force=True)).changed
+
+
+@pytest.mark.parametrize("kind", holds.STATUS_OF)
+def test_restore_keeps_a_hold_that_began_after_the_backup(log, kind):
+    register(log)
+    backup = log.store.snapshot()
+    change(log, kind)
+
+    restore_in_place(log, backup)
+
+    assert status(log) == holds.STATUS_OF[kind]
+    change(log, kind, "end")
+    assert status(log) == "ready"
+
+
+@pytest.mark.parametrize("kind", ["maintenance", "host_maintenance"])
+@pytest.mark.parametrize("is_in_backup", [False, True])
+@pytest.mark.parametrize("is_stopped", [False, True])
+def test_maintenance_covers_a_process_that_starts_after_a_restore(log, kind, is_in_backup, is_stopped):
+    register(log, "web-0" if is_in_backup else "web-1")
+    backup = log.store.snapshot()
+    register(log)
+    change(log, kind)
+    if is_stopped:
+        log.deregister(holder=record(log).lease)
+
+    restore_in_place(log, backup)
+    register(log, status="ready")
+
+    assert status(log) == "maintenance"
+
+
+def test_restore_does_not_give_a_drain_to_an_earlier_process(log):
+    register(log)
+    backup = log.store.snapshot()
+    restart(log)
+    change(log, "drain")
+
+    restore_in_place(log, backup)
+
+    assert status(log) == "ready"
+
+
+@pytest.mark.parametrize("kind", ["maintenance", "host_maintenance"])
+@pytest.mark.parametrize("backup_level", [feature_levels.HOLDS - 1, feature_levels.HOLDS])
+def test_restore_adds_later_maintenance_to_the_drain_of_the_backup(log, kind, backup_level):
+    log.level = backup_level
+    register(log)
+    log(SetStatus(*WEB, "draining"))
+    backup = log.store.snapshot()
+    log.level = feature_levels.HOLDS
+    change(log, "drain", "end")
+    change(log, kind)
+
+    restore_in_place(log, backup)
+
+    assert status(log) == "maintenance"
+    change(log, kind, "end")
+    assert status(log) == "draining"
+    change(log, "drain", "end")
+    assert status(log) == "ready"
+
+
+@pytest.mark.parametrize(
+    ("level", "expected"), [(feature_levels.HOLDS - 1, "ready"), (feature_levels.HOLDS, "draining")]
+)
+def test_restore_keeps_a_drain_from_before_the_upgrade_only_at_the_new_level(log, level, expected):
+    log.level = feature_levels.HOLDS - 1
+    register(log)
+    backup = log.store.snapshot()
+    log(SetStatus(*WEB, "draining"))
+    log.level = level
+
+    restore_in_place(log, backup)
+
+    assert status(log) == expected
