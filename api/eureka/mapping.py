@@ -88,6 +88,7 @@ class Registration(NamedTuple):
     id: str
     body: dict[str, Any]
     is_drained: bool
+    is_relayed: bool
 
 
 def _object(fields: Mapping[str, Any], name: str) -> dict[str, Any]:
@@ -197,7 +198,7 @@ def registration(app: str, document: object, caller: Callable[[], Caller], forwa
     body = {"ports": derived.ports, "ttl": derived.ttl_s, "status": STATUSES[status], "meta": packed}
     if derived.address:
         body["address"] = derived.address
-    return Registration(consul_names.plain_id(id), body, is_drained)
+    return Registration(consul_names.plain_id(id), body, is_drained, stated.is_relayed)
 
 
 def updated_meta(spec: Instance, metadata: Mapping[str, str]) -> tuple[tuple[str, str], ...]:

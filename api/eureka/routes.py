@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from discovery import feature_levels, limits
 from discovery.access.acl import AccessTarget
 from discovery.api.agents import holds, instance_status
-from discovery.api.eureka import fetches, formats, mapping
+from discovery.api.eureka import fetches, formats, mapping, usable
 from discovery.api.handlers import instances
 from discovery.api.http.body import read_body
 from discovery.api.http.log_limit import REASON_CHARS_MAX, LogLimit
@@ -52,12 +52,15 @@ def _query(call: Call) -> dict[str, str]:
     return dict(parse_qsl(call.raw_query, keep_blank_values=True))
 
 
+def _forwarded_for(call: Call) -> str:
+    """Return the client's address according to a proxy. It needs no trust: a client may register any address."""
+    return call.request.headers.get(hdrs.X_FORWARDED_FOR, "").partition(",")[0]
+
+
 def _registration(call: Call) -> mapping.Registration:
     is_xml = "xml" in call.request.headers.get(hdrs.CONTENT_TYPE, "")
     document = formats.parse_xml(call.body) if is_xml else codec.decode_json(call.body)
-    # The header needs no trust, because a client may state any address in the body anyway.
-    forwarded_for = call.request.headers.get(hdrs.X_FORWARDED_FOR, "").partition(",")[0]
-    return mapping.registration(call.parameters["app"], document, lambda: call.caller, forwarded_for)
+    return mapping.registration(call.parameters["app"], document, lambda: call.caller, _forwarded_for(call))
 
 
 async def _current(call: Call) -> InstanceRecord:
@@ -70,8 +73,9 @@ async def _current(call: Call) -> InstanceRecord:
 
 async def register(call: Call) -> web.StreamResponse:
     """Register an instance. The client counts as the holder of its lease, so an operator's drain stays."""
-    _, body, is_drained = _registration(call)
+    _, body, is_drained, is_relayed = _registration(call)
     registration = requests.decoded_registration(*_location(call), body, lambda: call.caller)
+    registration = replace(registration, is_relayed=is_relayed)
     await call.registry.barrier()
     record = call.store.instance(*_location(call))
     has_holds = call.registry.level >= feature_levels.HOLDS
@@ -111,9 +115,16 @@ async def heartbeat(call: Call) -> web.StreamResponse:
         known = (None, mapping.reported_status(meta), mapping.shown_status(record.spec, meta))
         if mapping.DIRTY not in meta or (dirty_ms > mapping.dirty_ms(meta) and query.get("status") not in known):
             raise NotFound("the client's latest registration is missing")
+        if record.spec.follows_host and _is_from_another_address(call, record):
+            raise NotFound("the instance got the address of the host that copied it")
     response = call.app.respond(200, None, "")
     response.body = b""  # lets the server serialize it, which is cheaper
     return response
+
+
+def _is_from_another_address(call: Call, record: InstanceRecord) -> bool:
+    address = usable.routable_ip(_forwarded_for(call))
+    return bool(address) and address not in record.spec.addresses
 
 
 async def _expect_return(call: Call, dirty_ms: int) -> None:

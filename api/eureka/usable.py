@@ -38,6 +38,11 @@ class Stated(NamedTuple):
     is_copy: bool
     forwarded_for: str
 
+    @property
+    def is_relayed(self) -> bool:
+        """Whether the sender only passes the registration on, and so may run on another host than the instance."""
+        return self.is_copy or bool(routable_ip(self.forwarded_for))
+
 
 class Usable(NamedTuple):
     """Values for the native API. Without an address, the instance gets that of its client's host."""
@@ -64,12 +69,12 @@ def _ttl_s(stated: Stated) -> int:
 
 
 def _address(stated: Stated, caller: Callable[[], Caller]) -> str | None:
-    if address := _routable_ip(stated.ip_addr):
+    if address := routable_ip(stated.ip_addr):
         return address
     name = _shared_name(stated.ip_addr)
     if "." in name:  # a single label resolves only through a search list
         return name
-    if address := _routable_ip(stated.host_name) or _routable_ip(stated.forwarded_for):
+    if address := routable_ip(stated.host_name) or routable_ip(stated.forwarded_for):
         return address
     host_name = _shared_name(stated.host_name)
     if stated.is_copy and host_name:
@@ -86,7 +91,7 @@ def _address(stated: Stated, caller: Callable[[], Caller]) -> str | None:
     return client.address if client.place == "container" and names_itself else None
 
 
-def _routable_ip(text: str) -> str:
+def routable_ip(text: str) -> str:
     """Return the canonical form of an IP address that other hosts can call, or else an empty string."""
     if match := _IP_WITH_PORT.fullmatch(text.strip()):  # some proxies forward the client's port too
         text = match["ip"]

@@ -499,7 +499,7 @@ def _place(call: Call, spec: Instance, registration: Registration, *, is_resubmi
         spec = placement.without_inherited(spec, stored)
 
     caller = call.forwarded or call.caller  # an edge that is not registered yet can still forward registrations
-    local_agent = caller.agent if caller.is_local else ""
+    local_agent = caller.agent if caller.is_local and not registration.is_relayed else ""
     is_permanent = registration.ttl_given and registration.ttl_ms is None and not registration.join
     if record is not None and is_permanent and placement.is_elsewhere(spec, record.spec, agents, local_agent):
         local_agent = ""

@@ -282,6 +282,7 @@ class Registration(msgspec.Struct, frozen=True):
         holder: the instance's current lease, which is kept with the new TTL, or 0.
         host_given: the request names the instance's host, or states with an empty one that it has none.
         address_given: false if the instance has the address of its client's host by default.
+        is_relayed: the client only passes the registration on, so the instance does not inherit its host.
     """
 
     instance: Instance
@@ -293,6 +294,7 @@ class Registration(msgspec.Struct, frozen=True):
     holder: int = 0
     host_given: bool = False
     address_given: bool = True
+    is_relayed: bool = False
 
 
 _Small = Annotated[int, msgspec.Meta(ge=0, le=limits.LEASE_TTL_MS_MAX // 1000)]

@@ -109,6 +109,7 @@ def test_move_from_eureka_fails_no_call(operator):
         throughout(lambda: set(results) <= {"a"}, OUTLAST_S, "the calls through the cluster")
         for service in SERVICES:
             operator.resolves(f"{service}.default.svc.cluster.local", operator.machines["a"].address)
+        assert "orders" not in operator.run(f"discovery instances --host {EDGE}")
 
         token = operator.run("discovery tokens create moved --allow register:default/orders --allow read:default")
         url = f"http://eureka:{token}@localhost:8500/eureka/"

@@ -347,6 +347,47 @@ async def test_placeholder_behind_a_proxy_becomes_the_address_of_its_client(regi
     assert stored(registry).spec.addresses == ("10.0.0.9",)
 
 
+@pytest.mark.parametrize(
+    ("address", "forwarded_for", "copied_ms", "host"),
+    [
+        ("10.0.0.5", "10.0.0.5", 0, "e2"),
+        ("10.0.0.5", "", 1000, "e2"),
+        ("10.0.0.9", "10.0.0.9", 0, ""),
+        ("10.0.0.9", "", 1000, ""),
+        ("10.0.0.4", "", 1000, "e1"),
+        ("10.0.0.9", "127.0.0.1", 0, "e1"),
+        ("10.0.0.9", "", 0, "e1"),
+    ],
+)
+async def test_instance_does_not_get_the_host_of_a_proxy_or_a_copying_script(
+    client, registry, address, forwarded_for, copied_ms, host
+):
+    await client.add_edge("e1", "10.0.0.4")
+    await client.add_edge("e2", "10.0.0.5")
+    body = instance(ipAddr=address, leaseInfo={"registrationTimestamp": copied_ms})
+
+    await client.via("e1", "127.0.0.1", "host").request("POST", APP, body, {"X-Forwarded-For": forwarded_for})
+
+    assert stored(registry).spec.host == host
+
+
+async def test_first_heartbeat_through_a_proxy_corrects_a_copy_without_an_address(client, registry):
+    await client.add_edge("e1", "10.0.0.4")
+    proxy = client.via("e1", "127.0.0.1", "host")
+    placeholders = {"ipAddr": "127.0.0.1", "hostName": "localhost"}
+    forwarded = {"X-Forwarded-For": "10.0.0.9"}
+    await register(proxy, **placeholders, leaseInfo={"registrationTimestamp": 1000})
+
+    first = await proxy.request("PUT", ONE, None, forwarded)
+    await proxy.request("POST", APP, instance(**placeholders), forwarded)
+    second = await proxy.request("PUT", ONE, None, forwarded)
+
+    assert first.status == 404
+    assert second.status == 200
+    assert stored(registry).spec.addresses == ("10.0.0.9",)
+    assert stored(registry).spec.host == ""
+
+
 async def test_originals_outlast_a_restart_in_every_format(client, registry):
     metadata = {"long": "é<" * 900, "eureka.status": "DOWN"} | {f"key{number}": "v" for number in range(80)}
     fields = {"ipAddr": "0.0.0.0", "port": {"$": -1, "@enabled": "true"}, "metadata": metadata, "status": "UP"}
