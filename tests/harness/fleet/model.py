@@ -82,7 +82,7 @@ class Entry:
     registered: bool = False
     up: bool = False  # its application passes its check or sends heartbeats
     held: bool = False  # by an operator's drain or maintenance
-    maintained: bool | None = False  # that hold outlasts its registration; None if a restore may have ended it
+    maintained: bool = False  # that hold outlasts its registration
     paused: bool = False
     removed: bool = False  # by an operator at another host
     adopted: bool = False  # its agent has lost its record, and so does not know its client's token
@@ -145,8 +145,8 @@ class Entry:
             case Action.REGISTER:
                 self.registered = self.up = True
                 self.paused = self.removed = self.report_unknown = False
-                self.held = bool(self.maintained)
-                self.unknown = self.maintained is None
+                self.held = self.maintained
+                self.unknown = False
                 self.adopted = False
                 self.registrations += 1
             case Action.DEREGISTER:
@@ -186,7 +186,7 @@ class _Saved:
     registered: bool = False
     held: bool = False
     registrations: int = 0
-    maintained: bool | None = False
+    maintained: bool = False
 
 
 @dataclass
@@ -267,6 +267,7 @@ class Model:
         """
         for entry in self:
             saved = self._backup.get(entry.id, _Saved())
+            is_same_registration = entry.registered and entry.registrations == saved.registrations
             entry.may_reappear()
             if saved.registered and entry.removed:
                 entry.registered, entry.removed, entry.dead_from = True, False, math.inf
@@ -274,7 +275,8 @@ class Model:
                 entry.report_unknown |= entry.kind is Kind.REPORTED  # its agent asks for a new result
                 entry.unknown |= entry.kind in EXPIRING - UNRECORDED and entry.host in faulty
             if entry.kind in UNRECORDED:
-                entry.registered, entry.held = saved.registered, saved.held
+                entry.registered = saved.registered
+                entry.held = saved.held or (entry.held and is_same_registration)
                 entry.up |= entry.kind is Kind.PERMANENT
                 entry.operated, entry.pinned = True, False
             elif saved.registered and saved.held and not entry.held:
@@ -287,10 +289,8 @@ class Model:
 
 
 def _restore_maintenance(entry: Entry, saved: _Saved) -> None:
-    """Apply the backup's maintenance. A later one returns only if an agent restores the entry with it."""
-    may_return = entry.maintained is not False and entry.kind not in UNRECORDED
-    entry.maintained = None if may_return and not saved.maintained else saved.maintained
-    if saved.maintained is not False and not entry.held:
+    """Add the backup's maintenance to that of the cluster."""
+    entry.maintained |= saved.maintained
+    if entry.maintained and not entry.held:
         entry.operated, entry.pinned = True, False
-        entry.held = bool(saved.maintained)
-        entry.unknown |= saved.maintained is None
+        entry.held = True
