@@ -69,6 +69,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             assert is_found, f"`make test-system` would miss {item.nodeid}: mark it with pytest.mark.system"
 
 
+@pytest.hookimpl(optionalhook=True)
 def pytest_asyncio_loop_factories(item: pytest.Item) -> dict[str, Callable[[], asyncio.AbstractEventLoop]]:
     """Run the daemon's code on uvloop, as the daemon does. Commands and clients use asyncio's own loop.
 

@@ -75,8 +75,8 @@ async def test_changes_of_one_iteration_are_sent_in_one_write(feed, worker, monk
     for number in range(50):
         feed.write(leased(f"i{number}"))
     assert await feed.hub.visible(feed.store.revision, 30)
-    transport.writelines.assert_called_once()
-    [batch] = transport.writelines.call_args.args
+    [write] = transport.writelines.call_args_list
+    [batch] = write.args
     assert len(batch) == 50
 
 
