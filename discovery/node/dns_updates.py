@@ -33,6 +33,10 @@ ATTEMPTS_MAX: Final = 8
 _NO_OP: Final = Txn((), (), ())
 
 
+def _log_refusal(frame: frames.Update, reason: str) -> None:
+    logger.info("refused a dynamic update signed with key %s: %s", frame.key, reason)
+
+
 class UpdateHandler:
     """Applies updates through the registry.
 
@@ -86,7 +90,7 @@ class UpdateHandler:
                 async with asyncio.timeout(limits.WRITE_TIMEOUT_S), self._retry_lock:
                     rcode = await self._retry(frame)
         except ClientError as error:
-            logger.info("refused a dynamic update signed with key %s: %s", frame.key, error.detail)
+            _log_refusal(frame, error.detail)
             return codes.REFUSED
         except (RegistryError, TimeoutError):
             return codes.SERVFAIL
@@ -107,18 +111,20 @@ class UpdateHandler:
         """
         request = Idempotency(f"dns:{frame.mac.hex()}:{attempt}", hashlib.sha256(frame.message).digest())
         await self._registry.barrier()
-        rejection_rcode = 0
+        rejection: update.UpdateRejected | None = None
         command: Command = _NO_OP
         try:
             command = self._plan(update.read(frame.message, self._origin.labels))
-        except update.UpdateRejected as rejection:
-            rejection_rcode = rejection.rcode
+        except update.UpdateRejected as error:
+            rejection = error.with_traceback(None)  # the traceback would form a cycle with this frame
         try:
             result = await self._registry.write(command, idempotency=request, actor=f"dns:{frame.key}")
         except PreconditionFailed:
             return None
         if not isinstance(result, Written):
-            return rejection_rcode or codes.REFUSED
+            if isinstance(rejection, update.UpdateRefused):
+                _log_refusal(frame, rejection.reason)
+            return codes.REFUSED if rejection is None else rejection.rcode
         await self._registry.visible(result)
         return codes.NOERROR
 

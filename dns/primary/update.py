@@ -65,6 +65,14 @@ class UpdateRejected(Exception):
         self.rcode = rcode
 
 
+class UpdateRefused(UpdateRejected):
+    """A valid update that is not allowed. The client sees only REFUSED, so the node logs ``reason``."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(codes.REFUSED)
+        self.reason = reason
+
+
 class Record(msgspec.Struct, frozen=True, gc=False):
     """A record of an update. ``data`` is the raw RDATA. ``srv`` is set for an SRV record that has RDATA."""
 
@@ -122,7 +130,7 @@ def read(message: bytes, zone: Labels) -> Request:
         if zone_section.qname.label != zone or zone_section.qclass != codes.IN:
             raise UpdateRejected(codes.NOTAUTH)
         if prerequisites + updates > limits.DNS_UPDATE_RECORDS_MAX:
-            raise UpdateRejected(codes.REFUSED)
+            raise UpdateRefused(f"it has more than {limits.DNS_UPDATE_RECORDS_MAX} records")
         records = [_read_record(buffer) for _ in range(prerequisites + updates)]
     except (dnslib.DNSError, dnslib.BufferError, IndexError, name.BadName):
         raise UpdateRejected(codes.FORMERR) from None
@@ -239,11 +247,11 @@ def _command(
 ) -> Command:
     record = source.instances(key[0], key[1]).get(key[2])
     if record is not None and (record.lease or has_checks(record.spec) or host_name(record.spec) is not None):
-        raise UpdateRejected(codes.REFUSED)
+        raise UpdateRefused("the instance has a lease, checks or a host name as its address; change it over HTTP")
     _check_conflicts(key, updates, source)
     if record is not None and not _has_name(record.spec, key[2]):
         if any(update.rclass == codes.IN for update in updates):
-            raise UpdateRejected(codes.REFUSED)
+            raise UpdateRefused("the instance has another hostname than its ID; change it over HTTP")
         updates = ()  # the name has no records, and deleting absent records is not an error (section 3.4.2)
     spec = _apply_updates(record, key, updates)
     expected_revision = 0 if record is None else record.mod_revision
@@ -263,7 +271,7 @@ def _check_prerequisite(prerequisite: Record, prerequisites: Iterable[Record], c
     if prerequisite.ttl or (prerequisite.rclass in (_CLASS_ANY, _CLASS_NONE) and prerequisite.data):
         raise UpdateRejected(codes.FORMERR)
     if free_names.locate(catalog, prerequisite.labels) is not None:  # no command can be conditional on an alias
-        raise UpdateRejected(codes.REFUSED)
+        raise UpdateRefused("a prerequisite is about an alias; use the name of the service")
     first = resolve(catalog, prerequisite.labels, prerequisite.rtype).answer[:1]
     rrsets = [rrset for rrset in first if prerequisite.rtype in (codes.ANY, rrset.rtype)]
     if prerequisite.rclass == _CLASS_ANY and not rrsets:
@@ -310,7 +318,7 @@ def _target_instance(updates: tuple[Record, ...], origin: Origin) -> _InstanceKe
     keys = {key for key in keys if key is not None} or keys
     owners = (name.parse(update.labels[: -origin.label_count]) for update in updates)
     if len(keys) != 1 or None in keys or len({(parsed.namespace, parsed.service) for parsed in owners}) != 1:
-        raise UpdateRejected(codes.REFUSED)
+        raise UpdateRefused("it must change exactly one instance; send a message for each")
     return cast("set[_InstanceKey]", keys).pop()
 
 
@@ -323,18 +331,18 @@ def _instance_of(update: Record, origin: Origin) -> _InstanceKey | None:
     parsed = name.parse(update.labels[: -origin.label_count])
     if update.rtype == codes.SRV:
         if parsed.kind not in (Kind.PORT, Kind.SERVICE):
-            raise UpdateRejected(codes.REFUSED)
+            raise UpdateRefused("an SRV record must be at the name of a service or of a port")
         if not update.target:
             return None
         target = name.parse(update.target[: -origin.label_count])
         in_zone = update.target[-origin.label_count :] == origin.labels
         if not in_zone or (target.namespace, target.service) != (parsed.namespace, parsed.service):
-            raise UpdateRejected(codes.REFUSED)
+            raise UpdateRefused("the target of an SRV record must be in the same service")
         parsed = target
     if parsed.kind not in (Kind.HOST, Kind.SERVICE) or update.rtype not in (*_ADDRESS_SIZES, codes.ANY, codes.SRV):
-        raise UpdateRejected(codes.REFUSED)
+        raise UpdateRefused("only the A, AAAA and SRV records of services and instances, below svc, can be changed")
     if sites.SEPARATOR.encode() in parsed.namespace:  # a mirror namespace has no names
-        raise UpdateRejected(codes.REFUSED)
+        raise UpdateRefused("the namespace is the mirror of another site")
     id = parsed.host if parsed.kind is Kind.HOST else SERVICE_INSTANCE_ID.encode()
     return parsed.namespace.decode("latin-1"), parsed.service.decode("latin-1"), id.decode("latin-1")
 
@@ -345,7 +353,7 @@ def _apply_updates(record: InstanceRecord | None, key: _InstanceKey, updates: It
     spec = Instance(*key, (), hostname=hostname) if record is None else record.spec
     for update in updates:
         if update.rtype == codes.SRV and _port(update)[0] is None and any(port.name for port in spec.ports):
-            raise UpdateRejected(codes.REFUSED)  # the records at the service's name are derived from the named ports
+            raise UpdateRefused("the instance has named ports; change the SRV records at their names")
         spec = (
             _SRV_OPERATIONS[update.rclass](spec, update) if update.rtype == codes.SRV else _apply_address(spec, update)
         )
@@ -375,7 +383,7 @@ def _port(update: Record) -> tuple[str | None, Protocol]:
         return None, "tcp"
     port, protocol = (label[1:].decode("latin-1") for label in update.labels[:2])
     if protocol not in get_args(Protocol):
-        raise UpdateRejected(codes.REFUSED)
+        raise UpdateRefused(f"the protocol of a port must be one of {', '.join(get_args(Protocol))}")
     return port, cast(Protocol, protocol)
 
 
@@ -409,7 +417,7 @@ def _check_no_orphan_port(spec: Instance, updates: Iterable[Record]) -> None:
     """Reject adding a port to an instance without addresses. No such instance can exist, so the port would be lost."""
     added = {_port(update) for update in updates if update.rtype == codes.SRV and update.rclass == codes.IN}
     if any((port.name, port.protocol) in added for port in spec.ports):
-        raise UpdateRejected(codes.REFUSED)
+        raise UpdateRefused("it adds a port to an instance without an address; add an A or AAAA record too")
 
 
 def _check_conflicts(key: _InstanceKey, updates: Iterable[Record], source: Source) -> None:
@@ -424,12 +432,12 @@ def _check_conflicts(key: _InstanceKey, updates: Iterable[Record], source: Sourc
         name.unique_label(spec.id) == id.encode() for spec in others
     )
     if (namespace, service) == OWN_SERVICE or matches_generated_label:
-        raise UpdateRejected(codes.REFUSED)
+        raise UpdateRefused("the cluster generates this name")
     at_service = id == SERVICE_INSTANCE_ID or any(
         update.labels[0] == service.encode("latin-1") and update.rtype == codes.SRV for update in updates
     )
     if at_service and settings is not None and settings.spec.type != "headless":
-        raise UpdateRejected(codes.REFUSED)
+        raise UpdateRefused("the service is not headless, so the records at its name come from its settings")
     removals = [update for update in updates if update.rclass != codes.IN and update.rtype != codes.SRV]
     if removals:
         addresses = {
@@ -440,7 +448,7 @@ def _check_conflicts(key: _InstanceKey, updates: Iterable[Record], source: Sourc
         }
         types = {codes.AAAA if ":" in address else codes.A for address in addresses if not is_host_name(address)}
         if any(_removes(update, addresses, types) for update in removals):
-            raise UpdateRejected(codes.REFUSED)
+            raise UpdateRefused("it would delete the address of another instance; delete that at the instance's own name")
 
 
 def _removes(update: Record, addresses: set[str], types: set[int]) -> bool:

@@ -40,6 +40,14 @@ async def send(member):
     return send
 
 
+async def test_refusal_is_logged_with_its_reason(send, caplog):
+    caplog.set_level("INFO")
+
+    assert await send("too.many.labels.web") == codes.REFUSED
+
+    assert "refused a dynamic update signed with key writer: only the A, AAAA and SRV records" in caplog.text
+
+
 async def test_only_one_of_two_exclusive_updates_is_applied(send):
     for number in range(PAIRS):
         lock = f"lock-{number}"
