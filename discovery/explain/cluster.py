@@ -796,7 +796,7 @@ def _check_edges(view: ClusterView) -> Iterator[Finding]:
         if agent["role"] == "edge" and agent["status"] != "alive":
             cause, remedy = _edge_failure(agent)
             remedy += f". If its host is gone, run `discovery members remove {name}`"
-            what = f"{cause}, so the containers and other local services of its host are out of DNS"
+            what = f"{cause}, so the containers and Consul services of its host are out of DNS"
             yield Finding("problem", name, what, remedy)
         elif agent["role"] == "edge" and lag > LAG_ENTRIES_MAX:
             yield Finding("advice", name, f"is {lag} revisions behind", "check the load and the network of its host")

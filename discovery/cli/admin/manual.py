@@ -68,7 +68,8 @@ An unknown key in the file is an error. Unknown `DISCOVERY_*` variables and empt
 Options marked as reloadable take effect on SIGHUP (`systemctl reload discovery`). The others need a restart.
 Certificate files are reloaded when they change, although their paths are not reloadable.
 
-An edge does not use `peers`, `restore`, `dns.update_keys`, or the sections `raft`, `tls` and `backup`.
+An edge rejects `peers`, `http.external_url` and `dns.update_keys`.
+It does not use `restore`, or the sections `raft`, `tls` and `backup`.
 The section `edge` is for edges only."""
 
 CLIENT_VARIABLES: Final = """\

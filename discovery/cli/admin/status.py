@@ -300,7 +300,7 @@ def _format_outages(view: ClusterView) -> list[str]:
     """Format the worst services and the next commands, and say what cannot be checked."""
     level = view.cluster.get("level") or 0
     if view.outages is None:
-        remedy = "use --server with a node that has a leader and runs 0.9.0 or later"
+        remedy = "check its link to the leader, or use --server with another node (0.9.0 or later)"
         failure = f"services: not checked, because this server did not list them\n-> {remedy}"
         return [failure] if level >= feature_levels.SITES else []
     notes = (

@@ -254,7 +254,12 @@ def _change_host(
     for after in instances:
         old = before.get(output.instance_name(after), after)
         click.echo(_describe(old, after, "host_maintenance", is_ending=bool(resume)))
-    output.hint(f"host {host} is not in maintenance" if resume else f"later instances on {host} start in maintenance")
+    if not resume:
+        output.hint(f"later instances on {host} start in maintenance")
+    elif is_in_maintenance:
+        output.hint(f"the maintenance of host {host} has ended")
+    else:
+        output.hint(f"host {host} is not in maintenance")
 
 
 def _set_hold(
