@@ -448,7 +448,7 @@ def _check_conflicts(key: _InstanceKey, updates: Iterable[Record], source: Sourc
         }
         types = {codes.AAAA if ":" in address else codes.A for address in addresses if not is_host_name(address)}
         if any(_removes(update, addresses, types) for update in removals):
-            raise UpdateRefused("it would delete the address of another instance; delete that at the instance's own name")
+            raise UpdateRefused("it would delete the address of another instance; use that instance's own name")
 
 
 def _removes(update: Record, addresses: set[str], types: set[int]) -> bool:
