@@ -7,7 +7,7 @@ from bisect import insort
 from collections.abc import AsyncIterator, Iterable, Iterator
 from copy import copy
 from itertools import islice
-from typing import Final, NamedTuple, TypedDict
+from typing import Final, NamedTuple, Required, TypedDict
 
 import msgspec
 from aiohttp import web
@@ -31,7 +31,7 @@ from discovery.api.request.listing import (
 from discovery.api.request.listing_cache import SharedListing, keep
 from discovery.api.request.pagination import PAGE_QUERY, SCAN_STEP, in_slices, page_of, take_page
 from discovery.api.request.search import Row, Search
-from discovery.api.schema import codec, responses, views
+from discovery.api.schema import codec, views
 from discovery.model import OWN_SERVICE, Event, InstanceRecord
 from discovery.naming import sites
 from discovery.registry.topics import Topic
@@ -80,9 +80,14 @@ class ServiceDetails(TypedDict):
     mixed: Examples
 
 
-class AllInstances(responses.Instances, total=False):
+# It repeats `responses.Instances`: on new Pythons, msgspec cannot read annotations inherited from another module.
+class AllInstances(TypedDict, total=False):
     """A page of instances. The members for counts and failures need ``?overview=``."""
 
+    settings: views.SettingsView
+    instances: Required[list[views.InstanceView]]
+    revision: Required[int]
+    next: str
     totals: Counts
     services: list[ServiceSummary]
     failures: list[views.EventView]
