@@ -9,7 +9,7 @@ from __future__ import annotations
 import msgspec
 from msgspec.structs import replace
 
-from discovery.model import HoldKind, KeyRecord
+from discovery.model import KeyRecord
 from discovery.reserved_keys import consul_names
 from discovery.store.apply import intents
 from discovery.store.tables.drains import InstanceKey
@@ -19,24 +19,20 @@ from discovery.traffic.holds import Intent
 
 
 def keep(old: Tables, fresh: Tables, time_ms: int, wall_ms: int) -> None:
-    """Add the cluster's maintenance and drains to those of the backup, and serve its instances accordingly."""
+    """Add the cluster's holds to those of the backup, and serve the backup's instances accordingly."""
     for names in intents.held_instances(old):
-        current = intents.find(old, names)
-        intent = intents.find(fresh, names)
-        added = [kind for kind in _lasting_kinds(old, fresh, names) if kind in current.holds]
-        if set(added) <= set(intent.holds):
+        current = intents.find(old, names).at(time_ms)
+        if not current.holds:
             continue
-        for kind in added:
-            intent = intent.adding(kind)
-        intent = replace(intent, since_ms=current.since_ms, owner=current.owner)
-        if current.unscoped in added:
-            intent = replace(intent, unscoped=current.unscoped)
-
-        record = fresh.catalog.instance(*names)
-        if record is not None and not record.spec.is_mirrored:
-            intent = replace(intent, node=record.spec.node)
-        elif intent.absence is None:
-            intent = replace(intent, node=current.node, absence=_absence(old, names, time_ms, wall_ms))
+        intent = _combine(current, intents.find(fresh, names))
+        running = old.catalog.instance(*names)
+        restored = fresh.catalog.instance(*names)
+        if restored is not None and not restored.spec.is_mirrored:
+            intent = replace(intent, node=restored.spec.node, absence=None)
+        elif running is not None and intent.absence is None:  # the restore removes it, as an expiry would
+            spec = running.spec
+            absence = holds.Absence(time_ms, wall_ms, holds.process_of(spec), spec.agent, spec.addresses)
+            intent = replace(intent, absence=absence)
         _hold_instance(fresh, names, intent)
 
     host_keys = [_put(fresh, (host,), intent) for host, intent in sorted(old.keys.holds.hosts.items())]
@@ -45,22 +41,11 @@ def keep(old: Tables, fresh: Tables, time_ms: int, wall_ms: int) -> None:
         _hold_instance(fresh, names, intents.find(fresh, names))
 
 
-def _lasting_kinds(old: Tables, fresh: Tables, names: InstanceKey) -> tuple[HoldKind, ...]:
-    """Return the kinds of hold that outlast the restore. A drain does only if the backup has the same registration."""
-    running = old.catalog.instance(*names)
-    restored = fresh.catalog.instance(*names)
-    if running is None or restored is None or running.create_revision != restored.create_revision:
-        return ("maintenance",)
-    return ("maintenance", *holds.DRAINS)
-
-
-def _absence(old: Tables, names: InstanceKey, time_ms: int, wall_ms: int) -> holds.Absence | None:
-    """Describe a held instance that the backup lacks."""
-    absence = intents.find(old, names).absence
-    record = old.catalog.instance(*names)
-    if absence is not None or record is None:
-        return absence
-    return holds.Absence(time_ms, wall_ms, host=record.spec.agent, addresses=record.spec.addresses)
+def _combine(current: Intent, saved: Intent) -> Intent:
+    """Return an intent with the holds of both. If both have a weight, that of the backup applies."""
+    kinds = tuple(sorted({*current.holds, *saved.holds}))
+    weight = saved.weight if "weight" in saved.holds else current.weight
+    return replace(current, holds=kinds, weight=weight)
 
 
 def _hold_instance(fresh: Tables, names: InstanceKey, intent: Intent) -> None:
@@ -79,6 +64,8 @@ def _hold_instance(fresh: Tables, names: InstanceKey, intent: Intent) -> None:
 def _put(fresh: Tables, names: tuple[str, ...], intent: Intent) -> str:
     """Store the intent for a host or an instance, and return its key."""
     key = consul_names.key(consul_names.HOLDS, *names)
-    stored = fresh.keys.records.get(key) or KeyRecord(b"", 0, fresh.revision, fresh.revision, 1)
-    fresh.keys.put(key, replace(stored, value=msgspec.json.encode(intent), mod_revision=fresh.revision))
+    stored = fresh.keys.records.get(key)
+    if stored is not None and stored.lease:  # an operator can write this key like any other
+        fresh.leases.detach(stored.lease, key)
+    fresh.keys.put(key, KeyRecord(msgspec.json.encode(intent), 0, fresh.revision, fresh.revision, 1))
     return key

@@ -267,7 +267,7 @@ class Model:
         """
         for entry in self:
             saved = self._backup.get(entry.id, _Saved())
-            is_same_registration = entry.registered and entry.registrations == saved.registrations
+            is_still_held = entry.registered and entry.held
             entry.may_reappear()
             if saved.registered and entry.removed:
                 entry.registered, entry.removed, entry.dead_from = True, False, math.inf
@@ -276,7 +276,7 @@ class Model:
                 entry.unknown |= entry.kind in EXPIRING - UNRECORDED and entry.host in faulty
             if entry.kind in UNRECORDED:
                 entry.registered = saved.registered
-                entry.held = saved.held or (entry.held and is_same_registration)
+                entry.held = saved.held or is_still_held
                 entry.up |= entry.kind is Kind.PERMANENT
                 entry.operated, entry.pinned = True, False
             elif saved.registered and saved.held and not entry.held:

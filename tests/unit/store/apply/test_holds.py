@@ -708,15 +708,31 @@ def test_maintenance_covers_a_process_that_starts_after_a_restore(log, kind, is_
     assert status(log) == "maintenance"
 
 
-def test_restore_does_not_give_a_drain_to_an_earlier_process(log):
-    register(log)
+@pytest.mark.parametrize("id_in_backup", ["web-0", "web-1"])
+@pytest.mark.parametrize(("is_same_process", "expected"), [(True, "draining"), (False, "ready")])
+def test_restore_keeps_the_drain_of_a_process_that_started_after_the_backup(
+    log, id_in_backup, is_same_process, expected
+):
+    register(log, id_in_backup)
     backup = log.store.snapshot()
-    restart(log)
+    log.deregister(id_in_backup)
+    lease = register(log).lease.id
     change(log, "drain")
 
     restore_in_place(log, backup)
+    register(log, holder=lease if is_same_process else 0, status="ready")
 
-    assert status(log) == "ready"
+    assert status(log) == expected
+
+
+def test_restore_keeps_a_weight_that_was_set_after_the_backup(log):
+    register(log)
+    backup = log.store.snapshot()
+    change(log, "weight")
+
+    restore_in_place(log, backup)
+
+    assert record(log).spec.weight == 7
 
 
 @pytest.mark.parametrize("kind", ["maintenance", "host_maintenance"])
