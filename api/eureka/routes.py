@@ -52,15 +52,10 @@ def _query(call: Call) -> dict[str, str]:
     return dict(parse_qsl(call.raw_query, keep_blank_values=True))
 
 
-def _forwarded_for(call: Call) -> str:
-    """Return the client's address according to a proxy. It needs no trust: a client may register any address."""
-    return call.request.headers.get(hdrs.X_FORWARDED_FOR, "").partition(",")[0]
-
-
 def _registration(call: Call) -> mapping.Registration:
     is_xml = "xml" in call.request.headers.get(hdrs.CONTENT_TYPE, "")
     document = formats.parse_xml(call.body) if is_xml else codec.decode_json(call.body)
-    return mapping.registration(call.parameters["app"], document, lambda: call.caller, _forwarded_for(call))
+    return mapping.registration(call.parameters["app"], document, lambda: call.caller, call.forwarded_for)
 
 
 async def _current(call: Call) -> InstanceRecord:
@@ -123,7 +118,7 @@ async def heartbeat(call: Call) -> web.StreamResponse:
 
 
 def _is_from_another_address(call: Call, record: InstanceRecord) -> bool:
-    address = usable.routable_ip(_forwarded_for(call))
+    address = usable.routable_ip(call.forwarded_for)
     return bool(address) and address not in record.spec.addresses
 
 

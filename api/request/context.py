@@ -395,6 +395,11 @@ class Call:
         return self.request.remote or ""
 
     @property
+    def forwarded_for(self) -> str:
+        """The client's address according to a proxy, or empty. Any client can send it, so it must grant nothing."""
+        return self.request.headers.get(hdrs.X_FORWARDED_FOR, "").partition(",")[0].strip()
+
+    @property
     def viewpoint(self) -> Viewpoint | None:
         """The viewpoint of the client's host, or ``None`` if it gets the registered addresses."""
         hosts = self.app.agents.hosts

@@ -64,7 +64,9 @@ def follows_view(call: Call) -> bool:
         return False
     if call.route == "watch" and _reads_change_log(call):
         return False
-    if call.route == "resolve" and _resolves_for_another_host(call):
+    if call.route == "resolve" and _is_another_host(call, request.query.get("client", "")):
+        return False
+    if call.route.startswith("eureka_") and _is_another_host(call, call.forwarded_for):
         return False
     return CLIENT not in request.headers and call.caller.is_local
 
@@ -75,9 +77,9 @@ def takes_corrections(call: Call) -> bool:
     return call.app.view.was_used and not names_edition and follows_view(call)
 
 
-def _resolves_for_another_host(call: Call) -> bool:
+def _is_another_host(call: Call, address: str) -> bool:
     try:
-        client = ip_address(call.request.query.get("client", ""))
+        client = ip_address(address)
     except ValueError:  # the client is the caller, or the handler rejects it
         return False
     hosts = call.app.agents.hosts

@@ -233,6 +233,17 @@ STOPS = {
 MAINTENANCE = "/v1/agent/service/maintenance/web?enable="
 
 
+async def test_eureka_client_behind_a_local_proxy_does_not_get_the_view(agent: Agent) -> None:
+    agent.cut()
+    await agent.client.request(*STARTS["eureka"])
+
+    local = await agent.client.request("GET", "/eureka/apps/WEB", None, {"X-Forwarded-For": OWN})
+    remote = await agent.client.request("GET", "/eureka/apps/WEB", None, {"X-Forwarded-For": "10.0.0.9"})
+
+    assert local.status == 200
+    assert remote.status == 404
+
+
 @pytest.mark.parametrize(("api", "status"), [("native", 504), ("consul", 500), ("eureka", 504)])
 async def test_declared_service_serves_its_host_and_later_the_cluster(agent: Agent, api: str, status: int) -> None:
     agent.cut()
