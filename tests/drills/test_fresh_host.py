@@ -85,7 +85,9 @@ def assert_succeeds(folder: Path, debian: str, command: str) -> None:
 @pytest.mark.parametrize("debian", DEBIAN_LAYERS)
 def test_host_has_no_root_git_or_compiler(tmp_path, debian):
     assert_succeeds(tmp_path, debian, "id -un; for name in git cc uv make; do command -v $name || true; done")
-    assert (tmp_path / "log").read_text().split() == ["user", "/usr/bin/make"]
+    user, *programs = (tmp_path / "log").read_text().split()
+    assert user == "user"
+    assert [Path(program).name for program in programs] == ["make"]
 
 
 @pytest.mark.parametrize("debian", DEBIAN_LAYERS)
