@@ -312,23 +312,13 @@ def test_invalid_check_exits_2_before_the_command_starts(run, server, options, m
 
 ORPHANS = """
 import os, subprocess, sys, time
-for _ in range(20):
-    subprocess.run(["sh", "-c", "sleep 0.01 & exit 0"])  # sleep outlives its parent
-def zombies():
-    states = []
-    for pid in filter(str.isdecimal, os.listdir("/proc")):
-        try:
-            with open(f"/proc/{pid}/stat") as file:
-                name, state, parent = file.read().replace("(", "").replace(")", "").split()[1:4]
-        except OSError:
-            continue
-        if name == "sleep" and int(parent) == os.getppid():
-            states.append(state)
-    return states
+leave_orphan = ["sh", "-c", "sleep 0.01 >/dev/null & echo $!"]  # sleep outlives its parent
+orphans = [int(subprocess.check_output(leave_orphan)) for _ in range(20)]
 deadline = time.monotonic() + 30
-while zombies() and time.monotonic() < deadline:
+while orphans and time.monotonic() < deadline:
     time.sleep(0.02)
-print("parent", os.getppid(), "left", len(zombies()), flush=True)
+    orphans = [pid for pid in orphans if os.path.exists(f"/proc/{pid}")]  # a process is there until it is reaped
+print("parent", os.getppid(), "left", len(orphans), flush=True)
 sys.exit(9)
 """
 PID_1 = ("unshare", "--pid", "--fork", "--kill-child", "--mount-proc")
