@@ -7,10 +7,21 @@ import pytest
 
 from harness.consul import differential
 from harness.consul.deployment import deployment
+from harness.waiting import eventually
 
 MANUAL = Path(__file__).parents[2] / "docs/reference/consul.md"
 FAILURES_MAX = int(os.environ.get("DIFFERENTIAL_FAILURES_MAX", "5"))
 TIMEOUT_S = float(os.environ.get("DIFFERENTIAL_TIMEOUT_S", "30"))
+
+
+def wait_for_complete_catalog(consul):
+    """Wait until each agent has written its addresses. One that misses its first sync retries within two minutes."""
+
+    def is_complete():
+        nodes = consul["n1"].request("GET", "/v1/catalog/nodes").json()
+        return all(node["TaggedAddresses"] for node in nodes)
+
+    eventually(is_complete, 240, "the addresses of all nodes in Consul's catalog")
 
 
 def test_responses_match_those_of_consul(tmp_path):
@@ -22,6 +33,7 @@ def test_responses_match_those_of_consul(tmp_path):
         deployment(tmp_path / "a", "discovery") as ours,
     ):
         consul.wait_healthy()  # it elects its leader while discovery starts
+        wait_for_complete_catalog(consul)
         subjects = differential.Subject(ours), differential.Subject(consul)
         for case in cases:
             if found := differential.compare(case, *subjects, TIMEOUT_S):

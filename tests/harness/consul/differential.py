@@ -3,7 +3,7 @@
 A response matches if it has Consul's status and, unless it is an error, every field of Consul's body with the same
 value. It may have more fields, because later Consul versions do. Values that differ between any two clusters (indexes,
 UUIDs, the order of instances, DNS TTLs) are not compared, nor are the definition of a check and the output of a probe.
-``null`` equals an empty list or object.
+``null`` equals an empty list or object. The order of events is not compared, because Consul's gossip reorders them.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _LINE: Final = re.compile(
 )
 _REPEAT: Final = re.compile(r"<(.+?)\*(\d+)>")
 _UUID: Final = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
-_ORDERED_PATHS: Final = ("kv", "txn", "event/list")
+_ORDERED_PATHS: Final = ("kv", "txn")
 _INDEXES: Final = frozenset({"CreateIndex", "ModifyIndex", "Index", "LTime", "ContentHash", "LastContact"})
 _FREE_TEXT: Final = frozenset({"What"})
 _PROBED: Final = frozenset({"http", "tcp", "grpc", "alias"})
