@@ -225,14 +225,14 @@ class Planner:
             return SetStatus(owner, current)
         return None
 
-    def abandon(self, key: Key) -> Remove | None:
-        """Give up on updating an outdated registration, and return its removal; ``None`` if it is not outdated."""
-        if not self.is_outdated(key):
-            return None
-        self.registered[key] = msgspec.structs.replace(self.registered[key], is_abandoned=True)
-        action = self._decide(key)
-        assert isinstance(action, Remove)
-        return action
+    def must_remove(self, key: Key) -> bool:
+        """Return whether the next action for a key is a removal."""
+        return isinstance(self._decide(key), Remove)
+
+    def abandon(self, key: Key) -> None:
+        """Give up on updating a registration if it is outdated, so that it is removed instead."""
+        if self.is_outdated(key):
+            self.registered[key] = msgspec.structs.replace(self.registered[key], is_abandoned=True)
 
     # Outcomes
 

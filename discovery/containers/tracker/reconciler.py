@@ -54,7 +54,7 @@ BATCH_WINDOW: Final = 0.2  # of the heartbeat interval; leases that are due with
 ID_TAKEN_RETRY_S: Final = 1.0
 REJECTED_RETRY_S: Final = 5.0  # well within the default TTL, because the instance may be one to adopt
 LAST_RENEWAL_TIMEOUT_S: Final = 1.0
-OUTDATED_S_MAX: Final = 0.5  # how long an outdated registration waits for another request before it is removed
+OUTDATED_S_MAX: Final = 0.5  # how long an outdated registration waits for its update before it is removed
 CONCURRENT_REQUESTS_MAX: Final = 64
 PREDECESSORS_MAX: Final = 16
 CRASHES_MAX: Final = 1_000  # containers whose exit the engine may yet report as a requested stop
@@ -113,6 +113,7 @@ class Reconciler:
         self._request_slots = asyncio.Semaphore(CONCURRENT_REQUESTS_MAX)
         self._removal_slots = asyncio.Semaphore(CONCURRENT_REQUESTS_MAX)  # in an outage, the others are all taken
         self._removing: set[Key] = set()  # the keys whose task is sending a removal
+        self._deadlines: dict[Key, asyncio.Timeout] = {}  # of the other requests, so that a removal can end them
         self._retracting: set[Key] = set()  # the outdated keys for which _retract is waiting
         self._refused: set[str] = set()  # the short ids of running containers that were denied a claim
         self._inherited: dict[str, list[dict[str, Any]]] = {}  # by short id, instances whose claims wait for checks
@@ -180,26 +181,39 @@ class Reconciler:
         elif self.planner.next_action(key) is not None:
             self._wakeups[key] = asyncio.Event()
             self._start_task(self._reconcile(key))
-        if key not in self._retracting and self.planner.is_outdated(key):
+        if self.planner.must_remove(key):
+            self._interrupt(key)  # the engine gives the address to the next container at once
+        elif self.planner.is_outdated(key) and key not in self._retracting:
             self._retracting.add(key)
             self._start_task(self._retract(key))
 
+    def _interrupt(self, key: Key) -> None:
+        """Make the task of a key stop waiting for a response, unless it is already sending a removal."""
+        if (deadline := self._deadlines.pop(key, None)) is not None:
+            deadline.reschedule(asyncio.get_running_loop().time())
+
     async def _retract(self, key: Key) -> None:
-        """Remove a registration that stays outdated, without waiting for the request that its task is sending."""
+        """Have an outdated registration removed if its update takes long."""
         await asyncio.sleep(OUTDATED_S_MAX)
         self._retracting.discard(key)
-        removal = self.planner.abandon(key)
-        if removal is None or key in self._removing:
-            return
-        with contextlib.suppress(*REGISTRY_ERRORS):  # the task repeats it
-            async with self._removal_slots:
-                await self._remove(key, removal)
+        self.planner.abandon(key)
+        if self.planner.must_remove(key):
             self._trigger(key)
 
     async def _perform(self, key: Key, action: Action) -> float:
-        if not isinstance(action, Remove):
-            async with self._request_slots:
-                return await _HANDLERS[type(action)](self, key, action)
+        if isinstance(action, Remove):
+            return await self._perform_removal(key, action)
+        try:
+            async with asyncio.timeout(None) as deadline:
+                self._deadlines[key] = deadline
+                async with self._request_slots:
+                    return await _HANDLERS[type(action)](self, key, action)
+        except TimeoutError:  # the planner already counts the outcome as unknown
+            return 0.0
+        finally:
+            self._deadlines.pop(key, None)
+
+    async def _perform_removal(self, key: Key, action: Remove) -> float:
         self._removing.add(key)
         try:
             async with self._removal_slots:

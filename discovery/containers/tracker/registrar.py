@@ -31,7 +31,11 @@ class Registrar:
         if not self._sending:
             self._sending = True
             self._tasks.start(self._drain())
-        response = await future or await self._send_single(item)
+        try:
+            response = await future or await self._send_single(item)
+        except asyncio.CancelledError:  # the address may be another container's by the time that it would be sent
+            self._queue = [queued for queued in self._queue if queued[1] is not future]
+            raise
         if response.status in FAILOVER_STATUSES:  # as the client does for a single request
             raise Unreachable(f"{response.server}: {response.error_text()}")
         return response

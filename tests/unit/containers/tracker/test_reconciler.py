@@ -47,12 +47,15 @@ class Api(AsyncClient):
         self.unreachable = self.malformed = False
         self.loses_change = False  # the response to the next change is lost
         self.refusals: list[Response] = []  # the responses to the next requests
+        self.hanging_method = ""  # such requests wait until this changes
         self.old_version = False  # rejects ?reason= and bulk registrations
 
     async def send(self, method: str, path: str, query: Any = None, body: Any = None, **options: Any) -> Response:
         await asyncio.sleep(0)
         query = {name: value for name, value in (query or {}).items() if value is not None}
         self.requests.append((method, path.rpartition("/")[2], query))
+        while method == self.hanging_method:
+            await asyncio.sleep(0.01)
         if self.unreachable:
             raise Unreachable("no server responded")
         if self.refusals:
@@ -516,6 +519,39 @@ async def test_removal_does_not_wait_for_a_request_that_hangs(reconciler: Reconc
     reconciler.set_claims("c1", [claim(address="10.0.0.8")])
 
     await until(lambda: not api.instances)
+
+
+@pytest.mark.parametrize("change", [{"status": "draining"}, {"address": "10.0.0.8"}], ids=["stopping", "moved"])
+async def test_exit_interrupts_a_request_that_hangs(reconciler: Reconciler, api: Api, monkeypatch, change) -> None:
+    monkeypatch.setattr(reconciler_module, "OUTDATED_S_MAX", 3600)
+    reconciler.set_claims("c1", [claim()])
+    await until(lambda: reconciler.planner.registered)
+    api.hanging_method = "PUT"
+    reconciler.set_claims("c1", [claim(**change)])
+    await until(lambda: len(api.paths("PUT")) == 2)
+
+    reconciler.set_claims("c1", [], Cause(DIED))
+
+    await until(lambda: reconciler.is_idle)
+    assert api.instances == {}
+    assert api.paths("DELETE") == ["c1"]
+
+
+async def test_queued_update_of_an_exited_container_is_not_sent(reconciler: Reconciler, api: Api) -> None:
+    reconciler.set_claims("c1", [claim()])
+    await until(lambda: reconciler.planner.registered)
+    api.hanging_method = "PUT"
+    reconciler.set_claims("c2", [claim("c2")])
+    await until(lambda: "c2" in api.paths("PUT"))
+    reconciler.set_claims("c1", [claim(address="10.0.0.8")])
+    await until(lambda: reconciler.planner.registered[WEB].unknown)
+    reconciler.set_claims("c1", [], Cause(DIED))
+    await until(lambda: not api.instances)
+
+    api.hanging_method = ""
+
+    await until(lambda: reconciler.is_idle)
+    assert api.paths("PUT") == ["c1", "c2"]
 
 
 def inherit_without_quorum(api: Api) -> str:
