@@ -14,13 +14,14 @@ SLOW_FILES := $(call files,drills,rolling_upgrade containers_secured containers)
 ORDERED_FILES := $(SLOW_FILES) $(filter-out $(SLOW_FILES),$(PROCESS_FILES))
 
 # Split a part that takes more than 30 minutes on two cores. A file that no part names belongs to `drills` or `features`.
-LONG_PARTS := properties fleet hosts live_hosts maintenance year faults load containers container_calls engines names overlay systemd packages arm64 kubernetes kubelets helm helm_hosts consul eureka migration grpc mesh calls guides browser python fresh fresh_pythons upgrades drills features
+LONG_PARTS := properties fleet hosts live_hosts maintenance year faults slow_links load containers container_calls engines names overlay systemd packages arm64 kubernetes kubelets helm helm_hosts consul eureka migration grpc mesh calls guides browser python fresh fresh_pythons upgrades drills features
 LONG_fleet := $(call files,drills,fleet)
 LONG_hosts := $(call files,drills,agents checks closed_ports dead_hosts edge_hosts partitioned_hosts restore sites drill*)
 LONG_live_hosts := $(call files,drills,live_hosts)
 LONG_maintenance := $(call files,drills,client_files external_url host_changes host_identity identities login rejoin rotation stranded_edges)
 LONG_year := $(call files,drills,join_renewal year)
-LONG_faults := $(call files,drills,clocks* disk* expiry_bound failover host_faults linearizable membership network_faults power_loss recover* slow_links watches)
+LONG_faults := $(call files,drills,clocks* disk* expiry_bound failover host_faults linearizable membership network_faults power_loss recover* watches)
+LONG_slow_links := $(call files,drills,slow_links)
 LONG_load := $(call files,drills,edge_load first_use mass_expiry read_storm stall transfer_ttls visibility watch_load) \
 	$(call files,integration,disk_bound dns_floods dns_transfer dns_worker quotas raft*)
 LONG_containers := $(call files,drills,compose_hosts containers* image) $(call files,integration,engines)
