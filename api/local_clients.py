@@ -55,6 +55,8 @@ def with_record(routes: Iterable[Route], node_routes: Iterable[Route], host: Hos
             if key in _DECLARABLE:
                 write = offline_writes.Write(at_node.methods[method].handler, _DECLARABLE[key])
                 wrappers.append(partial(offline_writes.declaring, write))
+            if key == ("DELETE", "instance"):
+                wrappers.append(_hide_exited_container)  # outermost, so that it lasts until a declaration takes over
             for wrapper in filter(None, wrappers):
                 handler = update_wrapper(partial(wrapper, host, handler), handler)
                 methods[method] = structs.replace(endpoint, handler=handler)
@@ -345,6 +347,17 @@ def _is_local_writer(host: Host, call: Call, location: Location, lease: int) -> 
     item = host.record.items.get(Name.of_instance(*location))
     record = None if item is None else item.entry.instance
     return record is not None and lease != 0 and call.access.owns(record.spec)
+
+
+async def _hide_exited_container(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
+    """Take a container out of the host's DNS as soon as the holder of its lease asks for its removal."""
+    location = _location(call)
+    name = Name.of_instance(*location)
+    access = offline_writes.verified_access(host, call) if host.record.is_container(name) else None
+    if access is None or not offline_writes.may_change(access, host.record.items[name].entry):
+        return await handler(call)
+    with host.removing_container(location, call.lease_option()):
+        return await handler(call)
 
 
 def _note_renewal(host: Host, call: Call, location: Location, lease: int, *, sent_s: float = math.inf) -> bool:

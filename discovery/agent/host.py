@@ -179,6 +179,7 @@ class Host:
 
         self._has_overrides = True
         self._hidden: set[Location] = set()
+        self._exited: Final[list[tuple[Location, int]]] = []  # containers whose removal is under way, with their leases
         self._closed_ports: frozenset[Location] = frozenset()
         self._has_seen_ports = False
         self._was_stale = False  # at the last call of `_publish`
@@ -274,7 +275,7 @@ class Host:
         node_checks = self.record.own_node_checks(store, now) if own or self.declarations.items else []
         declared = self.declarations.own_entries(store, node_checks, now)
         own |= declared
-        self._has_overrides = bool(own or self.declarations.items)
+        self._has_overrides = bool(own or self.declarations.items or self._exited)
         if self.is_duplicate():
             own = {}
 
@@ -288,6 +289,10 @@ class Host:
         # The workers decide on the marks of other hosts themselves.
         on_host = [record for record in remarked if marks.host_of(record.spec) == self.record.agent]
         for_dns |= {entries.location_of(record.spec): record for record in on_host}
+        for location, lease in self._exited:
+            served = for_dns.get(location, store.instance(*location))
+            if served is not None and served.lease == lease:  # a successor has another lease
+                for_dns[location] = None
         self._override(for_dns)
         self.view.show(own, node_checks, remarked, has_own_marks=bool(on_host))
 
@@ -547,6 +552,20 @@ class Host:
         """Leave these instances out of the host's DNS, in place of those from the previous call."""
         if locations != self._hidden:
             self._hidden = locations
+            self._publish()
+
+    @contextlib.contextmanager
+    def removing_container(self, location: Location, lease: int) -> Iterator[None]:
+        """Leave a container out of the host's DNS during the block, because the next one may get its address at once.
+
+        The view follows only if the removal is slow, since each of its changes ends the local watches.
+        """
+        self._exited.append((location, lease))
+        try:
+            self._publish()
+            yield
+        finally:
+            self._exited.remove((location, lease))
             self._publish()
 
     def declare_file(self, name: Name, entry: Entry, token: str, agent_address: str) -> bool:

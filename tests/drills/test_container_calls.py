@@ -160,6 +160,18 @@ class TestWithoutOverlay(Faults):
         assert "discovery overlay add" in n2.shell("discovery explain web").stdout
         eventually(lambda: "discovery overlay add" in n1.output("discovery status"), TIMEOUT_S, "the advice")
 
+    @pytest.mark.parametrize("ending", ["kill", "stop --timeout 1"])
+    def test_exit_at_the_start_of_a_cut_misdirects_no_call(self, hosts, ending):
+        provider = hosts[1]
+        start(provider, "orders", "--stop-signal SIGWINCH")  # which it ignores, so that it drains before it exits
+        start(provider, "billing")
+        wait_for_calls([provider], "orders", "billing")
+        provider.output("docker kill billing")
+        with self.no_wrong_calls([provider], "orders"):
+            provider.network.isolate(provider.number)
+            provider.output(f"docker {ending} orders; docker start billing")
+            wait_for_calls([provider], "billing")
+
     def test_port_that_is_published_under_its_number_is_called_at_the_host(self, hosts):
         n1, n2, _ = hosts
         start(n2, "billing")

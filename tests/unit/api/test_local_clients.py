@@ -661,6 +661,50 @@ async def test_dead_container_is_hidden_before_the_agent_notices_a_cut(agent: Ag
     assert agent.overrides == {"db": None}
 
 
+@pytest.fixture
+def shown_at_writes(agent: Agent, monkeypatch: Any) -> list[tuple[dict, int]]:
+    """Collect the overrides of DNS and the edition of the host's view at the start of each write."""
+    shown = []
+    write = agent.registry.write
+
+    async def observe(*arguments: Any, **options: Any) -> Any:
+        shown.append((agent.overrides, agent.host.view.edition))
+        return await write(*arguments, **options)
+
+    monkeypatch.setattr(agent.registry, "write", observe)
+    return shown
+
+
+async def test_dead_container_leaves_dns_before_the_commit_and_ends_no_watch(agent: Agent, shown_at_writes) -> None:
+    lease = await register_container(agent)
+    await agent.run_for(20)
+
+    await agent.client.request("DELETE", f"{DB}?lease={lease:016x}")
+
+    assert shown_at_writes[-1] == ({"db": None}, 0)
+    assert agent.overrides == {}
+
+
+async def test_container_stays_in_dns_during_the_removal_of_its_predecessor(agent: Agent, shown_at_writes) -> None:
+    lease = await register_container(agent)
+    await agent.run_for(20)
+    shown_at_writes.clear()
+
+    await agent.client.request("DELETE", f"{DB}?lease={lease + 1:016x}")
+
+    assert shown_at_writes == [({}, 0)]
+
+
+async def test_container_returns_to_dns_if_its_removal_is_refused(agent: Agent) -> None:
+    lease = await register_container(agent)
+    await agent.run_for(20)
+
+    response = await agent.client.request("DELETE", f"{DB}?lease={lease:016x}&if_revision=1")
+
+    assert response.status == 412
+    assert agent.overrides == {}
+
+
 async def test_registration_that_a_lagging_store_lacks_does_not_revive_a_container(agent: Agent) -> None:
     lease = await register_container(agent)
     agent.cut()
