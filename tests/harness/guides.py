@@ -19,7 +19,7 @@ from harness.dev.tree import ROOT
 from harness.waiting import eventually
 
 _END: Final = "exit status:"
-_QUERY: Final = re.compile(r"(sleep \d+; )?(dig|discovery status)\b")
+_QUERY: Final = re.compile(r"(sleep \d+; )?(dig|discovery status|discovery events)\b")
 
 
 class Step(NamedTuple):

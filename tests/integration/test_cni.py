@@ -270,7 +270,7 @@ def test_podman_cni_network_registers_containers(
         name, container_address = start(engine, network, *options)
         hook_host.wait_for_addresses(name, container_address)
         engine.command("kill", "-s", "KILL", name)
-        hook_host.wait_for_addresses(name)
+        hook_host.wait_for_removal(name)
     finally:
         hook_host.kill_agent()
     assert hook_host.events(name)[0] == "registered"

@@ -62,7 +62,7 @@ def test_container_is_in_dns_while_its_process_runs(hook_host: HookHost, program
         hook_host.wait_for_addresses(program, address, f"fd00:{address.split('.')[2]}::7")
         assert hook_host.node.query(f"_http._tcp.{program}.default", "SRV").answers[0].startswith("0 1 8080 ")
         web.kill()
-        hook_host.wait_for_addresses(program)  # long before its lease expires, and without `delete`
+        hook_host.wait_for_removal(program)  # long before its lease expires, and without `delete`
         assert hook_host.events(program) == ["registered", "container_died"]
         web.delete()
         assert hook_host.events(program) == ["registered", "container_died"]
@@ -124,7 +124,7 @@ def test_poststop_deregisters_container_that_exited_while_agent_was_down(hook_ho
     web.kill()
     assert hook_host.addresses("unseen") != []
     web.delete()
-    hook_host.wait_for_addresses("unseen")
+    hook_host.wait_for_removal("unseen")
     assert hook_host.events("unseen")[0] == "registered"
     assert hook_host.events("unseen")[1] in ("deregistered", "container_died")
 

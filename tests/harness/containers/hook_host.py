@@ -72,6 +72,11 @@ class HookHost:
         """Wait until the service resolves to exactly these addresses."""
         eventually(lambda: self.addresses(service) == sorted(addresses), TIMEOUT_S, f"{service}: {addresses}")
 
+    def wait_for_removal(self, service: str) -> None:
+        """Wait until the service has left DNS, and the registry has recorded that, which it does a moment later."""
+        self.wait_for_addresses(service)
+        eventually(lambda: self.events(service)[-1] != "registered", TIMEOUT_S, f"the removal of {service}")
+
     def events(self, service: str) -> list[str]:
         """Return the kinds of the service's events."""
         events = self.node.request("GET", f"events?service={service}").json()["events"]
