@@ -13,7 +13,7 @@ from typing import Final
 from discovery import limits
 from discovery.api.request.client_place import HostNetworks
 from discovery.conditions import Condition
-from discovery.config.addresses import listen_address
+from discovery.config.addresses import listen_address, parse_ip
 from discovery.config.schema import Config
 from discovery.system import netlink
 from discovery.traffic import name_servers
@@ -58,7 +58,10 @@ class NetworkWatch:
         self._error = ""
         self._has_unlisted_bridges = len(bridges) > limits.HOST_BRIDGES_MAX
         preferred = self._config.dns.advertise or agent_address
-        servers = name_servers.of_listeners(self._dns_listeners, interfaces.outside_addresses, preferred)
+        is_behind_nat = parse_ip(agent_address) is not None and interfaces.place(agent_address) != "host"
+        servers = name_servers.of_listeners(
+            self._dns_listeners, interfaces.outside_addresses, preferred, is_behind_nat=is_behind_nat
+        )
         self._last = HostNetwork(
             addresses=interfaces.outside_addresses[: limits.HOST_ADDRESSES_MAX],
             bridges=bridges[: limits.HOST_BRIDGES_MAX],

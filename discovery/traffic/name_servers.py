@@ -23,10 +23,13 @@ class NameServer(NamedTuple):
         return inputs.join_host_port(self.ip, self.port)
 
 
-def of_listeners(listeners: Iterable[tuple[str, int]], own: Sequence[str], preferred: str) -> tuple[str, ...]:
+def of_listeners(
+    listeners: Iterable[tuple[str, int]], own: Sequence[str], preferred: str, *, is_behind_nat: bool = False
+) -> tuple[str, ...]:
     """Return the addresses for a host to publish. A wildcard stands for one of the addresses that the host has.
 
-    An advertised address that it does not have is left out, because NAT may change the port too.
+    An advertised address that it does not have is left out, because NAT may change the port too. Behind NAT, a
+    wildcard is left out as well: the daemon may run in a container, whose address means another one on each host.
     """
     preferred_first = sorted(own, key=lambda address: address != preferred)
     candidates = [*preferred_first, "127.0.0.1", "::1"]
@@ -34,6 +37,8 @@ def of_listeners(listeners: Iterable[tuple[str, int]], own: Sequence[str], prefe
     for ip, port in listeners:
         bound = ipaddress.ip_address(ip)
         if bound.is_unspecified:
+            if is_behind_nat:
+                continue
             ip = next(each for each in candidates if ipaddress.ip_address(each).version == bound.version)
         published.append(inputs.join_host_port(ip, port))
     return tuple(dict.fromkeys(published))

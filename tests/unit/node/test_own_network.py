@@ -1,4 +1,4 @@
-"""The routes that a host reports."""
+"""The routes and name servers that a host reports."""
 
 import socket
 from ipaddress import IPv4Address, IPv4Network
@@ -6,7 +6,9 @@ from ipaddress import IPv4Address, IPv4Network
 import pytest
 
 from discovery.api.request.client_place import HostNetworks
-from discovery.node.own_network import parse_routes
+from discovery.config.schema import Config
+from discovery.node.own_network import NetworkWatch, parse_routes
+from discovery.system import netlink
 from discovery.system.netlink import Address, Link
 from discovery.traffic.hosts import SubnetRoute
 
@@ -45,3 +47,23 @@ def test_overlay_and_rejecting_routes_are_left_out(link):
 def test_subnet_with_a_further_route_inside_has_no_next_hop(other):
     routes = parse_routes([other, line(POOL)], INTERFACES)
     assert {route.next_hop for route in routes if route.subnet == POOL} == {""}
+
+
+@pytest.mark.parametrize(
+    ("agent_address", "listen", "expected"),
+    [
+        pytest.param("10.88.0.2", "0.0.0.0:53", ("10.88.0.2:53",), id="own address"),
+        pytest.param("127.0.0.1", "0.0.0.0:53", ("10.88.0.2:53",), id="loopback"),
+        pytest.param("n1.example.com", "0.0.0.0:53", ("10.88.0.2:53",), id="host name"),
+        pytest.param("10.0.0.1", "0.0.0.0:53", (), id="container with published ports"),
+        pytest.param("10.0.0.1", "10.88.0.2:53", ("10.88.0.2:53",), id="explicit address behind NAT"),
+    ],
+)
+def test_wildcard_listener_is_not_reported_from_behind_nat(monkeypatch, agent_address, listen, expected):
+    monkeypatch.setattr(netlink, "links", lambda: [Link(1, "veth")])
+    monkeypatch.setattr(netlink, "addresses", lambda lasting: [Address(1, "10.88.0.2", 16)])
+    monkeypatch.setattr(netlink, "labels", dict)
+
+    network = NetworkWatch(Config(), [listen]).read(agent_address)
+
+    assert network.name_servers == expected
