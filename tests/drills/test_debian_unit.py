@@ -118,4 +118,5 @@ def test_sighup_to_all_processes_of_the_unit_ends_none(hosts: list[Host]) -> Non
         before, reloads = host.output(processes), host.log().count("SIGHUP: no option changed")
         host.output("systemctl kill --signal HUP discovery")
         eventually(lambda: host.log().count("SIGHUP: no option changed") > reloads, TIMEOUT_S, "the reload")  # noqa: B023
-        assert host.output(processes) == before
+        # A node also checks its certificates now, in a process of its own.
+        eventually(lambda: host.output(processes) == before, TIMEOUT_S, "the same processes as before")  # noqa: B023
