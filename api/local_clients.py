@@ -46,21 +46,29 @@ Wrapper = Callable[[Host, Handler, Call], Awaitable[web.StreamResponse]]
 def with_record(routes: Iterable[Route], node_routes: Iterable[Route], host: Host) -> Iterator[Route]:
     """Yield the routes, with those that concern the record wrapped. ``node_routes`` are their versions at a node."""
     for route, at_node in zip(routes, node_routes, strict=True):
-        methods = dict(route.methods)
+        methods = {}
         for method, endpoint in route.methods.items():
-            key, handler = (method, route.name), endpoint.handler
-            named = _DEREGISTRATIONS.get(key)
-            note = None if named is None else partial(_note_deregistration, named)
-            wrappers: list[Wrapper | None] = [_WRAPPERS.get(key), note, _save if key in _WITHDRAWALS else None]
-            if key in _DECLARABLE:
-                write = offline_writes.Write(at_node.methods[method].handler, _DECLARABLE[key])
-                wrappers.append(partial(offline_writes.declaring, write))
-            if key == ("DELETE", "instance"):
-                wrappers.append(_hide_exited_container)  # outermost, so that it lasts until a declaration takes over
-            for wrapper in filter(None, wrappers):
+            handler = endpoint.handler
+            for wrapper in _wrappers(method, at_node):
                 handler = update_wrapper(partial(wrapper, host, handler), handler)
-                methods[method] = structs.replace(endpoint, handler=handler)
+            methods[method] = structs.replace(endpoint, handler=handler)
         yield structs.replace(route, methods=methods)
+
+
+def _wrappers(method: str, at_node: Route) -> Iterator[Wrapper]:
+    """Yield the wrappers of an endpoint, from the innermost to the outermost."""
+    key = (method, at_node.name)
+    if key in _WRAPPERS:
+        yield _WRAPPERS[key]
+    if key in _DEREGISTRATIONS:
+        yield partial(_note_deregistration, _DEREGISTRATIONS[key])
+    if key in _WITHDRAWALS:
+        yield _save
+    if key in _DECLARABLE:
+        write = offline_writes.Write(at_node.methods[method].handler, _DECLARABLE[key])
+        yield partial(offline_writes.declaring, write)
+    if key == ("DELETE", "instance"):
+        yield _hide_exited_container  # last, so that it lasts until a declaration takes over
 
 
 def _is_local(call: Call) -> bool:

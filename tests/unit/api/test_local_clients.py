@@ -7,6 +7,7 @@ import os
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -15,7 +16,7 @@ from discovery.agent.entries import Name
 from discovery.agent.host import Host
 from discovery.agent.record_file import FILE, RecordFile
 from discovery.checks.allowlist import Allowlist
-from discovery.command import Deregister, Evict, ReportChecks
+from discovery.command import Deregister, Evict, PutToken, ReportChecks
 from discovery.consul import agent_membership
 from discovery.consul.writer import CatalogWriter
 from discovery.errors import NotApplied
@@ -23,6 +24,7 @@ from discovery.model import Verdict
 from discovery.node.local_services import NodeTransport
 from discovery.reserved_keys import consul_records
 from discovery.reserved_keys.agents import liveness_key
+from discovery.security import tokens
 from harness.api.agent import Agent
 from harness.api.server import serving
 from harness.waiting import until
@@ -693,6 +695,41 @@ async def test_container_stays_in_dns_during_the_removal_of_its_predecessor(agen
     await agent.client.request("DELETE", f"{DB}?lease={lease + 1:016x}")
 
     assert shown_at_writes == [({}, 0)]
+
+
+@pytest.mark.parametrize(
+    ("rule", "is_hidden"), [("register:default/db", True), ("register:default/web", False), (None, False)]
+)
+async def test_edge_hides_a_container_only_for_a_client_that_may_remove_it(
+    agent: Agent, monkeypatch: Any, rule: str | None, is_hidden: bool
+) -> None:
+    monkeypatch.setattr(agent.host, "is_edge", True)
+    tracker_token, stored = tokens.generate("tracker", ("register:default/db",))
+    agent.registry.apply(PutToken(stored))
+    agent.client.headers = {"Authorization": f"Bearer {tracker_token}"}
+    lease = await register_container(agent)
+    await agent.run_for(20)
+    removing = mock.Mock(wraps=agent.host.removing_container)
+    monkeypatch.setattr(agent.host, "removing_container", removing)
+    agent.client.headers = {}  # the server admits this, as an edge does with the requests that it forwards
+    if rule is not None:
+        token, stored = tokens.generate("app", (rule,))
+        agent.registry.apply(PutToken(stored))
+        agent.client.headers = {"Authorization": f"Bearer {token}"}
+
+    await agent.client.request("DELETE", f"{DB}?lease={lease:016x}")
+
+    assert removing.called == is_hidden
+
+
+async def test_remote_client_does_not_hide_a_container_before_the_commit(agent: Agent, shown_at_writes) -> None:
+    lease = await register_container(agent)
+    await agent.run_for(20)
+
+    await agent.client.remote("10.0.0.9").request("DELETE", f"{DB}?lease={lease:016x}")
+
+    assert shown_at_writes[-1] == ({}, 0)
+    assert agent.status("db") is None
 
 
 async def test_container_returns_to_dns_if_its_removal_is_refused(agent: Agent) -> None:
