@@ -348,5 +348,8 @@ def test_repeated_commands_add_containers_and_limit_an_edge_to_its_namespaces(tm
         n1.run("discovery members remove worker")
         eventually(lambda: "removed" in worker.machine.shell("discovery status").stderr, TIMEOUT_S, "the removal")
         assert "would not let it" in worker.machine.shell(plain_join).stderr
-        assert worker.machine.shell(n1.run("discovery tokens join --edge --containers")).stderr == ""
+        rejoined = worker.machine.shell(n1.run("discovery tokens join --edge --containers"))
+        assert rejoined.returncode == 0
+        for warning in rejoined.stderr.splitlines():
+            assert "do not use its name server" in warning  # the test has not applied the engine's setting
         wait_until_everywhere(hosts, "invoice.billing", [invoice.address()])
