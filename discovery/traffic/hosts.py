@@ -205,8 +205,10 @@ class Hosts:
     def _build_viewpoint(self, host: Host) -> Viewpoint:
         alone = _alone(host)
         agents = {host.name}  # several can run on one machine
+        advertises_interface = host.address in host.network.addresses
         for other in self._by_name.values():
-            has_same_interfaces = bool(host.network.addresses) and other.network.addresses == host.network.addresses
+            # Machines behind NAT can have the same private addresses, so those alone prove nothing.
+            has_same_interfaces = advertises_interface and other.network.addresses == host.network.addresses
             if has_same_interfaces or alone.is_here(other.address):
                 agents.add(other.name)
         if len(agents) > limits.HOST_AGENTS_MAX:  # too many for a header; only a simulated fleet has them

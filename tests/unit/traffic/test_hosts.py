@@ -92,9 +92,12 @@ def test_agent_that_reports_most_stands_for_its_machine():
 
 def test_agents_with_the_same_interfaces_share_a_machine():
     first = host(1, DOCKER)
-    viewpoint = Hosts([first, Host("twin", "twin.example", first.network)]).viewpoint(first)
-    assert viewpoint.agents == ("h1", "twin")
-    assert viewpoint.shared_bridges == ()
+    twin = Host("twin", "twin.example", first.network)
+    hosts = Hosts([first, twin])
+
+    for viewpoint in map(hosts.viewpoint, [first, twin]):
+        assert viewpoint.agents == ("h1", "twin")
+        assert viewpoint.shared_bridges == ()
 
 
 def test_bridge_is_shared_if_it_overlaps_any_of_another_machine():

@@ -78,6 +78,17 @@ def test_agents_on_one_machine_withhold_nothing(address):
     assert answer(WEB, hosts) == ["172.17.0.2"]
 
 
+@pytest.mark.parametrize("advertised", [("192.0.2.1", "192.0.2.2"), ("h1.example", "h2.example")])
+def test_machines_behind_nat_with_the_same_private_address_withhold_their_containers(advertised):
+    network = HostNetwork(("10.0.2.15",), (DOCKER,))
+    h1 = Host("h1", advertised[0], network)
+    h2 = Host("h2", advertised[1], network)
+    hosts = Hosts([h1, h2])
+
+    assert seen_from(hosts.viewpoint(h2), WEB) is None
+    assert seen_from(hosts.viewpoint(h1), WEB) is WEB
+
+
 def test_container_of_a_host_without_an_agent_is_placed_by_that_hosts_address():
     assert answer(container("a", "", "172.17.0.2", host_address="10.0.0.9")) == []
     assert answer(container("a", "", "172.17.0.2", host_address="10.0.0.2")) == ["172.17.0.2"]
