@@ -62,6 +62,7 @@ class IfSlow:
             del self._requests.waiting[self]
         else:
             self._task.cancel()
+            self._task = None  # its traceback will refer to this object, and such a cycle would keep the request
 
     def start(self) -> None:
         """Start the action."""

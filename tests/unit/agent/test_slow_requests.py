@@ -22,3 +22,16 @@ async def test_only_requests_that_still_wait_start_their_action_and_in_order():
         with request("first"), request("second"):
             await until(lambda: "second" in started)
         assert started == ["first", "second"]
+
+
+async def test_cancelled_action_leaves_no_reference_cycle(freed):
+    has_started = asyncio.Event()
+
+    async def action():
+        has_started.set()
+        await asyncio.Event().wait()
+
+    with IfSlow(SlowRequests(), action):
+        await has_started.wait()
+
+    await freed(lambda item: isinstance(item, IfSlow))
