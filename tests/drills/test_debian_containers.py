@@ -80,11 +80,12 @@ def test_container_on_two_networks_is_resolved_on_each(site: Site) -> None:
         host.output(f"{engine} network create {options} --subnet {subnet} {network}")
     site.containers["web"] = host
     host.output(f"{engine} run --detach --name web --label discovery.service=web --network front {BUSYBOX} httpd -f")
+    eventually(lambda: site.instances("web"), TIMEOUT_S, "the registration")
     host.output(f"{engine} network connect back web")
 
     def resolve(network: str) -> str:
-        lookup = "nslookup -type=a web.default.svc.cluster.local"
-        return host.shell(f"{engine} run --rm --network {network} {BUSYBOX} {lookup}").stdout.partition("Name:")[2]
+        query = "nslookup -type=a web.default.svc.cluster.local"
+        return host.shell(f"{engine} run --rm --network {network} {BUSYBOX} {query}").stdout.partition("Name:")[2]
 
     eventually(lambda: len(site.instance("web")["addresses"]) == 2, TIMEOUT_S, "both addresses")
     eventually(lambda: re.findall(r"10\.77\.\d", resolve("front")) == ["10.77.1"], 20, "the address on front")

@@ -81,8 +81,11 @@ class Site:
 
         eventually(has_problem, TIMEOUT_S, f"the problem {pattern}")
 
+    def instances(self, service: str) -> Any:
+        return json.loads(self.hosts[0].output(f"discovery instances {service} --strong --json"))["instances"]
+
     def instance(self, service: str) -> Any:
-        [instance] = json.loads(self.hosts[0].output(f"discovery instances {service} --strong --json"))["instances"]
+        [instance] = self.instances(service)
         return instance
 
     def wait_for_heartbeat(self, service: str) -> None:
