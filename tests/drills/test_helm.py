@@ -256,8 +256,9 @@ def test_lost_volume_is_replaced_after_a_rotation(hosts: list[Host], k1: Host) -
 
 def test_new_installation_continues_on_the_kept_volumes(k1: Host) -> None:
     ca = published_ca(k1)
-    k1.output("helm uninstall discovery --namespace discovery")
-    install = code_blocks(PAGE, "Install")[0].replace("--wait", "--wait --set 'clientNamespaces={shop}'")
+    follow(k1, "Uninstall", "deploy/kubernetes-recovery.md")
+    install, _, _ = code_blocks(PAGE, "Install")[0].partition("\nkubectl")  # status may fail until DNS is current
+    install = install.replace("--wait", "--wait --set 'clientNamespaces={shop}'")
     with pytest.raises(OSError, match="these values cannot change"):
         run(k1, install.replace("--wait", "--set clusterDomain=other.local"))
     run(k1, install)
