@@ -18,6 +18,7 @@ from typing import Any, TypeVar
 
 from discovery.client.http import Client
 from discovery.errors import NotFound
+from discovery.security.node_only import refuse_services
 from discovery.supervisor import upgrade_status
 from harness.cluster.edges import Edge
 from harness.cluster.nodes import Cluster, HttpResponse, Node, bearer
@@ -71,6 +72,11 @@ class Host(Node):
             )
         return result.stdout
 
+    def new_tls_context(self) -> ssl.SSLContext:
+        """Return a client context that trusts the CA of this host."""
+        # The wrapper also closes a socket that a killed node resets before the handshake, which older Pythons leak.
+        return refuse_services(ssl.create_default_context(cafile=self.home / "ca.pem"))
+
     def connect(self, timeout_s: float = 30) -> closing[http.client.HTTPConnection]:
         """Return a connection for several requests, which then share one TLS handshake."""
         if self.tls:
@@ -108,7 +114,7 @@ class Host(Node):
         [line] = re.findall(r"^start +setsid (.+) </dev/null", output, re.M)
         self.start_command = [*shlex.split(line), "--dns-workers", str(self.workers)]
         if not isinstance(self, Edge):
-            self.tls = ssl.create_default_context(cafile=self.home / "ca.pem")
+            self.tls = self.new_tls_context()
         return output
 
     def close(self) -> None:

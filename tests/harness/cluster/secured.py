@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
-import ssl
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -85,7 +84,7 @@ class SecuredCluster:
             environment = dict.fromkeys(_CLIENT_VARIABLES) | {"DISCOVERY_PROFILE": str(host.profile)}
             output = run_cli(*arguments, *host.set_up_flags(), env=environment).stdout
         host.token = self.token_file.read_text().strip()
-        host.tls = None if is_edge else ssl.create_default_context(cafile=host.home / "ca.pem")
+        host.tls = None if is_edge else host.new_tls_context()
         host.wait_ready()
         return output
 

@@ -7,7 +7,6 @@ import contextlib
 import http.client
 import json
 import socket
-import ssl
 import threading
 from collections.abc import Callable, Iterator
 from typing import Final
@@ -120,7 +119,7 @@ class Subscriber:
         agent = self._host.agent
         tls = None
         if agent.tls:
-            tls = ssl.create_default_context(cafile=agent.home / "ca.pem")
+            tls = agent.new_tls_context()
             tls.set_alpn_protocols(["h2"])
         stream = EndpointStream(XDS_PORT, f"{self._service}.default", IDLE_S, token=agent.token, tls=tls)
         with contextlib.closing(stream):
