@@ -8,9 +8,13 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import functools
 import os
 import signal
-from typing import Final
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    import ctypes
 
 _MFD_CLOEXEC: Final = 1  # linux/memfd.h
 _M_ARENA_MAX: Final = -8  # malloc.h
@@ -62,11 +66,19 @@ def share_one_heap() -> None:
         _call("mallopt", _M_ARENA_MAX, 1)
 
 
+@functools.cache
+def _libc() -> ctypes.CDLL:
+    """Return the C library. Each such object defines a class, which only the rare garbage collections would free."""
+    import ctypes
+
+    return ctypes.CDLL(None, use_errno=True)
+
+
 def _call(name: str, *arguments: int | bytes) -> int:
     """Call a function of the C library. Raises the subclass of :class:`OSError` that matches ``errno``."""
     import ctypes  # imported late, because every command loads this module, and few call it
 
-    function = getattr(ctypes.CDLL(None, use_errno=True), name, None)
+    function = getattr(_libc(), name, None)
     if function is None:
         raise OSError(errno.ENOSYS, f"the C library has no {name}(); use glibc 2.27 or newer")
     result: int = function(*(ctypes.c_long(each) if isinstance(each, int) else each for each in arguments))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import ctypes
+import gc
 import os
 import re
 import select
@@ -40,6 +42,15 @@ def test_pidfd_delivers_a_signal_and_reports_the_exit(provider):
     with pytest.raises(ProcessLookupError):
         syscalls.pidfd_open(child.pid)
     os.close(pidfd)
+
+
+async def test_repeated_calls_leave_no_garbage(freed):
+    syscalls.release_free_memory()  # loads the library
+    gc.collect()  # so that it no longer counts as new
+
+    syscalls.release_free_memory()
+
+    await freed(lambda item: isinstance(item, ctypes.CDLL))
 
 
 def test_product_does_not_use_names_that_depend_on_the_python_build():
