@@ -30,7 +30,7 @@ _GROUP: Final = 6  # rounds that start together at one target; they share log sy
 _RETRY_S: Final = 60.0
 _INSTANCES: Final = 5
 _DNS_QUERIES: Final = 18
-_EXTRA_TOKENS: Final = 3
+_EXTRA_TOKENS: Final = 6
 
 
 class Target(NamedTuple):
@@ -224,10 +224,13 @@ async def agent(client: Round) -> None:
 
 
 async def remembered(client: Round) -> None:
-    """Lose a service and revoke tokens, often enough to fill the tables of both in the first half of a run."""
+    """Lose a service, deregister a missing instance and revoke tokens, so that their tables fill early."""
     n = client.number
     instance = {"address": _address(10, n), "ttl": LIFETIME_S}
-    await client.send("PUT", f"/api/v1/namespaces/default/services/lost{n}/instances/i{n}", instance)
+    instances = f"/api/v1/namespaces/default/services/lost{n}/instances"
+    await client.send("PUT", f"{instances}/i{n}", instance)
+    await client.send("DELETE", f"{instances}/missing", allow=404)
+
     tokens = f"{client.node.url}/api/v1/tokens"
     for name in (f"t{n}-{number}" for number in range(_EXTRA_TOKENS)):
         async with client.removing("DELETE", f"{tokens}/{name}"):

@@ -26,7 +26,7 @@ from harness.soak.trend import Trend
 
 SAMPLES: Final = 1200
 PROGRESS_LINES: Final = 24
-ROUNDS_PER_S: Final = 4.0  # fills the largest bounded table in the first hour
+ROUNDS_PER_S: Final = 4.0  # fills the bounded tables in the first 40 minutes
 DNS_WORKERS: Final = 2  # the daemon's default
 FAILED_SHARE_MAX: Final = 0.01  # of the runs of each scenario
 MEMORY, DESCRIPTORS, DISK = "resident memory, MiB", "descriptors", "data directory, MiB"
