@@ -16,7 +16,7 @@ import asyncio
 import contextlib
 import heapq
 import logging
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from typing import Any, Final
 
 from discovery import limits
@@ -173,7 +173,7 @@ class Evictor:
         while True:
             now = self._leadership.now()
             self._process_brakes(term, now)
-            if candidates := lessor.due(now):
+            if candidates := lessor.due(now, limits.EVICTIONS_OPEN_MAX):
                 await self._confirm_and_evict(term, candidates)
                 await self._wait_for_capacity()
                 await asyncio.sleep(0)
@@ -236,30 +236,32 @@ class Evictor:
             await asyncio.sleep(RETRY_S)
             return
 
-        # Nothing may yield between these two steps, or a heartbeat could be acknowledged for an evicted lease.
+        # Nothing may yield between these steps, or a heartbeat could be acknowledged for an evicted lease.
         expired = lessor.still_due(candidates, now)
-        lessor.hold(due.id for due in expired)
-        for chunk in self._chunks(expired):
-            outcome: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-            for due in chunk:
-                self._outcomes[due.id] = outcome
-            self._spawn("eviction", self._evict(term, chunk, now, outcome))
+        size = self._batch_size(expired)
+        batch = expired[:size]
+        lessor.hold(due.id for due in batch)
 
-    def _chunks(self, expired: Sequence[ExpiredLease]) -> Iterator[list[ExpiredLease]]:
-        """Split leases into commands, bounded by the instances and keys that they remove. One lease may exceed that."""
+        lessor.release([due.id for due in expired[size:]], now)  # they are due again in the next round
+        if batch:
+            outcome: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+            for due in batch:
+                self._outcomes[due.id] = outcome
+            self._spawn("eviction", self._evict(term, batch, now, outcome))
+
+    def _batch_size(self, expired: Sequence[ExpiredLease]) -> int:
+        """Return how many leases to evict at once, judged by their instances and keys. One lease may exceed the bound.
+
+        The leader sends no Raft heartbeat while it applies a command. A long one would cause an election, and the new
+        leader would restart the TTL of the remaining leases.
+        """
         weight_of = self._store().lease_weight
-        chunk: list[ExpiredLease] = []
         weight = 0
-        for due in expired:
-            lease_weight = max(1, weight_of(due.id))
-            if chunk and weight + lease_weight > limits.EVICTIONS_PER_COMMAND_MAX:
-                yield chunk
-                chunk = []
-                weight = 0
-            chunk.append(due)
-            weight += lease_weight
-        if chunk:
-            yield chunk
+        for count, due in enumerate(expired):
+            weight += max(1, weight_of(due.id))
+            if count and weight > limits.EVICTIONS_OPEN_MAX:
+                return count
+        return len(expired)
 
     async def _evict(
         self, term: int, expired: Sequence[ExpiredLease], now: float, outcome: asyncio.Future[bool]

@@ -111,7 +111,10 @@ async def test_mass_expiry_leaves_the_dns_of_all_nodes_together(
         await asyncio.to_thread(wait_until_served, cluster)
         await fleet.heartbeat(http)
     usage = CpuUsage(cluster)
+    term = leader.request("GET", "cluster").json()["term"]
     pollers = await asyncio.to_thread(watch, cluster, fleet, 0.004 if measured else POLL_S)
+    assert leader.request("GET", "cluster").json()["term"] == term, "an election restarts the TTL of the dead leases"
+
     due = await asyncio.to_thread(last_heartbeat_at, leader) + fleet.ttl_s
     delays = [at - due for poller in pollers for at in poller.gone.values()]
     print_result(

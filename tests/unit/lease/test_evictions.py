@@ -93,7 +93,7 @@ async def test_mass_expiry_takes_one_revision(member, monkeypatch):
 
 async def test_leases_with_many_attachments_are_evicted_in_several_commands(member, monkeypatch):
     """Attachments count toward the limit, or a few leases could remove 100,000 keys in one command."""
-    monkeypatch.setattr(limits, "EVICTIONS_PER_COMMAND_MAX", 5)
+    monkeypatch.setattr(limits, "EVICTIONS_OPEN_MAX", 5)
     for lease in (1, 2, 3):
         await member.registry.write(Grant(lease, 60_000))
         for number in range(3):

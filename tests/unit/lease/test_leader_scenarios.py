@@ -251,13 +251,27 @@ def test_heartbeat_for_a_held_lease_fails_if_the_leader_steps_down_after_its_rou
 
 @pytest.mark.parametrize(("keys", "expected"), [(0, [4, 1]), (2, [2, 2, 1]), (5, [1] * 5)])
 def test_evictions_are_split_by_what_they_remove(node, monkeypatch, keys, expected):
-    monkeypatch.setattr(limits, "EVICTIONS_PER_COMMAND_MAX", 4)
+    monkeypatch.setattr(limits, "EVICTIONS_OPEN_MAX", 4)
     for lease in range(1, 6):
         node.apply(Grant(lease, 1_000))
         for number in range(keys):
             node.apply(Put(f"{lease}/{number}", b"", lease))
-    node.wait(1.05)
-    assert sizes(node) == expected
+    node.wait(1.25)
+    assert sorted(sizes(node), reverse=True) == expected
+
+
+@pytest.mark.parametrize("keys", [0, 10])
+def test_mass_expiry_leaves_room_for_raft_heartbeats(node, keys):
+    """The leader is silent while it applies what has been committed together."""
+    leases = 6_000 // max(1, keys)
+    for lease in range(1, leases + 1):
+        node.apply(Grant(lease, 1_000))
+        for number in range(keys):
+            node.apply(Put(f"{lease}/{number}", b"", lease))
+
+    node.wait(2)
+
+    assert sizes(node) == [leases // 3] * 3
 
 
 @pytest.mark.parametrize(("commit_s", "delay_s"), [(0.5, 0.5), (60, 1)])
