@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import random
 import signal
 import time
@@ -259,7 +260,10 @@ async def test_isolated_leader_acknowledges_nothing_and_rejoins(
         acknowledged = {kind: statuses for kind, statuses in results.items() if set(statuses) - {0, 503, 504}}
         assert not acknowledged, "an isolated leader acknowledged a request"
     assert leader.request("PUT", "kv/again", b"again").status == 200
-    assert {_state(node) for node in networked_cluster} == {_state(leader)} != {b""}
+
+    # A request that its client gave up on can still commit, so only states of the same revision are comparable.
+    states = eventually(lambda: _states_at_one_revision(networked_cluster), what="one revision on every node")
+    assert len(set(states)) == 1
 
 
 def _write_elsewhere(node: Node, value: bytes) -> float:
@@ -272,3 +276,12 @@ def _write_elsewhere(node: Node, value: bytes) -> float:
 def _state(node: Node) -> bytes:
     response = node.request("GET", "kv/?prefix=true&consistency=strong")
     return response.body if response.status == 200 else b""
+
+
+def _states_at_one_revision(cluster: Cluster) -> list[bytes] | None:
+    """Return the keys of every node, unless a read failed or a write came between the reads."""
+    states = [_state(node) for node in cluster]
+    if not all(states):
+        return None
+    revisions = {json.loads(state)["revision"] for state in states}
+    return states if len(revisions) == 1 else None
