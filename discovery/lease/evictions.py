@@ -120,6 +120,7 @@ class Evictor:
         self._wall_ms = wall_ms
         self._running: dict[asyncio.Task[None], None] = {}
         self._outcomes: dict[int, asyncio.Future[bool]] = {}  # by held lease; the leases of a command share one
+        self._weights: dict[asyncio.Future[bool], int] = {}  # the instances and keys of each eviction in flight
         self._wakeup = asyncio.Event()
         self._store = store
         self._brakes = BrakeTimers()
@@ -138,10 +139,11 @@ class Evictor:
         for task in list(self._running):
             task.cancel()
         self._running.clear()
-        for outcome in dict.fromkeys(self._outcomes.values()):  # a set would make simulations unrepeatable
+        for outcome in self._weights:
             if not outcome.done():
                 outcome.set_result(False)
         self._outcomes.clear()
+        self._weights.clear()
         self._brakes.clear()
         self._unbraked.clear()
 
@@ -200,9 +202,8 @@ class Evictor:
 
         The wait is bounded, since an eviction with an unknown outcome stays in flight until leadership ends.
         """
-        if len(self._outcomes) >= limits.EVICTIONS_OPEN_MAX:
-            pending = set(self._outcomes.values())
-            await asyncio.wait(pending, timeout=BACKPRESSURE_S_MAX, return_when=asyncio.FIRST_COMPLETED)
+        if sum(self._weights.values()) >= limits.EVICTIONS_OPEN_MAX:
+            await asyncio.wait(self._weights, timeout=BACKPRESSURE_S_MAX, return_when=asyncio.FIRST_COMPLETED)
 
     def _process_brakes(self, term: int, now: float) -> None:
         """Release parked leases that may or must expire, and propose Unbrake for renewed ones."""
@@ -238,30 +239,32 @@ class Evictor:
 
         # Nothing may yield between these steps, or a heartbeat could be acknowledged for an evicted lease.
         expired = lessor.still_due(candidates, now)
-        size = self._batch_size(expired)
+        size, weight = self._next_batch(expired)
         batch = expired[:size]
         lessor.hold(due.id for due in batch)
 
         lessor.release([due.id for due in expired[size:]], now)  # they are due again in the next round
         if batch:
             outcome: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+            self._weights[outcome] = weight
             for due in batch:
                 self._outcomes[due.id] = outcome
             self._spawn("eviction", self._evict(term, batch, now, outcome))
 
-    def _batch_size(self, expired: Sequence[ExpiredLease]) -> int:
-        """Return how many leases to evict at once, judged by their instances and keys. One lease may exceed the bound.
+    def _next_batch(self, expired: Sequence[ExpiredLease]) -> tuple[int, int]:
+        """Return how many leases to evict at once, and the number of their instances and keys.
 
         The leader sends no Raft heartbeat while it applies a command. A long one would cause an election, and the new
-        leader would restart the TTL of the remaining leases.
+        leader would restart the TTL of the remaining leases. A lease is never split, so one may exceed the bound.
         """
         weight_of = self._store().lease_weight
         weight = 0
         for count, due in enumerate(expired):
-            weight += max(1, weight_of(due.id))
-            if count and weight > limits.EVICTIONS_OPEN_MAX:
-                return count
-        return len(expired)
+            lease_weight = max(1, weight_of(due.id))
+            if count and weight + lease_weight > limits.EVICTIONS_OPEN_MAX:
+                return count, weight
+            weight += lease_weight
+        return len(expired), weight
 
     async def _evict(
         self, term: int, expired: Sequence[ExpiredLease], now: float, outcome: asyncio.Future[bool]
@@ -281,6 +284,7 @@ class Evictor:
             renewed = self._brakes.park(lessor, result.braked, self._leadership.now())
             self.unbrake(renewed)
 
+        self._weights.pop(outcome, None)
         for due in expired:
             if self._outcomes.get(due.id) is outcome:
                 del self._outcomes[due.id]

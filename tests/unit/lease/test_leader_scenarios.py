@@ -286,6 +286,35 @@ def test_eviction_waits_for_those_in_flight_but_not_forever(node, monkeypatch, c
     assert sizes(node) == [1, 1]
 
 
+def test_eviction_waits_for_one_lease_with_many_keys(node, monkeypatch):
+    monkeypatch.setattr(limits, "EVICTIONS_OPEN_MAX", 4)
+    node.commit_s = 0.5
+    for lease in (1, 2):
+        node.apply(Grant(lease, 1_000))
+        for number in range(4):
+            node.apply(Put(f"{lease}/{number}", b"", lease))
+
+    node.wait(1.4)
+    assert sizes(node) == [1]
+
+    node.wait(0.3)
+    assert sizes(node) == [1, 1]
+
+
+def test_applied_eviction_no_longer_delays_others(node, monkeypatch):
+    monkeypatch.setattr(limits, "EVICTIONS_OPEN_MAX", 3)
+    for lease in (1, 2, 3):
+        node.apply(Grant(lease, 1_000))
+    node.wait(1.1)
+    node.commit_s = 60
+    node.apply(Grant(4, 1_000))
+    node.apply(Grant(5, 1_200))
+
+    node.wait(1.4)
+
+    assert sizes(node) == [3, 1, 1]
+
+
 def test_paused_leader_neither_evicts_nor_spins(node):
     node.apply(leased("a", 1_000))
     node.wait(1.019)
