@@ -16,12 +16,15 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from discovery import limits
+from discovery.raft.storage.wal_format import is_segment_name
 from harness.bench.cpu import node_cpu_s
 from harness.bench.report import Report
 from harness.bench.runner import publishing
 from harness.cluster.edges import running_edge
 from harness.cluster.nodes import HOST, Cluster, Node, free_port
 from harness.soak.churn import Churn, Target
+from harness.soak.heap import HeapReports
 from harness.soak.trend import Trend
 
 SAMPLES: Final = 1200
@@ -29,8 +32,19 @@ PROGRESS_LINES: Final = 24
 ROUNDS_PER_S: Final = 4.0  # fills the bounded tables in the first 40 minutes
 DNS_WORKERS: Final = 2  # the daemon's default
 FAILED_SHARE_MAX: Final = 0.01  # of the runs of each scenario
-MEMORY, DESCRIPTORS, DISK = "resident memory, MiB", "descriptors", "data directory, MiB"
-RISE_MAX: Final = {MEMORY: 1.0, DESCRIPTORS: 4.0, DISK: 1.0}
+MEMORY: Final = "resident memory, MiB"
+HEAP: Final = "heap in use, MiB"
+DESCRIPTORS: Final = "descriptors"
+LOG: Final = "Raft log, MiB"
+FILES: Final = "other files, MiB"
+RISE_MAX: Final = {
+    MEMORY: 1.0,
+    HEAP: 1.0,
+    DESCRIPTORS: 4.0,
+    LOG: limits.WAL_SEGMENT_BYTES / 2**20,  # the log is freed in whole segments
+    FILES: 1.0,
+}
+FRAGMENTATION_MIB_MAX: Final = 8.0  # the limit for the resident memory of a process whose heap is judged
 
 Series = Mapping[tuple[str, str], Sequence[float]]
 """Samples by measure and by process or host."""
@@ -44,14 +58,14 @@ class Process(NamedTuple):
 
 
 @contextlib.contextmanager
-def _running_hosts(folder: Path) -> Iterator[list[Target]]:
+def _running_hosts(folder: Path, prefix: Sequence[str]) -> Iterator[list[Target]]:
     """Run three nodes and, as the last target, an edge."""
     ports = [free_port() for _ in range(4)]
     options = [("--xds", f"{HOST}:{port}") for port in ports]
-    nodes = [Node(f"n{i + 1}", folder, workers=DNS_WORKERS, options=options[i]) for i in range(3)]
+    nodes = [Node(f"n{i + 1}", folder, workers=DNS_WORKERS, options=options[i], prefix=prefix) for i in range(3)]
     with (
         contextlib.closing(Cluster.of(nodes)) as cluster,
-        running_edge(folder, cluster.start().urls, workers=DNS_WORKERS, options=options[3]) as edge,
+        running_edge(folder, cluster.start().urls, workers=DNS_WORKERS, options=options[3], prefix=prefix) as edge,
     ):
         yield list(map(Target, [*nodes, edge], ports))
 
@@ -63,15 +77,20 @@ def _processes(host: Node) -> Iterator[Process]:
         yield Process(f"{host.id} dns-{number}", pid)
 
 
-def _disk_mib(folder: Path) -> float:
-    size = 0
+def _disk_mib(folder: Path) -> dict[str, float]:
+    """Return the size of a data directory by measure."""
+    sizes = {LOG: 0.0, FILES: 0.0}
     for path in folder.rglob("*"):
+        measure = LOG if is_segment_name(path.name) else FILES
         with contextlib.suppress(FileNotFoundError):
-            size += path.stat().st_size
-    return size / 2**20
+            sizes[measure] += path.stat().st_size / 2**20
+    return sizes
 
 
-def _sample(hosts: Sequence[Node], processes: Sequence[Process]) -> Iterator[tuple[tuple[str, str], float]]:
+def _sample(
+    hosts: Sequence[Node], processes: Sequence[Process], heaps: HeapReports
+) -> Iterator[tuple[tuple[str, str], float]]:
+    host_ids = {host.id for host in hosts}
     for name, pid in processes:
         try:
             pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
@@ -80,11 +99,16 @@ def _sample(hosts: Sequence[Node], processes: Sequence[Process]) -> Iterator[tup
             raise RuntimeError(f"{name} has exited, and a new process would hide its growth") from None
         yield (MEMORY, name), pages * os.sysconf("SC_PAGE_SIZE") / 2**20
         yield (DESCRIPTORS, name), descriptors
+        if name in host_ids:
+            yield (HEAP, name), heaps.mib(pid)
     for host in hosts:
-        yield (DISK, host.id), _disk_mib(host.data)
+        for measure, size in _disk_mib(host.data).items():
+            yield (measure, host.id), size
 
 
-async def _measure(hosts: Sequence[Node], churn: Churn, duration_s: float, rounds_per_s: float) -> Series:
+async def _measure(
+    hosts: Sequence[Node], heaps: HeapReports, churn: Churn, duration_s: float, rounds_per_s: float
+) -> Series:
     """Sample the hosts under the load."""
     processes = [process for host in hosts for process in _processes(host)]
     series = defaultdict[tuple[str, str], list[float]](list)
@@ -96,13 +120,13 @@ async def _measure(hosts: Sequence[Node], churn: Churn, duration_s: float, round
         await asyncio.wait([load], timeout=max(0, due - time.monotonic()))
         if load.done():
             load.result()
-        for key, value in _sample(hosts, processes):
+        for key, value in _sample(hosts, processes, heaps):
             series[key].append(value)
         if number % (SAMPLES // PROGRESS_LINES) == 0:
             memory = " ".join(f"{host.id} {series[MEMORY, host.id][-1]:.1f}" for host in hosts)
             print(
                 f"{(time.monotonic() - started) / 60:5.1f} min: {churn.finished.total()} scenarios, "
-                f"{churn.failed.total()} failed; MiB: {memory}, disk {series[DISK, hosts[0].id][-1]:.1f}",
+                f"{churn.failed.total()} failed; MiB: {memory}, log {series[LOG, hosts[0].id][-1]:.1f}",
                 file=sys.stderr,
             )
     load.cancel()
@@ -123,8 +147,10 @@ def judge(series: Series, churn: Churn, report: Report) -> list[str]:
         trend = Trend.of(samples)
         report.table(measure, "", *Trend._fields)
         report.row(measure, name, *(f"{value:.{0 if measure == DESCRIPTORS else 1}f}" for value in trend))
-        if trend.rise > RISE_MAX[measure]:
-            problems.append(f"{name} still rises by {trend.rise:.1f} ({measure}); the limit is {RISE_MAX[measure]:g}")
+        may_fragment = measure == MEMORY and (HEAP, name) in series
+        rise_max = FRAGMENTATION_MIB_MAX if may_fragment else RISE_MAX[measure]
+        if trend.rise > rise_max:
+            problems.append(f"{name} still rises by {trend.rise:.1f} ({measure}); the limit is {rise_max:g}")
     return problems
 
 
@@ -142,14 +168,15 @@ def main() -> None:
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # the daemons have their own sessions, so stop them
     report, duration_s = Report(), options.minutes * 60
-    with (
-        tempfile.TemporaryDirectory(prefix="soak-") as folder,
-        _running_hosts(Path(folder)) as targets,
-        publishing("soak", report, None),
-    ):
+    with contextlib.ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="soak-")))
+        heaps = HeapReports(folder / "heaps")
+        targets = stack.enter_context(_running_hosts(folder, heaps.prefix))
+        stack.enter_context(publishing("soak", report, None))
+
         hosts = [target.host for target in targets]
         churn, cpu_s = Churn(targets, hosts[:-1]), sum(map(node_cpu_s, hosts))
-        problems = judge(asyncio.run(_measure(hosts, churn, duration_s, options.rate)), churn, report)
+        problems = judge(asyncio.run(_measure(hosts, heaps, churn, duration_s, options.rate)), churn, report)
         cores = (sum(map(node_cpu_s, hosts)) - cpu_s) / duration_s
         report.note(
             f"{churn.finished.total():,} scenarios, of which {churn.failed.total():,} failed. The daemons used "

@@ -9,7 +9,7 @@ import pytest
 
 from harness.bench.report import Report
 from harness.soak.churn import Churn
-from harness.soak.runner import DESCRIPTORS, MEMORY, SAMPLES, judge
+from harness.soak.runner import DESCRIPTORS, FILES, HEAP, LOG, MEMORY, SAMPLES, judge
 from harness.soak.trend import Trend
 
 
@@ -48,6 +48,31 @@ def test_descriptor_leak_shows_through_noise():
     noise = random.Random(1)
     assert problems(lambda minute: noise.randint(100, 120), DESCRIPTORS) == []
     assert problems(lambda minute: noise.randint(100, 120) + minute // 3, DESCRIPTORS)
+
+
+@pytest.mark.parametrize(
+    ("resident_rise", "heap_rise", "failed_measures"), [(4, 0, []), (0, 1.2, [HEAP]), (9, 0, [MEMORY])]
+)
+def test_resident_memory_may_swing_where_the_heap_is_judged(resident_rise, heap_rise, failed_measures):
+    churn = Churn([], [])
+    churn.finished["agent"] = 1000
+    series = {
+        (MEMORY, "n1"): [200] * 30 + [200 + resident_rise] * 10,
+        (HEAP, "n1"): [150] * 30 + [150 + heap_rise] * 10,
+    }
+
+    found = judge(series, churn, Report())
+
+    assert [measure for measure in (MEMORY, HEAP) if measure in "".join(found)] == failed_measures
+
+
+def test_only_the_log_may_rise_by_a_segment():
+    def one_more_segment(minute: float) -> float:
+        return 40 if minute > 90 else 32
+
+    assert problems(one_more_segment, LOG) == []
+    assert problems(one_more_segment, FILES)
+    assert problems(lambda minute: 32 + minute, LOG)
 
 
 def test_level_run_fails_if_the_load_did_not_work():
