@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import subprocess
 import sys
+import weakref
 
 import pytest
 
@@ -113,3 +115,15 @@ def test_mutant_without_overrides_is_caught(monkeypatch):
     monkeypatch.setattr(HostRecord, "overrides", lambda self, store, now: {})
     with pytest.raises(Violation, match="stopped resolving its live entry"):
         run_round(Kind.TCP, FaultKind.CUT)
+
+
+def test_finished_simulation_is_freed():
+    """Each takes over 10 MiB, and one process runs hundreds of seeds."""
+    simulation = AgentSimulation(1, Plan())
+    simulation.run()
+    reference = weakref.ref(simulation)
+
+    del simulation
+    gc.collect()
+
+    assert reference() is None

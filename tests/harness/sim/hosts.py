@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 import uuid
+import weakref
 from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any, Final
@@ -127,7 +128,8 @@ class Machine:
         """Open the record in a new process, and return the agent's complete description."""
         self.loop, self.state = loop, state
         self.sockets.attach(self.name, loop)
-        read_budget.current().now = loop.time
+        clock = weakref.proxy(loop)  # the budget lives as long as its loop, so it must not keep the loop alive
+        read_budget.current().now = lambda: clock.time()
         own_token = str if agent.role == "edge" else None
         self.host = Host(SimRecordFile(self), state, state.hub.override, own_token, loop.time)
         return self.host.identify(agent)
