@@ -98,6 +98,7 @@ class SetHold(msgspec.Struct, frozen=True, array_like=True, tag="set_hold"):
 
     Args:
         action: ``expect`` is ``start`` for an instance that is about to register, so that it never takes traffic.
+            ``keep`` is ``start`` for one that may be absent. Its drains then last only if the same process returns.
         is_unready: an instance whose hold ends becomes ``not_ready`` instead of ``ready``.
     """
 
@@ -105,7 +106,7 @@ class SetHold(msgspec.Struct, frozen=True, array_like=True, tag="set_hold"):
     service: str
     id: str
     kind: HoldKind
-    action: Literal["start", "expect", "end"]
+    action: Literal["start", "expect", "keep", "end"]
     weight: int = 0
     if_revision: int | None = None
     is_unready: bool = False

@@ -92,6 +92,8 @@ async def apply(
     try:
         if correction.name.kind == "instance":
             return await _correct_instance(registry, correction, agent, access, actor)
+        if correction.action == "hold":
+            codec.reject("action", "hold is only for native instances")
         if isinstance(correction.removal, Deregister):
             return await _take_back_loss(registry, correction.history, correction.removal, access, actor)
         rights = access if _needs_permission(correction) else acl.FULL
@@ -132,7 +134,7 @@ async def keep_hold(registry: CatalogBackend, correction: Correction, agent: str
         await _write_all(registry, without_weight, actor)  # a weight could attract traffic
 
     # The rest concerns the holds that are part of the instance's own status or checks.
-    if since.has_released(*entries.location_of(stored.instance.spec)):
+    if correction.action == "hold" or since.has_released(*entries.location_of(stored.instance.spec)):
         return
     if (service := stored.service) is None:
         hold = hold_of(holds.own(record.spec).status)
@@ -165,7 +167,7 @@ def _is_current(correction: Correction, history: str, stored: Entry | None, agen
         if stored is None or stored.instance is None:
             return True
         return stored.is_on(agent) and stored.instance.mod_revision == correction.declared_on
-    return correction.action == "restore" or (stored is not None and stored.is_on(agent))
+    return correction.action in ("restore", "hold") or (stored is not None and stored.is_on(agent))
 
 
 def _departure(store: Store, correction: Correction, spec: Instance) -> Cause | None:
@@ -209,7 +211,7 @@ async def _correct_instance(
             _authorize_missing(removal, access)
         await registry.write(removal, actor=actor)
         return "done"
-    if correction.action != "restore":
+    if correction.action in ("remove", "report"):
         if old is not None and correction.action == "remove":
             removal = Deregister(*entries.location_of(old.spec), if_revision=old.mod_revision, detail=_DETAIL)
             await registry.write(removal, actor=actor)
@@ -224,6 +226,9 @@ async def _correct_instance(
         _authorize(record.spec, access)
     if record.spec.checks is not None and targets_are_limited(store.key, access):
         require_own_targets((check.target for check in record.spec.checks.items), record.spec.addresses)
+    if correction.action == "hold":
+        await _write_all(registry, lost_holds.commands(registry, correction, agent, access), actor)
+        return "done"
 
     departure = None if old else _departure(store, correction, record.spec)
     if departure == "deregistered":
@@ -399,7 +404,7 @@ def _placed(check: CheckRecord, node: str, service: ServiceRecord | None, agent:
 
 BODY: Final = Body(
     {
-        "action": Field(choice("restore", "remove", "report"), required=True),
+        "action": Field(choice("restore", "remove", "report", "hold"), required=True),
         "name": Field(ANYTHING, "[kind, ID]", required=True),
         "history": Field(TEXT, "The history that the edge follows", required=True),
         "created": Field(ANYTHING, "The revision at which the stored entry was created, or 0 if there is none"),

@@ -1,4 +1,4 @@
-"""Decide which holds an agent may put back when it restores an instance.
+"""Decide which holds an agent may put back for an instance of its host.
 
 After a restore, an agent may know holds that the backup lacks. The cluster cannot verify them, so it takes the agent's
 word only for a while. The audit trail tells what has ended since; the change log is too short for that.
@@ -67,21 +67,25 @@ def since_restore(store: Store) -> SinceRestore:
 def commands(
     registry: CatalogBackend, correction: Correction, agent: str, access: acl.Access
 ) -> list[SetHold | SetHostMaintenance]:
-    """Return the commands that must precede the return of an instance, so that it keeps its holds."""
+    """Return the commands that give an instance its holds. If it is to be restored, they must precede that."""
     record = correction.entry.instance
-    if correction.action != "restore" or record is None or registry.level < feature_levels.HOLDS:
+    if correction.action not in ("restore", "hold") or record is None or registry.level < feature_levels.HOLDS:
         return []
     store = registry.store
     names = entries.location_of(record.spec)
     stored = store.instance(*names)
-    if stored is not None and stored.spec.agent != record.spec.agent:
+    is_restoration = correction.action == "restore"
+    if is_restoration and stored is not None and stored.spec.agent != record.spec.agent:
         return []  # the ID is now another host's
 
     kinds = _inherited(store, record.spec, agent.lower(), access) if correction.is_inherited else set()
     intent = store.intent(*names)
-    is_same_process = not is_new_process(store, correction)
-    if intent.absence and is_same_process and not record.lease:  # it has no lease to show that
-        kinds.update(kind for kind in holds.DRAINS if kind in intent.holds)
+    if is_restoration:
+        is_same_process = not is_new_process(store, correction)
+        if intent.absence and is_same_process and not record.lease:  # it has no lease to show that
+            kinds.update(kind for kind in holds.DRAINS if kind in intent.holds)
+    elif stored is not None and _has_moved(record.spec, stored.spec):
+        kinds -= set(holds.DRAINS)
 
     found: list[SetHold | SetHostMaintenance] = []
     for kind in sorted(kinds):
@@ -89,8 +93,13 @@ def commands(
             member = agent_membership.find(store, agent)
             found.append(SetHostMaintenance(agent.lower(), is_on=True, address=member.address if member else ""))
         else:
-            found.append(SetHold(*names, kind, "expect", record.spec.weight))
+            found.append(SetHold(*names, kind, "expect" if is_restoration else "keep", record.spec.weight))
     return found
+
+
+def _has_moved(recorded: Instance, stored: Instance) -> bool:
+    """Return whether an instance was registered again elsewhere, and so by another process."""
+    return (stored.addresses, stored.ports) != (recorded.addresses, recorded.ports)
 
 
 def is_new_process(store: Store, correction: Correction) -> bool:
@@ -110,12 +119,8 @@ def is_new_process(store: Store, correction: Correction) -> bool:
 
 def _inherited(store: Store, spec: Instance, host: str, access: acl.Access) -> set[HoldKind]:
     """Return the holds of an instance from an earlier history that the store lacks and accepts."""
-    if spec.declared is None:
-        return set()
     names = entries.location_of(spec)
-    kinds = set(spec.declared.holds) - set(store.intent(*names).holds)
-    if host in store.held_hosts:
-        kinds.discard("host_maintenance")
+    kinds = entries.missing_holds(store, spec)
     if not kinds:
         return kinds
     since = since_restore(store)

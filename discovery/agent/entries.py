@@ -13,7 +13,7 @@ from typing import Literal, NamedTuple
 import msgspec
 
 from discovery.command import Deregister
-from discovery.model import CONTAINER_ID, OWN_SERVICE, Instance, InstanceRecord
+from discovery.model import CONTAINER_ID, OWN_SERVICE, HoldKind, Instance, InstanceRecord
 from discovery.reserved_keys import consul_names, consul_records
 from discovery.reserved_keys.agents import is_loopback
 from discovery.reserved_keys.consul_records import LIVENESS, MAINTENANCE, CheckRecord, ServiceRecord
@@ -130,7 +130,8 @@ class Correction(msgspec.Struct, frozen=True):
     """A change that makes the registry agree with a host. It is the body of ``POST agents/NAME/corrections``.
 
     Args:
-        action: register ``entry``, remove the stored entry, or record the results in the TTL checks of ``entry``.
+        action: register ``entry``, remove the stored entry, record the results in the TTL checks of ``entry``, or put
+            back the holds of ``entry`` without registering it.
         history, created: the history and :attr:`Entry.created` of the stored entry that it changes; 0 if there is none.
         is_inherited: ``entry`` is from before a restore, so the registry has no record of why it lacks the entry.
         voucher: stands for the token that registered ``entry`` (:mod:`discovery.api.agents.vouchers`).
@@ -139,10 +140,10 @@ class Correction(msgspec.Struct, frozen=True):
         is_new_process: ``entry`` is not the process that the registry has lost, so the drains of that one end.
         may_follow_removal: the host may have removed the entry without learning of it.
 
-    Nodes accept the last four fields from feature level 14.
+    Nodes accept ``hold`` and the last four fields from feature level 14.
     """
 
-    action: Literal["restore", "remove", "report"]
+    action: Literal["restore", "remove", "report", "hold"]
     name: Name
     history: str
     created: int = 0
@@ -254,3 +255,13 @@ def check_subject(key: str) -> tuple[str, str, str]:
     """Return the label, the instance or node, and the ID in the key of a check."""
     label, instance, id = [*consul_names.parts(key, consul_names.CHECKS), "", ""][:3]
     return label, instance, id
+
+
+def missing_holds(store: Store, spec: Instance) -> set[HoldKind]:
+    """Return the holds that a recorded instance shows, and that a store does not have for it or its host."""
+    if spec.declared is None:
+        return set()
+    kinds = set(spec.declared.holds) - set(store.intent(*location_of(spec)).holds)
+    if spec.agent.lower() in store.held_hosts:
+        kinds.discard("host_maintenance")
+    return kinds

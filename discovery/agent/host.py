@@ -494,7 +494,7 @@ class Host:
             record = self.record
             version = record.version
             if version != self._saved_version or self._file.error:
-                vouchers = self.tokens.keep(record.items | record.undoable())
+                vouchers = self.tokens.keep({*record.items, *record.undoable(), *record.lost_holds})
                 data = self._file.encode(record, vouchers)
                 if await asyncio.to_thread(self._file.write, data):
                     self._saved_version = version
@@ -604,6 +604,8 @@ class Host:
         due: list[Correction] = []
         if self.record.in_contact and not self.is_duplicate():
             due = self.record.corrections(self._state.store, self.clock())
+        if self._state.level < feature_levels.HOLDS:  # as just after the restore of an old backup
+            due = [each for each in due if each.action != "hold"]
         if due or self._has_overrides:
             self._refresh()
         return self._with_deliveries(due) if self.declarations.items else due
@@ -631,7 +633,7 @@ class Host:
         name = correction.name
         if correction.is_declared:
             return [self.tokens.credentials_of(self._declared_tokens.get(name, ""), self._planned[name].token)]
-        return self.tokens.credentials(name) if correction.action == "restore" else [Credentials()]
+        return self.tokens.credentials(name) if correction.action in ("restore", "hold") else [Credentials()]
 
     @contextlib.asynccontextmanager
     async def correcting(self, correction: Correction) -> AsyncIterator[bool]:

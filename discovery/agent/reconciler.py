@@ -290,7 +290,7 @@ class Reconciler:
         if outcome == "full":
             host.dropped.add(name, "a quota is exhausted", sent_s)
             self._over_quota[name] = now + REFUSAL_RETRY_S
-        elif outcome == "done" and correction.action != "report":
+        elif outcome == "done" and correction.action in ("restore", "remove"):
             log.info("%s %s to match this host", "restored" if correction.action == "restore" else "removed", name)
 
     async def _send_correction(self, correction: Correction) -> Outcome:

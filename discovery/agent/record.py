@@ -22,6 +22,9 @@ deregistrations that the agent has acknowledged in its place. Any other undelive
 (:mod:`.declarations`). An entry can have both a doubt and a declaration. :mod:`.host` then shows and delivers the
 declaration, and the record copies the result from the store.
 
+A rebuilt cluster may also lack an operator's holds. The record keeps these *lost holds* apart from their entries, since
+a native client may register again at a node before or after its agent returns, which replaces or ends the entry.
+
 The states of an entry:
 
 - *unknown*: the record has nothing under its name.
@@ -149,6 +152,7 @@ class Contents(msgspec.Struct):
         history, revision: the last state of the store that the record has copied.
         joined: the revision at which the agent was added to that history. A removal and a return change it.
         stopped: the distrusted containers. Versions up to 0.9 also listed the other instances that had stopped.
+        lost_holds: the entries from before a restore whose holds have yet to be put back.
     """
 
     history: str = ""
@@ -157,6 +161,7 @@ class Contents(msgspec.Struct):
     items: list[tuple[Name, Item]] = []
     removed: list[tuple[Name, Removal]] = []
     stopped: list[Name] = []
+    lost_holds: list[tuple[Name, Entry]] = []
 
 
 class _Doubt(msgspec.Struct):
@@ -191,6 +196,7 @@ class HostRecord:
 
     Attributes:
         version: grows with every change of :meth:`contents`, so that the caller knows when to save.
+        lost_holds: as in :class:`Contents`.
         is_full: an entry was left out because of ``limits.HOST_ENTRIES_MAX``.
     """
 
@@ -201,6 +207,7 @@ class HostRecord:
         self.version = 0
         self.is_full = False
         self.items: Final[dict[Name, Item]] = {}
+        self.lost_holds: Final = dict(saved.lost_holds)
         self._removed: Final = dict(saved.removed)  # oldest first
         self._history = saved.history
         self._revision = saved.revision
@@ -246,6 +253,7 @@ class HostRecord:
             [*self.items.items()],
             [*self._removed.items()],
             stopped=[name for name, doubt in self._doubts.items() if doubt.distrusted_s is not None],
+            lost_holds=[*self.lost_holds.items()],
         )
 
     # Contact
@@ -309,6 +317,7 @@ class HostRecord:
         is_new_history = store.history != self._history
         if is_new_history:
             self._undo_removals(store, now)
+            self._note_lost_holds(store)
         if is_new_history or joined != self._joined:
             for name, item in self.items.items():
                 if is_new_history or name.kind == "check":  # a removed agent loses its node checks
@@ -345,6 +354,13 @@ class HostRecord:
                 self._set_removal(name, None)
                 self._put(name, item)
                 self._doubt(name, now)
+
+    def _note_lost_holds(self, store: Store) -> None:
+        """Remember the native instances that had a hold which a restored store lacks."""
+        for name, item in self.items.items():
+            record = item.entry.instance
+            if name.kind == "instance" and record is not None and entries.missing_holds(store, record.spec):
+                self.lost_holds[name] = item.entry
 
     def undoable(self) -> dict[Name, Item]:
         """Return the removed entries that a restore can bring back."""
@@ -752,6 +768,9 @@ class HostRecord:
         """Return the corrections that are due, and end the doubts that need none. Call this only in contact."""
         self.expire(now)
         due = self.removals()
+        for name, entry in self.lost_holds.items():
+            stored = entries.read(store, self.agent, name)
+            due.append(Correction("hold", name, self._history, stored.created if stored else 0, entry, True))
         node_checks = self._node_checks(store, now)
         candidates = [(name, item) for name, item in self.items.items() if item.results or name in self._doubts]
         for name, item in candidates:
@@ -766,7 +785,7 @@ class HostRecord:
                 due.append(Correction("report", name, self._history, stored.created, Entry(checks=reports)))
             elif is_in_doubt and not self._may_still_fail(name, item.entry, now):
                 self._settle(name, item, node_checks, now)
-        return sorted(due, key=lambda correction: correction.action)
+        return sorted(due, key=lambda correction: correction.action)  # holds come first
 
     def still_wants(self, correction: Correction, now: float) -> bool:
         """Return false if a client has changed an entry since its correction was decided."""
@@ -774,6 +793,8 @@ class HostRecord:
         item = self.items.get(name)
         if correction.action == "remove":
             return self.is_withdrawn(name)
+        if correction.action == "hold":
+            return name in self.lost_holds
         if item is None or (correction.action == "restore" and item.is_inherited != correction.is_inherited):
             return False
         if not correction.created and self._is_stopped_container(name):
@@ -873,7 +894,10 @@ class HostRecord:
         """Update the record after a correction that needs no retry, because it was applied, overruled or refused."""
         name = correction.name
         item = self.items.get(name)
-        if correction.action == "remove":
+        if correction.action == "hold":
+            self.lost_holds.pop(name, None)
+            self.version += 1
+        elif correction.action == "remove":
             if (removal := self._removed.get(name)) is not None:
                 self._set_removal(name, replace(removal, pending=False) if outcome else None)
         elif item is not None and outcome == "gone":

@@ -281,6 +281,40 @@ def test_cut_edge_delivers_a_new_service_with_an_active_check(tmp_path: Path, po
         eventually(lambda: resolves(node, "web"), 60, "the delivery")
 
 
+@pytest.mark.parametrize("returns_first", ["client", pytest.param("edge", marks=pytest.mark.long)])
+def test_rebuild_keeps_the_holds_of_a_client_that_registers_again_at_a_node(tmp_path: Path, returns_first: str) -> None:
+    holds = {"drained": ("drain", "draining"), "repaired": ("maintenance", "maintenance")}
+    body = {"address": "10.2.0.9", "ttl": 600}
+    with contextlib.ExitStack() as stack:
+        node = stack.enter_context(running_node(tmp_path / "nodes"))
+        edge = stack.enter_context(running_edge(tmp_path / "edges", [node.url]))
+        (tmp_path / "backup").write_bytes(node.request("GET", "snapshot").body)
+        leases = {}
+        for service, (hold, _) in holds.items():
+            leases[service] = edge.request("PUT", instance(service), body).json()["lease"]["id"]
+            assert edge.request("PUT", f"{instance(service)}/holds/{hold}").status == 200
+        edge.terminate()
+        node.terminate()
+
+        shutil.rmtree(node.data)
+        node.options = ["--restore", str(tmp_path / "backup")]
+        node.start().wait_ready()
+        if returns_first == "edge":
+            edge.start().wait_ready()
+            eventually(lambda: len(node.request("GET", "holds").json()["instances"]) == 2, what="both holds")
+        for service, lease in leases.items():
+            assert node.request("PUT", f"{instance(service)}?lease={lease}", body).status == 201
+        if returns_first == "client":
+            edge.start().wait_ready()
+
+        def statuses() -> list[str]:
+            return [node.request("GET", instance(service)).json()["status"] for service in holds]
+
+        eventually(lambda: statuses() == [status for _, status in holds.values()], what="the holds")
+        assert not resolves(node, "drained")
+        assert not resolves(node, "repaired")
+
+
 @pytest.mark.long
 def test_run_leaves_the_dns_of_a_cut_edge_when_its_drain_begins(tmp_path: Path) -> None:
     with contextlib.ExitStack() as stack:

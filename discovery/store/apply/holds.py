@@ -38,6 +38,8 @@ def set_hold(ctx: ApplyContext, command: SetHold) -> Result:
     if record is None or record.spec.is_mirrored:  # the intent waits for a client to register
         if command.action == "expect":
             intent = _expected(ctx, intent)
+        elif command.action == "keep" and intent.absence is None:
+            intent = replace(intent, absence=holds.Absence(ctx.time_ms, ctx.wall_ms))
         intents.save(ctx, names, intent)
         return ctx.written()
 

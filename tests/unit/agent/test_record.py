@@ -6,13 +6,14 @@ import itertools
 import math
 import re
 
+import msgspec
 import pytest
 
 from discovery import feature_levels
 from discovery.agent import record as record_module
 from discovery.agent.entries import Name
 from discovery.agent.record import SETTLE_S, Contents, HostRecord
-from discovery.command import Deregister, Evict, Failure, Meta, Stage, StartHistory, Switch, encode
+from discovery.command import Deregister, Evict, Failure, Meta, SetHold, Stage, StartHistory, Switch, encode
 from discovery.consul import parsing
 from discovery.consul.planner import CatalogPlan
 from discovery.consul.scope import AgentScope
@@ -60,6 +61,12 @@ class Scene:
     def restore(self, backup):
         self.apply(backup)
         self.apply(Switch(1, 1, "second", self.store.revision, self.store.serial, True))
+        self.record.replaced(self.store, self.now)
+        self.connect()
+
+    def rebuild(self):
+        self.store = Store()
+        self.apply(StartHistory("second"))
         self.record.replaced(self.store, self.now)
         self.connect()
 
@@ -212,3 +219,24 @@ def test_row_of_the_table(row):
 
     assert [correction.action for correction in scene.corrections()] == actions
     assert scene.state() == next_state
+
+
+def test_lost_hold_outlasts_its_entry_and_a_restart_until_it_is_put_back():
+    scene = Scene(is_consul=False)
+    register(scene)
+    scene.apply(SetHold(*WEB, "maintenance", "start"))
+    scene.rebuild()
+    register(scene, host="")
+    assert scene.state() == "unknown"
+
+    saved = msgspec.json.decode(msgspec.json.encode(scene.record.contents()), type=Contents)
+    scene.record = HostRecord(AGENT.name, AGENT.record, AGENT.boot, saved, scene.now)
+    scene.connect()
+    (correction,) = scene.corrections()
+    assert correction.action == "hold"
+
+    scene.record.corrected(scene.store, correction, "changed", scene.now)
+    assert scene.corrections() == [correction]
+
+    scene.record.corrected(scene.store, correction, "done", scene.now)
+    assert scene.corrections() == []

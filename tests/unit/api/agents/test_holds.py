@@ -233,13 +233,14 @@ async def entry_with_ended_hold(client, edge, registry, path):
     return entry
 
 
-async def send_inherited(client, registry, entry, rule):
+async def send_inherited(client, registry, entry, rule, action="restore", created=None):
     """Restore an entry from an earlier history with a client's token that has one rule. Return the HTTP status."""
     own = await send(client, "POST", "/api/v1/tokens", {"name": "edge", "allow": ["register:system/agents"]})
     app = await send(client, "POST", "/api/v1/tokens", {"name": "app", "allow": [rule]})
     headers = {"X-Registry-Agent-Token": own["token"], "Authorization": f"Bearer {app['token']}"}
     name = Name.of_instance(*entry.location)
-    body = msgspec.json.encode(Correction("restore", name, registry.store.history, entry.created, entry, True))
+    created = entry.created if created is None else created
+    body = msgspec.json.encode(Correction(action, name, registry.store.history, created, entry, True))
     async with serving(registry, "none") as closed:
         response = await closed.via("e1", FILE_CLIENT).request("POST", "/api/v1/agents/e1/corrections", body, headers)
     return response.status
@@ -290,6 +291,64 @@ async def test_edge_does_not_put_back_a_hold_that_ended_after_the_restore(
     await send_inherited(client, registry, entry, f"register:default/{service}")
     await send(client, "DELETE", f"{WEB}/holds/host_drain")
     assert await status(client) == "ready"
+
+
+async def lose_hold(client, edge, registry, path):
+    """Return the edge's entry of a held instance, of which a rebuilt registry knows nothing."""
+    entry = await entry_with_ended_hold(client, edge, registry, path)
+    await registry.write(Deregister("default", "web", "web"))
+    recover(registry)
+    return entry
+
+
+async def put_back(client, registry, entry, rule="register:default/web"):
+    stored = registry.store.instance(*entry.location)
+    created = stored.create_revision if stored else 0
+    return await send_inherited(client, registry, entry, rule, action="hold", created=created)
+
+
+@pytest.mark.parametrize(
+    ("path", "names_lease", "expected"),
+    [
+        (DRAIN, True, "draining"),
+        (DRAIN, False, "ready"),
+        (f"{WEB}/holds/maintenance", False, "maintenance"),
+        (HOST, False, "maintenance"),
+    ],
+)
+async def test_lost_hold_waits_for_its_client(client, edge, registry, path, names_lease, expected):
+    entry = await lose_hold(client, edge, registry, path)
+
+    assert await put_back(client, registry, entry) == 200
+    assert registry.store.instance(*entry.location) is None
+
+    query = f"?lease={entry.lease:016x}" if names_lease else ""
+    await send(edge, "PUT", WEB + query, {})
+    assert await status(client) == expected
+
+
+@pytest.mark.parametrize(
+    ("path", "address", "expected"),
+    [
+        (DRAIN, "10.0.0.1", "draining"),
+        (DRAIN, "10.0.0.2", "ready"),
+        (f"{WEB}/holds/maintenance", "10.0.0.2", "maintenance"),
+    ],
+)
+async def test_lost_hold_reaches_a_client_that_has_returned_to_a_node(client, edge, registry, path, address, expected):
+    entry = await lose_hold(client, edge, registry, path)
+    lease = (await send(client, "PUT", WEB, {"address": address}))["lease"]["id"]
+
+    assert await put_back(client, registry, entry) == 200
+
+    assert await status(client) == expected
+    assert (await send(client, "GET", WEB))["lease"]["id"] == lease
+
+
+async def test_lost_hold_of_an_absent_instance_needs_the_permission_of_its_client(client, edge, registry):
+    entry = await lose_hold(client, edge, registry, f"{WEB}/holds/maintenance")
+    assert await put_back(client, registry, entry, "register:default/db") == 403
+    assert registry.store.held_instances() == []
 
 
 async def test_own_status_in_a_backup_yields_to_the_later_one_of_the_edge(client, edge, registry):
