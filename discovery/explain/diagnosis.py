@@ -353,6 +353,9 @@ def _no_instances(facts: Facts, guess: str) -> Finding:
             remedy = f"{guess}If it is a container, read the daemon's log on its host. Otherwise, run: {register}"
         return Finding("error", "no_service", f"The service {target.path} {state}.", remedy)
     event = removals[0]
+    deregistration = ("was deregistered", f"Register it again: {register}")
+    if event.get("planned") is False:
+        deregistration = (f"failed ({event['detail'] or 'no cause given'})", "Read its log, and start it again.")
     reason, remedy = {
         "expired": (
             "expired without a heartbeat",
@@ -363,7 +366,7 @@ def _no_instances(facts: Facts, guess: str) -> Finding:
         "check_failed": ("was removed by a failing check", "Fix the service and register it again."),
         "container_died": ("was removed when its container stopped", "Start the container."),
         "revoked": ("lost its lease", f"Register it again: {register}"),
-    }.get(event["kind"], ("was deregistered", f"Register it again: {register}"))
+    }.get(event["kind"], deregistration)
     message = f"The service {target.path} has no instances. The last one, {event['id']}, {reason} at {event['time']}."
     return Finding("error", "all_removed", message, remedy)
 

@@ -351,6 +351,18 @@ def test_hold_without_an_instance_is_shown():
     assert finding.message == "Instance b is not registered, but has an operator's hold: maintenance."
 
 
+@pytest.mark.parametrize(
+    ("planned", "cause", "remedy"),
+    [(False, "a, failed (exit status 3) at", "Read its log"), (True, "a, was deregistered at", "Register it again")],
+)
+def test_failed_command_is_told_from_a_planned_stop(planned, cause, remedy):
+    event = {"id": "a", "kind": "deregistered", "time": "2026-01-01T00:00:00Z", "revision": 5}
+    event |= {"detail": "exit status 3", "planned": planned}
+    [finding] = diagnose(facts_of(events=[event])).findings
+    assert cause in finding.message
+    assert finding.remedy.startswith(remedy)
+
+
 def test_crash_loop_is_reported_while_the_name_resolves():
     crash = {"id": "a", "kind": "container_died", "time": "2026-01-01T00:00:00Z", "detail": "exit 1", "planned": False}
     [finding] = diagnose(facts_of(instance(), events=[crash], crashes=8)).findings
