@@ -58,6 +58,7 @@ class AgentView(msgspec.Struct):
         conditions: what does not work on its host. The list is empty for an agent that has failed.
         in_maintenance: an operator has put its host into maintenance.
         suspect: its host does not respond, so its instances get no traffic while others can take it.
+        awaited: it is an edge that counts as alive only because of a backup, and no running node has heard from it.
         network: that of its host; null before release 0.10.0. Fields that are empty or false are omitted.
     """
 
@@ -79,6 +80,7 @@ class AgentView(msgspec.Struct):
     network: HostNetwork | None
     in_maintenance: bool
     suspect: bool
+    awaited: bool
 
 
 class Agents(msgspec.Struct):
@@ -137,7 +139,16 @@ def _view(call: Call, agent: NodeRecord, lag: Lag, members: list[NodeRecord]) ->
         network=agent.network,
         in_maintenance=agent.name in call.store.held_hosts,
         suspect=agent.name in call.store.suspect_hosts,
+        awaited=_is_awaited(call, agent, lag),
     )
+
+
+def _is_awaited(call: Call, agent: NodeRecord, lag: Lag) -> bool:
+    knows_contacts = isinstance(call.registry, NodeRegistry)
+    if agent.role != "edge" or not knows_contacts or lag.contact_ms is not None:
+        return False
+    liveness = call.store.key(liveness_key(agent.name))
+    return liveness is not None and call.store.is_restored_lease(liveness.lease)
 
 
 def _learned_at(store: Store, agent: NodeRecord) -> int:

@@ -305,8 +305,9 @@ def _cut_off(edge: NodeReport, view: ClusterView) -> Finding:
         verb = "refuses" if len(refusing) == 1 else "refuse"
         what += f"; {', '.join(refusing)} {verb} this host's token"
     remedy = (
-        "see its log, and run `discovery status` on a node. If the nodes refuse its token, or were replaced, moved or "
-        "rebuilt, run `discovery tokens join --edge` there, and the printed command on this edge's host"
+        "check its network, see its log, and run `discovery status` on a node. If the nodes refuse its token, or were "
+        "replaced, moved or rebuilt, run `discovery tokens join --edge` there, and the printed command on this "
+        "edge's host"
     )
     return Finding("problem", edge.id, what, remedy)
 
@@ -798,6 +799,13 @@ def _check_edges(view: ClusterView) -> Iterator[Finding]:
             remedy += f". If its host is gone, run `discovery members remove {name}`"
             what = f"{cause}, so the containers and Consul services of its host are out of DNS"
             yield Finding("problem", name, what, remedy)
+        elif agent.get("awaited"):  # it becomes a problem when its lease expires
+            what = "has not contacted the cluster since the restore, so it may still serve the earlier state"
+            remedy = (
+                "start the edge. If it runs and does not reconnect within seconds, see its log, or run "
+                "`discovery tokens join --edge`, and the printed command on its host"
+            )
+            yield Finding("advice", name, what, remedy)
         elif agent["role"] == "edge" and lag > LAG_ENTRIES_MAX:
             yield Finding("advice", name, f"is {lag} revisions behind", "check the load and the network of its host")
 

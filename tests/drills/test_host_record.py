@@ -316,6 +316,29 @@ def test_rebuild_keeps_the_holds_of_a_client_that_registers_again_at_a_node(tmp_
 
 
 @pytest.mark.long
+def test_edge_is_awaited_until_it_reaches_the_rebuilt_cluster(tmp_path: Path) -> None:
+    with contextlib.ExitStack() as stack:
+        node = stack.enter_context(running_node(tmp_path / "nodes"))
+        edge = stack.enter_context(running_edge(tmp_path / "edges", [node.url]))
+
+        def awaited() -> list[str]:
+            return [agent["name"] for agent in node.request("GET", "agents").json()["agents"] if agent["awaited"]]
+
+        eventually(lambda: len(node.request("GET", "agents").json()["agents"]) == 2, what="the edge to register")
+        (tmp_path / "backup").write_bytes(node.request("GET", "snapshot").body)
+        edge.kill()
+        node.terminate()
+        node.start().wait_ready()
+        assert awaited() == [], "a restart is no restore"
+
+        assert node.request("PUT", "snapshot?force=true", (tmp_path / "backup").read_bytes()).status == 200
+        assert awaited() == [edge.id]
+
+        edge.start().wait_ready()
+        eventually(lambda: awaited() == [], what="the edge's heartbeat")
+
+
+@pytest.mark.long
 def test_run_leaves_the_dns_of_a_cut_edge_when_its_drain_begins(tmp_path: Path) -> None:
     with contextlib.ExitStack() as stack:
         node = stack.enter_context(running_node(tmp_path / "nodes"))

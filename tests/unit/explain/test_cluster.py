@@ -348,6 +348,12 @@ def test_running_edge_in_maintenance_gets_the_lag_advice():
     assert finding.what == "is 5000 revisions behind"
 
 
+def test_edge_that_has_not_returned_after_a_restore_is_reported():
+    [finding] = diagnose_with(agents=[edge("e1", awaited=True)])
+    assert finding.what.startswith("has not contacted the cluster since the restore")
+    assert "discovery tokens join --edge" in finding.remedy
+
+
 def test_silent_name_server_is_a_problem_on_its_own_host():
     [finding] = diagnose_with(dns_failures={NameServer("n1", "10.0.0.1", 53, is_local=True): "no response"})
     assert finding.kind == "problem"

@@ -126,6 +126,7 @@ async def test_repeated_registration_and_heartbeats_write_nothing(client: Any, r
             "id": FIRST,
             "in_maintenance": False,
             "suspect": False,
+            "awaited": False,
             "address": "10.0.0.4",
             "locality": "",
             "meta": {"rack": "r1"},
