@@ -800,10 +800,13 @@ def _check_edges(view: ClusterView) -> Iterator[Finding]:
             what = f"{cause}, so the containers and Consul services of its host are out of DNS"
             yield Finding("problem", name, what, remedy)
         elif agent.get("awaited"):  # it becomes a problem when its lease expires
-            what = "has not contacted the cluster since the restore, so it may still serve the earlier state"
+            what = (
+                "has not contacted the cluster since the restore, so it may serve the earlier state, and the cluster "
+                "may lack the later services, drains and maintenance of its host"
+            )
             remedy = (
-                "start the edge. If it runs and does not reconnect within seconds, see its log, or run "
-                "`discovery tokens join --edge`, and the printed command on its host"
+                "start the edge. If it runs and does not reconnect within seconds, check its network and its log, "
+                "or run `discovery tokens join --edge`, and the printed command on its host"
             )
             yield Finding("advice", name, what, remedy)
         elif agent["role"] == "edge" and lag > LAG_ENTRIES_MAX:

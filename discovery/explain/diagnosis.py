@@ -355,7 +355,7 @@ def _no_instances(facts: Facts, guess: str) -> Finding:
     event = removals[0]
     deregistration = ("was deregistered", f"Register it again: {register}")
     if event.get("planned") is False:
-        deregistration = (f"failed ({event['detail'] or 'no cause given'})", "Read its log, and start it again.")
+        deregistration = (f"was lost ({event['detail'] or 'no cause given'})", "Read its log, and start it again.")
     reason, remedy = {
         "expired": (
             "expired without a heartbeat",

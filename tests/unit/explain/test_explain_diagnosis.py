@@ -353,7 +353,7 @@ def test_hold_without_an_instance_is_shown():
 
 @pytest.mark.parametrize(
     ("planned", "cause", "remedy"),
-    [(False, "a, failed (exit status 3) at", "Read its log"), (True, "a, was deregistered at", "Register it again")],
+    [(False, "a, was lost (exit status 3) at", "Read its log"), (True, "a, was deregistered at", "Register it again")],
 )
 def test_failed_command_is_told_from_a_planned_stop(planned, cause, remedy):
     event = {"id": "a", "kind": "deregistered", "time": "2026-01-01T00:00:00Z", "revision": 5}
