@@ -508,6 +508,8 @@ class Event(msgspec.Struct, frozen=True, gc=False, array_like=True):
         time_ms: log time in Unix ms.
         last_heartbeat_ms: Unix ms of the last heartbeat known to the leader, or ``None``.
         planned: whether somebody asked for a removal; ``None`` for other events, and below feature level 14.
+        is_new_process: the client registered without naming an earlier lease. Only a restored history records this,
+            because there an agent may put back the drains of the process before.
     """
 
     kind: EventKind
@@ -520,11 +522,14 @@ class Event(msgspec.Struct, frozen=True, gc=False, array_like=True):
     last_heartbeat_ms: int | None = None
     detail: str = ""
     planned: bool | None = None
+    is_new_process: bool = False
 
     def row(self) -> tuple[object, ...]:
-        """Return the stored form. Without ``planned`` it is that of feature level 13."""
+        """Return the stored form. Without the last two fields it is that of feature level 13."""
         fields = msgspec.structs.astuple(self)
-        return fields[:-1] if self.planned is None else fields
+        if self.is_new_process:
+            return fields
+        return fields[:-2] if self.planned is None else fields[:-1]
 
 
 def is_host_name(address: str) -> bool:

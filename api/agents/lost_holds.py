@@ -84,7 +84,7 @@ def commands(
         is_same_process = not is_new_process(store, correction)
         if intent.absence and is_same_process and not record.lease:  # it has no lease to show that
             kinds.update(kind for kind in holds.DRAINS if kind in intent.holds)
-    elif stored is not None and _has_moved(record.spec, stored.spec):
+    elif stored is not None and _has_restarted(store, record.spec, stored.spec):
         kinds -= set(holds.DRAINS)
 
     found: list[SetHold | SetHostMaintenance] = []
@@ -97,9 +97,12 @@ def commands(
     return found
 
 
-def _has_moved(recorded: Instance, stored: Instance) -> bool:
-    """Return whether an instance was registered again elsewhere, and so by another process."""
-    return (stored.addresses, stored.ports) != (recorded.addresses, recorded.ports)
+def _has_restarted(store: Store, recorded: Instance, stored: Instance) -> bool:
+    """Return whether another process than the recorded one has registered an instance since the restore."""
+    if process := holds.process_of(recorded):  # a Eureka client names no lease
+        return process != holds.process_of(stored)
+    events = store.events(namespace=stored.namespace, service=stored.service)
+    return any(event.is_new_process for event in events if event.id == stored.id and event.revision > store.base)
 
 
 def is_new_process(store: Store, correction: Correction) -> bool:

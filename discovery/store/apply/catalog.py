@@ -85,7 +85,9 @@ def register(ctx: ApplyContext, command: Register) -> Result:
             return refusal
         if command.holder and ctx.level >= feature_levels.CRASHES:
             ctx.tables.losses.on_return((spec.namespace, spec.service), spec.id, command.holder)
-        result = _replace(ctx, record, spec, lease, _event_detail(command, record, spec, drain))
+        detail = _event_detail(command, record, spec, drain)
+        is_new_process = ctx.tables.base > 0 and _is_new_process(ctx, command, record, lease)
+        result = _replace(ctx, record, spec, lease, detail, is_new_process=is_new_process)
 
     # The intent is saved last, because a refused command must change nothing.
     if ctx.level >= feature_levels.HOLDS:
@@ -96,6 +98,11 @@ def register(ctx: ApplyContext, command: Register) -> Result:
     else:
         ctx.tables.drains.put(drain)
     return result
+
+
+def _is_new_process(ctx: ApplyContext, command: Register, old: InstanceRecord | None, lease: _LeaseChoice) -> bool:
+    has_new_lease = old is None or old.lease != lease.id
+    return ctx.level >= feature_levels.HOLDS and has_new_lease and not command.holder
 
 
 def _with_holds(ctx: ApplyContext, spec: Instance, holder: int, *, replaces_status: bool) -> tuple[Instance, Intent]:
@@ -334,17 +341,25 @@ def _renew(ctx: ApplyContext, record: InstanceRecord, lease: _LeaseChoice) -> Re
     return ctx.written(dns=record.mod_revision, instance=record, lease=ctx.brief_lease(lease.id))
 
 
-def _replace(ctx: ApplyContext, old: InstanceRecord | None, spec: Instance, lease: _LeaseChoice, detail: str) -> Result:
+def _replace(
+    ctx: ApplyContext,
+    old: InstanceRecord | None,
+    spec: Instance,
+    lease: _LeaseChoice,
+    detail: str,
+    *,
+    is_new_process: bool = False,
+) -> Result:
     """Store a new or changed instance, and move it to its lease."""
     revision = ctx.revision
     if old is None:
         record = InstanceRecord(spec, lease.id, create_revision=revision, mod_revision=revision, version=1)
-        ctx.put_instance(record, "registered", detail)
+        ctx.put_instance(record, "registered", detail, is_new_process=is_new_process)
     else:
         record = InstanceRecord(spec, lease.id, old.create_revision, mod_revision=revision, version=old.version + 1)
         if spec.node != old.spec.node or spec.mirror is not None:  # it moves to another agent, or to a sync
             ctx.record_departure(old.spec, "deregistered")
-        ctx.put_instance(record, "updated", detail)
+        ctx.put_instance(record, "updated", detail, is_new_process=is_new_process)
         if old.lease and old.lease != lease.id:
             ctx.detach(old.lease, spec)
 

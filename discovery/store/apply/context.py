@@ -157,7 +157,9 @@ class ApplyContext:
         """Return whether a node is registering itself, which no quota may prevent."""
         return self._actor == spec.id and (spec.namespace, spec.service) == OWN_SERVICE
 
-    def put_instance(self, record: InstanceRecord, kind: EventKind, detail: str = "") -> None:
+    def put_instance(
+        self, record: InstanceRecord, kind: EventKind, detail: str = "", *, is_new_process: bool = False
+    ) -> None:
         """Add or replace an instance and record an event."""
         spec = record.spec
         # From feature level 6 (EXACT), an instance that becomes ready cancels one recent loss in its service's brake.
@@ -179,7 +181,7 @@ class ApplyContext:
         if self.owner or self._ledger.owners:
             self._ledger.put(("instances", spec.namespace, spec.service), spec.id, self.owner, before, after)
         self._changes.append(Change("put", "instance", spec.namespace, spec.service, spec.id, record))
-        self._add_event(kind, spec, None, detail)
+        self._add_event(kind, spec, None, detail, is_new_process=is_new_process)
         self._touch_dns(spec)
 
     def own(self, spec: Instance) -> Instance:
@@ -311,7 +313,14 @@ class ApplyContext:
             self._touches_dns = True
 
     def _add_event(
-        self, kind: EventKind, spec: Instance, last_heartbeat_ms: int | None, detail: str, planned: bool | None = None
+        self,
+        kind: EventKind,
+        spec: Instance,
+        last_heartbeat_ms: int | None,
+        detail: str,
+        planned: bool | None = None,
+        *,
+        is_new_process: bool = False,
     ) -> None:
         self._events.append(
             Event(
@@ -325,6 +334,7 @@ class ApplyContext:
                 last_heartbeat_ms,
                 detail[: limits.EVENT_DETAIL_CHARS_MAX],
                 planned,
+                is_new_process,
             )
         )
 

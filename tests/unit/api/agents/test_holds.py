@@ -13,6 +13,7 @@ from discovery.agent.entries import Correction, Name
 from discovery.command import Deregister, Put, Register, Revoke
 from discovery.model import Instance, Mirror
 from discovery.reserved_keys.agents import FILE_CLIENT
+from discovery.store import Store
 from discovery.store.recovery import with_new_history
 from harness.api.server import serving
 
@@ -328,21 +329,43 @@ async def test_lost_hold_waits_for_its_client(client, edge, registry, path, name
 
 
 @pytest.mark.parametrize(
-    ("path", "address", "expected"),
-    [
-        (DRAIN, "10.0.0.1", "draining"),
-        (DRAIN, "10.0.0.2", "ready"),
-        (f"{WEB}/holds/maintenance", "10.0.0.2", "maintenance"),
-    ],
+    ("path", "names_lease", "expected"),
+    [(DRAIN, True, "draining"), (DRAIN, False, "ready"), (f"{WEB}/holds/maintenance", False, "maintenance")],
 )
-async def test_lost_hold_reaches_a_client_that_has_returned_to_a_node(client, edge, registry, path, address, expected):
+async def test_lost_hold_reaches_a_client_that_is_back_at_a_node(client, edge, registry, path, names_lease, expected):
     entry = await lose_hold(client, edge, registry, path)
-    lease = (await send(client, "PUT", WEB, {"address": address}))["lease"]["id"]
+    query = f"?lease={entry.lease:016x}" if names_lease else ""
+    lease = (await send(client, "PUT", WEB + query, {"address": "10.0.0.1"}))["lease"]["id"]
 
     assert await put_back(client, registry, entry) == 200
 
     assert await status(client) == expected
     assert (await send(client, "GET", WEB))["lease"]["id"] == lease
+
+
+async def test_lost_drain_does_not_reach_a_successor_that_has_named_its_own_lease(client, edge, registry):
+    entry = await lose_hold(client, edge, registry, DRAIN)
+    lease = (await send(client, "PUT", WEB, {"address": "10.0.0.1"}))["lease"]["id"]
+    await send(client, "PUT", f"{WEB}?lease={lease}", {"address": "10.0.0.1", "tags": ["changed"]})
+    registry.store = Store.load(registry.store.snapshot().chunks())
+
+    assert await put_back(client, registry, entry) == 200
+
+    assert await status(client) == "ready"
+
+
+@pytest.mark.parametrize(("timestamp", "expected"), [(1000, "draining"), (2000, "ready")])
+async def test_lost_drain_reaches_only_the_same_eureka_process(client, edge, registry, timestamp, expected):
+    await register_eureka(edge)
+    await send(client, "PUT", DRAIN)
+    entry = entries.read(registry.store, "e1", Name.of_instance("default", "web", "web"))
+    await registry.write(Deregister("default", "web", "web"))
+    recover(registry)
+    await register_eureka(client, timestamp)
+
+    assert await put_back(client, registry, entry) == 200
+
+    assert await status(client) == expected
 
 
 async def test_lost_hold_of_an_absent_instance_needs_the_permission_of_its_client(client, edge, registry):
