@@ -100,6 +100,7 @@ class SetHold(msgspec.Struct, frozen=True, array_like=True, tag="set_hold"):
         action: ``expect`` is ``start`` for an instance that is about to register, so that it never takes traffic.
             ``keep`` is ``start`` for one that may be absent. Its drains then last only if the same process returns.
         is_unready: an instance whose hold ends becomes ``not_ready`` instead of ``ready``.
+        host: with ``keep``, where an absent instance ran, so that the commands for that host find its holds.
     """
 
     namespace: str
@@ -110,6 +111,7 @@ class SetHold(msgspec.Struct, frozen=True, array_like=True, tag="set_hold"):
     weight: int = 0
     if_revision: int | None = None
     is_unready: bool = False
+    host: str = ""
 
 
 class SetHostMaintenance(msgspec.Struct, frozen=True, array_like=True, tag="set_host_maintenance"):

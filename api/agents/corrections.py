@@ -242,7 +242,7 @@ async def _correct_instance(
     registration = _registration(record, correction.entry.ttl_ms, hold, old)
     if correction.is_declared and record.spec.status == "not_ready":  # the stored status may be for another target
         registration = replace(registration, instance=replace(registration.instance, status="not_ready"))
-    if lost_holds.is_new_process(store, correction):
+    if lost_holds.is_successor(store, correction):
         registration = replace(registration, holder=0)
     await registry.write(registration, actor=actor)
     return "done"

@@ -81,10 +81,10 @@ def commands(
     kinds = _inherited(store, record.spec, agent.lower(), access) if correction.is_inherited else set()
     intent = store.intent(*names)
     if is_restoration:
-        is_same_process = not is_new_process(store, correction)
+        is_same_process = not is_successor(store, correction)
         if intent.absence and is_same_process and not record.lease:  # it has no lease to show that
             kinds.update(kind for kind in holds.DRAINS if kind in intent.holds)
-    elif stored is not None and _has_restarted(store, record.spec, stored.spec):
+    elif _has_restarted(store, record.spec):
         kinds -= set(holds.DRAINS)
 
     found: list[SetHold | SetHostMaintenance] = []
@@ -92,20 +92,24 @@ def commands(
         if kind == "host_maintenance":
             member = agent_membership.find(store, agent)
             found.append(SetHostMaintenance(agent.lower(), is_on=True, address=member.address if member else ""))
+        elif is_restoration:
+            found.append(SetHold(*names, kind, "expect", record.spec.weight))
         else:
-            found.append(SetHold(*names, kind, "expect" if is_restoration else "keep", record.spec.weight))
+            found.append(SetHold(*names, kind, "keep", record.spec.weight, host=agent))
     return found
 
 
-def _has_restarted(store: Store, recorded: Instance, stored: Instance) -> bool:
-    """Return whether another process than the recorded one has registered an instance since the restore."""
-    if process := holds.process_of(recorded):  # a Eureka client names no lease
-        return process != holds.process_of(stored)
-    events = store.events(namespace=stored.namespace, service=stored.service)
-    return any(event.is_new_process for event in events if event.id == stored.id and event.revision > store.base)
+def _has_restarted(store: Store, recorded: Instance) -> bool:
+    """Return whether another process than the recorded one has registered since the restore. It may have left again."""
+    stored = store.instance(*entries.location_of(recorded))
+    process = holds.process_of(recorded)
+    if process and stored is not None:  # a Eureka client names no lease
+        return process != holds.process_of(stored.spec)
+    events = store.events(namespace=recorded.namespace, service=recorded.service)
+    return any(event.is_new_process for event in events if event.id == recorded.id and event.revision > store.base)
 
 
-def is_new_process(store: Store, correction: Correction) -> bool:
+def is_successor(store: Store, correction: Correction) -> bool:
     """Return whether an entry is the successor of the absent instance to which the store's drains belong."""
     if correction.is_new_process:
         return True

@@ -95,6 +95,8 @@ DEREGISTERED: Final = ("deregistered", "drained")
 """The reasons for a removal that say nothing about whether the service still runs."""
 NATIVE: Final = ""
 """The check ID for an instance of ``/api/v1``. The store has one result for all its checks, and so has the record."""
+_ORDER: Final = ("hold", "remove", "report", "restore")
+"""The order of corrections. Those that keep traffic away come before those that attract it."""
 
 
 class Result(msgspec.Struct, frozen=True):
@@ -770,7 +772,8 @@ class HostRecord:
         due = self.removals()
         for name, entry in self.lost_holds.items():
             stored = entries.read(store, self.agent, name)
-            due.append(Correction("hold", name, self._history, stored.created if stored else 0, entry, True))
+            created = stored.created if stored else 0
+            due.append(Correction("hold", name, self._history, created, entry, is_inherited=True))
         node_checks = self._node_checks(store, now)
         candidates = [(name, item) for name, item in self.items.items() if item.results or name in self._doubts]
         for name, item in candidates:
@@ -785,7 +788,7 @@ class HostRecord:
                 due.append(Correction("report", name, self._history, stored.created, Entry(checks=reports)))
             elif is_in_doubt and not self._may_still_fail(name, item.entry, now):
                 self._settle(name, item, node_checks, now)
-        return sorted(due, key=lambda correction: correction.action)  # holds come first
+        return sorted(due, key=lambda correction: _ORDER.index(correction.action))
 
     def still_wants(self, correction: Correction, now: float) -> bool:
         """Return false if a client has changed an entry since its correction was decided."""

@@ -39,7 +39,7 @@ def set_hold(ctx: ApplyContext, command: SetHold) -> Result:
         if command.action == "expect":
             intent = _expected(ctx, intent)
         elif command.action == "keep" and intent.absence is None:
-            intent = replace(intent, absence=holds.Absence(ctx.time_ms, ctx.wall_ms))
+            intent = replace(intent, absence=holds.Absence(ctx.time_ms, ctx.wall_ms, host=command.host))
         intents.save(ctx, names, intent)
         return ctx.written()
 

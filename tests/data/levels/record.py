@@ -293,7 +293,8 @@ class Recorder:
             return c.SetHostMaintenance(pick(*hosts), pick(True, False, False))
         name = pick(self.name(), *sorted((spec.namespace, spec.service, spec.id) for spec in specs))
         kind = pick("drain", "host_drain", "maintenance", "weight")
-        return c.SetHold(*name, kind, pick("start", "expect", "end", "end"), pick(0, 7), is_unready=pick(False, True))
+        action = pick("start", "expect", "keep", "end", "end")
+        return c.SetHold(*name, kind, action, pick(0, 7), is_unready=pick(False, True), host=pick("", *AGENTS))
 
     def mark_command(self):
         pick, host = self.pick, self.pick(*AGENTS)

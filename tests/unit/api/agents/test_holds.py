@@ -354,6 +354,30 @@ async def test_lost_drain_does_not_reach_a_successor_that_has_named_its_own_leas
     assert await status(client) == "ready"
 
 
+@pytest.mark.parametrize(("is_successor", "expected"), [(False, "draining"), (True, "ready")])
+async def test_lost_drain_waits_only_for_its_own_process_after_an_expiry(
+    client, edge, registry, is_successor, expected
+):
+    entry = await lose_hold(client, edge, registry, DRAIN)
+    query = "" if is_successor else f"?lease={entry.lease:016x}"
+    lease = (await send(client, "PUT", WEB + query, {"address": "10.0.0.1"}))["lease"]["id"]
+    await registry.write(Revoke(int(lease, 16)))
+
+    assert await put_back(client, registry, entry) == 200
+    await send(edge, "PUT", f"{WEB}?lease={lease}", {})
+
+    assert await status(client) == expected
+
+
+async def test_lost_hold_of_an_absent_instance_is_listed_with_its_host(client, edge, registry):
+    entry = await lose_hold(client, edge, registry, DRAIN)
+
+    assert await put_back(client, registry, entry) == 200
+
+    [held] = (await send(client, "GET", "/api/v1/holds"))["instances"]
+    assert held["host"] == "e1"
+
+
 @pytest.mark.parametrize(("timestamp", "expected"), [(1000, "draining"), (2000, "ready")])
 async def test_lost_drain_reaches_only_the_same_eureka_process(client, edge, registry, timestamp, expected):
     await register_eureka(edge)
