@@ -93,8 +93,8 @@ class RecordFile:
             else:
                 declared = [*_earlier_stops(contents), *saved.declarations]
                 self.declarations.load(declared, now, was_absent=absent_s > ABSENCE_S, is_upgrade=self._is_upgrade)
+                self.vouchers = dict(saved.vouchers)
             record = HostRecord(self._agent, saved.id, self._boot, contents, now, absent_s)
-            self.vouchers = dict(saved.vouchers)
         except (OSError, ValueError, msgspec.MsgspecError) as error:
             if not isinstance(error, FileNotFoundError):
                 log.warning("cannot read %s; taking this host's services from the registry: %s", self._path, error)

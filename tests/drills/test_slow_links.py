@@ -162,6 +162,24 @@ def test_lagging_edge_keeps_its_live_services_in_the_cluster(site):
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
+def test_edge_restores_a_service_that_was_registered_while_it_lagged(site):
+    edge, name = site["n5"], next(_names)
+    token = site.create_token(name, [f"register:default/{name}"])
+    backup = as_operator(leader_of(site), "GET", "/api/v1/snapshot").body
+
+    with lagging(site, edge) as leader:
+        eventually(lambda: reports_lag(site, edge), WAIT_S, "the lag")
+        assert edge.request("PUT", "/v1/agent/service/register", {"Name": name}, token=token).status == 200
+    eventually(lambda: readiness(edge) == 200, WAIT_S, "the edge to catch up")
+    eventually(lambda: edge.query(f"{name}.service.consul").addresses, WAIT_S, "the service at the edge")
+
+    assert as_operator(leader, "PUT", "/api/v1/snapshot?force=true", backup).status == 200
+
+    eventually(lambda: leader.call("GET", f"/v1/health/service/{name}?consistent"), WAIT_S, "the agent's correction")
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
 def test_lagging_edge_resolves_its_live_service_while_it_loads_a_restored_state(site):
     edge, name, leader = site["n5"], next(_names), leader_of(site)
     for number in range(25):  # the link needs 40 s for them

@@ -763,3 +763,46 @@ async def test_container_that_renews_elsewhere_returns_after_a_long_stop(agent: 
 
     await restarted.run_for(9)
     assert restarted.overrides == {}
+
+
+async def acknowledge_ahead_of_the_store(agent: Agent) -> str:
+    """Note a registration of ``db`` as an edge does that has forwarded it while it lags. Return the token."""
+    token, stored = tokens.generate("app", ("register:default/db",))
+    agent.registry.apply(PutToken(stored))
+    agent.registry.stale_ms = 1_000
+    agent.host.registered(Name.of_instance("default", "db", "db"), token, agent.now)
+    await agent.host.save()
+    return token
+
+
+@pytest.mark.parametrize("has_contact", [True, False])
+async def test_token_is_kept_until_the_store_shows_its_registration(agent: Agent, has_contact: bool) -> None:
+    if not has_contact:
+        agent.host.record.lose_contact(agent.now)
+
+    token = await acknowledge_ahead_of_the_store(agent)
+
+    proofs = agent.host.tokens.credentials(Name.of_instance("default", "db", "db"))
+    assert token in [proof.token for proof in proofs]
+
+
+async def test_voucher_outlasts_a_restart_before_the_store_shows_its_registration(agent: Agent, tmp_path: Path) -> None:
+    await acknowledge_ahead_of_the_store(agent)
+
+    restarted = Agent(agent.registry, tmp_path)
+    restarted.host.record.version += 1  # any change makes it save again
+    await restarted.host.save()
+
+    [proof] = restarted.host.tokens.credentials(Name.of_instance("default", "db", "db"))
+    assert proof.voucher
+
+
+async def test_voucher_leaves_the_disk_once_a_current_store_lacks_its_entry(agent: Agent, tmp_path: Path) -> None:
+    await acknowledge_ahead_of_the_store(agent)
+    assert '"app.' in (tmp_path / FILE).read_text()
+
+    agent.heal()
+    await agent.run_for(1)
+    await agent.host.save()
+
+    assert '"app.' not in (tmp_path / FILE).read_text()
