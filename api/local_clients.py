@@ -31,6 +31,7 @@ from discovery.api.consul.protocol.request import (
 )
 from discovery.api.handlers import instances, registrations
 from discovery.api.http.body import read_body
+from discovery.api.http.raw_response import body_of
 from discovery.api.http.server import connection_of
 from discovery.api.request.context import CLIENT, Call
 from discovery.api.request.router import Route
@@ -205,13 +206,13 @@ def _register_instance(host: Host, handler: Handler, call: Call) -> Awaitable[we
 
 
 async def _register_instances(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
-    started_s, revision = host.clock(), call.store.revision
+    started_s = host.clock()
     response = await handler(call)
     if response.status < 300 and _is_local(call):
-        for location in registrations.locations(call.body):
-            record = call.store.instance(*location)
-            if record is not None and record.mod_revision > revision and not record.spec.is_mirrored:
-                host.registered(Name.of_instance(*location), request_token(call), started_s)
+        token = request_token(call)
+        # The store of an edge that lags does not show yet which items were accepted.
+        for location in registrations.registered_locations(body_of(response)):
+            host.registered(Name.of_instance(*location), token, started_s)
         await host.save_registrations()
     return response
 

@@ -26,7 +26,6 @@ from discovery.api.schema.responses import RegistrationResult, Registrations
 from discovery.api.schema.types import ANYTHING, LEASE_ID, TEXT, Body, Field, Kind, integer_range, list_of
 from discovery.command import Idempotency, Txn, Written
 from discovery.errors import Forbidden, OutcomeUnknown, Overloaded, RegistryError, ServerError, TooLarge, Unauthorized
-from discovery.syntax import inputs
 
 CHUNK_ITEMS: Final = 200
 """Items that are proposed together. This bounds a request's share of the event loop and of the proposal queue."""
@@ -51,24 +50,28 @@ _Outcome = Written | RegistryError
 _to_json: Final = json.JSONEncoder(ensure_ascii=False, check_circular=False, separators=(",", ":")).encode
 
 
-class _Names(msgspec.Struct, gc=False):
+class _Registered(msgspec.Struct, gc=False):
     namespace: str
     service: str
     id: str
+    mirror: object = None
 
 
-class _Named(msgspec.Struct):
-    instances: list[_Names] | _Names
+class _Result(msgspec.Struct, gc=False):
+    instance: _Registered | None = None
 
 
-_decode_names: Final = msgspec.json.Decoder(_Named).decode
+class _Results(msgspec.Struct):
+    results: list[_Result]
 
 
-def locations(body: bytes) -> list[tuple[str, str, str]]:
-    """Return the namespace, service and ID of each item of a request that was accepted."""
-    named = _decode_names(inputs.without_bom(body)).instances
-    items = named if isinstance(named, list) else [named]
-    return [(codec.ascii_lower(item.namespace), codec.ascii_lower(item.service), item.id) for item in items]
+_decode_results: Final = msgspec.json.Decoder(_Results).decode
+
+
+def registered_locations(response_body: bytes) -> list[tuple[str, str, str]]:
+    """Return the namespace, service and ID of each instance that a response shows as registered, except mirrors."""
+    registered = (result.instance for result in _decode_results(response_body).results)
+    return [(each.namespace, each.service, each.id) for each in registered if each and each.mirror is None]
 
 
 async def register(call: Call) -> web.StreamResponse:

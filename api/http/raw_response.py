@@ -64,6 +64,15 @@ def has_bytes_body(response: web.StreamResponse) -> TypeGuard[web.Response]:
     return type(response) is web.Response and isinstance(response.body, bytes)
 
 
+def body_of(response: web.StreamResponse) -> bytes:
+    """Return the body of a response that is neither streamed nor already written."""
+    if isinstance(response, RawResponse):
+        return response.data.partition(b"\r\n\r\n")[2]
+    assert isinstance(response, web.Response)
+    assert isinstance(response.body, bytes)
+    return response.body
+
+
 class RawEncoder:
     """A serializer of responses. It does not escape headers, so they must not contain client input.
 

@@ -165,17 +165,22 @@ def test_lagging_edge_keeps_its_live_services_in_the_cluster(site):
 def test_edge_restores_a_service_that_was_registered_while_it_lagged(site):
     edge, name = site["n5"], next(_names)
     token = site.create_token(name, [f"register:default/{name}"])
+    batch = {"instances": [{"namespace": "default", "service": name, "id": "of-batch", "body": {"ttl": 600}}]}
     backup = as_operator(leader_of(site), "GET", "/api/v1/snapshot").body
 
     with lagging(site, edge) as leader:
         eventually(lambda: reports_lag(site, edge), WAIT_S, "the lag")
         assert edge.request("PUT", "/v1/agent/service/register", {"Name": name}, token=token).status == 200
+        assert edge.request("POST", "/api/v1/registrations", batch, token=token).json()["failed"] == 0
     eventually(lambda: readiness(edge) == 200, WAIT_S, "the edge to catch up")
     eventually(lambda: edge.query(f"{name}.service.consul").addresses, WAIT_S, "the service at the edge")
 
     assert as_operator(leader, "PUT", "/api/v1/snapshot?force=true", backup).status == 200
 
-    eventually(lambda: leader.call("GET", f"/v1/health/service/{name}?consistent"), WAIT_S, "the agent's correction")
+    def has_both():
+        return len(leader.call("GET", f"/v1/health/service/{name}?consistent")) == 2
+
+    eventually(has_both, WAIT_S, "the agent's corrections")
 
 
 @pytest.mark.long

@@ -25,6 +25,7 @@ from discovery.node.local_services import NodeTransport
 from discovery.reserved_keys import consul_records
 from discovery.reserved_keys.agents import liveness_key
 from discovery.security import tokens
+from discovery.store import Store
 from harness.api.agent import Agent
 from harness.api.server import serving
 from harness.waiting import until
@@ -806,3 +807,15 @@ async def test_voucher_leaves_the_disk_once_a_current_store_lacks_its_entry(agen
     await agent.host.save()
 
     assert '"app.' not in (tmp_path / FILE).read_text()
+
+
+async def test_batch_notes_its_accepted_items_although_the_store_lags(agent: Agent) -> None:
+    valid = {"namespace": "default", "service": "db", "id": "db", "body": {"address": "10.0.0.1", "ttl": 10}}
+    invalid = {"namespace": "default", "service": "web", "id": "web", "body": {"port": -1}}
+
+    with mock.patch.object(Store, "instance", return_value=None):
+        response = await agent.client.request("POST", "/api/v1/registrations", {"instances": [valid, invalid]})
+
+    assert [result["status"] for result in response.json["results"]] == [201, 400]
+    assert Name.of_instance("default", "db", "db") in agent.host.tokens
+    assert Name.of_instance("default", "web", "web") not in agent.host.tokens
