@@ -165,6 +165,7 @@ def test_lagging_edge_keeps_its_live_services_in_the_cluster(site):
 def test_edge_restores_a_service_that_was_registered_while_it_lagged(site):
     edge, name = site["n5"], next(_names)
     token = site.create_token(name, [f"register:default/{name}"])
+    eventually(lambda: edge.request("GET", INSTANCES, token=token).status not in (401, 503), WAIT_S, "the new token")
     batch = {"instances": [{"namespace": "default", "service": name, "id": "of-batch", "body": {"ttl": 600}}]}
     backup = as_operator(leader_of(site), "GET", "/api/v1/snapshot").body
 
