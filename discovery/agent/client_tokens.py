@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import hmac
 import time
-from collections.abc import Awaitable, Callable, Container, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Final, NamedTuple
 
 from discovery.access import acl, token_lifecycle
@@ -41,6 +41,9 @@ async def _no_voucher(token: str) -> str:
 class ClientTokens:
     """The token or voucher of each entry.
 
+    An edge that lags, or is loading a snapshot, acknowledges a registration before its record has the entry. Until
+    then the entry is *awaited*: its token is kept, because the edge could not restore the entry without it.
+
     Args:
         saved: the vouchers from the disk. An empty one stands for a client without a token.
         own_token: returns the edge's own token, which covers the entries that have no other; ``None`` on a node.
@@ -50,14 +53,20 @@ class ClientTokens:
     """
 
     def __init__(
-        self, saved: Mapping[Name, str], store: Callable[[], Store], own_token: Callable[[], str] | None
+        self,
+        saved: Mapping[Name, str],
+        store: Callable[[], Store],
+        own_token: Callable[[], str] | None,
+        clock: Callable[[], float],
     ) -> None:
         self.request_voucher: Callable[[str], Awaitable[str]] = _no_voucher
         self._store: Final = store
         self._own_token: Final = own_token
+        self._clock: Final = clock
         self._index: Final = TokenIndex(lambda: store().token_table)
         self._tokens: dict[Name, str] = {}
         self._vouchers = dict(saved)
+        self._awaited: Final = dict.fromkeys(saved, clock())  # when the token of each entry was accepted
         self._issued: dict[str, str] = {}  # the voucher of each token; empty if the cluster refused to issue one
         self._issued_in = ""  # the history in which they were issued, because a restore can make them invalid
         self._of_operators: set[str] = set()  # the vouchers of `operate` tokens, which must not be saved
@@ -107,6 +116,7 @@ class ClientTokens:
 
     def accept(self, name: Name, token: str) -> bool:
         """Note the token of an entry's client, and return whether it differs from the one noted before."""
+        self._awaited[name] = self._clock()
         if self._tokens.get(name) == token:
             return False
         self._tokens[name] = token
@@ -202,8 +212,16 @@ class ClientTokens:
         vouchers = (each for each in self._vouchers.values() if each.startswith(subject))
         return Credentials(voucher=next(vouchers, ""))
 
-    def keep(self, names: Container[Name]) -> dict[Name, str]:
-        """Forget the entries that are not in ``names``, and return the vouchers to save."""
+    def stop_awaiting(self, accepted_by_s: float) -> list[Name]:
+        """Stop waiting for the entries whose tokens were accepted by this time, and return their names."""
+        names = [name for name, at_s in self._awaited.items() if at_s <= accepted_by_s]
+        for name in names:
+            del self._awaited[name]
+        return names
+
+    def keep(self, recorded: set[Name]) -> dict[Name, str]:
+        """Forget the entries that are neither recorded nor awaited, and return the vouchers to save."""
+        names = recorded | self._awaited.keys()
         self._tokens = {name: token for name, token in self._tokens.items() if name in names}
         self._vouchers = {name: voucher for name, voucher in self._vouchers.items() if name in names}
         self._issued = {token: self._issued[token] for token in self._issued.keys() & self._tokens.values()}

@@ -171,8 +171,7 @@ class Host:
         self.wake: Callable[[], None] = lambda: None
         self.outage: Final = asyncio.Event()
         self.slow_requests: Final = SlowRequests()
-        self.tokens: Final = ClientTokens(file.vouchers, lambda: state.store, own_token)
-        self._accepted_s: Final = dict.fromkeys(file.vouchers, clock())  # see `_review_accepted`
+        self.tokens: Final = ClientTokens(file.vouchers, lambda: state.store, own_token, clock)
 
         self._requests: Final[dict[Name, int]] = {}  # the number of running requests for each entry
         self._corrections: Final[dict[Name, asyncio.Event]] = {}  # those under way; each is set when it ends
@@ -492,30 +491,23 @@ class Host:
 
     async def _save(self) -> None:
         async with self._saving:
-            self._review_accepted()
+            self._review_awaited_entries()
             record = self.record
             version = record.version
             if version != self._saved_version or self._file.error:
-                names = {*record.items, *record.undoable(), *record.lost_holds, *self._accepted_s}
-                vouchers = self.tokens.keep(names)
+                vouchers = self.tokens.keep({*record.items, *record.undoable(), *record.lost_holds})
                 data = self._file.encode(record, vouchers)
                 if await asyncio.to_thread(self._file.write, data):
                     self._saved_version = version
             else:
                 await asyncio.to_thread(self._file.touch)
 
-    def _review_accepted(self) -> None:
-        """Stop waiting for the entries whose tokens were accepted before the store was last current.
-
-        An edge that lags, or is loading a snapshot, acknowledges a registration before its record has the entry. It
-        must keep the token until then, because it could not restore the entry without one.
-        """
+    def _review_awaited_entries(self) -> None:
+        """Stop waiting for the entries whose tokens were accepted before the store was last current."""
         if not self.record.in_contact:
             return
         current_s = self.clock() - self._state.staleness_ms() / 1000
-        copied = [name for name, at_s in self._accepted_s.items() if at_s <= current_s]
-        for name in copied:
-            del self._accepted_s[name]
+        copied = self.tokens.stop_awaiting(accepted_by_s=current_s)
         if any(name not in self.record.items for name in copied):
             self.record.version += 1  # their vouchers leave the file
 
@@ -863,7 +855,6 @@ class Host:
         has_room = len(items) < limits.HOST_ENTRIES_MAX and len(self.tokens) < 2 * limits.HOST_ENTRIES_MAX
         if name not in items and not has_room:
             return
-        self._accepted_s[name] = self.clock()
         is_new = self.tokens.accept(name, token)
         if is_new:
             self.record.version += 1

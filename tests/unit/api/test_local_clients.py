@@ -798,6 +798,15 @@ async def test_voucher_outlasts_a_restart_before_the_store_shows_its_registratio
     assert proof.voucher
 
 
+async def test_agent_with_a_new_name_drops_the_vouchers_of_its_former_name(agent: Agent, tmp_path: Path) -> None:
+    await acknowledge_ahead_of_the_store(agent)
+    assert '"app.' in (tmp_path / FILE).read_text()
+
+    RecordFile(tmp_path, "renamed", "boot").open_record(agent.now)
+
+    assert '"app.' not in (tmp_path / FILE).read_text()
+
+
 async def test_voucher_leaves_the_disk_once_a_current_store_lacks_its_entry(agent: Agent, tmp_path: Path) -> None:
     await acknowledge_ahead_of_the_store(agent)
     assert '"app.' in (tmp_path / FILE).read_text()
