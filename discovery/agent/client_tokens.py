@@ -41,8 +41,8 @@ async def _no_voucher(token: str) -> str:
 class ClientTokens:
     """The token or voucher of each entry.
 
-    An edge that lags, or is loading a snapshot, acknowledges a registration before its record has the entry. Until
-    then the entry is *awaited*: its token is kept, because the edge could not restore the entry without it.
+    An agent acknowledges a registration before its record has the entry if it lags, is loading a snapshot, or has a
+    full record. Until then the entry is *awaited*: its token is kept, because a restoration needs it.
 
     Args:
         saved: the vouchers from the disk. An empty one stands for a client without a token.
@@ -212,12 +212,13 @@ class ClientTokens:
         vouchers = (each for each in self._vouchers.values() if each.startswith(subject))
         return Credentials(voucher=next(vouchers, ""))
 
-    def stop_awaiting(self, accepted_by_s: float) -> list[Name]:
-        """Stop waiting for the entries whose tokens were accepted by this time, and return their names."""
-        names = [name for name, at_s in self._awaited.items() if at_s <= accepted_by_s]
-        for name in names:
-            del self._awaited[name]
-        return names
+    def awaited(self, accepted_by_s: float) -> list[Name]:
+        """Return the awaited entries whose tokens were accepted by this time."""
+        return [name for name, at_s in self._awaited.items() if at_s <= accepted_by_s]
+
+    def stop_awaiting(self, name: Name) -> None:
+        """Keep the token of an awaited entry only as long as the record has that entry."""
+        del self._awaited[name]
 
     def keep(self, recorded: set[Name]) -> dict[Name, str]:
         """Forget the entries that are neither recorded nor awaited, and return the vouchers to save."""

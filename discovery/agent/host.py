@@ -58,6 +58,12 @@ RENEWAL_WAIT_S: Final = 1.0
 VOUCHER_WAIT_S: Final = 2.0
 DELIVERY_WAIT_S: Final = 3.0
 DELIVERY_POLL_S: Final = 0.02
+_FULL_RECORD: Final = Condition(
+    "host_record",
+    f"has more than {limits.HOST_ENTRIES_MAX:,} services, so it cannot restore all of them after a fault",
+    "move services to other hosts, or make their clients register again after status 404",
+    "advice",
+)
 
 
 class State(Protocol):
@@ -189,7 +195,6 @@ class Host:
         self._saving: Final = asyncio.Lock()
         self._is_unsaved: Final = asyncio.Event()
         self.dropped = DroppedChanges(lambda name: entries.read(self._state.store, self.record.agent, name))
-        self._warned_full = False
         state.waiting.catalog_listeners.append(self)
         state.waiting.on_snapshot.append(self._is_unsaved.set)
         self._publish()
@@ -199,8 +204,10 @@ class Host:
         return replace(agent, record=self.record.id, boot=self.record.boot)
 
     def conditions(self) -> Iterator[Condition]:
-        """Yield a condition if the record cannot be saved, or a change was dropped."""
+        """Yield a condition if the record cannot be saved or is full, or a change was dropped."""
         yield from self.dropped.conditions(self.clock())
+        if self.record.is_full:
+            yield _FULL_RECORD
         if self._file.error:
             yield unsaved("the record of its services", self._file.error)
 
@@ -425,13 +432,6 @@ class Host:
                 self._refresh()
             elif self.is_stale != self._was_stale:
                 self._publish()
-            if record.is_full and not self._warned_full:
-                self._warned_full = True
-                log.warning(
-                    "this host has more than %d services, so the others need their clients to register them again "
-                    "after a fault",
-                    limits.HOST_ENTRIES_MAX,
-                )
             await asyncio.sleep(TICK_S)
 
     def _refresh(self) -> None:
@@ -503,13 +503,17 @@ class Host:
                 await asyncio.to_thread(self._file.touch)
 
     def _review_awaited_entries(self) -> None:
-        """Stop waiting for the entries whose tokens were accepted before the store was last current."""
-        if not self.record.in_contact:
+        """Stop waiting for the entries that the record has, or will never get."""
+        record = self.record
+        if not record.in_contact:
             return
         current_s = self.clock() - self._state.staleness_ms() / 1000
-        copied = self.tokens.stop_awaiting(accepted_by_s=current_s)
-        if any(name not in self.record.items for name in copied):
-            self.record.version += 1  # their vouchers leave the file
+        for name in self.tokens.awaited(accepted_by_s=current_s):
+            if record.is_left_out(self._state.store, name):
+                continue
+            self.tokens.stop_awaiting(name)
+            if name not in record.items:
+                record.version += 1  # its voucher leaves the file
 
     async def _request_vouchers(self) -> None:
         """On an edge, get the missing vouchers for its clients' tokens. After a failure, the next call tries again."""
@@ -613,6 +617,7 @@ class Host:
         self._notice_pause()
         due: list[Correction] = []
         if self.record.in_contact and not self.is_duplicate():
+            self.record.refill(self._state.store, self.clock())
             due = self.record.corrections(self._state.store, self.clock())
         if self._state.level < feature_levels.HOLDS:  # as just after the restore of an old backup
             due = [each for each in due if each.action != "hold"]
@@ -852,11 +857,12 @@ class Host:
 
     def _accept_token(self, name: Name, token: str) -> None:
         items = self.record.items
-        has_room = len(items) < limits.HOST_ENTRIES_MAX and len(self.tokens) < 2 * limits.HOST_ENTRIES_MAX
-        if name not in items and not has_room:
+        is_known = name in items or name in self.tokens
+        if not is_known and len(self.tokens) >= 2 * limits.HOST_ENTRIES_MAX:
             return
         is_new = self.tokens.accept(name, token)
-        if is_new:
+        has_room = name in items or len(items) < limits.HOST_ENTRIES_MAX
+        if is_new and has_room:  # otherwise the voucher is saved when its entry enters the record
             self.record.version += 1
             self._is_unsaved.set()
 

@@ -91,6 +91,8 @@ IN_FLIGHT_S: Final = 3.0
 """How long after contact returns a heartbeat that a client sent during the outage may still be under way."""
 REPORT_S: Final = 7.0
 """How long after contact returns a client may need to repeat a request, which it may then send to any agent."""
+REFILL_S: Final = 10.0
+"""The shortest time between two searches for the entries that a full record has left out. Each reads all instances."""
 DEREGISTERED: Final = ("deregistered", "drained")
 """The reasons for a removal that say nothing about whether the service still runs."""
 NATIVE: Final = ""
@@ -199,7 +201,7 @@ class HostRecord:
     Attributes:
         version: grows with every change of :meth:`contents`, so that the caller knows when to save.
         lost_holds: as in :class:`Contents`.
-        is_full: an entry was left out because of ``limits.HOST_ENTRIES_MAX``.
+        is_full: an entry was left out because of ``limits.HOST_ENTRIES_MAX``, and :meth:`refill` has not copied it yet.
     """
 
     def __init__(self, agent: str, id: str, boot: str, saved: Contents, now: float, absent_s: float = 0.0) -> None:
@@ -218,6 +220,7 @@ class HostRecord:
         self._doubts: Final[dict[Name, _Doubt]] = {}
         self._own_keys: Final = (consul_names.key(consul_names.NODES, agent), agents.liveness_key(agent))
         self._needs_scan = True  # the store may have entries of this host that no revision has shown
+        self._refilled_s = -math.inf
         self._is_following = True  # false while the agent's name may be another host's
         self._contact_s: float | None = None  # since when; None while there is no contact
         self._lost_s = -math.inf  # when contact was last lost while the agent was running
@@ -408,6 +411,23 @@ class HostRecord:
         for name, reason in reasons.items():
             self._compare(store, name, now, reason)
 
+    def refill(self, store: Store, now: float) -> None:
+        """Copy the entries that were left out, as far as the record has room again. Call this only in contact."""
+        has_room = len(self.items) < limits.HOST_ENTRIES_MAX
+        if not (self.is_full and has_room) or now - self._refilled_s < REFILL_S:
+            return
+        self._refilled_s = now
+        self.is_full = False
+        for name in entries.candidates(store, self.agent):
+            if name not in self.items:
+                self._compare(store, name, now)
+            if self.is_full:
+                return
+
+    def is_left_out(self, store: Store, name: Name) -> bool:
+        """Return whether the store has an entry that may still enter the record through :meth:`refill`."""
+        return self.is_full and name not in self.items and entries.read(store, self.agent, name) is not None
+
     def _review_agent(self, store: Store, now: float) -> None:
         """Lose contact if the store no longer shows this agent alive."""
         node_key, liveness_key = self._own_keys
@@ -478,6 +498,8 @@ class HostRecord:
             self._set_removal(name, Removal(store.history, stored.created, stored.location, pending=True))
         elif item is not None or len(self.items) < limits.HOST_ENTRIES_MAX:
             self._mirror(name, stored, now)
+        else:
+            self.is_full = True
 
     def _outlasts_removal(self, name: Name, item: Item, reason: str, now: float) -> bool:
         """Return whether the host may still have an entry that the store lacks."""

@@ -13,10 +13,12 @@ from pathlib import Path
 
 import pytest
 
+from discovery import limits
 from harness.cluster.edges import Edge, running_edge
 from harness.cluster.link import Link
 from harness.cluster.nodes import HOST, Node, bearer, free_port, running_cluster, running_node
 from harness.cluster.requirements import PROGRAM
+from harness.fleet.site import empty_site
 from harness.waiting import eventually, throughout
 
 REGISTER = "/v1/agent/service/register"
@@ -378,3 +380,32 @@ def test_dns_of_a_cut_edge_follows_the_check_of_discovery_run(tmp_path: Path) ->
 
         stack.enter_context(socket.create_server(address))
         eventually(lambda: resolves(edge, "web"), 60, "the recovery")
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_edge_restores_a_service_that_was_registered_while_its_record_was_full(tmp_path: Path) -> None:
+    with empty_site(tmp_path) as site:
+        site.start(nodes=1, edges=1)
+        node, edge = site["n1"], site["n4"]
+        token = site.create_token("app", ["register:default"])
+        eventually(lambda: edge.request("GET", "/v1/agent/services", token=token).status == 200, 60, "the new token")
+        backup = node.request("GET", "/api/v1/snapshot", token=node.operator_token).body
+
+        def reports_full_record() -> bool:
+            return any("cannot restore all of them" in finding["what"] for finding in node.status()["findings"])
+
+        for start in range(0, limits.HOST_ENTRIES_MAX, limits.REGISTRATIONS_PER_REQUEST_MAX):
+            numbers = range(start, start + limits.REGISTRATIONS_PER_REQUEST_MAX)
+            jobs = [{"namespace": "default", "service": "job", "id": f"j{n}", "body": {"ttl": 600}} for n in numbers]
+            assert edge.request("POST", "/api/v1/registrations", {"instances": jobs}, token=token).json()["failed"] == 0
+        assert edge.request("PUT", REGISTER, {"Name": "web"}, token=token).status == 200
+        eventually(reports_full_record, 60, "the full record in `discovery status`")
+
+        job = "/api/v1/namespaces/default/services/job/instances/j0"
+        assert edge.request("DELETE", job, token=token).status == 204
+        eventually(lambda: not reports_full_record(), 60, "room in the record")
+
+        assert node.request("PUT", "/api/v1/snapshot?force=true", backup, token=node.operator_token).status == 200
+        eventually(lambda: node.call("GET", "/v1/health/service/web?consistent"), 60, "the agent's correction")
+        eventually(lambda: node.query("web.service.consul").addresses == [edge.address], 60, "the service in DNS")

@@ -367,6 +367,67 @@ async def test_registration_beyond_a_full_record_leaves_nothing_to_save(agent: A
     assert agent.host.record.version == version
 
 
+async def overfill(agent: Agent, monkeypatch: Any) -> str:
+    """Fill the record with ``db``, and register ``web`` beyond it. Return the token of ``web``."""
+    monkeypatch.setattr("discovery.limits.HOST_ENTRIES_MAX", 1)
+    await register_lease(agent)
+    assert await agent.put(REGISTER, {"Name": "web"}) == 200
+    token, stored = tokens.generate("app", ("register:default/web",))
+    agent.registry.apply(PutToken(stored))
+    agent.host.registered(Name("service", "web"), token, agent.now)
+    await agent.run_for(1)
+    await agent.host.save()
+    return token
+
+
+async def test_entry_enters_a_full_record_once_there_is_room(agent: Agent, monkeypatch: Any) -> None:
+    token = await overfill(agent, monkeypatch)
+
+    await agent.registry.write(Deregister("default", "db", "db"))
+    await agent.host.save()
+    await agent.run_for(1)
+
+    assert list(agent.host.record.items) == [Name("service", "web")]
+    proofs = agent.host.tokens.credentials(Name("service", "web"))
+    assert token in [proof.token for proof in proofs]
+
+
+async def test_full_record_is_reported_until_it_has_every_entry(agent: Agent, monkeypatch: Any) -> None:
+    await overfill(agent, monkeypatch)
+    [condition] = agent.host.conditions()
+    assert condition.name == "host_record"
+
+    await agent.registry.write(Deregister("default", "db", "db"))
+    await agent.run_for(1)
+
+    assert list(agent.host.conditions()) == []
+
+
+async def test_record_that_stays_full_is_refilled_every_ten_seconds(agent: Agent, monkeypatch: Any) -> None:
+    await overfill(agent, monkeypatch)
+    assert await agent.put(REGISTER, {"Name": "worker"}) == 200
+    await agent.registry.write(Deregister("default", "db", "db"))
+    await agent.run_for(1)
+    [first] = agent.host.record.items
+
+    assert await agent.put(f"/v1/agent/service/deregister/{first.id}") == 200
+    await agent.run_for(9)
+    assert not agent.host.record.items
+
+    await agent.run_for(1)
+    assert len(agent.host.record.items) == 1
+
+
+async def test_token_of_a_left_out_entry_is_forgotten_after_its_removal(agent: Agent, monkeypatch: Any) -> None:
+    await overfill(agent, monkeypatch)
+    assert Name("service", "web") in agent.host.tokens
+
+    assert await agent.put("/v1/agent/service/deregister/web") == 200
+    await agent.host.save()
+
+    assert Name("service", "web") not in agent.host.tokens
+
+
 async def test_dead_container_leaves_the_dns_of_a_cut_host_until_it_runs_again(agent: Agent) -> None:
     lease = f"{await register_lease(agent):016x}"
     agent.cut()
