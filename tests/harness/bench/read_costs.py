@@ -30,6 +30,7 @@ from discovery.api.app import App
 from discovery.api.consul import routes as consul
 from discovery.api.eureka import listing
 from discovery.api.eureka import routes as eureka
+from discovery.raft.driver import Driver
 from harness.bench import call_counts
 
 OTHERS: Final = 100  # instances at first
@@ -192,6 +193,7 @@ def _counting_lines() -> Iterator[Counter[str]]:
     """Count the product's lines that a request executes, by function. The result is complete after the block.
 
     The tasks and callbacks that it starts count too. The node's timers do not: the slower the host, the more would run.
+    Nor does the Raft pass of a strong read, because the read may join one that something else has scheduled.
     """
     codes: list[CodeType] = []
     is_in_request = ContextVar("is_in_request", default=False)
@@ -204,6 +206,8 @@ def _counting_lines() -> Iterator[Counter[str]]:
     def on_call(frame: FrameType, *_: object) -> Any:
         if frame.f_code is App.handle.__code__:
             is_in_request.set(True)
+        elif frame.f_code is Driver._on_wake.__code__:  # a callback, with its own copy of the context
+            is_in_request.set(False)
         is_counted = is_in_request.get() and frame.f_code.co_filename.startswith(call_counts.PACKAGE)
         return on_line if is_counted else None
 
