@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import hmac
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Final, NamedTuple
 
 from discovery.access import acl, token_lifecycle
@@ -20,6 +20,9 @@ from discovery.errors import ClientError, Forbidden
 from discovery.model import Token
 from discovery.registry.token_index import TokenIndex, token_of_voucher
 from discovery.store import Store
+
+_DROPPED: Final = "?"
+"""The voucher of an entry whose token was not kept. No token has this name, so every restoration with it is refused."""
 
 
 class Credentials(NamedTuple):
@@ -132,6 +135,21 @@ class ClientTokens:
         elif not self._has_voucher_for(name, token):
             self._vouchers.pop(name, None)
         return True
+
+    def mark_dropped(self, names: Iterable[Name]) -> bool:
+        """Keep a node from restoring those of these entries that have no token. Return whether there were any.
+
+        It would restore them with its own permissions, even after their token was revoked. An edge has no such rights.
+        """
+        if self._own_token is not None or self.needs_no_token:
+            return False
+        dropped = [name for name in names if name not in self]
+        self._vouchers |= dict.fromkeys(dropped, _DROPPED)
+        return bool(dropped)
+
+    def was_dropped(self, name: Name) -> bool:
+        """Return whether :meth:`mark_dropped` has marked an entry, and its client has sent no token since."""
+        return self._vouchers.get(name) == _DROPPED
 
     async def request_vouchers(self, on_change: Callable[[], None]) -> None:
         """Get the missing vouchers. Raises ServerError."""

@@ -61,7 +61,8 @@ DELIVERY_POLL_S: Final = 0.02
 _FULL_RECORD: Final = Condition(
     "host_record",
     f"has more than {limits.HOST_ENTRIES_MAX:,} services, so it cannot restore all of them after a fault",
-    "move services to other hosts, or make their clients register again after status 404",
+    "register the instances of other hosts at their own agents, move services to other hosts, "
+    "or make their clients register again after status 404",
     "advice",
 )
 
@@ -617,13 +618,23 @@ class Host:
         self._notice_pause()
         due: list[Correction] = []
         if self.record.in_contact and not self.is_duplicate():
-            self.record.refill(self._state.store, self.clock())
+            self._refill_record()
             due = self.record.corrections(self._state.store, self.clock())
         if self._state.level < feature_levels.HOLDS:  # as just after the restore of an old backup
             due = [each for each in due if each.action != "hold"]
         if due or self._has_overrides:
             self._refresh()
         return self._with_deliveries(due) if self.declarations.items else due
+
+    def _refill_record(self) -> None:
+        """Let a full record take the entries that it has left out. Their tokens may have been left out too."""
+        record = self.record
+        if not record.is_full:
+            return
+        record.refill(self._state.store, self.clock())
+        if self.tokens.mark_dropped(record.items):
+            record.version += 1
+            self._is_unsaved.set()
 
     def _with_deliveries(self, due: list[Correction]) -> list[Correction]:
         """Add the declarations to the record's corrections. Each replaces the restoration of its entry."""

@@ -50,6 +50,7 @@ REFUSAL_RETRY_S: Final = 10.0
 SCAN_INTERVAL_S: Final = 300.0
 """Regular scans find a registration that timed out, but was still applied after its file had been removed."""
 _NO_PROOF: Final = "this edge has saved no proof of its client's token; it saves none for an `operate` token"
+_PROOF_DROPPED: Final = "this node did not keep its client's token, because the record of its host was full"
 OUTAGE_WARNING_S: Final = 30.0
 RELOAD_WAIT_S: Final = 10.0
 CONCURRENT_REGISTRATIONS_MAX: Final = 16
@@ -279,9 +280,7 @@ class Reconciler:
             try:
                 outcome = await self._send_correction(correction)
             except (ConsulError, ClientError) as error:
-                reason = error.text if isinstance(error, ConsulError) else error.detail
-                if isinstance(error, Forbidden) and correction.action == "restore" and name not in host.tokens:
-                    reason = f"{_NO_PROOF}. With the edge's own token: {reason}"
+                reason = self._refusal_reason(correction, error)
                 log.warning(
                     "correction refused, leaving it to the client: cannot %s %s: %s", correction.action, name, reason
                 )
@@ -292,6 +291,17 @@ class Reconciler:
             self._over_quota[name] = now + REFUSAL_RETRY_S
         elif outcome == "done" and correction.action in ("restore", "remove"):
             log.info("%s %s to match this host", "restored" if correction.action == "restore" else "removed", name)
+
+    def _refusal_reason(self, correction: Correction, error: ConsulError | ClientError) -> str:
+        """Explain a refused correction. The cluster cannot know why the agent has sent no valid token."""
+        if isinstance(error, ConsulError):
+            return error.text
+        if isinstance(error, Forbidden) and correction.action == "restore":
+            if self.host.tokens.was_dropped(correction.name):
+                return _PROOF_DROPPED
+            if correction.name not in self.host.tokens:
+                return f"{_NO_PROOF}. With the edge's own token: {error.detail}"
+        return error.detail
 
     async def _send_correction(self, correction: Correction) -> Outcome:
         """Try the credentials of an entry in turn. Raises the last refusal."""

@@ -28,6 +28,7 @@ a native client may register again at a node before or after its agent returns, 
 The states of an entry:
 
 - *unknown*: the record has nothing under its name.
+- *left out*: the store has it, but the record was full.
 - *copied*: an :class:`Item` that follows the store.
 - *in doubt*: an item with a :class:`_Doubt`. It is *inherited* if the registry has not confirmed it since a restore,
   and *distrusted* if it is a container that may have lost its address.
@@ -38,6 +39,8 @@ The states of an entry:
 State       Event                                                   Next state  Correction
 ==========  ======================================================  ==========  ==========
 unknown     its client registers it                                 copied
+unknown     its client registers it while the record is full        left out
+left out    the record has room again                               copied
 copied      its client deregisters it                               removed
 copied      another host deregisters it                             undoable
 copied      another host registers it                               unknown

@@ -9,6 +9,7 @@ import signal
 import socket
 import subprocess
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -18,7 +19,7 @@ from harness.cluster.edges import Edge, running_edge
 from harness.cluster.link import Link
 from harness.cluster.nodes import HOST, Node, bearer, free_port, running_cluster, running_node
 from harness.cluster.requirements import PROGRAM
-from harness.fleet.site import empty_site
+from harness.fleet.site import Host, empty_site
 from harness.waiting import eventually, throughout
 
 REGISTER = "/v1/agent/service/register"
@@ -382,6 +383,21 @@ def test_dns_of_a_cut_edge_follows_the_check_of_discovery_run(tmp_path: Path) ->
         eventually(lambda: resolves(edge, "web"), 60, "the recovery")
 
 
+FULL_RECORD = "cannot restore all of them"
+JOBS = "/api/v1/namespaces/default/services/job"
+
+
+def register_jobs(agent: Host, count: int, token: str) -> None:
+    for start in range(0, count, limits.REGISTRATIONS_PER_REQUEST_MAX):
+        numbers = range(start, start + limits.REGISTRATIONS_PER_REQUEST_MAX)
+        jobs = [{"namespace": "default", "service": "job", "id": f"j{n}", "body": {"ttl": 600}} for n in numbers]
+        assert agent.request("POST", "/api/v1/registrations", {"instances": jobs}, token=token).json()["failed"] == 0
+
+
+def reports(node: Host, text: str) -> bool:
+    return any(text in finding["what"] for finding in node.status()["findings"])
+
+
 @pytest.mark.long
 @pytest.mark.timeout(600)
 def test_edge_restores_a_service_that_was_registered_while_its_record_was_full(tmp_path: Path) -> None:
@@ -392,20 +408,45 @@ def test_edge_restores_a_service_that_was_registered_while_its_record_was_full(t
         eventually(lambda: edge.request("GET", "/v1/agent/services", token=token).status == 200, 60, "the new token")
         backup = node.request("GET", "/api/v1/snapshot", token=node.operator_token).body
 
-        def reports_full_record() -> bool:
-            return any("cannot restore all of them" in finding["what"] for finding in node.status()["findings"])
-
-        for start in range(0, limits.HOST_ENTRIES_MAX, limits.REGISTRATIONS_PER_REQUEST_MAX):
-            numbers = range(start, start + limits.REGISTRATIONS_PER_REQUEST_MAX)
-            jobs = [{"namespace": "default", "service": "job", "id": f"j{n}", "body": {"ttl": 600}} for n in numbers]
-            assert edge.request("POST", "/api/v1/registrations", {"instances": jobs}, token=token).json()["failed"] == 0
+        register_jobs(edge, limits.HOST_ENTRIES_MAX, token)
         assert edge.request("PUT", REGISTER, {"Name": "web"}, token=token).status == 200
-        eventually(reports_full_record, 60, "the full record in `discovery status`")
+        eventually(lambda: reports(node, FULL_RECORD), 60, "the full record in `discovery status`")
 
-        job = "/api/v1/namespaces/default/services/job/instances/j0"
-        assert edge.request("DELETE", job, token=token).status == 204
-        eventually(lambda: not reports_full_record(), 60, "room in the record")
+        assert edge.request("DELETE", f"{JOBS}/instances/j0", token=token).status == 204
+        eventually(lambda: not reports(node, FULL_RECORD), 60, "room in the record")
 
         assert node.request("PUT", "/api/v1/snapshot?force=true", backup, token=node.operator_token).status == 200
         eventually(lambda: node.call("GET", "/v1/health/service/web?consistent"), 60, "the agent's correction")
         eventually(lambda: node.query("web.service.consul").addresses == [edge.address], 60, "the service in DNS")
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_node_does_not_restore_a_service_of_a_revoked_token_that_its_full_record_dropped(tmp_path: Path) -> None:
+    with empty_site(tmp_path) as site:
+        site.start(nodes=1, edges=0)
+        node = site["n1"]
+        operator = node.operator_token
+        token = site.create_token("app", ["register:default"])
+        revoked = site.create_token("revoked", ["register:default"])
+        backup = node.request("GET", "/api/v1/snapshot", token=operator).body
+        assert node.request("PUT", REGISTER, {"Name": "web"}, token=token).status == 200
+        register_jobs(node, 2 * limits.HOST_ENTRIES_MAX, token)
+        assert node.request("PUT", REGISTER, {"Name": "junk"}, token=revoked).status == 200
+        eventually(lambda: reports(node, FULL_RECORD), 60, "the full record in `discovery status`")
+        jobs = [f"{JOBS}/instances/j{number}" for number in range(2 * limits.HOST_ENTRIES_MAX)]
+        with ThreadPoolExecutor(16) as pool:
+            statuses = pool.map(lambda job: node.request("DELETE", job, token=token).status, jobs)
+            assert set(statuses) == {204}
+        eventually(lambda: not reports(node, FULL_RECORD), 60, "room in the record")
+        [saved] = tmp_path.rglob("host.json")
+        eventually(lambda: "junk" in saved.read_text(), 60, "the saved record")
+        node.restart_agent()
+        eventually(lambda: node.call("GET", "/v1/health/service/junk?consistent"), 60, "the restarted node")
+
+        assert node.request("DELETE", "/api/v1/tokens/revoked", token=operator).status == 204
+        assert node.request("PUT", "/api/v1/snapshot?force=true", backup, token=operator).status == 200
+
+        eventually(lambda: node.call("GET", "/v1/health/service/web?consistent"), 60, "the agent's correction")
+        eventually(lambda: reports(node, "did not keep its client's token"), 60, "the refusal in `discovery status`")
+        assert node.call("GET", "/v1/health/service/junk?consistent") == []

@@ -12,6 +12,7 @@ from unittest import mock
 import pytest
 
 from discovery.agent import host as host_module
+from discovery.agent.client_tokens import Credentials
 from discovery.agent.entries import Name
 from discovery.agent.host import Host
 from discovery.agent.record_file import FILE, RecordFile
@@ -19,9 +20,10 @@ from discovery.checks.allowlist import Allowlist
 from discovery.command import Deregister, Evict, PutToken, ReportChecks
 from discovery.consul import agent_membership
 from discovery.consul.writer import CatalogWriter
-from discovery.errors import NotApplied
+from discovery.errors import Forbidden, NotApplied
 from discovery.model import Verdict
 from discovery.node.local_services import NodeTransport
+from discovery.registry.token_index import token_of_voucher
 from discovery.reserved_keys import consul_records
 from discovery.reserved_keys.agents import liveness_key
 from discovery.security import tokens
@@ -426,6 +428,54 @@ async def test_token_of_a_left_out_entry_is_forgotten_after_its_removal(agent: A
     await agent.host.save()
 
     assert Name("service", "web") not in agent.host.tokens
+
+
+async def record_without_token(agent: Agent, monkeypatch: Any) -> None:
+    """Let ``worker`` enter the record after the agent has dropped its token."""
+    monkeypatch.setattr("discovery.limits.HOST_ENTRIES_MAX", 1)
+    token, stored = tokens.generate("app", ("register:default",))
+    for name in ("db", "web", "worker"):
+        assert await agent.put(REGISTER, {**WEB, "Name": name}) == 200
+    agent.registry.apply(PutToken(stored))
+    for name in ("db", "web", "worker"):
+        agent.host.registered(Name("service", name), token, agent.now)
+    for name in ("db", "web"):
+        await agent.registry.write(Deregister("default", name, name))
+    await agent.run_for(1)
+    assert list(agent.host.record.items) == [Name("service", "worker")]
+
+
+async def test_entry_whose_token_was_dropped_gets_no_rights_of_the_node(agent: Agent, monkeypatch: Any) -> None:
+    await record_without_token(agent, monkeypatch)
+
+    [proof] = agent.host.tokens.credentials(Name("service", "worker"))
+
+    assert proof != Credentials()
+    with pytest.raises(Forbidden):
+        token_of_voucher(agent.registry.store, proof.voucher)
+
+
+async def test_report_replaces_a_dropped_token(agent: Agent, monkeypatch: Any) -> None:
+    await record_without_token(agent, monkeypatch)
+    token, stored = tokens.generate("worker", ("register:default/worker",))
+    agent.registry.apply(PutToken(stored))
+
+    agent.host.reported("service:worker", "passing", "", token, agent.now)
+
+    proof = agent.host.tokens.credentials(Name("service", "worker"))[0]
+    assert token_of_voucher(agent.registry.store, proof.voucher).name == "worker"
+
+
+async def test_record_is_full_if_a_removed_entry_returns_without_room(agent: Agent, monkeypatch: Any) -> None:
+    monkeypatch.setattr("discovery.limits.HOST_ENTRIES_MAX", 1)
+    assert await agent.put(REGISTER, {"Name": "web"}) == 200
+    assert await agent.put("/v1/agent/service/deregister/web") == 200
+    await register_lease(agent)
+    assert not agent.host.record.is_full
+
+    assert await agent.put(REGISTER, {"Name": "web"}) == 200
+
+    assert agent.host.record.is_full
 
 
 async def test_dead_container_leaves_the_dns_of_a_cut_host_until_it_runs_again(agent: Agent) -> None:
