@@ -76,7 +76,7 @@ class ClientTokens:
         self._requesting: Final = asyncio.Lock()
 
     def __contains__(self, name: Name) -> bool:
-        return name in self._tokens or name in self._vouchers
+        return name in self._tokens or self._vouchers.get(name, _DROPPED) != _DROPPED
 
     def __len__(self) -> int:
         return max(len(self._tokens), len(self._vouchers))
@@ -137,13 +137,13 @@ class ClientTokens:
         return True
 
     def mark_dropped(self, names: Iterable[Name]) -> bool:
-        """Keep a node from restoring those of these entries that have no token. Return whether there were any.
+        """Prevent the restoration of those of these entries that have no token. Return whether any is newly marked.
 
-        It would restore them with its own permissions, even after their token was revoked. An edge has no such rights.
+        The agent would restore them with its own permissions, even after their token was revoked.
         """
-        if self._own_token is not None or self.needs_no_token:
+        if self.needs_no_token:
             return False
-        dropped = [name for name in names if name not in self]
+        dropped = [name for name in names if name not in self._tokens and name not in self._vouchers]
         self._vouchers |= dict.fromkeys(dropped, _DROPPED)
         return bool(dropped)
 

@@ -67,6 +67,12 @@ _FULL_RECORD: Final = Condition(
 )
 
 
+def _dropped_tokens(names: list[Name]) -> Condition:
+    others = f" and {len(names) - 1:,} more" if len(names) > 1 else ""
+    what = f"cannot restore {names[0]}{others} after a fault, because it kept no token while its record was full"
+    return Condition("host_record", what, "register these services again", "advice")
+
+
 class State(Protocol):
     """The part of a node's registry or an edge's replica that the host uses."""
 
@@ -195,6 +201,7 @@ class Host:
         self._saved_version = self.record.version
         self._saving: Final = asyncio.Lock()
         self._is_unsaved: Final = asyncio.Event()
+        self._has_unsaved_voucher = False  # of an entry that the record has left out
         self.dropped = DroppedChanges(lambda name: entries.read(self._state.store, self.record.agent, name))
         state.waiting.catalog_listeners.append(self)
         state.waiting.on_snapshot.append(self._is_unsaved.set)
@@ -205,12 +212,19 @@ class Host:
         return replace(agent, record=self.record.id, boot=self.record.boot)
 
     def conditions(self) -> Iterator[Condition]:
-        """Yield a condition if the record cannot be saved or is full, or a change was dropped."""
+        """Yield a condition if the record cannot be saved or is incomplete, or a change was dropped."""
         yield from self.dropped.conditions(self.clock())
         if self.record.is_full:
             yield _FULL_RECORD
+        elif names := self._entries_without_token():
+            yield _dropped_tokens(names)
         if self._file.error:
             yield unsaved("the record of its services", self._file.error)
+
+    def _entries_without_token(self) -> list[Name]:
+        """Return the entries whose tokens were dropped, except those whose clients send heartbeats."""
+        items = self.record.items
+        return [name for name in items if self.tokens.was_dropped(name) and not items[name].entry.is_renewed_by_client]
 
     # Change notifications
 
@@ -494,6 +508,9 @@ class Host:
         async with self._saving:
             self._review_awaited_entries()
             record = self.record
+            if self._has_unsaved_voucher:
+                self._has_unsaved_voucher = False
+                record.version += 1
             version = record.version
             if version != self._saved_version or self._file.error:
                 vouchers = self.tokens.keep({*record.items, *record.undoable(), *record.lost_holds})
@@ -632,7 +649,8 @@ class Host:
         if not record.is_full:
             return
         record.refill(self._state.store, self.clock())
-        if self.tokens.mark_dropped(record.items):
+        of_clients = (name for name, item in record.items.items() if not item.entry.is_from_file)
+        if self.tokens.mark_dropped(of_clients):
             record.version += 1
             self._is_unsaved.set()
 
@@ -871,11 +889,13 @@ class Host:
         is_known = name in items or name in self.tokens
         if not is_known and len(self.tokens) >= 2 * limits.HOST_ENTRIES_MAX:
             return
-        is_new = self.tokens.accept(name, token)
-        has_room = name in items or len(items) < limits.HOST_ENTRIES_MAX
-        if is_new and has_room:  # otherwise the voucher is saved when its entry enters the record
+        if not self.tokens.accept(name, token):
+            return
+        if name in items or len(items) < limits.HOST_ENTRIES_MAX:
             self.record.version += 1
             self._is_unsaved.set()
+        else:  # the next regular save is enough, so that a burst of registrations does not wait for the disk
+            self._has_unsaved_voucher = True
 
     def adopt_token(self, name: Name, token: str) -> None:
         """Keep a token with which a client has changed an entry, if the entry has no token that still works."""

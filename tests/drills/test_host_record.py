@@ -394,6 +394,11 @@ def register_jobs(agent: Host, count: int, token: str) -> None:
         assert agent.request("POST", "/api/v1/registrations", {"instances": jobs}, token=token).json()["failed"] == 0
 
 
+def wait_until_saved(host: Host, service: str) -> None:
+    saved = host.agent.data / "host.json"
+    eventually(lambda: f'"{service}"' in saved.read_text(), 60, f"{service} in the saved record")
+
+
 def reports(node: Host, text: str) -> bool:
     return any(text in finding["what"] for finding in node.status()["findings"])
 
@@ -411,6 +416,10 @@ def test_edge_restores_a_service_that_was_registered_while_its_record_was_full(t
         register_jobs(edge, limits.HOST_ENTRIES_MAX, token)
         assert edge.request("PUT", REGISTER, {"Name": "web"}, token=token).status == 200
         eventually(lambda: reports(node, FULL_RECORD), 60, "the full record in `discovery status`")
+        wait_until_saved(edge, "web")
+        edge.restart_agent()
+        eventually(lambda: edge.call("GET", "/v1/health/service/web?consistent", token=token), 60, "the restarted edge")
+        eventually(lambda: reports(node, FULL_RECORD), 60, "the full record after the restart")
 
         assert edge.request("DELETE", f"{JOBS}/instances/j0", token=token).status == 204
         eventually(lambda: not reports(node, FULL_RECORD), 60, "room in the record")
@@ -438,9 +447,8 @@ def test_node_does_not_restore_a_service_of_a_revoked_token_that_its_full_record
         with ThreadPoolExecutor(16) as pool:
             statuses = pool.map(lambda job: node.request("DELETE", job, token=token).status, jobs)
             assert set(statuses) == {204}
-        eventually(lambda: not reports(node, FULL_RECORD), 60, "room in the record")
-        [saved] = tmp_path.rglob("host.json")
-        eventually(lambda: "junk" in saved.read_text(), 60, "the saved record")
+        eventually(lambda: reports(node, "cannot restore service 'junk'"), 60, "the dropped token in the status")
+        wait_until_saved(node, "junk")
         node.restart_agent()
         eventually(lambda: node.call("GET", "/v1/health/service/junk?consistent"), 60, "the restarted node")
 

@@ -466,6 +466,48 @@ async def test_report_replaces_a_dropped_token(agent: Agent, monkeypatch: Any) -
     assert token_of_voucher(agent.registry.store, proof.voucher).name == "worker"
 
 
+async def test_dropped_token_is_reported_until_its_client_sends_one(agent: Agent, monkeypatch: Any) -> None:
+    await record_without_token(agent, monkeypatch)
+    [condition] = agent.host.conditions()
+    assert condition.name == "host_record"
+    assert "service 'worker'" in condition.what
+
+    assert await agent.put("/v1/agent/check/pass/service:worker") == 200
+
+    assert list(agent.host.conditions()) == []
+
+
+async def test_heartbeat_at_a_node_replaces_a_dropped_token(agent: Agent, monkeypatch: Any) -> None:
+    monkeypatch.setattr("discovery.limits.HOST_ENTRIES_MAX", 1)
+    token, stored = tokens.generate("app", ("register:default",))
+    for name in ("web", "worker"):
+        assert await agent.put(REGISTER, {"Name": name}) == 200
+    await register_lease(agent)
+    agent.registry.apply(PutToken(stored))
+    for name in ("web", "worker"):
+        agent.host.registered(Name("service", name), token, agent.now)
+        await agent.registry.write(Deregister("default", name, name))
+    await agent.run_for(1)
+    db = Name.of_instance("default", "db", "db")
+    assert agent.host.tokens.was_dropped(db)
+
+    assert await agent.put(f"{DB}/heartbeat") == 200
+
+    assert not agent.host.tokens.was_dropped(db)
+
+
+async def test_voucher_of_a_left_out_entry_is_saved(agent: Agent, monkeypatch: Any, tmp_path: Path) -> None:
+    monkeypatch.setattr("discovery.limits.HOST_ENTRIES_MAX", 1)
+    await register_lease(agent)
+    await agent.host.save()
+    assert await agent.put(REGISTER, {"Name": "web"}) == 200
+
+    await agent.host.save()
+
+    restarted = Agent(agent.registry, tmp_path)
+    assert Name("service", "web") in restarted.host.tokens
+
+
 async def test_record_is_full_if_a_removed_entry_returns_without_room(agent: Agent, monkeypatch: Any) -> None:
     monkeypatch.setattr("discovery.limits.HOST_ENTRIES_MAX", 1)
     assert await agent.put(REGISTER, {"Name": "web"}) == 200
