@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import math
 import re
+from unittest import mock
 
 import msgspec
 import pytest
@@ -84,6 +85,8 @@ class Scene:
             if removal.pending:
                 return "withdrawn"
             return "undoable" if removal.undo else "removed"
+        if self.record.is_left_out(self.store, self.name):
+            return "left out"
         if self.name not in self.record.items:
             return "unknown"
         if self.name in contents.stopped:
@@ -104,6 +107,15 @@ def register(scene, host=AGENT.name):
         scope = AgentScope(caller, AGENT, per_agent=True, level=feature_levels.LEVEL)
         scene.plan(lambda catalog: scope.register(catalog, service, replace_checks=False))
     scene.full_backup = scene.backup()
+
+
+def register_without_room(scene):
+    with mock.patch("discovery.limits.HOST_ENTRIES_MAX", 0):
+        register(scene)
+
+
+def refill(scene):
+    scene.record.refill(scene.store, scene.now)
 
 
 def deregister(scene):
@@ -163,6 +175,7 @@ def correction_ends(outcome, write=lambda scene: None):
 
 STATES = {
     "unknown": [],
+    "left out": [register_without_room],
     "copied": [register],
     "in doubt": [register, cut],
     "inherited": [register, restore_empty],
@@ -179,6 +192,8 @@ CONSUL_EVENTS = {
 }
 EVENTS = CONSUL_EVENTS | {
     "its client registers it": [register],
+    "its client registers it while the record is full": [register_without_room],
+    "the record has room again": [refill],
     "its client deregisters it": [deregister_locally],
     "its client renews the lease": [renew],
     "another host deregisters it": [deregister],
