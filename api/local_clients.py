@@ -390,7 +390,8 @@ async def _heartbeat(host: Host, handler: Handler, call: Call) -> web.StreamResp
         if not await _is_restored(host, call, error.status, started_s):
             raise
     else:
-        if response.status < 300 and _is_local(call):  # the agent may lack the token, as after a new login
+        may_lack_token = host.is_edge or host.tokens.has_dropped  # an edge's client may have logged in again
+        if may_lack_token and response.status < 300 and _is_local(call):
             host.adopt_token(Name.of_instance(*_location(call)), request_token(call))
         if response.status < 300 or not await _is_restored(host, call, response.status, started_s):
             return response

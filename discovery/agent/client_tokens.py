@@ -53,6 +53,7 @@ class ClientTokens:
 
     Attributes:
         request_voucher: asks a node for the voucher of a token. Raises RegistryError.
+        has_dropped: :meth:`mark_dropped` has marked an entry. It stays true until a restart.
     """
 
     def __init__(
@@ -63,6 +64,7 @@ class ClientTokens:
         clock: Callable[[], float],
     ) -> None:
         self.request_voucher: Callable[[str], Awaitable[str]] = _no_voucher
+        self.has_dropped = _DROPPED in saved.values()
         self._store: Final = store
         self._own_token: Final = own_token
         self._clock: Final = clock
@@ -145,6 +147,8 @@ class ClientTokens:
             return False
         dropped = [name for name in names if name not in self._tokens and name not in self._vouchers]
         self._vouchers |= dict.fromkeys(dropped, _DROPPED)
+        if dropped:
+            self.has_dropped = True
         return bool(dropped)
 
     def was_dropped(self, name: Name) -> bool:

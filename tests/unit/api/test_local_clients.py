@@ -477,6 +477,16 @@ async def test_dropped_token_is_reported_until_its_client_sends_one(agent: Agent
     assert list(agent.host.conditions()) == []
 
 
+async def test_dropped_token_is_remembered_after_a_restart(agent: Agent, monkeypatch: Any, tmp_path: Path) -> None:
+    await record_without_token(agent, monkeypatch)
+    await agent.host.save()
+
+    restarted = Agent(agent.registry, tmp_path)
+
+    assert restarted.host.tokens.was_dropped(Name("service", "worker"))
+    assert restarted.host.tokens.has_dropped
+
+
 async def test_heartbeat_at_a_node_replaces_a_dropped_token(agent: Agent, monkeypatch: Any) -> None:
     monkeypatch.setattr("discovery.limits.HOST_ENTRIES_MAX", 1)
     token, stored = tokens.generate("app", ("register:default",))
