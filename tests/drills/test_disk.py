@@ -119,7 +119,8 @@ def test_leader_with_a_full_disk_transfers_leadership_and_writes_continue(
     eventually(lambda: write_succeeds(leader, "again"), what="a write after freeing space")
     recovery_s = time.monotonic() - freed
     assert ready(leader, "writes") == 200
-    assert metric(leader, "discovery_disk_full") == 0
+    # The metric also covers the node's other files, such as its host record, which it tries to save every few seconds.
+    eventually(lambda: metric(leader, "discovery_disk_full") == 0, what="the end of the full disk in the metrics")
     assert leader.node_process() == process, "recovery must not need a restart"
     print_result(
         f"leader's disk full: another node wrote after {gap:.2f} s; space freed: it wrote after {recovery_s:.2f} s"
