@@ -19,6 +19,10 @@ pytestmark = pytest.mark.system
 Audit = Callable[[str], None]
 MARKUP = "<img src=x onerror=alert(1)>"
 LONG_ID = "checkout-api-7d9f8b6c5-x2k4p"
+VISIBLE_DESCRIPTION = """(control) => {
+    const note = document.getElementById(control.getAttribute("aria-describedby"));
+    return note?.checkVisibility({ visibilityProperty: true }) ? note.innerText : "";
+}"""
 
 
 @pytest.fixture(scope="module")
@@ -71,9 +75,8 @@ def assert_refused(page: Any, name: str, reason: str) -> None:
     """Assert that a button takes the focus, is described by the visible reason, and does nothing."""
     control = page.get_by_role("button", name=name, exact=True, disabled=True)
     control.wait_for()
-    description = page.locator(f"#{control.get_attribute('aria-describedby')}")
-    assert reason in description.inner_text()
-    assert description.is_visible()
+    # A host's reason is replaced once its instances have loaded.
+    eventually(lambda: reason in control.evaluate(VISIBLE_DESCRIPTION), 30, f"the reason {reason}")
     dialogs = page.locator("dialog[open]").count()
     control.press("Enter")
     assert control.evaluate("(control) => control === document.activeElement")
