@@ -185,6 +185,8 @@ class Host:
         self.outage: Final = asyncio.Event()
         self.slow_requests: Final = SlowRequests()
         self.tokens: Final = ClientTokens(file.vouchers, lambda: state.store, own_token, clock)
+        # The file does not say whether a token was dropped, so assume it if the file was full.
+        self._may_have_dropped_tokens = max(len(self.tokens), len(self.record.items)) >= limits.HOST_ENTRIES_MAX
 
         self._requests: Final[dict[Name, int]] = {}  # the number of running requests for each entry
         self._corrections: Final[dict[Name, asyncio.Event]] = {}  # those under way; each is set when it ends
@@ -223,6 +225,8 @@ class Host:
 
     def _entries_without_token(self) -> list[Name]:
         """Return the entries whose tokens were dropped, except those whose clients send heartbeats."""
+        if not self.tokens.has_dropped:
+            return []
         items = self.record.items
         return [name for name in items if self.tokens.was_dropped(name) and not items[name].entry.is_renewed_by_client]
 
@@ -649,6 +653,8 @@ class Host:
         if not record.is_full:
             return
         record.refill(self._state.store, self.clock())
+        if not self._may_have_dropped_tokens:
+            return
         of_clients = (name for name, item in record.items.items() if not item.entry.is_from_file)
         if self.tokens.mark_dropped(of_clients):
             record.version += 1
@@ -888,6 +894,7 @@ class Host:
         items = self.record.items
         is_known = name in items or name in self.tokens
         if not is_known and len(self.tokens) >= 2 * limits.HOST_ENTRIES_MAX:
+            self._may_have_dropped_tokens = True
             return
         if not self.tokens.accept(name, token):
             return

@@ -430,8 +430,7 @@ async def test_token_of_a_left_out_entry_is_forgotten_after_its_removal(agent: A
     assert Name("service", "web") not in agent.host.tokens
 
 
-async def record_without_token(agent: Agent, monkeypatch: Any) -> None:
-    """Let ``worker`` enter the record after the agent has dropped its token."""
+async def drop_token_of_worker(agent: Agent, monkeypatch: Any) -> None:
     monkeypatch.setattr("discovery.limits.HOST_ENTRIES_MAX", 1)
     token, stored = tokens.generate("app", ("register:default",))
     for name in ("db", "web", "worker"):
@@ -439,10 +438,19 @@ async def record_without_token(agent: Agent, monkeypatch: Any) -> None:
     agent.registry.apply(PutToken(stored))
     for name in ("db", "web", "worker"):
         agent.host.registered(Name("service", name), token, agent.now)
+
+
+async def make_room_for_worker(agent: Agent) -> None:
     for name in ("db", "web"):
         await agent.registry.write(Deregister("default", name, name))
     await agent.run_for(1)
     assert list(agent.host.record.items) == [Name("service", "worker")]
+
+
+async def record_without_token(agent: Agent, monkeypatch: Any) -> None:
+    """Let ``worker`` enter the record after the agent has dropped its token."""
+    await drop_token_of_worker(agent, monkeypatch)
+    await make_room_for_worker(agent)
 
 
 async def test_entry_whose_token_was_dropped_gets_no_rights_of_the_node(agent: Agent, monkeypatch: Any) -> None:
@@ -485,6 +493,42 @@ async def test_dropped_token_is_remembered_after_a_restart(agent: Agent, monkeyp
 
     assert restarted.host.tokens.was_dropped(Name("service", "worker"))
     assert restarted.host.tokens.has_dropped
+
+
+async def test_full_record_marks_no_entry_unless_a_token_was_dropped(agent: Agent, monkeypatch: Any) -> None:
+    monkeypatch.setattr("discovery.limits.HOST_ENTRIES_MAX", 1)
+    for name in ("db", "web"):
+        assert await agent.put(REGISTER, {"Name": name}) == 200
+    _, stored = tokens.generate("app", ("register:default",))
+    agent.registry.apply(PutToken(stored))
+    db = Name("service", "db")
+    forget_tokens(agent)
+
+    await agent.run_for(1)
+
+    assert agent.host.record.is_full
+    assert agent.host.tokens.credentials(db) == [Credentials()]
+
+
+def forget_tokens(agent: Agent) -> None:
+    """Leave the entries without tokens, as if the agent had copied them from the registry."""
+    for name in agent.host.tokens.awaited(agent.now):
+        agent.host.tokens.stop_awaiting(name)
+    agent.host.tokens.keep(set())
+
+
+async def test_token_that_was_dropped_before_a_restart_is_marked(
+    agent: Agent, monkeypatch: Any, tmp_path: Path
+) -> None:
+    await drop_token_of_worker(agent, monkeypatch)
+    await agent.host.save()
+    restarted = Agent(agent.registry, tmp_path)
+    await restarted.register()
+    await restarted.run_for(3)
+
+    await make_room_for_worker(restarted)
+
+    assert restarted.host.tokens.was_dropped(Name("service", "worker"))
 
 
 async def test_heartbeat_at_a_node_replaces_a_dropped_token(agent: Agent, monkeypatch: Any) -> None:
