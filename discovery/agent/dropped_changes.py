@@ -45,5 +45,7 @@ class DroppedChanges:
             return
         name, dropped = next(iter(self._dropped.items()))
         others = f" and {len(self._dropped) - 1} more" if len(self._dropped) > 1 else ""
+        if len(self._dropped) == CHANGES_MAX:
+            others = f" and at least {CHANGES_MAX - 1} more"
         what = f"could not deliver the change of {name}{others} to the registry: {dropped.reason}"
         yield Condition("undelivered", what, _REMEDY, "advice")

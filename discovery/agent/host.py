@@ -15,7 +15,7 @@ import contextlib
 import logging
 import math
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Container, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Container, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Final, Protocol
 
@@ -69,8 +69,9 @@ _FULL_RECORD: Final = Condition(
 
 def _dropped_tokens(names: list[Name]) -> Condition:
     others = f" and {len(names) - 1:,} more" if len(names) > 1 else ""
-    what = f"cannot restore {names[0]}{others} after a fault, because it kept no token while its record was full"
-    return Condition("host_record", what, "register these services again", "advice")
+    what = f"cannot restore {names[0]}{others} after a fault: its record was full or rebuilt, and lacks the token"
+    remedy = "register this host's services again, for example by restarting their clients"
+    return Condition("host_record", what, remedy, "advice")
 
 
 class State(Protocol):
@@ -630,9 +631,15 @@ class Host:
         self._notice_pause()
         if self._resumed_s > caught_up_s:
             return
-        if self.record.regain_contact(self._state.store, self.clock()):
-            self._unanswered.clear()
-            self._refresh()
+        record, store = self.record, self._state.store
+        is_new_history = record.history != store.history
+        known = set(record.items)
+        if not record.regain_contact(store, self.clock()):
+            return
+        if is_new_history:  # a new record, or a restore, brings entries whose clients this agent has not seen
+            self._mark_tokenless(record.items.keys() - known)
+        self._unanswered.clear()
+        self._refresh()
 
     def corrections(self) -> list[Correction]:
         """Return the corrections that are due."""
@@ -653,9 +660,13 @@ class Host:
         if not record.is_full:
             return
         record.refill(self._state.store, self.clock())
-        if not self._may_have_dropped_tokens:
-            return
-        of_clients = (name for name, item in record.items.items() if not item.entry.is_from_file)
+        if self._may_have_dropped_tokens:
+            self._mark_tokenless(record.items)
+
+    def _mark_tokenless(self, names: Iterable[Name]) -> None:
+        """Prevent the restoration of those of these entries that need a client's token and have none."""
+        record = self.record
+        of_clients = (name for name in names if not record.items[name].entry.is_from_file)
         if self.tokens.mark_dropped(of_clients):
             record.version += 1
             self._is_unsaved.set()

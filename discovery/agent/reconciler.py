@@ -50,7 +50,7 @@ REFUSAL_RETRY_S: Final = 10.0
 SCAN_INTERVAL_S: Final = 300.0
 """Regular scans find a registration that timed out, but was still applied after its file had been removed."""
 _NO_PROOF: Final = "this edge has saved no proof of its client's token; it saves none for an `operate` token"
-_PROOF_DROPPED: Final = "this agent did not keep its client's token, because the record of its host was full"
+_PROOF_DROPPED: Final = "this agent does not have its client's token, because its record was full or rebuilt"
 OUTAGE_WARNING_S: Final = 30.0
 RELOAD_WAIT_S: Final = 10.0
 CONCURRENT_REGISTRATIONS_MAX: Final = 16

@@ -272,6 +272,11 @@ class HostRecord:
         return self._contact_s is not None
 
     @property
+    def history(self) -> str:
+        """The history of the store at the last contact; empty for a new record."""
+        return self._history
+
+    @property
     def contact_s(self) -> float | None:
         """When the present contact began."""
         return self._contact_s

@@ -456,5 +456,5 @@ def test_node_does_not_restore_a_service_of_a_revoked_token_that_its_full_record
         assert node.request("PUT", "/api/v1/snapshot?force=true", backup, token=operator).status == 200
 
         eventually(lambda: node.call("GET", "/v1/health/service/web?consistent"), 60, "the agent's correction")
-        eventually(lambda: reports(node, "did not keep its client's token"), 60, "the refusal in `discovery status`")
+        eventually(lambda: reports(node, "does not have its client's token"), 60, "the refusal in `discovery status`")
         assert node.call("GET", "/v1/health/service/junk?consistent") == []

@@ -174,6 +174,31 @@ def test_agent_does_not_restore_an_entry_of_a_revoked_token(secured: SecuredClus
     assert ports(node, revoked) == []
 
 
+def test_rebuilt_record_restores_only_the_entries_whose_tokens_it_has_got_again(
+    secured: SecuredCluster, agent: Host
+) -> None:
+    node = secured.node
+    repeated, revoked = (f"{name}-{agent.id}" for name in ("repeated", "copied"))
+    token = node.create_token(repeated, "register:default")
+    backup = node.request("GET", "snapshot").body
+    register(agent, repeated, token, Port=80)
+    register(agent, revoked, node.create_token(revoked, "register:default"), Port=80)
+    assert agent.terminate() == 0
+    (agent.data / "host.json").unlink()
+    agent.start()
+    agent.wait_ready()
+    eventually(lambda: revoked in (agent.data / "host.json").read_text(), what="the rebuilt record")
+    register(agent, repeated, token, Port=80)
+    assert node.request("DELETE", f"tokens/{revoked}").status == 204
+
+    restore(secured, backup)
+
+    eventually(lambda: ports(node, repeated) == [80])
+    refusal = f"cannot restore service '{revoked}': this agent does not have its client's token"
+    eventually(lambda: refusal in agent.log() or ports(node, revoked), what="the decision")
+    assert ports(node, revoked) == []
+
+
 def test_restarted_edge_says_why_it_cannot_restore_the_entry_of_an_operator(secured: SecuredCluster) -> None:
     edge, backup = secured.edge, secured.node.request("GET", "snapshot").body
     register(edge, "of-operator")

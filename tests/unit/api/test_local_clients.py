@@ -531,6 +531,36 @@ async def test_token_that_was_dropped_before_a_restart_is_marked(
     assert restarted.host.tokens.was_dropped(Name("service", "worker"))
 
 
+async def test_rebuilt_record_reports_the_entries_without_tokens(agent: Agent, tmp_path: Path) -> None:
+    assert await agent.put(REGISTER, WEB) == 200
+    _, stored = tokens.generate("app", ("register:default",))
+    agent.registry.apply(PutToken(stored))
+    (tmp_path / FILE).unlink()
+    restarted = Agent(agent.registry, tmp_path)
+    await restarted.register()
+
+    await restarted.run_for(3)
+
+    [condition] = restarted.host.conditions()
+    assert condition.name == "host_record"
+    assert "service 'web'" in condition.what
+
+
+async def test_restart_marks_no_entry_of_the_local_token(agent: Agent, tmp_path: Path) -> None:
+    web = Name("service", "web")
+    assert await agent.put(REGISTER, WEB) == 200
+    _, stored = tokens.generate("app", ("register:default",))
+    agent.registry.apply(PutToken(stored))
+    agent.host.registered(web, "local@n1.secret", agent.now)
+    await agent.host.save()
+    restarted = Agent(agent.registry, tmp_path)
+    await restarted.register()
+
+    await restarted.run_for(3)
+
+    assert restarted.host.tokens.credentials(web) == [Credentials()]
+
+
 async def test_heartbeat_at_a_node_replaces_a_dropped_token(agent: Agent, monkeypatch: Any) -> None:
     monkeypatch.setattr("discovery.limits.HOST_ENTRIES_MAX", 1)
     token, stored = tokens.generate("app", ("register:default",))

@@ -1,0 +1,19 @@
+"""The advice about changes that a host has given up delivering."""
+
+from __future__ import annotations
+
+import pytest
+
+from discovery.agent.dropped_changes import DroppedChanges
+from discovery.agent.entries import Name
+
+
+@pytest.mark.parametrize(("count", "others"), [(3, "and 2 more"), (150, "and at least 99 more")])
+def test_advice_does_not_understate_the_number_of_changes(count: int, others: str) -> None:
+    dropped = DroppedChanges(lambda name: None)
+    for number in range(count):
+        dropped.add(Name("service", f"web-{number}"), "a quota is exhausted", 0)
+
+    [condition] = dropped.conditions(0)
+
+    assert others in condition.what
