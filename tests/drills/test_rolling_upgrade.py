@@ -20,7 +20,7 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 from discovery import __version__
-from discovery.feature_levels import CONTAINERS, CONVERGENCE, EXACT, LEVEL, SITES
+from discovery.feature_levels import CONTAINERS, CONVERGENCE, DECLARATIONS, EXACT, LEVEL, SITES
 from harness.cluster.installations import Deployment, EdgeHost, Host
 from harness.cluster.nodes import HOST, free_port
 from harness.cluster.releases import EARLIER_RELEASES, source_of
@@ -28,7 +28,7 @@ from harness.cluster.site import probing
 from harness.dev.tree import ROOT
 from harness.waiting import eventually
 
-LEVELS = {"0.1.0": EXACT, "0.7.0": SITES, "0.8.0": CONVERGENCE, "0.9.0": CONTAINERS}
+LEVELS = {"0.1.0": EXACT, "0.7.0": SITES, "0.8.0": CONVERGENCE, "0.9.0": CONTAINERS, "0.10.0": DECLARATIONS}
 *OLDER, LATEST = EARLIER_RELEASES
 WAIT_S = 60
 AWAY_S_MAX = 8  # an agent that is away for 9 s may fail
