@@ -5,8 +5,8 @@ Each node announces the highest level that it supports. The level *in force* is 
 announced a higher one, and it never decreases. Every new or changed command, log entry, peer message or snapshot
 section gets a level and is used only when that level is in force (docs/decisions/011-feature-levels.md).
 
-Release 0.1.0 supports level 6, 0.7.0 level 11, 0.8.0 level 12, and 0.9.0 level 13. The levels between the releases
-occur only in stored data.
+Release 0.1.0 supports level 6, 0.7.0 level 11, 0.8.0 level 12, 0.9.0 level 13, and 0.10.0 level 14. The levels between
+the releases occur only in stored data.
 """
 
 from __future__ import annotations
@@ -105,7 +105,9 @@ LOGOUTS: Final = 14
 """The logout of an expiring token leaves no revocation. A restore adds no such token of an issuer that is known."""
 MAX_ADDRESSES: Final = 14
 """A selection policy can limit the records in an A or AAAA answer."""
-LEVEL: Final = 14
+OWN_KEYS: Final = 15
+"""A read or delete of a wider prefix leaves out the product's own keys (:mod:`discovery.reserved_keys.prefixes`)."""
+LEVEL: Final = 15
 """The highest level that this version supports."""
 
 _VARIABLE: Final = "DISCOVERY_TESTING_LEVEL"
