@@ -7,11 +7,12 @@ import json
 import re
 import signal
 import threading
-import tomllib
 from collections.abc import Iterator
 
 import pytest
 
+from discovery.cli.setup import engine_survey
+from discovery.cli.setup.name_servers import Podman
 from harness.cluster.engine_hosts import TIMEOUT_S, Host, docker_on, hosts_with_engines
 from harness.cluster.requirements import require_client
 from harness.cluster.setup_hosts import join_commands
@@ -115,11 +116,10 @@ def test_container_on_the_edge_resolves_containers_of_both_engines_until_they_ar
 
 def test_setup_prints_the_setting_of_its_engine_and_a_warning(hosts):
     n1, n2, *_ = hosts
-    podman_setting = tomllib.loads(re.search(r"(?s)\[containers\].*", n2.output)[0])["containers"]
+    release = engine_survey.identify(f"unix://{n2.engine.socket}")
 
-    assert podman_setting["dns_servers"] == [n2.machine.address]
+    assert Podman(release).setting([n2.machine.address], "cluster.local") in n2.output
     assert "No other node" in n2.output  # without a resolv.conf, these machines do not forward
-    assert podman_setting["dns_searches"] == ["dns.podman", "dns.discovery", "svc.cluster.local"]
     assert "daemon.json" not in n2.output
     assert "equals root access" in n1.output
 
@@ -350,6 +350,5 @@ def test_repeated_commands_add_containers_and_limit_an_edge_to_its_namespaces(tm
         assert "would not let it" in worker.machine.shell(plain_join).stderr
         rejoined = worker.machine.shell(n1.run("discovery tokens join --edge --containers"))
         assert rejoined.returncode == 0
-        for warning in rejoined.stderr.splitlines():
-            assert "do not use its name server" in warning  # the test has not applied the engine's setting
+        assert rejoined.stderr == ""
         wait_until_everywhere(hosts, "invoice.billing", [invoice.address()])

@@ -51,8 +51,8 @@ def add(cidr: str | None, overlay_public: bool, config_dir: Path | None, timeout
     CIDR is the range of the cluster addresses. It defaults to that of the other hosts, or else to 10.210.0.0/16. DNS
     keeps answering, and containers keep running. Running the command again is harmless.
     """
+    from discovery.cli.setup import containers, runners
     from discovery.cli.setup import overlay as setup
-    from discovery.cli.setup import runners
 
     layout = commands.layout_of(config_dir, timeout_s)
     with commands.running(layout) as progress:
@@ -62,8 +62,8 @@ def add(cidr: str | None, overlay_public: bool, config_dir: Path | None, timeout
         progress.label = "waiting for the daemon to reach the cluster's leader"
         daemon.wait_until_ready()
         daemon = setup.add(daemon, setup.OverlayOptions(cidr or "", overlay_public), progress)
-        summary = setup.summary(daemon)
-    click.echo(summary)
+        paragraphs = [setup.summary(daemon), containers.overlay_setting(daemon.config)]
+    click.echo("\n\n".join(filter(None, paragraphs)))
 
 
 @overlay.command()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import os
 import shutil
@@ -14,7 +13,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from discovery.cli.common import output
-from discovery.cli.setup import firewall, host_resolver, name_servers, preflight, runners, toml_edit
+from discovery.cli.setup import engine_survey, firewall, host_resolver, name_servers, preflight, runners, toml_edit
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.join_tokens import CONTAINERS_HINT
 from discovery.cli.setup.layout import Layout, rewrite
@@ -24,12 +23,15 @@ from discovery.config.addresses import parse_ip
 from discovery.config.loader import load
 from discovery.config.schema import Config
 from discovery.config.upstreams import DNS_PORT
+from discovery.containers.model import resolvers
+from discovery.containers.model.releases import Release
 from discovery.errors import ConfigError
 from discovery.node.tracker_reports import STARTING
 from discovery.syntax.inputs import join_host_port
 from discovery.system import host, user_files
 
 DOCKER_SOCKET: Final = Path("/run/docker.sock")
+PODMAN_ALIVE_FILE: Final = Path("/run/libpod/alive")  # the first command after a boot creates it
 RETRY_WAIT_S: Final = 10.0
 LOOKUPS_MAX: Final = 5
 LIST_TIMEOUT_S: Final = 5.0
@@ -50,7 +52,7 @@ class FoundEngine:
     """An engine that responds at ``url``."""
 
     url: str
-    is_podman: bool
+    release: Release
 
     @property
     def socket(self) -> Path | None:
@@ -67,8 +69,10 @@ def _usual_sockets() -> list[Path]:
 
 
 def hint(config: Config) -> str:
-    """Return a hint if this host has an engine whose containers are not registered, or else an empty string."""
-    if config.containers.engines or not (_usual_sockets() or shutil.which("podman")):
+    """Return what this host's containers still need after a command without ``--containers``, or an empty string."""
+    if config.containers.engines:
+        return overlay_setting(config)
+    if not (_usual_sockets() or shutil.which("podman")):
         return ""
     how = CONTAINERS_HINT if config.edge.follow else "repeat this command with --containers"
     return f"This host has a container engine. To register its containers, {how}."
@@ -86,19 +90,14 @@ def find(urls: Sequence[str], systemd: bool) -> list[FoundEngine]:
         usual = [podman]
     if systemd and podman in (*given, *usual):
         runners.enable_podman_socket()
-    from discovery.containers.tracker.engine import Engine, EngineUnavailable  # imported late, because it loads aiohttp
-
-    async def version(url: str) -> str:
-        async with Engine(url) as engine:
-            return await engine.version()
 
     engines = []
     failures = []
     for url in dict.fromkeys((*given, *usual)):
         try:
-            engines.append(FoundEngine(url, "podman" in asyncio.run(version(url)).lower()))
-        except EngineUnavailable as error:
-            failures.append(f"cannot reach the container engine at {url}: {error}")
+            engines.append(FoundEngine(url, engine_survey.identify(url)))
+        except ConnectionError as error:
+            failures.append(str(error))
             if url in given:
                 raise SetupError(failures[-1], "start the engine, or correct the URL") from error
     if not engines:
@@ -178,12 +177,12 @@ def summary(daemon: LocalDaemon, engines: Sequence[FoundEngine]) -> str:
 def engine_settings(daemon: LocalDaemon, engines: Sequence[FoundEngine] = ()) -> list[str]:
     """Return the instructions that make the daemon the name server of these engines, or of the configured ones."""
     config = daemon.config
-    found = [name_servers.Podman() if engine.is_podman else name_servers.Docker() for engine in engines]
-    kinds = list(dict.fromkeys(found)) or name_servers.engines_at(config.containers.engines)
-    if not kinds:
-        return []
     server = name_servers.own(config, daemon.address())
     if not server:
+        return list(filter(None, [overlay_setting(config)]))
+    releases = [engine.release for engine in engines] or _configured_releases(config)
+    kinds = [name_servers.engine_of(release, config) for release in dict.fromkeys(releases)]
+    if not kinds:
         return []
 
     others = [member for member in daemon.members() if member["id"] != config.id and member["http"]]
@@ -202,12 +201,35 @@ def engine_settings(daemon: LocalDaemon, engines: Sequence[FoundEngine] = ()) ->
     return list(filter(None, paragraphs))
 
 
+def overlay_setting(config: Config) -> str:
+    """Return the instructions for what the configured engines still need for the overlay, or an empty string."""
+    if not config.containers.overlay:
+        return ""
+    for release in _configured_releases(config):
+        engine = name_servers.engine_of(release, config)
+        if isinstance(engine, name_servers.Docker) and (setting := engine.overlay_setting()):
+            return setting
+    return ""
+
+
+def _configured_releases(config: Config) -> list[Release]:
+    """Return the releases of the configured engines. Warn about those that do not respond."""
+    releases = []
+    for url in config.containers.engines:
+        try:
+            releases.append(engine_survey.identify(url))
+        except ConnectionError as error:
+            output.warn(f"{error}; to see its setting, start it and repeat `init` or `join` with --containers")
+    return releases
+
+
 def advice(
     layout: Layout, addresses: Mapping[str, str], is_registered: Callable[[str], bool]
 ) -> Iterator[tuple[str, Condition]]:
     """Yield this host's name with each reason why its containers cannot resolve names, or have none.
 
-    A command must look for these, because the daemon's user may not read the firewall's rules.
+    A command must look for these, because the daemon's user may read neither the firewall's rules nor the
+    containers' files.
 
     Args:
         addresses: those of a cluster's agents, by name. A host of another cluster gets no advice.
@@ -225,20 +247,40 @@ def advice(
         if labeled and not any(map(is_registered, labeled[:LOOKUPS_MAX])):
             yield config.id, _UNTRACKED
 
-    server = name_servers.own(config, addresses[config.id])
-    if not server:
-        return
-    # Any other engine has its settings in an unknown place.
-    usual = {DOCKER_SOCKET, runners.PODMAN_SOCKET}
-    urls = [url for url in config.containers.engines if Path(url.removeprefix(_UNIX)).resolve() in usual]
-    for condition in name_servers.advice(name_servers.engines_at(urls), server):
+    for condition in _advice_about_engines(config, addresses[config.id]):
         yield config.id, condition
+
+
+def _advice_about_engines(config: Config, address: str) -> Iterator[Condition]:
+    server = name_servers.own(config, address)
+    flaws: list[tuple[str, resolvers.Flaw]] = []
+    for url in config.containers.engines:
+        socket = Path(url.removeprefix(_UNIX)).resolve()
+        is_stopped = socket == DOCKER_SOCKET and not _is_docker_running()
+        if is_stopped or not url.startswith(_UNIX):  # the files of a remote engine are on its own host
+            continue
+        try:
+            found = engine_survey.survey(url)
+        except ConnectionError:
+            continue  # the tracker reports that
+        if socket in (DOCKER_SOCKET, runners.PODMAN_SOCKET):  # any other engine has its settings in an unknown place
+            yield from name_servers.advice(name_servers.engine_of(found.release, config), server, found.containers)
+        if server:
+            flaws += engine_survey.resolver_flaws(found, config, address)
+    yield from resolvers.conditions(flaws)
+
+
+def _is_docker_running() -> bool:
+    """Return whether Docker runs, without a request, which would start it through its socket unit."""
+    return name_servers.DOCKER_PID_FILE.exists()
 
 
 def _labeled_containers() -> list[str]:
     """Return the short IDs of this host's labeled containers. Without ``--containers``, Podman may have no socket."""
-    commands = [["podman"]]
-    if name_servers.DOCKER_PID_FILE.exists():  # a request would start a stopped Docker through its socket unit
+    commands = []
+    if PODMAN_ALIVE_FILE.exists():  # otherwise no container runs, and the command would create Podman's storage
+        commands.append(["podman"])
+    if _is_docker_running():
         commands.append(["docker", "--host", f"{_UNIX}{DOCKER_SOCKET}"])
     ids: list[str] = []
     for command in commands:

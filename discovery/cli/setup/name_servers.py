@@ -1,9 +1,13 @@
-"""The name servers of a host's containers: choose them, print the engines' settings, and check what is in effect."""
+"""The name servers of a host's containers: choose them, print the engines' settings, and check what is in effect.
+
+Docker's setting also has the key that the overlay needs, so that one restart of Docker applies both.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import json
+import shlex
 import socket
 import time
 import tomllib
@@ -22,7 +26,11 @@ from discovery.conditions import Condition
 from discovery.config.addresses import WILDCARDS, is_loopback, listen_address
 from discovery.config.schema import Config
 from discovery.config.upstreams import DNS_PORT
+from discovery.containers.model import project_names, releases
+from discovery.containers.model.container import Container
+from discovery.containers.model.releases import Feature, Release
 from discovery.naming.private_names import SHORT_NAMES_DOMAIN
+from discovery.overlay.rules import ALLOWED_MARK
 from discovery.system import user_files
 
 DOCKER_FILE: Final = Path("/etc/docker/daemon.json")
@@ -34,19 +42,29 @@ SEARCH_INTERVAL_S: Final = 0.25
 _RESPONSE_BYTES_MAX: Final = 512
 # The queries of a restart wait for the next daemon. By default, musl gives up after 5 s.
 _OPTIONS_FOR_ONE_SERVER: Final = ("timeout:15", "attempts:4")
+_MARK_KEY: Final = "bridge-accept-fwmark"
+_MARK: Final = f"{ALLOWED_MARK}/{ALLOWED_MARK}"
 _DOCKER_SETTING: Final = """\
-To make containers resolve names through this host, add these keys to {file}. Then run
+To {purpose}, add these keys to {file}. Then run
 `systemctl restart docker`, which stops the running containers:
   {keys}"""
 _PODMAN_SETTING: Final = """\
 To make new containers resolve names through this host, put this in {file}:
   [containers]
   {keys}"""
+_PODMAN_OPTIONS: Final = """\
+{release} has no setting for all containers that keeps the names of a network working.
+That needs {requirement}. To make one container resolve names through this host, add these options
+to `podman run`. That container then cannot resolve the names of its own network:
+  {options}"""
 
 
 @dataclass(frozen=True)
 class Docker:
-    """How Docker's containers get their name servers."""
+    """How Docker's containers get their name servers, and the calls of the overlay."""
+
+    release: Release
+    has_overlay: bool = False
 
     name = "Docker"
     traffic = (
@@ -56,18 +74,47 @@ class Docker:
 
     def setting(self, servers: Sequence[str], zone: str) -> str:
         """Return the instructions for these name servers."""
-        keys = {"dns": servers, "dns-search": search_list(zone)}
+        keys: dict[str, Sequence[str]] = {"dns": servers, "dns-search": search_list(zone)}
         if len(servers) == 1:
             keys["dns-opts"] = _OPTIONS_FOR_ONE_SERVER
-        return _DOCKER_SETTING.format(file=DOCKER_FILE, keys=json.dumps(keys))
+        purpose = "make containers resolve names through this host"
+        if self._needs_mark:
+            keys[_MARK_KEY] = _MARK
+            purpose += " and accept the overlay's calls"
+        return _DOCKER_SETTING.format(purpose=purpose, file=DOCKER_FILE, keys=json.dumps(keys))
+
+    @property
+    def _needs_mark(self) -> bool:
+        return self.has_overlay and self.release.supports(Feature.NEEDS_ACCEPT_MARK)
+
+    def overlay_setting(self) -> str:
+        """Return the instructions for what only the overlay still needs, or an empty string."""
+        if not self._needs_mark:
+            return ""
+        with contextlib.suppress(OSError, ValueError):  # if the file cannot be read, the key may be missing
+            if not self._lacks_mark():
+                return ""
+        purpose = "make containers accept the overlay's calls"
+        return _DOCKER_SETTING.format(purpose=purpose, file=DOCKER_FILE, keys=json.dumps({_MARK_KEY: _MARK}))
+
+    def _lacks_mark(self) -> bool:
+        if not self._needs_mark or _has_docker_flag(f"--{_MARK_KEY}"):
+            return False
+        return _read_docker_keys().get(_MARK_KEY) != _MARK
+
+    def harm(self, server: str, containers: Sequence[Container]) -> Condition | None:
+        """Return which calls fail because of the setting. Raises OSError or ValueError."""
+        if not self._lacks_mark():
+            return None
+        what = f"runs {self.release}, which drops the overlay's calls to its containers without {_MARK_KEY}"
+        remedy = f'add "{_MARK_KEY}": "{_MARK}" to {DOCKER_FILE}, and run `systemctl restart docker`'
+        return Condition("overlay", what, remedy)
 
     def flaw(self, server: str) -> str:
-        """Return what is wrong with the setting, or an empty string. Raises OSError or ValueError."""
-        pid = _read(DOCKER_PID_FILE).strip()
-        arguments = _read(Path("/proc", pid, "cmdline")).split("\0") if pid else []
-        if any(argument.startswith(("--dns", "--config-file")) for argument in arguments):
-            return ""  # the operator keeps the setting elsewhere
-        keys = json.loads(_read(DOCKER_FILE).strip() or "{}")
+        """Return what is wrong with the name servers' setting, or an empty string. Raises OSError or ValueError."""
+        if _has_docker_flag("--dns"):
+            return ""
+        keys = _read_docker_keys()
         if server not in _list_at(keys, "dns"):
             return f"{DOCKER_FILE} does not have {server} in dns"
         return _search_flaw("dns-search", _list_at(keys, "dns-search"))
@@ -76,6 +123,8 @@ class Docker:
 @dataclass(frozen=True)
 class Podman:
     """How Podman's containers get their name servers."""
+
+    release: Release
 
     name = "Podman"
     own_domain = "dns.podman"  # of the containers on a network; `dns_searches` would replace it
@@ -87,21 +136,43 @@ class Podman:
 
     def setting(self, servers: Sequence[str], zone: str) -> str:
         """Return the instructions for these name servers."""
+        if not self.release.supports(Feature.DNS_SETTING):
+            return self._options_of_one_container(servers, zone)
         keys = {"dns_servers": servers, "dns_searches": [self.own_domain, *search_list(zone)]}
         if len(servers) == 1:
             keys["dns_options"] = _OPTIONS_FOR_ONE_SERVER
         lines = [f"{key} = {json.dumps(value)}" for key, value in keys.items()]
         return _PODMAN_SETTING.format(file=PODMAN_FILE, keys="\n  ".join(lines))
 
+    def _options_of_one_container(self, servers: Sequence[str], zone: str) -> str:
+        options = [f"--dns={server}" for server in servers]
+        options += [f"--dns-search={domain}" for domain in search_list(zone)]
+        if len(servers) == 1:
+            options += [f"--dns-opt={option}" for option in _OPTIONS_FOR_ONE_SERVER]
+        requirement = releases.requirement("Podman", Feature.DNS_SETTING)
+        return _PODMAN_OPTIONS.format(release=self.release, requirement=requirement, options=shlex.join(options))
+
+    def harm(self, server: str, containers: Sequence[Container]) -> Condition | None:
+        """Return which calls fail because of the setting. Raises OSError or ValueError."""
+        if self.release.supports(Feature.DNS_SETTING):
+            return None
+        file, servers = _podman_value("dns_servers")
+        if server not in servers:
+            return None
+        what = f"has dns_servers in {file}, so with {self.release} the names of a network's containers do not resolve"
+        remedy = (
+            "remove dns_servers, dns_searches and dns_options from that file, and restart the containers. Repeat "
+            "`init` or `join` for the options of a container that calls services"
+        )
+        is_in_effect = any(map(project_names.is_on_network_with_names, containers))
+        return Condition("container_dns", what, remedy, "problem" if is_in_effect else "advice")
+
     def flaw(self, server: str) -> str:
-        """Return what is wrong with the setting, or an empty string. Raises OSError or ValueError."""
-        directory = PODMAN_FILE.parent
-        servers: list[Any] = []
-        searches: list[Any] = []
-        for file in (directory.with_suffix(""), *sorted(directory.glob("*.conf"))):  # the last value counts
-            keys = tomllib.loads(_read(file)).get("containers")
-            servers = _list_at(keys, "dns_servers") or servers
-            searches = _list_at(keys, "dns_searches") or searches
+        """Return what is wrong with the name servers' setting, or an empty string. Raises OSError or ValueError."""
+        if not self.release.supports(Feature.DNS_SETTING):
+            return ""
+        _, servers = _podman_value("dns_servers")
+        _, searches = _podman_value("dns_searches")
         if server not in servers:
             return f"{PODMAN_FILE} does not have {server} in dns_servers"
         if searches and searches[0] != self.own_domain:
@@ -125,6 +196,28 @@ def _search_flaw(key: str, domains: Sequence[object]) -> str:
     return ""
 
 
+def _has_docker_flag(prefix: str) -> bool:
+    """Return whether Docker's command line has a setting, or names another file. Then the usual file says nothing."""
+    pid = _read(DOCKER_PID_FILE).strip()
+    arguments = _read(Path("/proc", pid, "cmdline")).split("\0") if pid else []
+    return any(argument.startswith((prefix, "--config-file")) for argument in arguments)
+
+
+def _read_docker_keys() -> dict[str, Any]:
+    keys = json.loads(_read(DOCKER_FILE).strip() or "{}")
+    return keys if isinstance(keys, dict) else {}
+
+
+def _podman_value(key: str) -> tuple[Path, list[Any]]:
+    """Return a list under ``[containers]``, and the file that sets it. The last file with the key counts."""
+    directory = PODMAN_FILE.parent
+    files = [directory.with_suffix(""), *sorted(directory.glob("*.conf"))]
+    for file in reversed(files):
+        if value := _list_at(tomllib.loads(_read(file)).get("containers"), key):
+            return file, value
+    return PODMAN_FILE, []
+
+
 def _read(file: Path) -> str:
     return user_files.read_text(file, utf16=True) if file.exists() else ""
 
@@ -134,9 +227,11 @@ def _list_at(table: object, key: str) -> list[Any]:
     return value if isinstance(value, list) else []
 
 
-def engines_at(urls: Sequence[str]) -> list[Engine]:
-    """Return the kinds of engines, going by their URLs."""
-    return list(dict.fromkeys(Podman() if "podman" in url else Docker() for url in urls))
+def engine_of(release: Release, config: Config) -> Engine:
+    """Return the settings of a release on a host with this configuration."""
+    if release.product == "Podman":
+        return Podman(release)
+    return Docker(release, has_overlay=bool(config.containers.overlay))
 
 
 def own(config: Config, address: str) -> str:
@@ -201,14 +296,20 @@ def _ask(server: tuple[str, int], name: str, rtype: str, rclass: str) -> list[st
         return []
 
 
-def advice(engines: Sequence[Engine], server: str) -> Iterator[Condition]:
-    """Yield what keeps this host's containers from resolving names through ``server``, as far as this user can see."""
-    for engine in engines:
-        with contextlib.suppress(OSError, ValueError):  # the engine itself reports an invalid file
-            if flaw := engine.flaw(server):
-                what = f"lacks the name server setting for {engine.name}'s containers: {flaw}"
-                remedy = "repeat `init` or `join`, and apply the setting that it prints; see docs/guides/containers.md"
-                yield Condition("container_dns", what, remedy, "advice")
-        if commands := firewall.missing_commands(engine.traffic):
-            what = f"has no ufw rule for the DNS queries of {engine.name}'s containers"
-            yield Condition("container_dns", what, f"run `{'; '.join(commands)}`", "advice")
+def advice(engine: Engine, server: str, containers: Sequence[Container] = ()) -> Iterator[Condition]:
+    """Yield what an engine's setting and the firewall lack, as far as this user can see.
+
+    Args:
+        server: the daemon's address for containers, or an empty string if it serves them no DNS.
+        containers: those that are running.
+    """
+    with contextlib.suppress(OSError, ValueError):  # the engine itself reports an invalid file
+        if harm := engine.harm(server, containers):
+            yield harm
+        if server and (flaw := engine.flaw(server)):
+            what = f"lacks the name server setting for {engine.name}'s containers: {flaw}"
+            remedy = "repeat `init` or `join`, and apply the setting that it prints; see docs/guides/containers.md"
+            yield Condition("container_dns", what, remedy, "advice")
+    if server and (commands := firewall.missing_commands(engine.traffic)):
+        what = f"has no ufw rule for the DNS queries of {engine.name}'s containers"
+        yield Condition("container_dns", what, f"run `{'; '.join(commands)}`", "advice")

@@ -89,7 +89,9 @@ class Container(msgspec.Struct, frozen=True):
         variables: its ``SERVICE_*`` variables, if requested; see :mod:`discovery.containers.model.environment`.
         network_owners: the ids of the containers through which it shares a network.
         published_by_owner: the bindings of the last of those, which publishes the ports of all.
-        name_servers: its ``--dns`` options. Podman also lists those of its own setting.
+        name_servers: its ``--dns`` options, without those of the engine's setting.
+        search_domains: its ``--dns-search`` options, likewise.
+        resolv_conf_path: where its ``resolv.conf`` is on the engine's host.
         gateways: those of its networks.
     """
 
@@ -118,6 +120,8 @@ class Container(msgspec.Struct, frozen=True):
     network_owners: tuple[str, ...] = ()
     published_by_owner: Mapping[str, tuple[Binding, ...]] = {}
     name_servers: tuple[str, ...] = ()
+    search_domains: tuple[str, ...] = ()
+    resolv_conf_path: str = ""
     gateways: tuple[str, ...] = ()
 
     @property
@@ -240,6 +244,8 @@ def parse_inspection(engine: str, response: Any, *, variables: bool = False) -> 
         runs_discovery=_DISCOVERY_COMMAND.search(" ".join(command)) is not None,
         variables=environment.service_variables(config.get("Env")) if variables else {},
         name_servers=tuple(_words(host.get("Dns"))),
+        search_domains=tuple(_words(host.get("DnsSearch"))),
+        resolv_conf_path=_as_str(payload.get("ResolvConfPath")),
         gateways=_gateways(network),
     )
 

@@ -50,6 +50,11 @@ def callers_by_name(
     return {name: sorted(each) for name, each in callers.items()}
 
 
+def is_on_network_with_names(container: Container) -> bool:
+    """Return whether a container is on a user-defined network, whose containers call each other by name."""
+    return any(network.name not in _WITHOUT_NAMES for network in container.networks)
+
+
 def _names(container: Container, network: Network, options: Options) -> set[str]:
     """Return a container's names, except those of its own services, whose other replicas may stand in for it."""
     specs = select_services(container, options.sources, options.namespace).specs

@@ -1,6 +1,7 @@
 """Decide whether a running container resolves names through its host's daemon. No I/O.
 
-The evidence is the container's own ``resolv.conf``, because an engine's setting applies only to later containers.
+The full evidence is the container's own ``resolv.conf``, because an engine's setting applies only to later containers.
+Only root can read that file, so the tracker goes by the container's options.
 """
 
 from __future__ import annotations
@@ -11,6 +12,8 @@ from typing import Final, Literal
 
 from discovery.conditions import Condition
 from discovery.containers.model.container import Container
+from discovery.containers.model.project_names import is_on_network_with_names
+from discovery.containers.model.releases import Feature, Release
 from discovery.naming.private_names import SHORT_NAMES_DOMAIN
 from discovery.syntax import resolv_conf
 
@@ -19,14 +22,14 @@ CONDITION: Final = "container_dns"
 NAMES_SHOWN_MAX: Final = 5
 _DOCKER_UPSTREAMS: Final = re.compile(r"(?m)^# ExtServers: \[(.*)\]$")  # since Docker 26
 _APPLY: Final = (
-    "unless that is intended, repeat `init` or `join`, apply the engine's setting that it prints "
-    "(docs/guides/containers.md), and create them again without"
+    "unless that is intended, repeat `init` or `join`, and create them again with the DNS settings that it prints and "
+    "no others (docs/guides/containers.md)"
 )
 _TEXTS: Final[dict[Flaw, tuple[str, str]]] = {
-    "servers": ("do not use its name server, so they may not resolve services", f"{_APPLY} --dns"),
+    "servers": ("do not use its name server, so they may not resolve services", _APPLY),
     "search": (
         f"lack the search domain {SHORT_NAMES_DOMAIN}, so short names can fail or reach the wrong container",
-        f"{_APPLY} --dns-search",
+        _APPLY,
     ),
     "connected": (
         "joined a network while running, so Podman sends some of their queries to the host's resolver",
@@ -39,6 +42,25 @@ def needs_names(container: Container) -> bool:
     """Return whether a container may call services."""
     is_client = not (container.infra or container.runs_discovery)
     return container.alive and is_client and container.network_mode != "none"
+
+
+def keeps_network_resolver(container: Container, release: Release) -> bool:
+    """Return whether a container would lose the names of its network by using the daemon, and thus rightly does not."""
+    must_choose = is_on_network_with_names(container) and not release.supports(Feature.DNS_SETTING)
+    return must_choose and not container.name_servers
+
+
+def flaw_of_options(container: Container, release: Release, own: Set[str]) -> Flaw | None:
+    """Return what is wrong with a container's ``--dns`` and ``--dns-search``, whatever the engine's setting is."""
+    if container.name_servers:
+        first = container.name_servers[0]
+        if first not in own and not _is_relay(container, first):
+            return "servers"
+    has_own_list = bool(container.search_domains) and release.supports(Feature.SEARCH_OPTION_REPLACES)
+    domains = {domain.lower().removesuffix(".") for domain in container.search_domains}
+    if has_own_list and SHORT_NAMES_DOMAIN not in domains and container.network_mode != "host":
+        return "search"
+    return None
 
 
 def flaw(container: Container, text: str, own: Set[str]) -> Flaw | None:

@@ -2,20 +2,21 @@
 
 aiodocker provides the connection. Its event subscription is not used, because it reports neither when the stream is
 established (which must happen before the first list request) nor why it ended.
+
+Every request must leave the engine and its containers as they were. Not every GET does: ``/containers/{id}/archive``
+mounts the container's volumes, and before Docker 24 each request can double its mount table (moby issue 38995).
 """
 
 from __future__ import annotations
 
 import errno
-import io
 import json
 import os
 import stat
-import tarfile
 from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from types import TracebackType
-from typing import Final, Self
+from typing import Any, Final, Self
 
 import aiohttp
 import msgspec
@@ -26,6 +27,7 @@ from aiodocker.exceptions import DockerError
 from discovery.client.async_http import describe_error
 from discovery.containers.model import compose, container
 from discovery.containers.model.container import Container, EngineNetwork
+from discovery.containers.model.releases import Feature, Release
 
 REQUEST_TIMEOUT_S: Final = 5.0
 # Podman asks the package manager for the versions of its helpers. That takes long on a busy host, and Podman does not
@@ -33,9 +35,9 @@ REQUEST_TIMEOUT_S: Final = 5.0
 VERSION_TIMEOUT_S: Final = 60.0
 LINE_BYTES_MAX: Final = 1024 * 1024  # per event; an event's attributes include the container's labels
 CONNECTIONS_MAX: Final = 12
-ARCHIVE_BYTES_MAX: Final = 64 * 1024  # of a container's resolv.conf, which the container can write
 SHARED_NETWORK_DEPTH_MAX: Final = 4  # a container can share the network of a container that itself shares another's
 _UNIX, _TCP = "unix://", "tcp://"
+_LIBPOD: Final = "/v4.0.0/libpod"  # the prefix of Podman's own API
 _NOT_RUNNING_STATES: Final = frozenset({"created", "exited", "dead", "configured", "initialized"})
 _MALFORMED_RESPONSE_ERRORS: Final = (TypeError, LookupError, AttributeError, OverflowError)
 """Exceptions caused by a response with an unexpected structure.
@@ -99,6 +101,7 @@ class Engine:
 
     Attributes:
         path: the engine's name in logs, metrics and registrations: the path of its socket, or its TCP URL.
+        release: the result of the last request for the version. It lacks the backend.
 
     Args:
         url: ``unix:///path/to/socket`` or ``tcp://HOST:PORT``.
@@ -109,6 +112,7 @@ class Engine:
         self.url = url
         self.path = url.removeprefix(_UNIX)
         self.is_socket = url.startswith(_UNIX)
+        self.release = Release("Docker")
         self._variables = variables
         self._docker: Docker | None = None
         self._ingress_networks: frozenset[str] | None = None  # cached until the next container list
@@ -154,17 +158,32 @@ class Engine:
 
     async def _request_version(self) -> str:
         docker = self._client
-        timeout = aiohttp.ClientTimeout(total=VERSION_TIMEOUT_S)
-        async with (
-            _translate_errors(),
-            docker.session.get(f"{docker.docker_host}/version", timeout=timeout) as response,
-        ):
+        async with _translate_errors(), self._get_slow("/version") as response:
             if response.status != 200:
                 raise EngineUnavailable(f"the request for the version failed with status {response.status}")
             info = await response.json()
             docker.api_version = f"v{info['ApiVersion']}"
             components = info.get("Components") or [{}]
-            return f"{components[0].get('Name', 'engine')} {info.get('Version', '')}".strip()
+            name = str(components[0].get("Name", "engine"))
+            version = str(info.get("Version", ""))
+        self.release = Release("Podman" if "podman" in name.lower() else "Docker", version)
+        return f"{name} {version}".strip()
+
+    async def identify(self) -> Release:
+        """Return the engine's release with its backend. Raises :class:`EngineUnavailable`."""
+        await self.version()
+        if not self.release.supports(Feature.BACKEND_CHOICE):
+            return self.release
+        is_podman = self.release.product == "Podman"
+        path = f"{_LIBPOD}/info" if is_podman else f"/{self._client.api_version}/info"
+        async with _translate_errors(), self._get_slow(path) as response:
+            if response.status != 200:  # a socket proxy may refuse it
+                return self.release
+            return self.release._replace(backend=_backend(await response.json(), is_podman=is_podman))
+
+    def _get_slow(self, path: str) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
+        timeout = aiohttp.ClientTimeout(total=VERSION_TIMEOUT_S)
+        return self._client.session.get(f"{self._client.docker_host}{path}", timeout=timeout)
 
     @asynccontextmanager
     async def events(self) -> AsyncIterator[AsyncIterator[Event]]:
@@ -240,28 +259,12 @@ class Engine:
 
         Only Podman's own API tells that. The result is false if it is closed, or if the container is gone.
         """
-        url = f"{self._client.docker_host}/v4.0.0/libpod/containers/{id}/json"
+        url = f"{self._client.docker_host}{_LIBPOD}/containers/{id}/json"
         async with _translate_errors(), self._client.session.get(url) as response:
             if response.status != 200:
                 return False
             inspection = await response.json()
             return inspection["State"].get("StoppedByUser") is True
-
-    async def read_resolv_conf(self, id: str) -> str | None:
-        """Return a container's ``resolv.conf``, or ``None`` if it is not available. Raises :class:`EngineUnavailable`.
-
-        The engine must read it, because the daemon's user may not.
-        """
-        url = f"{self._client.docker_host}/{self._client.api_version}/containers/{id}/archive"
-        archive = b""
-        async with _translate_errors(), self._client.session.get(url, params={"path": "/etc/resolv.conf"}) as response:
-            if response.status != 200:  # a socket proxy may refuse it
-                return None
-            async for chunk in response.content.iter_any():
-                archive += chunk
-                if len(archive) > ARCHIVE_BYTES_MAX:
-                    return None
-        return _first_file(archive)
 
     async def past_network_events(self) -> AsyncIterator[Event]:
         """Yield the network events in Podman's log. Raises :class:`EngineUnavailable`."""
@@ -278,16 +281,11 @@ class Engine:
             return [_summary(entry) for entry in await self._client.containers.list(all=True)]
 
 
-def _first_file(archive: bytes) -> str | None:
-    """Return the text of the first entry of a tar archive, if that is a regular file."""
-    try:
-        with tarfile.open(fileobj=io.BytesIO(archive), mode="r:") as tar:
-            entry = tar.next()
-    except (tarfile.TarError, ValueError):
-        return None
-    if entry is None or not entry.isfile():
-        return None
-    return archive[entry.offset_data : entry.offset_data + entry.size].decode(errors="replace")
+def _backend(info: Any, *, is_podman: bool) -> str:
+    if is_podman:
+        return str(info["host"].get("networkBackend", ""))
+    firewall = info.get("FirewallBackend") or {}
+    return str(firewall.get("Driver", "")).removesuffix("+firewalld")
 
 
 def _summary(listed: DockerContainer) -> Summary:

@@ -1,10 +1,10 @@
-"""Find the containers of one engine that do not resolve names through the daemon, whether labeled or not."""
+"""Find the containers of one engine whose options keep them from resolving names through the daemon, labeled or not."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from discovery.config.addresses import WILDCARDS, is_loopback, listen_address
@@ -20,6 +20,17 @@ _CONNECT: Final = "network connect"
 _ACTIONS: Final = frozenset({"start", "restart", "rename", "die", "died", "destroy", "remove", _CONNECT})
 
 
+def own_addresses(dns_listen: Iterable[str], host_address: str) -> set[str]:
+    """Return the addresses at which containers can query the daemon. The arguments are as for the watcher."""
+    listeners = filter(None, (listen_address(text) for text in dns_listen if not is_loopback(text)))
+    own = {ip for ip, port in listeners if port == DNS_PORT}
+    if not own.isdisjoint(WILDCARDS):
+        own.add(host_address)
+        with contextlib.suppress(OSError):  # the condition `bridges` reports that
+            own.update(address.ip for address in netlink.addresses())
+    return own
+
+
 class ResolverWatcher:
     """The flaws of one engine's running containers. It examines each container once after its start.
 
@@ -28,10 +39,10 @@ class ResolverWatcher:
         host_address: another address that leads to a wildcard listener, such as that of a published port.
     """
 
-    def __init__(self, dns_listen: Iterable[str], host_address: str) -> None:
-        listeners = filter(None, (listen_address(text) for text in dns_listen if not is_loopback(text)))
-        self._ips = {ip for ip, port in listeners if port == DNS_PORT}
+    def __init__(self, dns_listen: Sequence[str], host_address: str) -> None:
+        self._dns_listen = dns_listen
         self._host_address = host_address
+        self._serves_containers = bool(own_addresses(dns_listen, host_address))
         self._examined: set[str] = set()
         self._flaws: dict[str, tuple[str, resolvers.Flaw]] = {}
         self._connected_at: dict[str, float] = {}
@@ -43,7 +54,7 @@ class ResolverWatcher:
 
     def on_event(self, event: Event) -> None:
         """Forget what is known about a container that has changed."""
-        if not self._ips or event.action not in _ACTIONS:
+        if not self._serves_containers or event.action not in _ACTIONS:
             return
         if event.action == _CONNECT:
             self._connected_at[event.id] = max(event.at, self._connected_at.get(event.id, 0.0))
@@ -53,7 +64,7 @@ class ResolverWatcher:
 
     async def run(self, engine: Engine, *, is_podman: bool) -> None:
         """Keep the flaws current during one connection to the engine. A failure here must not end that connection."""
-        if not self._ips:
+        if not self._serves_containers:
             await asyncio.Event().wait()  # until canceled
         self._examined.clear()
         if is_podman:  # an inspection does not show when a container joined a network
@@ -86,19 +97,11 @@ class ResolverWatcher:
         container = await engine.inspect(id)
         if container is None or not resolvers.needs_names(container):
             return
+        if resolvers.keeps_network_resolver(container, engine.release):
+            return
         if is_podman and container.has_started_before(self._connected_at.get(id, 0.0)):
             self._flaws[id] = (container.name, "connected")
             return
-        text = await engine.read_resolv_conf(id)
-        if text is None:
-            return
-        if flaw := resolvers.flaw(container, text, self._own_addresses()):
+        own = own_addresses(self._dns_listen, self._host_address)
+        if flaw := resolvers.flaw_of_options(container, engine.release, own):
             self._flaws[id] = (container.name, flaw)
-
-    def _own_addresses(self) -> set[str]:
-        own = set(self._ips)
-        if not own.isdisjoint(WILDCARDS):
-            own.add(self._host_address)
-            with contextlib.suppress(OSError):  # the condition `bridges` reports that
-                own.update(address.ip for address in netlink.addresses())
-        return own

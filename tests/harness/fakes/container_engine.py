@@ -1,6 +1,7 @@
 """A fake container engine that can hang, drop events and return inconsistent state on demand.
 
-It serves the API paths that the agent uses on a Unix socket, from a dictionary of inspections.
+It serves the API paths that the agent uses on a Unix socket, from a dictionary of inspections. It fails the test of any
+client that sends a request which might change a real engine.
 """
 
 from __future__ import annotations
@@ -13,6 +14,9 @@ from types import TracebackType
 from typing import Any, Self
 
 from aiohttp import web
+
+from discovery.containers.model.releases import Release
+from harness.containers import harmless
 
 
 class FakeEngine:
@@ -45,6 +49,7 @@ class FakeEngine:
         self.subscriptions_released.set()
         self.version_delay_s = 0.0
         self.tcp_url = ""
+        self._request_lines: list[str] = []
         self._streams: dict[web.StreamResponse, asyncio.Event] = {}
         self._runner: web.AppRunner | None = None
 
@@ -72,9 +77,11 @@ class FakeEngine:
         await self.end_streams()
         assert self._runner is not None
         await self._runner.cleanup()
+        assert not (others := harmless.others(self._request_lines)), f"these may change an engine: {others}"
 
     @web.middleware
     async def _intercept(self, request: web.Request, handler: Any) -> web.StreamResponse:
+        self._request_lines.append(f"{request.method} {request.path_qs}")
         self.requests.append(request.path.removeprefix("/v1.41"))
         await self.responsive.wait()
         if (status := self.error_statuses.get(self.requests[-1])) is not None:
@@ -83,6 +90,15 @@ class FakeEngine:
             return web.json_response(self.overrides[self.requests[-1]])
         response: web.StreamResponse = await handler(request)
         return response
+
+    def pose_as(self, release: Release) -> None:
+        """Describe itself as that release of Docker or Podman does."""
+        name = "Podman Engine" if release.product == "Podman" else "Engine"
+        self.overrides["/version"] = {"Version": release.version, "ApiVersion": "1.41", "Components": [{"Name": name}]}
+        if release.product == "Podman":
+            self.overrides["/v4.0.0/libpod/info"] = {"host": {"networkBackend": release.backend}}
+        else:
+            self.overrides["/info"] = {"FirewallBackend": {"Driver": release.backend}}
 
     async def _ping(self, request: web.Request) -> web.Response:
         return web.Response(text="OK")

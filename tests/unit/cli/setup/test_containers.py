@@ -1,21 +1,28 @@
-"""What ``--containers`` writes into the configuration of a host."""
+"""What ``--containers`` writes into the configuration of a host, and what ``status`` finds on that host."""
 
 from __future__ import annotations
 
+import asyncio
+import os
 import tomllib
 from types import SimpleNamespace
 
 import pytest
 
 from discovery.access.join_token import JoinToken
-from discovery.cli.setup import containers, join_tokens, preflight, runners, toml_edit
+from discovery.cli.setup import containers, firewall, join_tokens, name_servers, preflight, runners, toml_edit
 from discovery.cli.setup.containers import FoundEngine
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import Layout
+from discovery.config.loader import load
+from discovery.containers.model.releases import Release
 from discovery.system import host
+from harness.containers.samples import inspection
+from harness.fakes.container_engine import FakeEngine
 
-DOCKER = FoundEngine("unix:///run/docker.sock", is_podman=False)
-PODMAN = FoundEngine("unix:///run/podman/podman.sock", is_podman=True)
+DOCKER = FoundEngine("unix:///run/docker.sock", Release("Docker", "26.1.5"))
+PODMAN = FoundEngine("unix:///run/podman/podman.sock", Release("Podman", "5.4.2"))
+OWN = "10.0.0.4"
 DETACHED = SimpleNamespace(share_sockets=lambda sockets: False)
 
 
@@ -108,3 +115,94 @@ def test_pasted_command_with_all_its_options_is_a_join_token():
 
     assert command.endswith(" --edge --systemd --containers")
     assert join_tokens.parse(command) == token
+
+
+@pytest.fixture
+def empty_host(tmp_path, monkeypatch):
+    """Move the host's files into an empty directory."""
+    monkeypatch.setattr(containers, "DOCKER_SOCKET", tmp_path / "docker.sock")
+    monkeypatch.setattr(containers, "PODMAN_ALIVE_FILE", tmp_path / "alive")
+    monkeypatch.setattr(name_servers, "DOCKER_FILE", tmp_path / "daemon.json")
+    monkeypatch.setattr(name_servers, "DOCKER_PID_FILE", tmp_path / "docker.pid")
+    monkeypatch.setattr(firewall, "missing_commands", lambda traffic: [])
+
+
+@pytest.fixture
+async def engine(tmp_path, layout, empty_host):
+    """A running Docker with the right setting, which the configuration names."""
+    async with FakeEngine(containers.DOCKER_SOCKET) as engine:
+        containers.configure(layout, [FoundEngine(engine.url, DOCKER.release)], OWN, DETACHED)
+        name_servers.DOCKER_PID_FILE.touch()
+        name_servers.DOCKER_FILE.write_text(f'{{"dns": ["{OWN}"]}}')
+        yield engine
+
+
+def advice(layout):
+    addresses = {load(layout.config, {}, {}).id: OWN}
+    return [condition.what for _, condition in containers.advice(layout, addresses, lambda id: False)]
+
+
+def add_container(engine, name, resolv_conf, network="bridge", **host_config):
+    file = engine.path.with_name(f"{name}.conf")
+    file.write_text(resolv_conf)
+    fields = {"ResolvConfPath": str(file), "HostConfig": host_config, "NetworkSettings": {"Networks": {network: {}}}}
+    engine.containers[name] = inspection(Id=name, Name=name, **fields)
+    return file
+
+
+async def test_status_reads_the_resolvers_of_containers_from_the_hosts_files(layout, engine):
+    add_container(engine, "good", f"nameserver {OWN}\nsearch dns.discovery\n")
+    add_container(engine, "early", "nameserver 192.0.2.1\n")
+    add_container(engine, "known-to-the-tracker", "nameserver 192.0.2.1\n", Dns=["192.0.2.1"])
+    add_container(engine, "huge", "nameserver 192.0.2.1\n" * 10_000)
+    pipe = add_container(engine, "pipe", "")
+    pipe.unlink()
+    os.mkfifo(pipe)
+
+    [what] = await asyncio.to_thread(advice, layout)
+
+    assert what.endswith("do not use its name server, so they may not resolve services: early")
+
+
+async def test_status_lets_containers_of_old_podman_keep_their_networks_resolver(layout, engine, monkeypatch):
+    monkeypatch.setattr(name_servers, "PODMAN_FILE", engine.path.with_name("containers.conf.d") / "discovery.conf")
+    engine.pose_as(Release("Podman", "4.3.1", "netavark"))
+    add_container(engine, "on-default", "nameserver 192.0.2.1\n", "podman")
+    add_container(engine, "on-project", "nameserver 192.0.2.1\n", "project")
+
+    [what] = await asyncio.to_thread(advice, layout)
+
+    assert what.endswith(": on-default")
+
+
+async def test_status_does_not_start_a_stopped_docker(layout, engine):
+    name_servers.DOCKER_PID_FILE.unlink()
+
+    assert await asyncio.to_thread(advice, layout) == []
+    assert engine.requests == []
+
+
+def test_status_runs_podman_only_to_list_and_only_after_its_first_use(layout, empty_host, tmp_path, monkeypatch):
+    log = tmp_path / "log"
+    (tmp_path / "podman").write_text(f'#!/bin/sh\necho "$@" >>{log}\n')
+    (tmp_path / "podman").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+
+    advice(layout)
+    assert not log.exists()
+
+    containers.PODMAN_ALIVE_FILE.touch()
+    advice(layout)
+    assert log.read_text() == "ps --quiet --filter label=discovery.service\n"
+
+
+async def test_overlay_that_is_added_later_asks_for_dockers_mark(layout, engine):
+    engine.pose_as(Release("Docker", "29.1.0", "nftables"))
+    assert await asyncio.to_thread(containers.hint, load(layout.config, {}, {})) == ""
+
+    layout.config.write_text(toml_edit.put(layout.config.read_text(), "containers", "overlay", "10.210.0.0/16"))
+
+    assert "bridge-accept-fwmark" in await asyncio.to_thread(containers.hint, load(layout.config, {}, {}))
+    [what] = await asyncio.to_thread(advice, layout)
+    assert what.startswith("runs Docker 29.1.0 with nftables, which drops the overlay's calls")

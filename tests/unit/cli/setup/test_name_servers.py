@@ -11,8 +11,15 @@ import pytest
 from discovery import __version__
 from discovery.cli.setup import firewall, name_servers
 from discovery.cli.setup.name_servers import Docker, Podman
+from discovery.containers.model.releases import Release
+from harness.containers.samples import container
 
 OWN = "10.0.0.2"
+DOCKER = Docker(Release("Docker", "26.1.5"))
+PODMAN = Podman(Release("Podman", "5.4.2", "netavark"))
+OLD_PODMAN = Podman(Release("Podman", "4.3.1", "netavark"))
+CNI_PODMAN = Podman(Release("Podman", "4.9.3", "cni"))
+NFTABLES = Release("Docker", "29.1.0", "nftables")
 
 
 @pytest.fixture
@@ -31,10 +38,10 @@ def printed(engine, *servers):
 
 
 def advice(engine):
-    return "".join(condition.what for condition in name_servers.advice([engine], OWN))
+    return "".join(condition.what for condition in name_servers.advice(engine, OWN))
 
 
-@pytest.mark.parametrize("engine", [Docker(), Podman()])
+@pytest.mark.parametrize("engine", [DOCKER, PODMAN])
 def test_advice_ends_with_the_printed_setting(files, engine):
     assert f"does not have {OWN}" in advice(engine)
     files[engine.name].write_text(printed(engine, "10.0.0.9"))
@@ -44,7 +51,7 @@ def test_advice_ends_with_the_printed_setting(files, engine):
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-@pytest.mark.parametrize("engine", [Docker(), Podman()])
+@pytest.mark.parametrize("engine", [DOCKER, PODMAN])
 def test_wrong_setting_is_found_behind_a_byte_order_mark(files, engine, encoding):
     files[engine.name].write_text(printed(engine, "10.0.0.9"), encoding)
     assert f"does not have {OWN}" in advice(engine)
@@ -55,23 +62,23 @@ def test_docker_with_the_setting_on_its_command_line_gets_no_advice(files):
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as dockerd:
         dockerd.stdout.readline()
         name_servers.DOCKER_PID_FILE.write_text(str(dockerd.pid))
-        assert advice(Docker()) == ""
+        assert advice(DOCKER) == ""
 
 
 def test_search_list_that_hides_the_names_of_a_podman_network_gets_advice(files):
     files["Podman"].write_text(f'[containers]\ndns_servers = ["{OWN}"]\ndns_searches = ["svc.cluster.local"]')
-    assert "does not start with dns.podman" in advice(Podman())
+    assert "does not start with dns.podman" in advice(PODMAN)
 
 
-@pytest.mark.parametrize("engine", [Docker(), Podman()])
+@pytest.mark.parametrize("engine", [DOCKER, PODMAN])
 def test_invalid_file_is_left_to_its_engine(files, engine):
     files[engine.name].write_text("{ = ")
     assert advice(engine) == ""
 
 
 def test_only_a_lone_name_server_gets_a_longer_timeout():
-    assert "timeout:15" in json.loads(printed(Docker(), OWN))["dns-opts"]
-    assert "dns-opts" not in json.loads(printed(Docker(), OWN, "10.0.0.1"))
+    assert "timeout:15" in json.loads(printed(DOCKER, OWN))["dns-opts"]
+    assert "dns-opts" not in json.loads(printed(DOCKER, OWN, "10.0.0.1"))
 
 
 @pytest.mark.parametrize(
@@ -92,7 +99,52 @@ def test_second_name_server_must_answer_alike(monkeypatch, difference, second):
     assert name_servers.find_second("n2", {"n1": "127.0.0.1"}) == second
 
 
-@pytest.mark.parametrize("engine", [Docker(), Podman()])
+@pytest.mark.parametrize("engine", [DOCKER, PODMAN])
 def test_search_domain_that_disguises_short_names_gets_advice(files, engine):
     files[engine.name].write_text(printed(engine, OWN).replace("dns.discovery", "default.svc.cluster.local"))
     assert "in place of dns.discovery" in advice(engine)
+
+
+@pytest.mark.parametrize("engine", [OLD_PODMAN, CNI_PODMAN])
+def test_podman_that_would_lose_a_networks_names_gets_the_options_of_one_container(files, engine):
+    text = engine.setting([OWN, "10.0.0.1"], "cluster.local")
+
+    assert "dns_servers" not in text
+    assert text.startswith(f"{engine.release} has no setting")
+    assert "needs Podman 4.4 or newer with netavark" in text
+    assert text.endswith(f"  --dns={OWN} --dns=10.0.0.1 --dns-search=dns.discovery --dns-search=svc.cluster.local")
+    assert advice(engine) == ""
+
+
+@pytest.mark.parametrize(("network", "kind"), [("podman", "advice"), ("project", "problem")])
+def test_setting_that_harms_this_podman_is_reported_with_its_file(files, network, kind):
+    file = files["Podman"].parent.with_suffix("")
+    file.write_text(printed(PODMAN, OWN))
+    running = container(NetworkSettings={"Networks": {network: {}}})
+
+    [condition] = name_servers.advice(OLD_PODMAN, OWN, [running])
+
+    assert condition.kind == kind
+    assert f"has dns_servers in {file}, so with Podman 4.3.1" in condition.what
+    assert condition.remedy.startswith("remove dns_servers")
+
+
+def test_nftables_backend_gets_the_mark_with_its_setting(files):
+    engine = Docker(NFTABLES, has_overlay=True)
+    files["Docker"].write_text(printed(DOCKER, OWN))
+    [condition] = name_servers.advice(engine, OWN)
+    assert condition.kind == "problem"
+    assert '"bridge-accept-fwmark": "0x1000/0x1000"' in condition.remedy
+    assert engine.overlay_setting().endswith('  {"bridge-accept-fwmark": "0x1000/0x1000"}')
+
+    files["Docker"].write_text(printed(engine, OWN))
+    assert advice(engine) == ""
+    assert engine.overlay_setting() == ""
+
+
+@pytest.mark.parametrize("engine", [Docker(NFTABLES), Docker(Release("Docker", "29.1.0", "iptables"), True)])
+def test_mark_needs_both_the_overlay_and_the_nftables_backend(files, engine):
+    assert printed(engine, OWN) == printed(DOCKER, OWN)
+    assert "fwmark" not in advice(engine)
+    files["Docker"].write_text("{ = ")
+    assert engine.overlay_setting() == ""

@@ -4,6 +4,7 @@ import pytest
 
 from discovery.containers.model import resolvers
 from discovery.containers.model.container import parse_inspection
+from discovery.containers.model.releases import Release
 
 OWN = "10.0.0.1"
 SEARCH = "search dns.discovery svc.cluster.local\n"
@@ -38,6 +39,25 @@ def test_flaw_of_a_resolv_conf(text, host_config, expected):
     networks = {"Networks": {"project": {"Gateway": "10.89.0.1"}}}
     container = parse_inspection("engine", {"Id": "a", "HostConfig": host_config, "NetworkSettings": networks})
     assert resolvers.flaw(container, text, {OWN}) == expected
+
+
+@pytest.mark.parametrize(
+    ("product", "host_config", "expected"),
+    [
+        ("Docker", {}, None),
+        ("Docker", {"Dns": [OWN, "192.0.2.1"]}, None),
+        ("Docker", {"Dns": ["192.0.2.1", OWN]}, "servers"),
+        ("Docker", {"Dns": ["127.0.0.53"]}, None),
+        ("Podman", {"Dns": ["192.0.2.1"]}, "servers"),
+        ("Docker", {"DnsSearch": ["default.svc.cluster.local"]}, "search"),
+        ("Docker", {"DnsSearch": ["example.com", "DNS.discovery."]}, None),
+        ("Docker", {"DnsSearch": ["example.com"], "NetworkMode": "host"}, None),
+        ("Podman", {"DnsSearch": ["example.com"]}, None),
+    ],
+)
+def test_flaw_of_the_options(product, host_config, expected):
+    container = parse_inspection("engine", {"Id": "a", "HostConfig": host_config})
+    assert resolvers.flaw_of_options(container, Release(product), {OWN}) == expected
 
 
 def test_many_containers_are_one_piece_of_advice():

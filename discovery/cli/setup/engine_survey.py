@@ -1,0 +1,88 @@
+"""Look at a container engine from a command: its release, and what its running containers have in ``resolv.conf``.
+
+The tracker's modules are imported late, because they load aiohttp.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+
+from discovery.config.schema import Config
+from discovery.containers.model import resolvers
+from discovery.containers.model.container import Container
+from discovery.containers.model.releases import Release
+from discovery.system import user_files
+
+if TYPE_CHECKING:
+    from discovery.containers.tracker.engine import Engine
+
+RESOLV_CONF_BYTES_MAX: Final = 64 * 1024  # the container can write that file
+_Result = TypeVar("_Result")
+
+
+class Survey(NamedTuple):
+    """An engine and those of its running containers that may call services."""
+
+    release: Release
+    containers: list[Container]
+
+
+def identify(url: str) -> Release:
+    """Return the release of the engine at a URL. Raises ConnectionError."""
+    return _ask(url, lambda engine: engine.identify())
+
+
+def survey(url: str) -> Survey:
+    """Return the release and the containers of the engine at a URL. Raises ConnectionError."""
+
+    async def collect(engine: Engine) -> Survey:
+        release = await engine.identify()
+        listed = await engine.list_containers()
+        inspected = [await engine.inspect(entry.id) for entry in listed if entry.active]
+        return Survey(release, [each for each in inspected if each is not None and resolvers.needs_names(each)])
+
+    return _ask(url, collect)
+
+
+def _ask(url: str, question: Callable[[Engine], Awaitable[_Result]]) -> _Result:
+    from discovery.containers.tracker.engine import Engine, EngineUnavailable
+
+    async def ask() -> _Result:
+        async with Engine(url) as engine:
+            return await question(engine)
+
+    try:
+        return asyncio.run(ask())
+    except EngineUnavailable as error:
+        raise ConnectionError(f"cannot reach the container engine at {url}: {error}") from error
+
+
+def resolver_flaws(found: Survey, config: Config, address: str) -> list[tuple[str, resolvers.Flaw]]:
+    """Return the name and the flaw of each container whose flaw only its ``resolv.conf`` shows.
+
+    The engine keeps that file on the host, where the daemon's user may not read it.
+    """
+    from discovery.containers.tracker.resolver_watcher import own_addresses
+
+    own = own_addresses(config.dns.listen, address)
+    flaws = []
+    for container in found.containers:
+        is_reported_by_tracker = resolvers.flaw_of_options(container, found.release, own) is not None
+        if is_reported_by_tracker or resolvers.keeps_network_resolver(container, found.release):
+            continue
+        text = _read_resolv_conf(container)
+        if text is not None and (flaw := resolvers.flaw(container, text, own)):
+            flaws.append((container.name, flaw))
+    return flaws
+
+
+def _read_resolv_conf(container: Container) -> str | None:
+    if not os.path.isfile(container.resolv_conf_path):  # a pipe would block
+        return None
+    try:
+        return user_files.read_text(container.resolv_conf_path, max_bytes=RESOLV_CONF_BYTES_MAX, errors="replace")
+    except user_files.InvalidFile:
+        return None
