@@ -1,12 +1,9 @@
-"""The links and routes of this host, as ``ip -json`` describes them. No I/O.
-
-The daemon reads less about them, and without iproute2 (:mod:`discovery.node.own_network`).
-"""
+"""The links and routes of this host. No I/O."""
 
 from __future__ import annotations
 
 from ipaddress import IPv4Address, IPv4Network
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
@@ -14,7 +11,9 @@ from discovery.api.request.client_place import VIRTUAL_PORTS
 from discovery.traffic.hosts import OVERLAY_INTERFACE
 
 INTERFACE: Final = OVERLAY_INTERFACE
-_SPECIFIC_PREFIX_MIN: Final = 8  # a VPN replaces the default route by a few shorter prefixes
+MAIN_TABLE: Final = 254
+RULE_PROTOCOL: Final = 210
+"""Marks the overlay's routing rule as its own."""
 
 
 class Link(msgspec.Struct, frozen=True):
@@ -23,7 +22,7 @@ class Link(msgspec.Struct, frozen=True):
     Args:
         master: the bridge that it is a port of.
         subnets: the subnet of each of its IPv4 addresses.
-        group: its device group; empty for the default one.
+        group: its device group; 0 is the default one.
     """
 
     name: str
@@ -32,23 +31,30 @@ class Link(msgspec.Struct, frozen=True):
     subnets: dict[str, IPv4Network] = {}
     mtu: int = 1500
     mac: str = ""
-    group: str = ""
+    group: int = 0
     has_hairpin: bool = False
 
 
 class Route(msgspec.Struct, frozen=True):
-    """An IPv4 route that is not a default route."""
+    """An IPv4 route. An ``mtu`` of 0 stands for that of its link."""
 
     network: IPv4Network
     link: str = ""
     gateway: str = ""
+    table: int = MAIN_TABLE
+    mtu: int = 0
 
 
 class HostState(msgspec.Struct, frozen=True):
-    """The links and routes at one time."""
+    """The links and routes at one time.
+
+    Args:
+        ruled_ranges: the network of each routing rule that the overlay has added.
+    """
 
     links: tuple[Link, ...] = ()
     routes: tuple[Route, ...] = ()
+    ruled_ranges: tuple[IPv4Network, ...] = ()
 
     @property
     def tunnel(self) -> Link | None:
@@ -69,10 +75,22 @@ class HostState(msgspec.Struct, frozen=True):
         with_uplink = {link.master for link in self.links if link.kind not in VIRTUAL_PORTS}
         return [link for link in self.bridges if link.name not in with_uplink and own_address not in link.subnets]
 
-    def overlap(self, cidr: str) -> Route | None:
-        """Return a route of another interface that overlaps a range."""
+    def route_inside(self, cidr: str) -> Route | None:
+        """Return a route of another interface to a range, or to a part of it."""
         network = IPv4Network(cidr)
-        return next((each for each in self.routes if each.link != INTERFACE and each.network.overlaps(network)), None)
+        return next((each for each in self.routes if each.link != INTERFACE and each.network.subnet_of(network)), None)
+
+    def wider_routes(self, cidr: str) -> list[Route]:
+        """Return the routes of other interfaces that lead to a range and to more, including default routes."""
+        network = IPv4Network(cidr)
+        covering = (each for each in self.routes if each.link != INTERFACE and each.network.supernet_of(network))
+        return [each for each in covering if each.network != network]
+
+    def wider_subnet(self, cidr: str) -> IPv4Network | None:
+        """Return a subnet that this host is attached to, and that contains a range."""
+        network = IPv4Network(cidr)
+        subnets = (subnet for link in self.links for subnet in link.subnets.values())
+        return next((subnet for subnet in subnets if subnet.supernet_of(network)), None)
 
 
 def bridge_to(bridges: list[Link], address: str) -> str:
@@ -83,30 +101,3 @@ def bridge_to(bridges: list[Link], address: str) -> str:
         return ""
     names = {link.name for link in bridges for subnet in link.subnets.values() if ip in subnet}
     return names.pop() if len(names) == 1 else ""
-
-
-def parse(links: list[dict[str, Any]], routes: list[dict[str, Any]]) -> HostState:
-    """Parse the output of ``ip -json -details address`` and of ``ip -json -4 route``."""
-    parsed = (
-        Route(IPv4Network(route["dst"]), route.get("dev", ""), route.get("gateway", ""))
-        for route in routes
-        if route["dst"] != "default"
-    )
-    specific = (route for route in parsed if route.network.prefixlen >= _SPECIFIC_PREFIX_MIN)
-    return HostState(tuple(map(_link, links)), tuple(specific))
-
-
-def _link(entry: dict[str, Any]) -> Link:
-    details = entry.get("linkinfo", {})
-    addresses = [each for each in entry.get("addr_info", ()) if each.get("family") == "inet"]
-    group = entry.get("group", "default")
-    return Link(
-        name=entry["ifname"],
-        kind=details.get("info_kind", ""),
-        master=entry.get("master", ""),
-        subnets={each["local"]: IPv4Network((each["local"], each["prefixlen"]), strict=False) for each in addresses},
-        mtu=entry["mtu"],
-        mac=entry.get("address", ""),
-        group="" if group in ("default", "0") else group,
-        has_hairpin=details.get("info_slave_data", {}).get("hairpin", False),
-    )

@@ -8,12 +8,14 @@ import logging
 import os
 import re
 import shutil
+import signal
 import subprocess
+import textwrap
 from collections.abc import Iterable
 from typing import Final
 
 from discovery.conditions import Condition
-from discovery.overlay import conntrack, host, rules
+from discovery.overlay import conntrack, iptables, nftables, routing, rules
 from discovery.overlay.host import INTERFACE, HostState
 from discovery.overlay.plan import Plan, Tunnel
 
@@ -21,8 +23,10 @@ logger: Final = logging.getLogger(__name__)
 
 PACKAGES: Final = {"ip": "iproute2", "bridge": "iproute2", "nft": "nftables"}
 TIMEOUT_S: Final = 15.0
-_COUNTER: Final = re.compile(r"packets (\d+) bytes \d+")
-_OWN_RULE: Final = re.compile(r"(?m)^-A (\S+ {})$".format(rules.accept_rule(r"\S+")))
+_FAILED_LINE: Final = re.compile(r"(?:/dev/stdin|-):(\d+)")
+"""How ``nft`` and ``ip`` refer to a line of their input."""
+_QUOTED_CHARS_MAX: Final = 120
+_IPTABLES_FOR_NFTABLES: Final = "xtables-nft-multi"
 
 
 class CommandFailed(OSError):
@@ -56,8 +60,22 @@ def _run(command: str, stdin: str = "") -> str:
     except (OSError, subprocess.TimeoutExpired) as error:
         raise CommandFailed(f"cannot run {program}: {error}") from error
     if result.returncode:
-        raise CommandFailed(f"`{command}` failed: {' '.join(result.stderr.split())}")
+        raise CommandFailed(_describe_failure(command, stdin, result))
     return result.stdout
+
+
+def _describe_failure(command: str, stdin: str, result: subprocess.CompletedProcess[str]) -> str:
+    """Say why a program failed, and at which line of its input. Later errors often only follow from the first."""
+    if result.returncode < 0:
+        return f"`{command}` was ended by a signal: {signal.strsignal(-result.returncode)}"
+    lines = dict(enumerate(stdin.splitlines(), 1))
+    reference = _FAILED_LINE.search(result.stderr)
+    if reference and int(reference[1]) in lines:
+        refused = textwrap.shorten(lines[int(reference[1])], _QUOTED_CHARS_MAX)
+        reason = result.stderr.strip().splitlines()[0].rpartition("Error: ")[2]
+        return f"{command.split()[0]} could not apply `{refused}`: {reason}"
+    reason = " ".join(result.stderr.split()) or f"exit status {result.returncode}"
+    return f"`{command}` failed: {reason}"
 
 
 def _batch(program: str, commands: Iterable[str]) -> None:
@@ -67,40 +85,36 @@ def _batch(program: str, commands: Iterable[str]) -> None:
 
 def observe() -> HostState:
     """Return the host's links and routes. Raises OSError."""
-    links = json.loads(_run("ip -json -details address show"))
-    routes = json.loads(_run("ip -json -4 route show table all"))
-    return host.parse(links, routes)
+    return routing.observe()
 
 
 def remove() -> None:
-    """Remove the interface, then the rules that guard it, and the device group. Raises OSError."""
-    state = observe()
-    if state.tunnel is not None:
-        _run(f"ip link delete {INTERFACE}")
+    """Remove all that the overlay has added, even if ``ip`` and ``nft`` do not work. Raises OSError."""
+    routing.delete_interface()  # first, because the rules guard it
+    nftables.delete_tables()
+    routing.delete_rules()
+    routing.empty_group(rules.KNOWN_PORTS_GROUP)  # hairpin mode stays: engines set it too
     _set_accept_rule("")
-    if _find("nft"):
-        _run("nft -f -", rules.DELETE_TABLES)
-    with contextlib.suppress(CommandFailed):  # a port goes away with its container
-        _batch("ip -force", rules.port_reset_commands(state))
+
+
+def _accept_rule_commands(cidr: str) -> list[str]:
+    try:
+        return list(iptables.commands(_run("iptables -w 5 -S"), cidr))
+    except CommandFailed:
+        return []  # the host does not use iptables; if its firewall drops calls, the counters show it
 
 
 def _set_accept_rule(cidr: str) -> bool:
-    """Keep one rule for a range in iptables, or none for an empty one. Return whether the rule was missing."""
-    try:
-        listed = _run("iptables -w 5 -S")
-    except CommandFailed:
-        return False  # the host does not use iptables; if its firewall drops calls, the counters show it
-    # Docker puts its own rules first at each start, and reserves this chain for those of others.
-    chain = "DOCKER-USER" if "-A FORWARD -j DOCKER-USER\n" in listed else "FORWARD"
-    wanted = f"{chain} {rules.accept_rule(cidr)}"
-    installed = _OWN_RULE.findall(listed)
-    is_missing = bool(cidr) and wanted not in installed
-    if is_missing:
-        _run(f"iptables -w 5 -I {wanted}")
-    for rule in installed:
-        if rule != wanted:
-            _run(f"iptables -w 5 -D {rule}")
-    return is_missing
+    """Put the iptables rule for a range in effect, or remove it for an empty one. Return whether it has changed."""
+    commands = _accept_rule_commands(cidr)
+    for arguments in commands:
+        _run(f"iptables -w 5 {arguments}")
+    return bool(commands)
+
+
+def _has_legacy_iptables() -> bool:
+    program = _find("iptables")
+    return program is not None and os.path.basename(os.path.realpath(program)) != _IPTABLES_FOR_NFTABLES
 
 
 class Kernel:
@@ -113,8 +127,9 @@ class Kernel:
     def __init__(self) -> None:
         self.dropped_calls = 0
         self._dropped_in_table = 0  # the part of dropped_calls that the installed counters show
+        self._range = ""
         self._tables = ""  # the installed input for nft
-        self._listing = ""  # how nft listed it then, without the counters
+        self._listing = ""  # how nft listed it then
         self._link: object = None  # the result of _describe_link after the last change
 
     def apply(self, plan: Plan, state: HostState) -> None:
@@ -123,13 +138,14 @@ class Kernel:
         Args:
             state: observed before the plan's containers were last known to run.
         """
+        self._range = plan.tunnel.range
         # A firewall reload removes the rule. New tables reset the counters, so that the drops since then do not count.
-        was_reloaded = _set_accept_rule(plan.tunnel.range)
+        was_reloaded = _set_accept_rule(self._range)
         tables = rules.tables(plan)
-        if tables != self._tables or was_reloaded or not self._check_tables():
+        if tables != self._tables or was_reloaded or not self._has_tables():
             self._tables = ""  # if a step fails, the next call repeats them all
             _run("nft -f -", tables)
-            self._listing = _COUNTER.sub("", _list_tables())
+            self._listing = _list_tables()
             conntrack.forget_stale_flows(plan)
             self._tables = tables
             self._dropped_in_table = 0
@@ -143,26 +159,33 @@ class Kernel:
             installed = {each["mac"] for each in entries if "dst" in each}
             _batch("bridge", rules.forwarding_commands(plan.tunnel, installed))
             self._link = _describe_link(plan.tunnel, observe())
+        _batch("ip", rules.rule_commands(plan.tunnel, state))
 
-    def _check_tables(self) -> bool:
-        """Return whether the tables are as they were installed, and read their counters."""
-        listing = ""
-        with contextlib.suppress(CommandFailed):
-            listing = _list_tables()
-        if _COUNTER.sub("", listing) != self._listing:
-            logger.info("restoring the overlay's rules, which another program has changed")
-            return False
-
-        offered, passed = map(int, _COUNTER.findall(listing))
-        new_drops = offered - passed - self._dropped_in_table
-        if new_drops > 1:  # one packet may be between the counters
+    def poll(self) -> bool:
+        """Read what the kernel sends no event for. Return whether the plan must be applied again. Raises OSError."""
+        counters = nftables.counters()
+        new_drops = counters.get("offered", 0) - counters.get("passed", 0) - self._dropped_in_table
+        has_drops = new_drops > 1  # one packet may be between the counters
+        # Legacy iptables sends no events. Drops that a repair of the rule will end are not the firewall's fault.
+        must_check_rule = has_drops or _has_legacy_iptables()
+        if must_check_rule and _accept_rule_commands(self._range):
+            return True
+        if has_drops:
             self.dropped_calls += new_drops
             self._dropped_in_table += new_drops
-        return True
+        return False
+
+    def _has_tables(self) -> bool:
+        """Return whether the tables are as they were installed."""
+        with contextlib.suppress(CommandFailed):
+            if _list_tables() == self._listing:
+                return True
+        logger.info("restoring the overlay's rules, which another program has changed")
+        return False
 
 
 def _list_tables() -> str:
-    return "".join(_run(f"nft list table {table}") for table in rules.TABLES)
+    return "".join(_run(f"nft --stateless list table {table}") for table in rules.TABLES)
 
 
 def _describe_link(tunnel: Tunnel, state: HostState) -> object:

@@ -2,6 +2,8 @@
 
 It saves an assignment, installs it, and only then reports it to the tracker. It leaves everything in place when it
 exits, so calls continue.
+
+It reads and changes the kernel's configuration only after an event, so an idle host runs no program.
 """
 
 from __future__ import annotations
@@ -24,9 +26,9 @@ from discovery.containers.model.desired import Options
 from discovery.containers.model.overlay_files import ClusterAddress, Membership, Report
 from discovery.containers.model.selection import Sources
 from discovery.containers.tracker.tasks import BackgroundTasks, wait_for_event
-from discovery.overlay import kernel, ledger
+from discovery.overlay import changes, kernel, ledger
 from discovery.overlay.engines import LocalEngine
-from discovery.overlay.host import HostState, Link
+from discovery.overlay.host import HostState
 from discovery.overlay.plan import Plan, Tunnel, closed_bridges, plan_tunnel
 from discovery.overlay.probes import Probes
 from discovery.overlay.rules import ALLOWED_MARK
@@ -39,13 +41,15 @@ logger: Final = logging.getLogger(__name__)
 LEDGER_FILE: Final = "ledger.json"
 CHECK_INTERVAL_S: Final = 2.0
 POLL_S: Final = 0.2
+RETRY_S: Final = 1.0
 ENGINE_WAIT_S: Final = 15.0
 FAILING_S_MAX: Final = 5.0  # a command may fail while a firewall reloads
 DROPS_REPORTED_S: Final = 60.0
 FIREWALL_DROPS: Final = Condition(
     "overlay_firewall",
     "has a firewall that drops forwarded calls to cluster addresses",
-    f"make it forward packets with the mark {ALLOWED_MARK} (docs/guides/overlay.md#firewalls)",
+    f"make it forward packets with the mark {ALLOWED_MARK}; on that host, `discovery status` as root prints how "
+    "(docs/guides/overlay.md#firewalls)",
 )
 
 
@@ -62,27 +66,32 @@ class Overlay:
         self._ledger = StateFile(directory / LEDGER_FILE, ledger.Ledger())
         self._stopped_s: Mapping[str, float] = {}
         self._kernel = kernel.Kernel()
-        self._bridges: Sequence[Link] = ()
+        self._state = HostState()
+        self._applied: Plan | None = None  # while the kernel is known to agree with it
         self._probes = Probes()
         self._logged: Sequence[Condition] = ()
         self._failing_since_s = math.inf
         self._dropped_at_s = -math.inf
         tasks.start(self._probes.run())
         tasks.start(self._follow_membership())
+        for follower in changes.followers(settings.overlay, self._changed.set):
+            tasks.start(follower)
 
     async def run(self) -> None:
         """Run until canceled."""
         await self._wait_for_engines()
+        self._changed.set()
         while True:
-            self._changed.clear()
             try:
                 report = await self._reconcile()
             except OSError as error:
                 await self._handle_failure(error)
+                await asyncio.sleep(RETRY_S)  # a failed attempt causes events itself, so do not wait for those
+                self._changed.set()
             else:
                 self._failing_since_s = math.inf
                 self._publish(report)
-            await wait_for_event(self._changed, CHECK_INTERVAL_S)
+                await wait_for_event(self._changed, CHECK_INTERVAL_S)
 
     async def _wait_for_engines(self) -> None:
         """Leave the mappings of the previous process alone until their containers are known."""
@@ -109,19 +118,37 @@ class Overlay:
         return Report(block="", containers=entries, conditions=conditions.bounded(raised))
 
     async def _reconcile(self) -> Report:
-        state = await asyncio.to_thread(kernel.observe)
-        if state.bridges != self._bridges:  # a new one may be internal
-            self._bridges = state.bridges
-            for engine in self._engines:
-                engine.refresh()
+        needs_repair = await self._poll()
+        if needs_repair or self._changed.is_set():
+            self._changed.clear()
+            await self._observe()
 
-        settings = self._settings
-        tunnel, raised = plan_tunnel(self._membership.value, state, settings.overlay, settings.overlay_public)
+        state, settings = self._state, self._settings
+        membership, path_mtus = self._membership.value, self._probes.path_mtus
+        tunnel, raised = plan_tunnel(membership, state, settings.overlay, settings.overlay_public, path_mtus)
         if tunnel is not None:
             return await self._install(tunnel, state, raised)
         if state.tunnel is not None:
             await asyncio.to_thread(kernel.remove)
         return self._without_tunnel(raised)
+
+    async def _poll(self) -> bool:
+        """Note dropped calls, and return whether the rules need a repair that no event has asked for."""
+        if self._applied is None:
+            return False
+        dropped_before = self._kernel.dropped_calls
+        needs_repair = await asyncio.to_thread(self._kernel.poll)
+        if self._kernel.dropped_calls > dropped_before:
+            self._dropped_at_s = time.monotonic()
+        return needs_repair
+
+    async def _observe(self) -> None:
+        self._applied = None
+        bridges_before = self._state.bridges
+        self._state = await asyncio.to_thread(kernel.observe)
+        if self._state.bridges != bridges_before:  # a new one may be internal
+            for engine in self._engines:
+                engine.refresh()
 
     async def _install(self, tunnel: Tunnel, state: HostState, raised: list[Condition]) -> Report:
         """Give the containers their cluster addresses, put those into the kernel, and return the report."""
@@ -149,7 +176,8 @@ class Overlay:
 
     def _assign(self, targets: Mapping[str, Target], block: str) -> list[Condition]:
         """Update the ledger, and return why some containers are not in it."""
-        updated, self._stopped_s = ledger.assign(self._ledger.value, self._stopped_s, targets, time.monotonic())
+        running = {id: target.declares_port for id, target in targets.items()}
+        updated, self._stopped_s = ledger.assign(self._ledger.value, self._stopped_s, running, time.monotonic())
         try:
             self._ledger.save(updated)
         except OSError as error:
@@ -157,17 +185,16 @@ class Overlay:
         if left_out := len(targets.keys() - updated.slots.keys()):
             what = f"has no cluster address for {left_out} of its containers, because its block {block} is full"
             remedy = (
-                "move containers to other hosts, or label some with discovery.overlay=false; "
-                f"a stopped container's address is free after {limits.OVERLAY_QUARANTINE_S // 60} minutes"
+                "label the containers that no other host calls with discovery.overlay=false, or move some elsewhere; "
+                f"a stopped container with a port keeps its address for {limits.OVERLAY_QUARANTINE_S // 60} minutes"
             )
             return [Condition("overlay_full", what, remedy)]
         return []
 
     async def _apply(self, plan: Plan, state: HostState) -> None:
-        dropped_before = self._kernel.dropped_calls
-        await asyncio.to_thread(self._kernel.apply, plan, state)
-        if self._kernel.dropped_calls > dropped_before:
-            self._dropped_at_s = time.monotonic()
+        if plan != self._applied:
+            await asyncio.to_thread(self._kernel.apply, plan, state)
+            self._applied = plan
         self._probes.peers = plan.tunnel.peers
 
     def _conditions(self) -> Iterator[Condition]:
@@ -185,7 +212,7 @@ class Overlay:
             return
         with contextlib.suppress(OSError):
             await asyncio.to_thread(kernel.remove)
-        remedy = "check that its kernel has VXLAN and nftables (docs/guides/overlay.md#limits)"
+        remedy = "compare its kernel and programs with what the overlay needs (docs/guides/overlay.md#limits)"
         failed = Condition("overlay", f"cannot set up the overlay: {error}", remedy)
         self._publish(self._without_tunnel([kernel.missing_program() or failed]))
 

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator, Mapping
 from ipaddress import IPv4Address, IPv4Network
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from discovery.conditions import Condition
 from discovery.containers.model.overlay_files import Membership
-from discovery.overlay.host import HostState
+from discovery.overlay.host import INTERFACE, HostState
 from discovery.overlay.targets import Target
 from discovery.reserved_keys import overlay_blocks
 from discovery.reserved_keys.overlay_blocks import OverlayHost
@@ -20,9 +21,12 @@ VNI: Final = 210
 MTU: Final = 1500
 """The tunnel has the MTU of a container, and its outer packets are fragmented if necessary.
 
-With a lower MTU, a container would lose its first large datagram.
+With a lower MTU, a container would lose its first large datagram. Only a path that drops fragments gets one.
 """
-HEADER_BYTES: Final = 50 + 40  # those that VXLAN adds (RFC 7348), and those of IPv4 and TCP
+VXLAN_BYTES: Final = 50  # what the tunnel adds to a packet (RFC 7348)
+TCP_IP_BYTES: Final = 40
+HEADER_BYTES: Final = VXLAN_BYTES + TCP_IP_BYTES
+_SPECIFIC_PREFIX_MIN: Final = 8  # a VPN replaces the default route by a few shorter prefixes
 _PUBLIC_REMEDY: Final = (
     "use private addresses, such as those of WireGuard (docs/guides/overlay.md#over-wireguard), "
     "or insist with --overlay-public"
@@ -35,6 +39,7 @@ class Tunnel(msgspec.Struct, frozen=True):
     Args:
         mss: the size of the TCP segments that fit.
         underlay: the interface that has the host's own address.
+        path_mtus: the size of the largest packet that reaches a peer, by its block. The default is ``MTU``.
     """
 
     range: str
@@ -42,6 +47,7 @@ class Tunnel(msgspec.Struct, frozen=True):
     peers: tuple[OverlayHost, ...] = ()
     mss: int = MTU - HEADER_BYTES
     underlay: str = "lo"
+    path_mtus: dict[str, int] = {}
 
 
 class Plan(msgspec.Struct, frozen=True):
@@ -74,11 +80,19 @@ def mac(host: OverlayHost) -> str:
 def obstacle(
     state: HostState, cidr: str, address: str, allows_public: bool, is_new_host: bool = False
 ) -> Condition | None:
-    """Return why a host with this address must not have the overlay. An empty ``cidr`` is not checked.
+    """Return why setup must not give the overlay to a host with this address. An empty ``cidr`` is not checked.
 
     Args:
         is_new_host: whether it is not set up yet, so that a remedy must be an option of ``init`` and ``join``.
     """
+    found = _tunnel_obstacle(state, cidr, address, allows_public, is_new_host)
+    return found or _hidden_subnet(state, cidr, is_new_host)
+
+
+def _tunnel_obstacle(
+    state: HostState, cidr: str, address: str, allows_public: bool, is_new_host: bool = False
+) -> Condition | None:
+    """Return why a host must not have a tunnel, even if it has one now."""
     if not _is_routable(address):
         what = f"cannot use the overlay, which needs an IPv4 address that other hosts reach, not {address}"
         means = "--address" if is_new_host else "`discovery set-address`"
@@ -86,28 +100,54 @@ def obstacle(
     if not (allows_public or overlay_blocks.is_private(address)):
         what = f"has the public address {address}, and the overlay is neither encrypted nor authenticated"
         return Condition("overlay", what, _PUBLIC_REMEDY)
-    route = state.overlap(cidr) if cidr else None
+    route = state.route_inside(cidr) if cidr else None
     if route is not None:
         what = f"cannot use the overlay's range {cidr}, which overlaps its route to {route.network}"
-        change = "give all hosts another range with --overlay=CIDR" if is_new_host else overlay_blocks.CHANGE_RANGE
-        return Condition("overlay", what, f"remove that route, or {change}")
+        return Condition("overlay", what, f"remove that route, or {_change_range(is_new_host)}")
     return None
 
 
+def _hidden_subnet(state: HostState, cidr: str, is_new_host: bool = False) -> Condition | None:
+    """Return the condition of a host whose own network contains the range. Setup refuses it, but a tunnel stays."""
+    subnet = state.wider_subnet(cidr) if cidr else None
+    if subnet is None:
+        return None
+    what = f"is attached to the network {subnet}, a part of which the overlay's range {cidr} hides"
+    return Condition("overlay_route", what, f"give that network another subnet, or {_change_range(is_new_host)}")
+
+
+def _change_range(is_new_host: bool) -> str:
+    return "give all hosts another range with --overlay=CIDR" if is_new_host else overlay_blocks.CHANGE_RANGE
+
+
+def _wider_route_conditions(state: HostState, cidr: str) -> Iterator[Condition]:
+    specific = [route for route in state.wider_routes(cidr) if route.network.prefixlen >= _SPECIFIC_PREFIX_MIN]
+    if hidden := _hidden_subnet(state, cidr):
+        yield hidden
+    elif specific:
+        what = f"sends calls to {cidr} through the overlay, and not along its wider route to {specific[0].network}"
+        remedy = f"if that route must reach a machine in {cidr}, {overlay_blocks.CHANGE_RANGE}"
+        yield Condition("overlay_route", what, remedy, "advice")
+
+
 def plan_tunnel(
-    membership: Membership, state: HostState, cidr: str, allows_public: bool
+    membership: Membership, state: HostState, cidr: str, allows_public: bool, measured_mtus: Mapping[str, int] = {}
 ) -> tuple[Tunnel | None, list[Condition]]:
-    """Return the tunnel if the host may have one, and what is wrong. The tracker reports a missing block."""
+    """Return the tunnel if the host may have one, and what is wrong. The tracker reports a missing block.
+
+    Args:
+        measured_mtus: the largest packet that has reached a peer, by its block.
+    """
     own = membership.own
     blocks = set(overlay_blocks.blocks_of(cidr))
     if own is None or membership.is_refused or own.block not in blocks:
         return None, []
-    if found := obstacle(state, cidr, own.address, allows_public):
+    if found := _tunnel_obstacle(state, cidr, own.address, allows_public):
         return None, [found]
 
     others = (host for host in membership.cluster.hosts if host.address != own.address and host.block != own.block)
     peers = []
-    raised = []
+    raised = list(_wider_route_conditions(state, cidr))
     for host in others:
         if host.block not in blocks or not _is_routable(host.address):
             continue  # that host reports it
@@ -117,13 +157,19 @@ def plan_tunnel(
             what = f"has no tunnel to {host.name}, which has the public address {host.address}"
             raised.append(Condition("overlay_tunnel", what, _PUBLIC_REMEDY))
 
+    # Until a new process has measured a path, the result of the previous one holds.
+    installed_mtus = {str(route.network): route.mtu for route in state.routes if route.link == INTERFACE and route.mtu}
+    known_mtus = {**installed_mtus, **measured_mtus}
+    path_mtus = {peer.block: known_mtus.get(peer.block, MTU) for peer in peers}
+    tunnel = Tunnel(cidr, own, tuple(peers), path_mtus=path_mtus)
+
     underlay = state.link_with(own.address)
     if underlay is None:
         what = f"cannot send through the overlay, because none of its interfaces has its address {own.address}"
         raised.append(Condition("overlay_tunnel", what, "bring the interface up, or run `discovery set-address`"))
-        return Tunnel(cidr, own, tuple(peers)), raised
+        return tunnel, raised
     mtu = min(underlay.mtu, MTU)  # a peer may lack jumbo frames
-    return Tunnel(cidr, own, tuple(peers), mss=mtu - HEADER_BYTES, underlay=underlay.name), raised
+    return replace(tunnel, mss=mtu - HEADER_BYTES, underlay=underlay.name), raised
 
 
 def closed_bridges(state: HostState, own_address: str, internal_subnets: Collection[str]) -> tuple[str, ...]:

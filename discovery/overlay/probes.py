@@ -1,34 +1,114 @@
-"""Find the peers to which the tunnel is blocked.
+"""Find the peers to which the tunnel is blocked, and the largest packet that reaches each of the others.
 
-A probe connects to the peer's own address in the overlay. The peer's rules refuse that, and the refusal proves that the
-tunnel works in both directions. No host has to listen, or to accept anything.
+A probe is a TCP SYN to the peer's own address in the overlay, padded to a size. The peer's rules answer with a reset,
+which proves that the tunnel works in both directions, and that it carries that size. No host has to listen, and no
+router has to send ICMP errors. A UDP probe would not do, because the kernel limits the rate of its refusals.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import logging
+import math
+import secrets
+import socket
+import struct
+import time
 from collections.abc import Iterator, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from discovery.conditions import Condition
-from discovery.overlay.plan import PORT, gateway
+from discovery.overlay.plan import MTU, PORT, TCP_IP_BYTES, VXLAN_BYTES, gateway
 from discovery.reserved_keys.overlay_blocks import OverlayHost
 
+logger: Final = logging.getLogger(__name__)
+
 INTERVAL_S: Final = 3.0
+MEASURE_INTERVAL_S: Final = 20.0
 TIMEOUT_S: Final = 3.0
+STRAGGLER_S: Final = 0.5  # how long a larger probe may be answered after a smaller one
 FAILURES_MIN: Final = 3  # these take longer than the cluster needs to notice that a host has failed
 NAMES_MAX: Final = 5
+_PATH_MTUS: Final = (*range(1500, 1260, -20), 1200, 1100, 1000, 800, 620)
+_SIZES: Final = (MTU, *(mtu - VXLAN_BYTES for mtu in _PATH_MTUS))
+"""The sizes to try. The first needs fragments on most networks, and the others fit paths without them."""
+_TCP: Final = struct.Struct("!HHIIBBHHH")  # RFC 9293: ports, sequence numbers, offset, flags, window, checksum, pointer
+_SYN: Final = 0x02
+_IP_MTU_DISCOVER, _IP_PMTUDISC_PROBE = 10, 3  # linux/in.h
+_PORT_MIN: Final = 61_000  # above those that the kernel gives to connections
+_PORT_COUNT: Final = 4000
+NO_CAPABILITY: Final = Condition(
+    "overlay_tunnel",
+    "cannot probe the overlay's tunnel, because its overlay process lacks CAP_NET_RAW",
+    "give it that capability, or run `discovery overlay add` on it",
+)
+
+
+class NotPermitted(Exception):
+    """The kernel does not let this process send probes."""
 
 
 async def responds(peer: OverlayHost) -> bool:
-    """Return whether a peer's kernel answers through the tunnel."""
+    """Return whether a peer's kernel answers through the tunnel. Raises :class:`NotPermitted`."""
+    return bool(await _largest_answered(peer, [TCP_IP_BYTES]))
+
+
+async def measure(peer: OverlayHost) -> int:
+    """Return the size of the largest packet that reaches a peer, or 0. Raises :class:`NotPermitted`."""
+    if await _largest_answered(peer, [MTU, TCP_IP_BYTES]) == MTU:
+        return MTU
+    return await _largest_answered(peer, _SIZES)
+
+
+async def _largest_answered(peer: OverlayHost, sizes: Sequence[int]) -> int:
+    """Send one probe of each size, and return the largest size that gets an answer, or 0."""
+    loop = asyncio.get_running_loop()
+    first_port = _PORT_MIN + secrets.randbelow(_PORT_COUNT)
+    size_by_port = dict(enumerate(sizes, first_port))
+    largest = 0
+    with contextlib.suppress(OSError), _open_socket() as sock:  # includes the timeout
+        sock.connect((gateway(peer), 0))
+        for port, size in size_by_port.items():
+            sock.send(_syn(sock.getsockname()[0], gateway(peer), port, size))
+        async with asyncio.timeout(TIMEOUT_S) as timeout:
+            while largest < max(sizes):
+                size = size_by_port.get(_answered_port(await loop.sock_recv(sock, 128)), 0)
+                if size and not largest:
+                    timeout.reschedule(loop.time() + STRAGGLER_S)
+                largest = max(largest, size)
+    return largest
+
+
+def _open_socket() -> socket.socket:
     try:
-        async with asyncio.timeout(TIMEOUT_S):
-            _, writer = await asyncio.open_connection(gateway(peer), PORT)
-    except OSError as error:
-        return isinstance(error, ConnectionRefusedError)
-    writer.close()
-    return True
+        sock = socket.socket(socket.AF_INET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_TCP)
+    except PermissionError as error:
+        raise NotPermitted from error
+    sock.setsockopt(socket.IPPROTO_IP, _IP_MTU_DISCOVER, _IP_PMTUDISC_PROBE)  # ignore the MTU of the route
+    return sock
+
+
+def _syn(source: str, destination: str, port: int, size: int) -> bytes:
+    """Return a segment that makes an IP packet of an even size."""
+    padding = bytes(size - TCP_IP_BYTES)
+    fields = (port, PORT, secrets.randbits(32), 0, _TCP.size // 4 << 4, _SYN, 0xFFFF)
+    lengths = struct.pack("!HH", socket.IPPROTO_TCP, _TCP.size + len(padding))
+    covered = socket.inet_aton(source) + socket.inet_aton(destination) + lengths + _TCP.pack(*fields, 0, 0)
+    checksum = -int.from_bytes(covered, "big") % 0xFFFF  # RFC 1071; the padding adds nothing
+    return _TCP.pack(*fields, checksum, 0) + padding
+
+
+def _answered_port(packet: bytes) -> int:
+    """Return the port of the probe that an IP packet answers, or 0. The socket also gets the peer's other packets."""
+    segment = packet[(packet[0] & 0x0F) * 4 :]
+    source_port = int.from_bytes(segment[0:2], "big")
+    return int.from_bytes(segment[2:4], "big") if source_port == PORT else 0
+
+
+class _Path(NamedTuple):
+    mtu: int
+    measured_s: float
 
 
 class Probes:
@@ -37,18 +117,43 @@ class Probes:
     def __init__(self) -> None:
         self.peers: Sequence[OverlayHost] = ()
         self._failures: dict[OverlayHost, int] = {}
+        self._paths: dict[OverlayHost, _Path] = {}
+        self._is_permitted = True
+
+    @property
+    def path_mtus(self) -> dict[str, int]:
+        """The largest packet that has last reached each peer, by its block."""
+        return {peer.block: path.mtu for peer, path in self._paths.items()}
 
     async def run(self) -> None:
         """Probe until canceled."""
         while True:
             peers = [peer for peer in self.peers if peer.alive]
-            results = await asyncio.gather(*map(responds, peers))
+            self._paths = {peer: path for peer, path in self._paths.items() if peer in peers}
+            results = await asyncio.gather(*map(self._probe, peers))
             silent = (peer for peer, has_responded in zip(peers, results, strict=True) if not has_responded)
             self._failures = {peer: self._failures.get(peer, 0) + 1 for peer in silent}
             await asyncio.sleep(INTERVAL_S)
 
+    async def _probe(self, peer: OverlayHost) -> bool:
+        """Return whether a peer responds, and measure its path when that is due."""
+        try:
+            if not await responds(peer):
+                return False
+            previous = self._paths.get(peer, _Path(MTU, -math.inf))
+            is_due = time.monotonic() - previous.measured_s >= MEASURE_INTERVAL_S
+            if is_due and (mtu := await measure(peer)):
+                self._paths[peer] = _Path(mtu, time.monotonic())
+                if mtu != previous.mtu:
+                    logger.info("measured the MTU of the tunnel to a peer", extra={"peer": peer.name, "mtu": mtu})
+        except NotPermitted:
+            self._is_permitted = False
+        return True
+
     def conditions(self) -> Iterator[Condition]:
         """Yield the condition of a blocked tunnel."""
+        if not self._is_permitted:
+            yield NO_CAPABILITY
         silent = [peer for peer in self.peers if self._failures.get(peer, 0) >= FAILURES_MIN]
         if not silent:
             return
@@ -56,11 +161,10 @@ class Probes:
         what = f"gets no response through the overlay's tunnel from {', '.join(peer.name for peer in named)}"
         if len(silent) > NAMES_MAX:
             what += f" and {len(silent) - NAMES_MAX} more"
-        # A block in one direction fails the probes of both hosts, so each reports its own rule.
-        rules = "; ".join(f"ufw allow from {peer.address} to any port {PORT} proto udp" for peer in named)
+        # A block in one direction fails the probes of both hosts, so the firewall of either may be the cause.
         remedy = (
             f"allow UDP port {PORT} between the hosts in both directions, and check that each runs the overlay. "
-            f"If it has ufw, run `{rules}` on it. "
+            "On each, `discovery status` as root prints the commands for its firewall. "
             "Repeat any `discovery overlay remove` that has failed"
         )
         yield Condition("overlay_tunnel", what, remedy)

@@ -8,17 +8,20 @@ from ipaddress import IPv4Network
 from string import Template
 from typing import Final
 
-from discovery.overlay.host import INTERFACE, HostState
+from discovery.overlay.host import INTERFACE, MAIN_TABLE, RULE_PROTOCOL, HostState
 from discovery.overlay.plan import MTU, PORT, VNI, Plan, Tunnel, gateway, mac
 
-TABLES: Final = ("ip discovery_overlay", "ip6 discovery_overlay", "bridge discovery_overlay")
+TABLE: Final = "discovery_overlay"
+TABLES: Final = (f"ip {TABLE}", f"ip6 {TABLE}", f"bridge {TABLE}")
 ALLOWED_MARK: Final = "0x1000"
 """Marks the forwarded packets that the host's other firewalls should accept. One table cannot overrule another."""
 TO_TARGET_MARK: Final = "0x800"
 """Marks the packets that were translated to a container of this host, for the bridge table."""
 KNOWN_PORTS_GROUP: Final = PORT
 """The device group of the bridge ports that may get calls."""
-DELETE_TABLES: Final = "".join(f"add table {table}\ndelete table {table}\n" for table in TABLES)
+RULE_PRIORITY: Final = 210
+"""The priority of the routing rule. It precedes those of strongSwan (220) and Tailscale (5210)."""
+_DELETE_TABLES: Final = "".join(f"add table {table}\ndelete table {table}\n" for table in TABLES)
 """Adds each table first, because deleting a missing one would fail the transaction."""
 
 # Each chain with a filter hook costs time for every packet of the host. One with a NAT hook sees only a flow's first.
@@ -78,6 +81,16 @@ table ip discovery_overlay {
         ct original ip daddr @multihomed masquerade
     }
 
+    # A container can forge a peer's address, so check the route back. Before Linux 5.19, only this hook can do that.
+    chain prerouting {
+        type filter hook prerouting priority -10
+        udp dport $port ip saddr @peers fib saddr . iif oif missing goto unexpected_interface
+    }
+    chain unexpected_interface {
+        iifname $underlay ip daddr $address accept
+        drop
+    }
+
     chain input {
         type filter hook input priority -10
         udp dport $port goto tunnel_packet
@@ -87,9 +100,6 @@ table ip discovery_overlay {
     chain tunnel_packet {
         ip daddr != $address drop
         ip saddr != @peers drop
-        # A container can forge a peer's address, so check the route of what arrives on another interface.
-        iifname $underlay accept
-        fib saddr . iif oif missing drop
     }
 
     chain output {
@@ -108,7 +118,7 @@ table ip discovery_overlay {
         ct original ip daddr $range ct state established tcp flags & syn == 0 jump open_connection
         jump guard
         # The engine would give a container's packet this host's address. Only a peer's may be routed on.
-        udp dport $port ip saddr @peers fib saddr . iif oif exists accept
+        udp dport $port ip saddr @peers accept
         udp dport $port @th,96,24 $vni drop
         ct original ip daddr $range goto forwarded_call
         oifname $link drop
@@ -122,6 +132,8 @@ table ip discovery_overlay {
     }
     chain forwarded_call {
         tcp flags & syn == syn tcp option maxseg size > $mss tcp option maxseg size set $mss
+        # The route to a peer has a lower MTU if the path is narrow. This rule never raises the size.
+        tcp flags & syn == syn tcp option maxseg size set rt mtu
         ct direction reply goto allow
         ct state related goto allow
         iifname != $link ip daddr & 255.255.255.0 @peer_blocks goto allow
@@ -190,7 +202,7 @@ def tables(plan: Plan) -> str:
         allowed=ALLOWED_MARK,
         to_target=TO_TARGET_MARK,
     )
-    return DELETE_TABLES + _RULES.substitute(values)
+    return _DELETE_TABLES + _RULES.substitute(values)
 
 
 def _elements(plan: Plan) -> Iterator[tuple[str, str]]:
@@ -225,11 +237,6 @@ def _quoted(interface: str) -> str:
     return '"' + interface.replace('"', "/").replace("*", "/") + '"'
 
 
-def accept_rule(cidr: str) -> str:
-    """Return the iptables rule that lets allowed calls pass Docker and ufw, as ``iptables -S`` prints it."""
-    return f"-m mark --mark {ALLOWED_MARK}/{ALLOWED_MARK} -m conntrack --ctorigdst {cidr} -j ACCEPT"
-
-
 def link_commands(tunnel: Tunnel, state: HostState) -> Iterator[str]:
     """Yield the ``ip`` commands that set up the interface and its routes, without disturbing what is correct."""
     own = tunnel.own
@@ -259,7 +266,22 @@ def link_commands(tunnel: Tunnel, state: HostState) -> Iterator[str]:
     yield f"route replace {network} dev {INTERFACE} src {gateway(own)}"
     for peer in tunnel.peers:
         yield f"neighbor replace {gateway(peer)} lladdr {mac(peer)} dev {INTERFACE} nud permanent"
-        yield f"route replace {peer.block} via {gateway(peer)} dev {INTERFACE} mtu lock {MTU}"
+        mtu = tunnel.path_mtus.get(peer.block, MTU)
+        yield f"route replace {peer.block} via {gateway(peer)} dev {INTERFACE} mtu lock {mtu}"
+
+
+def rule_commands(tunnel: Tunnel, state: HostState) -> Iterator[str]:
+    """Yield the ``ip`` commands that keep a wider route in another table, such as a VPN's, from taking the calls.
+
+    The rule exists only while it is needed, because any rule slows down all of the host's route lookups.
+    """
+    is_needed = any(route.table != MAIN_TABLE for route in state.wider_routes(tunnel.range))
+    wanted = {IPv4Network(tunnel.range)} if is_needed else set()
+    rule = f"lookup main priority {RULE_PRIORITY} protocol {RULE_PROTOCOL}"
+    for network in wanted.difference(state.ruled_ranges):
+        yield f"rule add to {network} {rule}"
+    for network in set(state.ruled_ranges) - wanted:
+        yield f"rule delete to {network} {rule}"
 
 
 def forwarding_commands(tunnel: Tunnel, installed: set[str]) -> Iterator[str]:
@@ -280,10 +302,3 @@ def port_commands(plan: Plan, state: HostState) -> Iterator[str]:
             yield f"link set dev {link.name} group {KNOWN_PORTS_GROUP}"
         if not link.has_hairpin:  # for a container that calls itself
             yield f"link set dev {link.name} type bridge_slave hairpin on"
-
-
-def port_reset_commands(state: HostState) -> Iterator[str]:
-    """Yield the ``ip`` commands that empty the overlay's device group. Hairpin mode stays: engines set it too."""
-    for link in state.links:
-        if link.group == str(KNOWN_PORTS_GROUP):
-            yield f"link set dev {link.name} group 0"

@@ -46,6 +46,7 @@ class Target(msgspec.Struct, frozen=True):
         ports: the bridge address for each port number and protocol that all callers reach.
         is_multihomed: the container's default route may lead through another network.
         is_unisolated: its engine may let other bridges of the host reach every port, as Podman does by default.
+        declares_port: the container labels, exposes or publishes a port, even if only for its own host.
     """
 
     attachments: tuple[Attachment, ...]
@@ -53,6 +54,7 @@ class Target(msgspec.Struct, frozen=True):
     instances: tuple[Key, ...] = ()
     is_multihomed: bool = False
     is_unisolated: bool = False
+    declares_port: bool = True
 
 
 def target_of(inspected: Inspected, options: Options, bridges: list[Link]) -> Target | None:
@@ -78,6 +80,7 @@ def target_of(inspected: Inspected, options: Options, bridges: list[Link]) -> Ta
         instances=tuple(instances),
         is_multihomed=len(container.networks) > 1,
         is_unisolated=inspected.is_podman,
+        declares_port=bool(container.exposed) or any(spec.ports for spec in specs),
     )
 
 

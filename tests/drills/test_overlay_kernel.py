@@ -8,16 +8,19 @@ import json
 import socket
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
+from ipaddress import IPv4Network
 
 import pytest
 from msgspec.structs import replace
 
-from discovery.overlay import kernel, probes
+from discovery.containers.tracker.tasks import wait_for_event
+from discovery.overlay import changes, kernel, probes, rules
+from discovery.overlay.host import Route
 from discovery.overlay.plan import PORT, VNI, Plan, Tunnel, gateway, mac
 from discovery.overlay.targets import Attachment, Target
 from discovery.reserved_keys.overlay_blocks import OverlayHost
-from harness.cluster.hosts import hosts
-from harness.containers.bridges import DROPPED, REFUSED, SILENCE_S, Namespace, exchange
+from harness.cluster.hosts import hosts, run
+from harness.containers.bridges import DROPPED, REFUSED, SILENCE_S, TIMEOUT_S, Namespace, exchange
 from harness.containers.glibc_caller import call_by_name
 from harness.waiting import eventually
 
@@ -46,10 +49,14 @@ class Host(Namespace):
         self.add_bridge("br1", "172.18.0")
         self.shell(ENGINE_FIREWALL)
 
-    def apply(self, **changes):
-        self.plan = replace(self.plan, **changes)
+    def apply(self, **fields):
+        self.plan = replace(self.plan, **fields)
         with self.inside():
             self.kernel.apply(self.plan, kernel.observe())
+
+    def poll(self):
+        with self.inside():
+            return self.kernel.poll()
 
     def set_peers(self, *peers, underlay="eth0"):
         members = tuple(peer.member for peer in peers)
@@ -237,14 +244,30 @@ def test_next_owner_of_a_bridge_address_gets_no_call(site, br_netfilter):
     assert heir.datagrams == []
 
 
-def test_open_connection_sends_nothing_after_its_mapping_has_ended(site):
+def connect(site, caller):
+    """Return both ends of a connection to port 82 of `web`."""
     listener = site.web.open_socket(socket.SOCK_STREAM)
+    listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     listener.bind(("", 82))
     listener.listen()
     site.here.apply(targets={WEB: target(ports={(82, "tcp"): "172.17.0.2"})})
-    client = site.remote.open_socket(socket.SOCK_STREAM)
+    client = caller.open_socket(socket.SOCK_STREAM)
+    client.settimeout(TIMEOUT_S)
     client.connect((WEB, 82))
     server = site.stack.enter_context(listener.accept()[0])
+    server.settimeout(TIMEOUT_S)
+    listener.close()
+    return client, server
+
+
+def transfer(sender, receiver, size=200_000):
+    with ThreadPoolExecutor() as pool:
+        pool.submit(sender.sendall, bytes(size))
+        assert len(receiver.makefile("rb").read(size)) == size
+
+
+def test_open_connection_sends_nothing_after_its_mapping_has_ended(site):
+    client, server = connect(site, site.remote)
     client.send(b"before")
     assert server.recv(100) == b"before"
 
@@ -254,6 +277,120 @@ def test_open_connection_sends_nothing_after_its_mapping_has_ended(site):
     server.settimeout(SILENCE_S)
     with pytest.raises(TimeoutError):
         server.recv(100)
+
+
+@pytest.mark.parametrize("br_netfilter", [0, 1])
+def test_first_write_to_a_removed_container_is_reset(site, br_netfilter):
+    site.here.set_sysctl("bridge/bridge-nf-call-iptables", br_netfilter)
+    neighbor = site.here.start("neighbor", "br0", "172.17.0.3")
+    stranger = site.here.start("stranger", "br1", "172.18.0.2")
+    writers = [connect(site, caller)[0] for caller in (site.remote, site.there, site.here, neighbor, stranger)]
+
+    site.web.shell("ip link delete br0")
+    site.here.apply(targets={})
+
+    for writer in writers:
+        writer.send(b"a line of a log")
+        with pytest.raises(ConnectionResetError):
+            writer.recv(1)
+
+
+def test_first_write_to_a_removed_host_is_reset(site):
+    writer, _ = connect(site, site.remote)
+
+    site.there.set_peers()
+
+    writer.send(b"a line of a log")
+    with pytest.raises(ConnectionResetError):
+        writer.recv(1)
+
+
+def test_connection_outlasts_a_change_of_other_mappings(site):
+    client, server = connect(site, site.remote)
+    for host in (site.here, site.there):
+        host.set_sysctl("netfilter/nf_conntrack_tcp_loose", 0)  # a deleted flow is then not tracked again
+
+    site.here.apply(targets={**site.here.plan.targets, "10.210.0.3": target("172.17.0.3")})
+    site.there.apply(targets={"10.210.1.2": target()})
+
+    transfer(client, server)
+
+
+@pytest.mark.parametrize(
+    "routes",
+    [
+        pytest.param("ip route add 10.0.0.0/8 dev vpn", id="main table"),
+        pytest.param("ip route add 10.0.0.0/8 dev vpn table 52; ip rule add lookup 52 priority 5270", id="Tailscale"),
+        pytest.param("ip route add 10.192.0.0/10 dev vpn table 220; ip rule add lookup 220 priority 220", id="IPsec"),
+    ],
+)
+def test_calls_continue_beside_a_wider_route(site, routes):
+    for host in (site.here, site.there):
+        host.shell("ip link add vpn up type veth peer name vpn-peer; ip link set vpn-peer up")
+        host.shell(routes)
+        host.shell("ip rule add to 10.77.0.0/24 lookup main priority 1; ip rule add to 172.16.0.0/12 priority 2")
+        host.apply()
+
+    assert site.remote.call(WEB) == "web"
+    assert site.there.call(WEB) == "web"
+
+
+def test_routing_rule_exists_only_while_it_is_needed(site):
+    before = site.here.output("ip rule")
+    site.here.shell("ip route add default dev eth0 table 52")
+    site.here.apply()
+    needed = site.here.output("ip rule")
+    assert RANGE in needed
+
+    site.here.shell(f"ip rule delete to {RANGE}")
+    site.here.apply()
+    assert site.here.output("ip rule") == needed
+
+    site.here.shell("ip route flush table 52")
+    site.here.apply()
+    assert site.here.output("ip rule") == before
+
+
+def narrow_the_path(site, mtu):
+    """Drop fragments and larger packets between the hosts, without an ICMP error."""
+    for host in (site.here, site.there):
+        host.shell("ip link set eth0 gso_max_segs 1; ip link set br0 gso_max_segs 1")
+    for container in (site.web, site.remote):
+        container.shell("ip link set br0 gso_max_segs 1")
+    drops = f"ip frag-off & 0x3fff != 0 drop; ip length > {mtu} drop;"
+    table = f"table bridge path {{ chain narrow {{ type filter hook prerouting priority -300; {drops} }}; }}"
+    run("nsenter", f"--net=/run/netns/{site.network.bridge}", "nft", table)
+
+
+def measure_the_path(site):
+    for host, peer in ((site.here, site.there), (site.there, site.here)):
+        with host.inside():
+            mtu = asyncio.run(probes.measure(peer.member))
+        host.apply(tunnel=replace(host.plan.tunnel, path_mtus={peer.member.block: mtu}))
+    return mtu
+
+
+@pytest.mark.parametrize("path_mtu", [1500, 1380, 1280])
+def test_large_messages_cross_a_narrow_path_that_drops_fragments(site, path_mtu):
+    earlier = connect(site, site.remote)
+    narrow_the_path(site, path_mtu)
+
+    assert measure_the_path(site) == path_mtu - 50
+
+    for client, server in (earlier, connect(site, site.remote), connect(site, site.there)):
+        transfer(client, server)
+        transfer(server, client)
+    site.here.apply(targets={WEB: target()})
+    assert site.remote.send(WEB, size=5000) == "web"
+
+
+def test_path_that_widens_again_is_noticed(site):
+    narrow_the_path(site, 1380)
+    assert measure_the_path(site) == 1330
+
+    run("nsenter", f"--net=/run/netns/{site.network.bridge}", "nft", "delete table bridge path")
+
+    assert measure_the_path(site) == 1500
 
 
 def test_peer_may_arrive_on_another_interface_than_that_of_the_own_address(site):
@@ -312,18 +449,88 @@ def test_what_another_program_removes_is_restored(site):
         assert site.remote.call(WEB) == "web", damage
 
 
+def test_accept_rule_precedes_dockers_isolation_after_a_reload(site):
+    stranger = site.here.start("stranger", "br1", "172.18.0.2")
+    site.here.shell("iptables -N DOCKER-USER; iptables -A DOCKER-USER -j RETURN; iptables -I FORWARD -j DOCKER-USER")
+    site.here.apply()
+
+    site.here.shell("iptables -N DOCKER-ISOLATION-STAGE-1; iptables -A DOCKER-ISOLATION-STAGE-1 -i br1 -o br0 -j DROP")
+    site.here.shell("iptables -I FORWARD -j DOCKER-ISOLATION-STAGE-1")
+    site.here.apply()
+
+    assert stranger.call(WEB) == "web"
+    assert stranger.call("172.17.0.2", 80, SILENCE_S) == DROPPED
+
+
+@pytest.mark.parametrize(
+    ("change", "is_noticed"),
+    [
+        ("iptables-nft -F", True),
+        ("nft flush map ip discovery_overlay by_address", True),
+        ("nft flush ruleset", True),
+        ("ip link delete discovery0", True),
+        ("ip address add 172.19.0.1/24 dev br1", True),
+        ("ip route add 10.210.9.0/24 dev eth0", True),
+        ("ip rule add lookup 52", True),
+        ("ip route add 192.168.9.0/24 dev eth0", False),
+        ("nft add table inet fail2ban", False),
+    ],
+)
+async def test_kernel_tells_of_the_changes_that_matter(site, change, is_noticed):
+    changed = asyncio.Event()
+    with site.here.inside():
+        followers = [asyncio.create_task(each) for each in changes.followers(RANGE, changed.set)]
+        await asyncio.sleep(0)  # they subscribe in this namespace
+    changed.clear()
+
+    site.here.shell(change)
+
+    assert await wait_for_event(changed, TIMEOUT_S if is_noticed else SILENCE_S) == is_noticed
+    for follower in followers:
+        follower.cancel()
+    await asyncio.wait(followers)
+
+
+def test_links_and_routes_are_read_from_the_kernel(site):
+    site.here.shell("ip route add 10.1.0.0/16 via 10.77.0.254 table 1000 mtu 1300; ip route add throw 10.2.0.0/16")
+    site.here.shell("ip link set eth0 mtu 1400; ip address add 169.254.0.9/16 dev br1 scope link")
+
+    with site.here.inside():
+        state = kernel.observe()
+
+    assert state.tunnel.kind == "vxlan"
+    assert state.tunnel.mac == mac(site.here.member)
+    assert state.link_with(site.here.member.address).mtu == 1400
+    assert state.link_with("169.254.0.9").subnets["172.18.0.1"] == IPv4Network("172.18.0.0/24")
+    [port] = [link for link in state.links if link.master == "br0"]
+    assert port.group == PORT
+    assert port.has_hairpin
+    assert Route(IPv4Network("10.1.0.0/16"), "eth0", "10.77.0.254", 1000, 1300) in state.routes
+    assert IPv4Network("10.2.0.0/16") not in [route.network for route in state.routes]
+
+
+def test_error_names_the_rule_that_the_kernel_refuses(site, monkeypatch):
+    refused = "fib saddr . iif oif missing masquerade"  # only a chain of the type nat may masquerade
+    text = rules.tables(site.here.plan)
+    text += f"table ip discovery_overlay {{\n  chain input {{\n    {refused}\n  }}\n}}\n"
+    monkeypatch.setattr(rules, "tables", lambda plan: text)
+
+    with pytest.raises(kernel.CommandFailed, match=f"`{refused}`.*not supported"):
+        site.here.apply()
+
+
 def test_blocked_tunnel_and_dropped_calls_are_noticed(site, monkeypatch):
     with site.there.inside():
         assert asyncio.run(probes.responds(site.here.member))
     for _ in range(3):
         assert site.remote.call(WEB) == "web"
-    site.here.apply()
+    site.here.poll()
     assert site.here.kernel.dropped_calls == 0
 
     site.here.shell("nft 'table inet own { chain forward { type filter hook forward priority 0; policy drop; }; }'")
     for _ in range(2):
         assert site.remote.call(WEB, 80, SILENCE_S) == DROPPED
-    site.here.apply()
+    site.here.poll()
     assert site.here.kernel.dropped_calls >= 2
 
     site.here.shell("nft 'insert rule inet own forward meta mark & 0x1000 != 0 accept'")
@@ -337,12 +544,28 @@ def test_blocked_tunnel_and_dropped_calls_are_noticed(site, monkeypatch):
 
 def test_removal_leaves_the_host_as_it_was(site):
     host = site.outsider()
-    commands = ("iptables -S", "iptables -t nat -S", "nft list tables", "ip route")
+    host.start("web", "br0", "172.17.0.2")
+    host.shell("ip route add default dev eth0 table 52")
+    commands = ["iptables -S", "iptables -t nat -S", "nft list tables"]
+    commands += ["ip route", "ip rule", "ip link show group 4790"]
     before = [host.output(command) for command in commands]
+    host.apply(targets={"10.210.2.2": target()})
     host.set_peers(site.here)
     assert "-P FORWARD DROP" in host.output("iptables -S")
 
-    with host.inside():
-        kernel.remove()
+    for _ in range(2):
+        with host.inside():
+            kernel.remove()
 
     assert [host.output(command) for command in commands] == before
+
+
+def test_removal_needs_no_working_program(site, monkeypatch):
+    monkeypatch.setattr(kernel, "_find", lambda program: "/bin/false")
+
+    with site.here.inside():
+        kernel.remove()
+
+    assert "discovery0" not in site.here.output("ip link")
+    assert "discovery" not in site.here.output("nft list tables")
+    assert not site.here.output("ip link show group 4790")

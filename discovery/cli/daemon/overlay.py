@@ -108,8 +108,8 @@ def show(as_json: bool, client: http.Client) -> None:
 def run(file: Path) -> None:
     """Run the overlay process, as discovery-overlay.service does.
 
-    It needs CAP_NET_ADMIN and the engines' sockets. The tunnel and the rules stay when it exits. It executes itself
-    again on SIGHUP, and when the section [containers] changes.
+    It needs CAP_NET_ADMIN, CAP_NET_RAW and the engines' sockets. The tunnel and the rules stay when it exits. It
+    executes itself again on SIGHUP, and when the section [containers] changes.
     """
     import asyncio
 

@@ -11,10 +11,11 @@ from discovery.overlay.targets import Attachment, Target
 from discovery.reserved_keys.overlay_blocks import OverlayHost
 from discovery.system import netlink
 
-TUNNEL = Tunnel("10.210.0.0/16", OverlayHost("n1", "10.0.0.1", "10.210.1.0/24"))
+PEER = OverlayHost("n2", "10.0.0.2", "10.210.2.0/24")
+TUNNEL = Tunnel("10.210.0.0/16", OverlayHost("n1", "10.0.0.1", "10.210.1.0/24"), (PEER,))
 PLAN = Plan(TUNNEL, {"10.210.1.2": Target((Attachment("br0", "172.17.0.2"), Attachment("br1", "172.18.0.2")))})
 CALLER = "172.17.0.9"
-NEW, GET, DELETE = 0x100, 0x101, 0x102
+NEW, DELETE = 0x100, 0x102
 NESTED = 0x8000
 IPV4 = b"\2\0\0\0"
 
@@ -41,24 +42,24 @@ def message(body):
         pytest.param("10.210.1.3", "172.17.0.2", CALLER, True, id="container has stopped"),
         pytest.param("10.210.2.2", "10.210.2.2", "10.210.1.1", False, id="to a peer"),
         pytest.param("10.210.2.2", "10.210.2.2", CALLER, True, id="to a peer without translation"),
+        pytest.param("10.210.3.2", "10.210.3.2", "10.210.1.1", True, id="to a former peer"),
+        pytest.param("10.210.1.1", "10.210.1.1", CALLER, False, id="to the host itself"),
         pytest.param("10.0.0.53", "10.0.0.53", CALLER, False, id="outside the overlay"),
     ],
 )
-def test_only_stale_udp_flows_are_deleted(monkeypatch, called, reached, seen_as, is_stale):
-    dump = b""
-    for protocol in (IPPROTO_TCP, IPPROTO_UDP):
-        dump += message(IPV4 + flow_tuple(1, CALLER, called, protocol) + flow_tuple(2, reached, seen_as, protocol))
+@pytest.mark.parametrize("protocol", [IPPROTO_TCP, IPPROTO_UDP])
+def test_only_stale_flows_are_deleted(monkeypatch, protocol, called, reached, seen_as, is_stale):
+    original = flow_tuple(1, CALLER, called, protocol)
+    dump = message(IPV4 + original + flow_tuple(2, reached, seen_as, protocol))
     sent = []
 
-    def request(protocol, kind, body, flags=0):
-        if kind != GET:
-            sent.append((kind, body))
-            raise FileNotFoundError("the flow has just expired")
-        yield dump
+    def change(protocol, data):
+        sent.extend(netlink.messages(data))
+        raise FileNotFoundError("the flow has just expired")
 
-    monkeypatch.setattr(netlink, "request", request)
+    monkeypatch.setattr(netlink, "request", lambda *arguments: [dump])
+    monkeypatch.setattr(netlink, "change", change)
 
     conntrack.forget_stale_flows(PLAN)
 
-    deletion = (DELETE, IPV4 + flow_tuple(1, CALLER, called, IPPROTO_UDP))
-    assert sent == ([deletion] if is_stale else [])
+    assert sent == ([(DELETE, IPV4 + original)] if is_stale else [])

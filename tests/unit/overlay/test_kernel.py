@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import json
+from ipaddress import IPv4Network
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
-from discovery.overlay import conntrack, kernel, rules
+from discovery.overlay import conntrack, kernel, nftables, routing, rules
+from discovery.overlay.host import HostState, Link, Route
 from discovery.overlay.plan import Plan, Tunnel
 from discovery.overlay.targets import Attachment, Target
 from discovery.reserved_keys.overlay_blocks import OverlayHost
@@ -16,11 +19,9 @@ TUNNEL = Tunnel("10.210.0.0/16", OverlayHost("n1", "10.0.0.1", "10.210.1.0/24"))
 PLAN = Plan(TUNNEL, {"10.210.1.2": Target((Attachment("docker0", "172.17.0.2"),))})
 ACCEPT = "-m mark --mark 0x1000/0x1000 -m conntrack --ctorigdst 10.210.0.0/16 -j ACCEPT"
 
-LINKS = "ip -json -details address show"
-ROUTES = "ip -json -4 route show table all"
 FORWARDING = "bridge -json fdb show dev discovery0"
 FIREWALL = "iptables -w 5 -S"
-TABLE = "nft list table ip discovery_overlay"
+TABLE = "nft --stateless list table ip discovery_overlay"
 SET_TABLES = "nft -f -"
 SET_PORTS = "ip -force -batch -"
 SET_LINK = "ip -batch -"
@@ -33,18 +34,18 @@ class Programs:
 
     def __init__(self):
         self.kernel = kernel.Kernel()
-        self.outputs = {f"nft list table {table}": "" for table in rules.TABLES}
-        self.outputs |= {LINKS: "[]", ROUTES: "[]", FORWARDING: "[]", FIREWALL: f"-A FORWARD {ACCEPT}\n"}
+        self.outputs = {f"nft --stateless list table {table}": "rules" for table in rules.TABLES}
+        self.outputs |= {FORWARDING: "[]", FIREWALL: f"-A FORWARD {ACCEPT}\n"}
         self.count(offered=0, passed=0)
+        self.state = HostState()
         self.failing = set()
         self.changes = {}
 
     def count(self, offered, passed):
-        self.outputs[TABLE] = f"offered packets {offered} bytes 0 passed packets {passed} bytes 0"
+        self.counters = {"offered": offered, "passed": passed}
 
-    def set_links(self, **groups):
-        links = [{"ifname": name, "mtu": 1500, "master": "docker0", "group": group} for name, group in groups.items()]
-        self.outputs[LINKS] = json.dumps(links)
+    def add_port(self):
+        self.state = HostState((Link("veth1", master="docker0"),))
 
     def run(self, command, stdin=""):
         if command in self.failing:
@@ -66,13 +67,15 @@ class Programs:
 def programs(monkeypatch):
     programs = Programs()
     monkeypatch.setattr(kernel, "_run", programs.run)
-    monkeypatch.setattr(kernel, "_find", lambda program: program)
+    monkeypatch.setattr(kernel, "_find", lambda program: "/nowhere/xtables-nft-multi")
+    monkeypatch.setattr(routing, "observe", lambda: programs.state)
+    monkeypatch.setattr(nftables, "counters", lambda: programs.counters)
     monkeypatch.setattr(conntrack, "forget_stale_flows", lambda plan: programs.run(FORGET_FLOWS))
     return programs
 
 
 def test_rules_are_in_place_before_ports_and_the_tunnel_open(programs):
-    programs.set_links(veth1="default")
+    programs.add_port()
     programs.outputs[FORWARDING] = json.dumps([{"mac": "former", "dst": "10.0.0.9"}, {"mac": "own"}])
     assert programs.apply() == [SET_TABLES, FORGET_FLOWS, SET_PORTS, SET_LINK, SET_FORWARDING]
     assert programs.changes[SET_TABLES] == rules.tables(PLAN)
@@ -94,14 +97,25 @@ def test_only_what_the_plan_changes_is_applied(programs):
     [
         (TABLE, "", [SET_TABLES, FORGET_FLOWS]),
         (FIREWALL, "", [f"iptables -w 5 -I FORWARD {ACCEPT}", SET_TABLES, FORGET_FLOWS]),
-        (LINKS, '[{"ifname": "discovery0", "mtu": 1000}]', [SET_LINK]),
-        (ROUTES, '[{"dst": "10.210.9.0/24", "dev": "discovery0"}]', [SET_LINK]),
-        (ROUTES, '[{"dst": "10.9.9.0/24", "dev": "eth0"}]', []),
     ],
 )
 def test_change_by_another_program_is_repaired(programs, query, output, repair):
     programs.apply()
     programs.outputs[query] = output
+    assert programs.apply() == repair
+
+
+@pytest.mark.parametrize(
+    ("state", "repair"),
+    [
+        (HostState((Link("discovery0", mtu=1000),)), [SET_LINK]),
+        (HostState(routes=(Route(IPv4Network("10.210.9.0/24"), "discovery0"),)), [SET_LINK]),
+        (HostState(routes=(Route(IPv4Network("10.9.9.0/24"), "eth0"),)), []),
+    ],
+)
+def test_change_of_the_interface_is_repaired(programs, state, repair):
+    programs.apply()
+    programs.state = state
     assert programs.apply() == repair
 
 
@@ -122,43 +136,53 @@ def test_tables_are_replaced_after_a_change_that_failed_halfway(programs, next_p
 
 
 def test_missing_iptables_and_a_vanished_port_are_not_failures(programs):
-    programs.set_links(veth1="default")
+    programs.add_port()
     programs.failing = {FIREWALL, SET_PORTS}
     assert SET_LINK in programs.apply()
     assert programs.apply() == []
-
-
-def test_accept_rule_moves_to_dockers_chain_without_a_gap(programs):
-    programs.outputs[FIREWALL] += "-A FORWARD -j DOCKER-USER\n-A FORWARD -j ACCEPT\n"
-    changes = [command for command in programs.apply() if command.startswith("iptables")]
-    assert changes == [f"iptables -w 5 -I DOCKER-USER {ACCEPT}", f"iptables -w 5 -D FORWARD {ACCEPT}"]
 
 
 def test_each_dropped_call_counts_once(programs):
     programs.apply()
     for offered, dropped in [(11, 0), (12, 2), (12, 2), (15, 5), (15, 5)]:
         programs.count(offered, passed=10)
-        programs.apply()
+        programs.kernel.poll()
         assert programs.kernel.dropped_calls == dropped
 
     programs.apply(Plan(TUNNEL))  # new tables have new counters
     programs.count(offered=2, passed=0)
-    programs.apply(Plan(TUNNEL))
+    programs.kernel.poll()
     assert programs.kernel.dropped_calls == 7
 
 
-def test_removal_closes_the_tunnel_before_it_deletes_the_rules(programs):
-    programs.set_links(discovery0="default")
-    kernel.remove()
-    assert list(programs.changes) == ["ip link delete discovery0", f"iptables -w 5 -D FORWARD {ACCEPT}", SET_TABLES]
-    assert programs.changes[SET_TABLES] == rules.DELETE_TABLES
+def test_drops_during_a_reload_ask_for_a_repair_and_do_not_count(programs):
+    programs.apply()
+    programs.outputs[FIREWALL] = ""
+    programs.count(offered=9, passed=0)
+
+    assert programs.kernel.poll()
+    assert programs.kernel.dropped_calls == 0
 
 
-def test_removal_resets_only_the_device_group_of_the_overlay(programs):
-    programs.set_links(veth1="4790", veth2="7", veth3="default")
-    kernel.remove()
-    assert programs.changes[SET_PORTS] == "link set dev veth1 group 0\n"
-    assert "ip link delete discovery0" not in programs.changes
+def test_only_legacy_iptables_is_polled(programs, monkeypatch):
+    programs.apply()
+    programs.outputs[FIREWALL] = ""
+    assert not programs.kernel.poll()
+
+    monkeypatch.setattr(kernel, "_find", lambda program: "/nowhere/xtables-legacy-multi")
+
+    assert programs.kernel.poll()
+
+
+def test_rules_stay_while_the_tunnel_cannot_be_closed(monkeypatch):
+    delete_tables = Mock()
+    monkeypatch.setattr(routing, "delete_interface", Mock(side_effect=PermissionError))
+    monkeypatch.setattr(nftables, "delete_tables", delete_tables)
+
+    with pytest.raises(PermissionError):
+        kernel.remove()
+
+    delete_tables.assert_not_called()
 
 
 def test_missing_program_is_reported_with_its_package(programs, monkeypatch):
@@ -167,13 +191,22 @@ def test_missing_program_is_reported_with_its_package(programs, monkeypatch):
     assert "nftables" in kernel.missing_program().remedy
 
 
-def test_failure_of_a_program_has_its_message(tmp_path, monkeypatch):
-    script = tmp_path / "ip"
-    monkeypatch.setattr(kernel, "_find", lambda program: str(script))
-    with pytest.raises(kernel.CommandFailed, match="cannot run ip"):
-        kernel.observe()
+@pytest.mark.parametrize(
+    ("script", "message"),
+    [
+        (None, "cannot run ip"),
+        ("echo not permitted >&2; exit 1", "failed: not permitted"),
+        ("exit 3", "failed: exit status 3"),
+        ("kill -SEGV $$", "ended by a signal: Segmentation fault"),
+        ("printf 'Error: Unknown device type.\\nCommand failed -:2\\n' >&2; exit 1", "`second`: Unknown device type"),
+    ],
+)
+def test_failure_of_a_program_has_its_reason(tmp_path, monkeypatch, script, message):
+    program = tmp_path / "ip"
+    monkeypatch.setattr(kernel, "_find", lambda name: str(program))
+    if script:
+        program.write_text(f"#!/bin/sh\nulimit -c 0\n{script}\n")
+        program.chmod(0o700)
 
-    script.write_text("#!/bin/sh\necho not permitted >&2\nexit 1\n")
-    script.chmod(0o700)
-    with pytest.raises(kernel.CommandFailed, match="not permitted"):
-        kernel.observe()
+    with pytest.raises(kernel.CommandFailed, match=message):
+        kernel._batch("ip", ["first", "second"])

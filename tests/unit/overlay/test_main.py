@@ -6,6 +6,7 @@ import signal
 from functools import partial
 from ipaddress import IPv4Network
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -14,7 +15,7 @@ from discovery.config.schema import Containers
 from discovery.containers.model import overlay_files
 from discovery.containers.model.overlay_files import Membership, Report
 from discovery.containers.tracker.tasks import BackgroundTasks
-from discovery.overlay import engines, ledger, main, probes
+from discovery.overlay import changes, engines, ledger, main, probes
 from discovery.overlay.host import HostState, Link
 from discovery.reserved_keys.overlay_blocks import OverlayHost, OverlayHosts
 from discovery.system.state_file import StateFile
@@ -41,6 +42,13 @@ class FakeKernel:
         self.observations = 0
         self.dropped_calls = 0
         self.new_drops = []
+        self.polls = 0
+        self.needs_repair = False
+        self.send_event = None
+
+    def followers(self, cidr, on_change):
+        self.send_event = on_change
+        return []
 
     def Kernel(self):
         return self
@@ -56,10 +64,15 @@ class FakeKernel:
     def apply(self, plan, state):
         if self.is_failing:
             raise OSError("no VXLAN")
-        if self.new_drops:
-            self.dropped_calls += self.new_drops.pop()
         self.plans.append(plan)
         self.has_tunnel = True
+        self.needs_repair = False
+
+    def poll(self):
+        self.polls += 1
+        if self.new_drops:
+            self.dropped_calls += self.new_drops.pop()
+        return self.needs_repair
 
     def remove(self):
         self.has_tunnel = False
@@ -98,8 +111,14 @@ class Host:
         return found
 
     async def full_round(self):
-        before = self.kernel.observations
-        await until(lambda: self.kernel.observations >= before + 2)
+        for _ in range(2):
+            before = self.kernel.observations
+            self.kernel.send_event()
+            await until(lambda before=before: self.kernel.observations > before)
+
+    async def idle_rounds(self):
+        before = self.kernel.polls
+        await until(lambda: self.kernel.polls >= before + 10)
 
 
 @pytest.fixture
@@ -111,8 +130,11 @@ async def host(tmp_path, monkeypatch):
     monkeypatch.setattr(main, "kernel", host.kernel)
     monkeypatch.setattr(main, "time", SimpleNamespace(monotonic=lambda: host.now))
     monkeypatch.setattr(probes, "responds", responds)
-    for module, name in [(main, "CHECK_INTERVAL_S"), (main, "POLL_S"), (engines, "RETRY_S"), (probes, "INTERVAL_S")]:
-        monkeypatch.setattr(module, name, 0.005)
+    monkeypatch.setattr(changes, "followers", host.kernel.followers)
+    for name in ("CHECK_INTERVAL_S", "POLL_S", "RETRY_S"):
+        monkeypatch.setattr(main, name, 0.005)
+    monkeypatch.setattr(engines, "RETRY_S", 0.005)
+    monkeypatch.setattr(probes, "INTERVAL_S", 0.005)
     async with host.engine:
         other_tasks = asyncio.all_tasks()
         with contextlib.closing(host.tasks):
@@ -146,6 +168,44 @@ async def test_address_is_saved_installed_and_reported(running):
 async def test_unchanged_report_shows_that_the_process_lives(running):
     await running.full_round()
     await until(StateFile(running.directory / overlay_files.REPORT, Report()).refresh)
+
+
+async def test_idle_host_neither_reads_nor_changes_the_kernel(running):
+    async def is_idle():
+        observations = running.kernel.observations
+        plans = len(running.kernel.plans)
+        await running.idle_rounds()
+        return running.kernel.observations == observations and len(running.kernel.plans) == plans
+
+    async with asyncio.timeout(30):
+        while not await is_idle():  # the events of the start may still arrive
+            pass
+
+    assert running.address() == ADDRESS
+
+
+async def test_repair_without_an_event_is_made(running):
+    running.kernel.needs_repair = True
+    await until(lambda: not running.kernel.needs_repair)
+
+
+async def test_measured_mtu_of_a_path_is_installed(running, monkeypatch):
+    monkeypatch.setattr(probes, "responds", AsyncMock(return_value=True))
+    monkeypatch.setattr(probes, "measure", AsyncMock(return_value=1330))
+    peer = OverlayHost("n2", "10.0.0.2", "10.210.2.0/24")
+
+    running.membership.save(Membership(OWN, OverlayHosts(RANGE, (peer,))))
+
+    await until(lambda: running.kernel.plans[-1].tunnel.path_mtus == {peer.block: 1330})
+
+
+@pytest.mark.parametrize(("labels", "portless"), [({}, {ID}), ({"discovery.port": "80"}, set())])
+async def test_ledger_notes_a_container_without_a_port(host, labels, portless):
+    host.engine.containers[ID]["Config"] = {"Labels": {"discovery.service": "job", **labels}}
+    host.engine.containers[ID]["NetworkSettings"]["Ports"] = {}
+    host.start()
+    await until(host.address)
+    assert host.ledger().value.portless == portless
 
 
 async def test_changes_do_not_wait_for_the_periodic_check(host, monkeypatch):
@@ -196,6 +256,7 @@ async def test_new_internal_network_is_closed(running):
         {"Name": "db", "Driver": "bridge", "IPAM": {"Config": [{"Subnet": "172.18.0.0/16"}]}, "Internal": True},
     ]
     running.kernel.links.append(Link("br1", "bridge", subnets={"172.18.0.1": IPv4Network("172.18.0.0/16")}))
+    running.kernel.send_event()
     assert await until(lambda: running.kernel.plans[-1].closed_bridges) == ("br1",)
 
 

@@ -7,14 +7,17 @@ from ipaddress import IPv4Network
 import pytest
 
 from discovery.containers.model.overlay_files import Membership
-from discovery.overlay import host
-from discovery.overlay.host import HostState, Link
+from discovery.overlay.host import HostState, Link, Route
 from discovery.overlay.plan import closed_bridges, obstacle, plan_tunnel
 from discovery.reserved_keys.overlay_blocks import OverlayHost, OverlayHosts
 
 RANGE = "10.210.0.0/16"
 OWN = OverlayHost("n1", "10.0.0.1", "10.210.0.0/24")
 STATE = HostState((Link("wg0", subnets={"10.0.0.1": IPv4Network("10.0.0.0/24")}, mtu=1420),))
+
+
+def with_route(destination, link="eth0"):
+    return HostState(STATE.links, (Route(IPv4Network(destination), link),))
 
 
 def plan_with(address, block="10.210.1.0/24", allows_public=False):
@@ -60,16 +63,17 @@ def test_host_without_a_block_has_no_tunnel(membership):
 @pytest.mark.parametrize(
     ("destination", "link", "overlaps"),
     [
-        ("10.0.0.0/8", "eth0", True),
+        ("10.0.0.0/8", "eth0", False),
+        (RANGE, "eth0", True),
         ("10.210.3.4", "eth0", True),
         ("10.211.0.0/16", "eth0", False),
-        ("default", "eth0", False),
+        ("0.0.0.0/0", "eth0", False),
         ("0.0.0.0/1", "tun0", False),
         (RANGE, "discovery0", False),
     ],
 )
 def test_range_must_not_overlap_a_route(destination, link, overlaps):
-    state = host.parse([], [{"dst": destination, "dev": link}])
+    state = with_route(destination, link)
     assert bool(obstacle(state, RANGE, OWN.address, False)) == overlaps
 
 
@@ -85,7 +89,7 @@ def test_internal_bridges_and_those_with_an_uplink_are_closed():
 
 
 def test_remedy_for_an_overlap_fits_a_host_that_is_set_up():
-    state = host.parse([], [{"dst": RANGE, "dev": "eth0"}])
+    state = with_route(RANGE)
     assert "`discovery overlay add CIDR`" in obstacle(state, RANGE, OWN.address, False).remedy
     assert "--overlay=CIDR" in obstacle(state, RANGE, OWN.address, False, is_new_host=True).remedy
 
@@ -113,9 +117,43 @@ def test_obstacle_prevents_the_tunnel():
     tunnel, _ = plan_tunnel(public, STATE, RANGE, allows_public=True)
     assert tunnel is not None
 
-    tunnel, [condition] = plan_tunnel(Membership(OWN), host.parse([], [{"dst": "10.0.0.0/8"}]), RANGE, False)
+    tunnel, [condition] = plan_tunnel(Membership(OWN), with_route("10.210.9.0/24"), RANGE, False)
     assert tunnel is None
+    assert "10.210.9.0/24" in condition.what
+
+
+def test_wider_route_is_advice_and_the_tunnel_stays():
+    tunnel, [condition] = plan_tunnel(Membership(OWN), with_route("10.0.0.0/8"), RANGE, False)
+    assert tunnel is not None
+    assert condition.kind == "advice"
     assert "10.0.0.0/8" in condition.what
+
+
+@pytest.mark.parametrize("destination", ["0.0.0.0/0", "0.0.0.0/1"])
+def test_default_route_is_no_reason_for_advice(destination):
+    _, raised = plan_tunnel(Membership(OWN), with_route(destination), RANGE, False)
+    assert raised == []
+
+
+def test_attached_network_around_the_range_stops_setup_but_closes_no_tunnel():
+    state = HostState((*STATE.links, Link("tun0", subnets={"10.1.2.3": IPv4Network("10.0.0.0/8")})))
+    assert "--overlay=CIDR" in obstacle(state, RANGE, OWN.address, False, is_new_host=True).remedy
+
+    tunnel, [condition] = plan_tunnel(Membership(OWN), state, RANGE, False)
+
+    assert tunnel is not None
+    assert condition.kind == "problem"
+    assert "10.0.0.0/8" in condition.what
+
+
+def test_installed_mtu_of_a_path_holds_until_it_is_measured():
+    peer = OverlayHost("n2", "10.0.0.2", "10.210.1.0/24")
+    membership = Membership(OWN, OverlayHosts(RANGE, (peer,)))
+    narrow = HostState(STATE.links, (Route(IPv4Network(peer.block), "discovery0", mtu=1330),))
+
+    assert plan_tunnel(membership, STATE, RANGE, False)[0].path_mtus == {peer.block: 1500}
+    assert plan_tunnel(membership, narrow, RANGE, False)[0].path_mtus == {peer.block: 1330}
+    assert plan_tunnel(membership, narrow, RANGE, False, {peer.block: 1500})[0].path_mtus == {peer.block: 1500}
 
 
 def test_invalid_peer_does_not_hide_later_ones_and_a_failed_one_stays():

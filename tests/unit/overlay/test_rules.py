@@ -126,8 +126,8 @@ def test_only_new_ports_on_the_bridges_of_targets_are_opened():
     links = (
         Link("elsewhere", master="br1"),
         Link("new", master="br0"),
-        Link("grouped", master="br0", group="7"),
-        Link("done", master="br0", group="4790", has_hairpin=True),
+        Link("grouped", master="br0", group=7),
+        Link("done", master="br0", group=4790, has_hairpin=True),
     )
     assert list(rules.port_commands(Plan(TUNNEL, {"10.210.1.2": WEB}), HostState(links))) == [
         "link set dev new group 4790",
@@ -136,13 +136,19 @@ def test_only_new_ports_on_the_bridges_of_targets_are_opened():
     ]
 
 
+def test_reverse_path_is_checked_only_where_old_kernels_allow_it():
+    chains = rules.tables(Plan(TUNNEL)).split("    chain ")
+    [checking] = [chain for chain in chains if " fib " in chain]
+    assert "hook prerouting" in checking
+
+
 def test_rules_have_the_values_of_the_tunnel():
     text = rules.tables(Plan(TUNNEL))
     assert 'oifname "discovery0" snat to 10.210.1.1\n' in text
     assert "ip daddr != 10.0.0.1 drop" in text
     assert "ip daddr 10.210.0.0/16 drop" in text
     assert "ip daddr 10.210.1.0/24 dnat" in text
-    assert 'iifname "wg0" accept' in text
+    assert 'iifname "wg0" ip daddr 10.0.0.1 accept' in text
     assert "maxseg size set 1330" in text
     assert "udp dport 4790 @th,96,24 210 drop" in text
     assert "meta mark | 0x1000 | 0x800" in text

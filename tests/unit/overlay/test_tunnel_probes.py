@@ -1,13 +1,12 @@
-"""The condition of a blocked tunnel."""
+"""When the tunnel is probed, and what follows. ``tests/drills/test_overlay_kernel.py`` sends real probes."""
 
 import asyncio
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.structs import replace
 
 from discovery import conditions
-from discovery.cli.setup.firewall import Traffic
 from discovery.overlay import probes
 from discovery.reserved_keys.overlay_blocks import OverlayHost
 from harness.waiting import until
@@ -15,7 +14,21 @@ from harness.waiting import until
 PEERS = [OverlayHost(f"h{number}", f"192.168.100.{100 + number}", f"10.210.{number}.0/24") for number in range(9)]
 
 
-async def test_remedy_has_the_ufw_rule_for_each_named_peer(monkeypatch):
+@pytest.fixture(autouse=True)
+def measure(monkeypatch):
+    measure = AsyncMock(return_value=1500)
+    monkeypatch.setattr(probes, "measure", measure)
+    return measure
+
+
+async def run_rounds(monkeypatch, tunnel, count):
+    monkeypatch.setattr(probes, "responds", AsyncMock(side_effect=[*[True] * count, EOFError]))
+    monkeypatch.setattr(probes, "INTERVAL_S", 0)
+    with pytest.raises(EOFError):
+        await tunnel.run()
+
+
+async def test_condition_names_the_first_silent_peers(monkeypatch):
     async def responds(peer):
         return peer == PEERS[0]
 
@@ -29,20 +42,35 @@ async def test_remedy_has_the_ufw_rule_for_each_named_peer(monkeypatch):
 
     [condition] = conditions.bounded(tunnel.conditions())
     assert condition.what.endswith("h1, h2, h3, h4, h5 and 3 more")
-    assert PEERS[0].address not in condition.remedy
-    for peer in PEERS[1:6]:
-        assert Traffic(4790, peer.address, "udp").command() in condition.remedy
+    assert "UDP port 4790" in condition.remedy
 
 
-@pytest.mark.parametrize(
-    ("outcome", "works"),
-    [(ConnectionRefusedError(), True), ((Mock(), Mock()), True), (TimeoutError(), False), (OSError(), False)],
-)
-async def test_refusal_proves_that_the_tunnel_works(monkeypatch, outcome, works):
-    connect = AsyncMock(side_effect=[outcome])
-    monkeypatch.setattr(asyncio, "open_connection", connect)
-    assert await probes.responds(PEERS[1]) == works
-    connect.assert_awaited_once_with("10.210.1.1", 4790)
+async def test_path_is_measured_at_once_and_then_only_when_due(monkeypatch, measure):
+    tunnel = probes.Probes()
+    tunnel.peers = PEERS[:1]
+    measure.side_effect = [1330, 0, 1500]
+
+    await run_rounds(monkeypatch, tunnel, 3)
+    assert tunnel.path_mtus == {PEERS[0].block: 1330}
+
+    monkeypatch.setattr(probes, "MEASURE_INTERVAL_S", 0)
+    await run_rounds(monkeypatch, tunnel, 1)  # no probe is answered
+    assert tunnel.path_mtus == {PEERS[0].block: 1330}
+
+    await run_rounds(monkeypatch, tunnel, 1)
+    assert tunnel.path_mtus == {PEERS[0].block: 1500}
+
+
+async def test_missing_capability_is_not_blamed_on_the_peers(monkeypatch):
+    monkeypatch.setattr(probes, "responds", AsyncMock(side_effect=[*[probes.NotPermitted] * 4, EOFError]))
+    monkeypatch.setattr(probes, "INTERVAL_S", 0)
+    tunnel = probes.Probes()
+    tunnel.peers = PEERS[:1]
+
+    with pytest.raises(EOFError):
+        await tunnel.run()
+
+    assert list(tunnel.conditions()) == [probes.NO_CAPABILITY]
 
 
 @pytest.mark.parametrize(

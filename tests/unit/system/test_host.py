@@ -25,4 +25,6 @@ def test_route_to_loopback() -> None:
 
 
 def test_links_include_loopback() -> None:
-    assert netlink.Link(1, "") in netlink.links()
+    [loopback] = [link for link in netlink.links() if link.id == 1]
+    assert loopback.name == "lo"
+    assert loopback.kind == ""

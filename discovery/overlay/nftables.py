@@ -1,0 +1,69 @@
+"""Follow and delete the overlay's nftables tables through netlink, without running ``nft``."""
+
+from __future__ import annotations
+
+import errno
+import socket
+import struct
+from typing import Final
+
+from discovery.overlay.rules import TABLE
+from discovery.system import netlink
+
+NETLINK_NETFILTER: Final = 12
+_NFNLGRP_NFTABLES: Final = 1 << 6  # linux/netfilter/nfnetlink.h
+_BATCH_BEGIN, _BATCH_END = 0x10, 0x11
+_DELTABLE, _NEWGEN, _NEWOBJ, _GETOBJ = 0xA02, 0xA0F, 0xA12, 0xA13  # linux/netfilter/nf_tables.h
+_TABLE: Final = 1  # every object has the name of its table in this attribute
+_OBJ_NAME, _OBJ_DATA, _COUNTER_PACKETS = 2, 4, 2
+_IP, _BRIDGE, _IP6 = 2, 7, 10
+_NLM_F_REQUEST: Final = 1
+_HEADER: Final = struct.Struct("!BxH")  # struct nfgenmsg: family, subsystem
+_BATCH: Final = _HEADER.pack(socket.AF_UNSPEC, _DELTABLE >> 8)
+_OWN_TABLE: Final = netlink.attribute(_TABLE, TABLE.encode() + b"\0")
+_IPTABLES_TABLE: Final = "filter"
+_ABSENT: Final = (errno.ENOENT, errno.EOPNOTSUPP, errno.EAFNOSUPPORT, errno.EPROTONOSUPPORT)
+"""The errors for a missing table, also in a kernel that cannot have it."""
+
+
+def subscribe() -> socket.socket:
+    """Return a socket that gets a message for each change of the ruleset. Raises OSError."""
+    return netlink.subscribe(NETLINK_NETFILTER, _NFNLGRP_NFTABLES)
+
+
+def concerns(kind: int, payload: bytes) -> bool:
+    """Return whether a notification is about a table with rules of the overlay."""
+    if kind == _NEWGEN:  # it ends every transaction
+        return False
+    return netlink.text(_attributes(payload).get(_TABLE, b"")) in (TABLE, _IPTABLES_TABLE)
+
+
+def counters() -> dict[str, int]:
+    """Return the packets of each named counter. Raises OSError."""
+    packets = {}
+    for data in netlink.request(NETLINK_NETFILTER, _GETOBJ, _HEADER.pack(_IP, 0) + _OWN_TABLE):
+        for kind, payload in netlink.messages(data):
+            if kind == _NEWOBJ:
+                counter = _attributes(payload)
+                values = dict(netlink.attributes_of(counter[_OBJ_DATA]))
+                packets[netlink.text(counter[_OBJ_NAME])] = int.from_bytes(values.get(_COUNTER_PACKETS, b""), "big")
+    return packets
+
+
+def delete_tables() -> None:
+    """Delete those of the overlay's tables that exist. Raises OSError."""
+    for family in (_IP, _IP6, _BRIDGE):
+        transaction = (
+            netlink.message(_BATCH_BEGIN, _BATCH, _NLM_F_REQUEST)
+            + netlink.message(_DELTABLE, _HEADER.pack(family, 0) + _OWN_TABLE)
+            + netlink.message(_BATCH_END, _BATCH, _NLM_F_REQUEST)
+        )
+        try:
+            netlink.change(NETLINK_NETFILTER, transaction)
+        except OSError as error:
+            if error.errno not in _ABSENT:
+                raise
+
+
+def _attributes(payload: bytes) -> dict[int, bytes]:
+    return dict(netlink.attributes_of(payload[_HEADER.size :]))
