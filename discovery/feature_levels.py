@@ -106,7 +106,7 @@ LOGOUTS: Final = 14
 MAX_ADDRESSES: Final = 14
 """A selection policy can limit the records in an A or AAAA answer."""
 OWN_KEYS: Final = 15
-"""A read or delete of a wider prefix leaves out the product's own keys (:mod:`discovery.reserved_keys.prefixes`)."""
+"""A read or delete of a wider prefix leaves out the product's own keys (:mod:`discovery.reserved_keys.own_keys`)."""
 LEVEL: Final = 15
 """The highest level that this version supports."""
 

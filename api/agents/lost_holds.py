@@ -17,7 +17,7 @@ from discovery.command import SetHold, SetHostMaintenance
 from discovery.consul import agent_membership
 from discovery.consul.writer import CatalogBackend
 from discovery.model import HoldKind, Instance
-from discovery.reserved_keys import consul_names
+from discovery.reserved_keys import consul_names, core_keys
 from discovery.store import Store
 from discovery.traffic import holds
 
@@ -117,7 +117,7 @@ def is_successor(store: Store, correction: Correction) -> bool:
     if not correction.is_inherited or record is None:
         return False
     names = entries.location_of(record.spec)
-    key = store.key(consul_names.key(consul_names.HOLDS, *names))
+    key = store.key(consul_names.key(core_keys.HOLDS, *names))
     if key is None or store.intent(*names).absence is None:
         return False
     # The backup lacks this registration. Had the same process returned, it would show the holds.

@@ -27,8 +27,6 @@ from discovery.syntax.regexp import Regexp, RegexpError
 
 RETAINED_EVENTS: Final = 256
 ATTEMPTS_MAX: Final = 64
-RECIPIENTS: Final = "consul/event-agents/"
-"""Prefix of the keys that hold an event's ID and the agents that its service filter selected, one per line."""
 _TOPIC: Final[Topic] = topics.prefix(consul_names.EVENTS)
 _PATTERN_CHARS_MAX: Final = 128
 
@@ -111,7 +109,9 @@ def _slot(event: EventRecord) -> str:
 
 async def _try_store(request: ConsulRequest, event: EventRecord, recipients: set[str] | None) -> bool:
     """Store an event in the slot of the oldest one. Return false if a concurrent write changed that slot."""
-    store, key, recipients_key = request.call.store, consul_names.EVENTS + _slot(event), RECIPIENTS + _slot(event)
+    store = request.call.store
+    key = consul_names.EVENTS + _slot(event)
+    recipients_key = consul_names.EVENT_AGENTS + _slot(event)
     old = store.key(key)
     unchanged = Compare(key, "revision", "==", 0 if old is None else old.mod_revision)
     writes: list[Put | Delete] = [Put(key, encode(event))]
@@ -148,7 +148,7 @@ def _selects(store: Store, event: EventRecord, agent: str) -> bool:
             return False
     except RegexpError:
         return False
-    recipients = store.key(RECIPIENTS + _slot(event)) if event.service else None
+    recipients = store.key(consul_names.EVENT_AGENTS + _slot(event)) if event.service else None
     if recipients is None or not recipients.value.startswith(str(event.id).encode()):
         return True
     return f"\n{agent}\n".encode() in recipients.value

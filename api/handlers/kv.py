@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from itertools import islice
 from typing import Any, Final, cast
 
 from aiohttp import web
 
-from discovery import limits, validation
+from discovery import feature_levels, limits, validation
 from discovery.access.acl import EVERYTHING, AccessTarget, Permission
 from discovery.api.request.context import BYTES, Call
 from discovery.api.request.pagination import folder_of, in_slices, one_key_per_folder, page_of, take_page
@@ -28,10 +29,9 @@ from discovery.api.schema.types import (
 )
 from discovery.checks import redaction
 from discovery.command import Compare, Delete, Get, Put, Txn, TxnOp
-from discovery.errors import NotFound, TooLarge
+from discovery.errors import Conflict, NotFound, TooLarge
 from discovery.model import KeyRecord, lease_text
-from discovery.reserved_keys import sync_keys
-from discovery.store.tables.agent_records import hides_own_records
+from discovery.reserved_keys import own_keys, sync_keys
 
 _LIST_QUERY: Final = ("limit", "after", "folders", "value_bytes")
 GET_QUERY: Final = frozenset({"prefix", *_LIST_QUERY})
@@ -65,13 +65,34 @@ def _authorize_claim(call: Call, key: str) -> None:
         call.require("operate", AccessTarget(*service))
 
 
+def _check_record(field: str, key: str, value: bytes) -> None:
+    """Refuse a value that would damage one of the product's own records. Raises InvalidInput."""
+    if rule := own_keys.write_rule(key, value):
+        codec.reject(field, rule)
+
+
+async def _protect_own_keys(call: Call, prefix: str) -> None:
+    """Refuse a delete by prefix that would remove own keys, as it does below feature level 15. Raises Conflict."""
+    if call.registry.level >= feature_levels.OWN_KEYS or not own_keys.spared_by(prefix):
+        return
+    await call.registry.barrier()  # this node may not have applied the latest hold yet
+    level = call.registry.level
+    if level < feature_levels.OWN_KEYS and (entry := call.store.own_keys_under(prefix)):
+        raise Conflict(
+            f"this delete would also remove {entry.content} ({entry.prefix}), because the cluster is at feature level "
+            f"{level}: use a longer prefix, or upgrade all nodes to reach level {feature_levels.OWN_KEYS}; "
+            "nothing was deleted"
+        )
+
+
 async def put(call: Call) -> web.StreamResponse:
     """Set a key. The request body is the value."""
     key = key_of(call, prefix=False)
     _authorize_claim(call, key)
     if lease := call.lease_option():
         await call.require_lease(lease)
-    result = await call.write(Put(key, _check_size("the value", key, call.body), lease, call.number("if_revision")))
+    _check_record("value", key, _check_size("the value", key, call.body))
+    result = await call.write(Put(key, call.body, lease, call.number("if_revision")))
     return await call.write_response(result, 200, {"revision": result.revision})
 
 
@@ -86,10 +107,12 @@ async def delete(call: Call) -> web.StreamResponse:
         rule = f"must be 1..{limits.DELETIONS_PER_COMMAND_MAX}" if prefix else "is only for ?prefix=true"
         codec.reject("limit", rule, call.query["limit"])
     key = key_of(call, prefix)
+    if prefix:
+        await _protect_own_keys(call, key)
     result = await call.write(Delete(key, prefix, call.number("if_revision"), limit or 0))
     body: Deleted = {"deleted": result.deleted, "revision": result.revision}
     if limit is not None:
-        body["more"] = bool(call.store.client_keys(key, None, 1))
+        body["more"] = call.store.has_deletable_key(key)
     return await call.write_response(result, 200, body)
 
 
@@ -120,12 +143,11 @@ async def _list(call: Call) -> web.StreamResponse:
     store = call.store
     page = page_of(call)
     index, revision = store.index_of_prefix(prefix), store.revision
-    list_keys = store.client_keys if hides_own_records(prefix) else store.keys
     has_folders, value_bytes = call.flag("folders"), call.number("value_bytes")
     if has_folders:
-        candidates = list(islice(one_key_per_folder(list_keys, prefix, page.after), page.limit + 1))
+        candidates = list(islice(one_key_per_folder(store.client_keys, prefix, page.after), page.limit + 1))
     else:
-        candidates = list_keys(prefix, page.after, page.limit + 1)
+        candidates = store.client_keys(prefix, page.after, page.limit + 1)
 
     def folder(item: tuple[str, KeyRecord]) -> str:
         return folder_of(item[0], prefix) if has_folders else ""
@@ -186,6 +208,8 @@ async def transact(call: Call) -> web.StreamResponse:
         call.require("operate", EVERYTHING)  # repeated comparisons would reveal the hidden value
     for lease in {op.lease for op in (*txn.then, *txn.orelse) if isinstance(op, Put)}:
         await call.require_lease(lease)
+    await _check_writes(call, "then", txn.then)
+    await _check_writes(call, "else", txn.orelse)
     result = await call.transact(txn)
     body: Transacted = {
         "succeeded": result.succeeded,
@@ -193,6 +217,15 @@ async def transact(call: Call) -> web.StreamResponse:
         "revision": result.revision,
     }
     return await call.write_response(result, 200, body)
+
+
+async def _check_writes(call: Call, branch: str, ops: Iterable[TxnOp]) -> None:
+    """Refuse a branch that would damage the product's own keys. Raises InvalidInput, Conflict."""
+    for position, op in enumerate(ops):
+        if isinstance(op, Put):
+            _check_record(f"{branch}[{position}].put.value_base64", op.key, op.value)
+        elif isinstance(op, Delete) and op.prefix:
+            await _protect_own_keys(call, op.key)
 
 
 def transaction(body: bytes) -> Txn:

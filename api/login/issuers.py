@@ -18,33 +18,12 @@ from discovery.access import token_lifecycle
 from discovery.api.login import rules
 from discovery.api.request.context import Call
 from discovery.command import DropToken
-from discovery.reserved_keys import consul_names
+from discovery.reserved_keys import core_keys
+from discovery.reserved_keys.issuer_record import Issuer
 from discovery.store import Store
 
-PREFIX: Final = consul_names.ISSUERS
+PREFIX: Final = core_keys.ISSUERS
 _REVOCATIONS_AT_ONCE: Final = 16
-
-
-class Issuer(msgspec.Struct, frozen=True):
-    """A trusted issuer. This is a stored format.
-
-    Args:
-        issuer: the claim ``iss`` of its JWTs.
-        keys: see :func:`.jwts.public_keys`. With ``keys_url``, they are the last ones that a node fetched.
-        level: see :func:`.rules.level`. A backup needs it too, so that an earlier release does not restore the issuer.
-    """
-
-    name: str
-    issuer: str
-    audience: str
-    allow: tuple[str, ...]
-    ttl_ms: int
-    keys: str = "[]"
-    keys_url: str = ""
-    keys_ca: str = ""
-    level: int = 0
-
-
 _decode: Final = msgspec.json.Decoder(Issuer).decode
 
 

@@ -13,11 +13,11 @@ import msgspec
 
 from discovery import limits
 from discovery.api.login import issuers, jwts
-from discovery.api.login.issuers import Issuer
 from discovery.api.request.context import ServedRegistry
 from discovery.command import Put
 from discovery.conditions import Condition
 from discovery.errors import RegistryError
+from discovery.reserved_keys.issuer_record import Issuer
 from discovery.security import client_tls
 
 TIMEOUT_S: Final = 2.0

@@ -13,7 +13,6 @@ from discovery import feature_levels, limits
 from discovery.api.handlers import topics
 from discovery.api.login import issuers, jwts, key_urls, rules
 from discovery.api.login.exchange import app_of
-from discovery.api.login.issuers import Issuer
 from discovery.api.request.context import UNCACHED_WRITE, Call
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec, views
@@ -24,6 +23,7 @@ from discovery.errors import Conflict, NotFound
 from discovery.lease.leadership import require_level
 from discovery.registry import audit
 from discovery.registry.clocks import cluster_time
+from discovery.reserved_keys.issuer_record import Issuer
 
 TTL_MS_DEFAULT: Final = 3_600_000
 

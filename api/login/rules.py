@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 from discovery import feature_levels, limits
 from discovery.access import acl
 from discovery.model import NAME, is_name
-from discovery.reserved_keys import consul_names, sync_keys
+from discovery.reserved_keys import consul_names, own_keys
 from discovery.reserved_keys.agents import PERMISSION_TARGET
 from discovery.reserved_keys.consul_names import AS_CONSUL
 
@@ -30,7 +30,6 @@ _CONDITION: Final = re.compile(
     r'(?P<claim>[^=\s]+)(?:=(?P<plain>\S+)| is "(?P<quoted>(?:[^"\\]|\\["\\])*)"(?P<star>\*)?)(?: and (?=.)|\Z)'
 )
 _BEFORE_SERVICE: Final = re.compile(r"(?:\{[^{}]*\}|[^{/])*/?")  # a slash in a claim does not end the namespace
-_RESERVED_KEYS: Final = (consul_names.ALL, sync_keys.ALL, "drill/")
 _SINGLE_CLAIMS: Final = ("iss", "sub")  # any other claim may be a list, and so meet two conditions
 _QUOTES: Final = "\"'\u201c\u201d\u2018\u2019"
 _SYNTAX: Final = (
@@ -185,8 +184,8 @@ def _is_reserved(rule: acl.Rule, template: str) -> bool:
         return rule.covers_any_in(PERMISSION_TARGET.namespace or "", rule.level)
     if template.partition(":key:")[2].startswith(consul_names.KV):
         return False
-    return rule.key.startswith(_RESERVED_KEYS) or any(
-        rule.covers(acl.AccessTarget(key=prefix), rule.level) for prefix in _RESERVED_KEYS
+    return rule.key.startswith(own_keys.FOLDERS) or any(
+        rule.covers(acl.AccessTarget(key=prefix), rule.level) for prefix in own_keys.FOLDERS
     )
 
 

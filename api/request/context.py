@@ -56,7 +56,7 @@ from discovery.registry.readiness import Problem
 from discovery.registry.token_index import TokenIndex
 from discovery.registry.topics import Topic
 from discovery.registry.waiters import ChangeNotifier
-from discovery.reserved_keys import consul_names
+from discovery.reserved_keys import consul_names, core_keys
 from discovery.reserved_keys.agents import AgentInfo, Caller, is_loopback, read_settings
 from discovery.store import Store
 from discovery.traffic import reach
@@ -408,7 +408,7 @@ class Call:
     @property
     def agent_scoped(self) -> bool:
         """Whether Consul IDs belong to the agent that takes a request, rather than to the whole cluster."""
-        stored = self.store.key(consul_names.SETTINGS)
+        stored = self.store.key(core_keys.SETTINGS)
         return (
             stored is not None
             and read_settings(stored.value).consul_ids == "agent"

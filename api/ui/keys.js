@@ -6,11 +6,10 @@ import { KeyEditor, listKeys } from "./editor.js";
 import { go, hashOf, openDialog, route } from "./route.js";
 import { Table } from "./table.js";
 import { printable } from "./text.js";
-import { CONSUL_KV, consulPrefix, formatSize, isInternal, nameOf, summaryOf } from "./values.js";
+import { CONSUL, CONSUL_KV, consulPrefix, formatSize, isInternal, nameOf, summaryOf } from "./values.js";
 
 const PAGE_SIZE = 200;
 const HEADER_BYTES = 200; // the start of a value that holds the flags and the lock of a Consul key
-const INTERNAL = ["consul/", "sync/", "sync-kv/"]; // folders that the daemon and the syncs write
 const NATIVE_LOCK = /^locks\/.+\/[0-9a-f]{16}$/;
 const COLUMNS = { name: "Name", api: "API", note: "Notes", size: "Size", revision: "Revision" };
 
@@ -115,7 +114,8 @@ export class Keys {
   }
 
   #draw(prefix, after, pages) {
-    const internal = pages[0].rows.filter((row) => !row.item && INTERNAL.includes(row.name));
+    // The server leaves out its own keys, but lists the folder in which it stores those of Consul clients.
+    const internal = pages[0].rows.filter((row) => !row.item && row.name === CONSUL);
     const [rows, next] = merge([{ ...pages[0], rows: pages[0].rows.filter((row) => !internal.includes(row)) }, pages[1]]);
     if (prefix.endsWith("/") && !after && !next) markContenders(rows);
     this.#onlyConsul = Boolean(pages[0].error) || (rows.length > 0 && rows.every((row) => !row.apis.includes("native")));

@@ -6,7 +6,7 @@
 import { count, printableLines } from "./text.js";
 
 export const VALUE_BYTES_MAX = 512 * 1024;
-const CONSUL = "consul/";
+export const CONSUL = "consul/";
 export const CONSUL_KV = "consul/kv/";
 const PREVIEW_CHARS = 20_000;
 const HEX_BYTES = 2048; // displayed of a binary value

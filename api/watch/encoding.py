@@ -18,9 +18,9 @@ from discovery.checks.redaction import public_value
 from discovery.model import Change, Group, Instance, InstanceRecord, KeyRecord, Lease, ServiceRecord, lease_text
 from discovery.naming import sites
 from discovery.registry.topics import Topic
+from discovery.reserved_keys import own_keys
 from discovery.reserved_keys.sync_keys import stale_site
 from discovery.store.layered import VIEW_REASON
-from discovery.store.tables.agent_records import hides_own_records, is_own_record
 
 CHUNK_BYTES: Final = 32 * 1024
 STEP: Final = 100  # lines encoded before yielding to the event loop: about a millisecond
@@ -140,7 +140,8 @@ def matches(topic: Topic, change: Change) -> bool:
             return bool(stale_site(change.name))
         return change.service == topic[2] and sites.split(change.namespace)[0] == topic[1]
     if change.resource == "key":
-        return kind == "prefix" and change.name.startswith(topic[1]) and not _is_hidden(topic[1], change)
+        has_prefix = kind == "prefix" and change.name.startswith(topic[1])
+        return has_prefix and not own_keys.is_hidden_from(topic[1], change.name)
     if kind == "service":
         return change.service == topic[2] and change.namespace == topic[1]
     return kind == "catalog" or (kind == "namespace" and change.namespace == topic[1])
@@ -150,12 +151,6 @@ def _as_sent(topic: Topic, change: Change) -> Change | SiteChange:
     if topic[0] == "sites" and change.resource == "key":
         return SiteChange(stale_site(change.name), change.kind == "put")
     return change
-
-
-def _is_hidden(prefix: str, change: Change) -> bool:
-    """Return whether a key is one of the cluster's own records, which a listing of the prefix omits too."""
-    value = change.record.value if isinstance(change.record, KeyRecord) else b""
-    return hides_own_records(prefix) and is_own_record(change.name, value)
 
 
 def changes_of_groups(topic: Topic, groups: Iterable[Group]) -> Iterator[_Item]:

@@ -82,7 +82,7 @@ def _catalog(store: Store) -> list[Entry]:
 
 
 def _prefix(store: Store, prefix: str) -> list[Entry]:
-    first_keys = store.keys(prefix, None, SHARED_ENTRIES_MAX + 1)
+    first_keys = store.client_keys(prefix, None, SHARED_ENTRIES_MAX + 1)
     return list(first_keys if len(first_keys) <= SHARED_ENTRIES_MAX else store.all_keys())
 
 

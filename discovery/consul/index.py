@@ -26,7 +26,7 @@ from discovery.naming import sites
 from discovery.registry import topics
 from discovery.registry.topics import Topic, index_of
 from discovery.registry.waiters import ChangeNotifier, affects_catalog
-from discovery.reserved_keys import agents, consul_names, mirrored, sync_keys
+from discovery.reserved_keys import agents, consul_names, core_keys, mirrored, sync_keys
 from discovery.reserved_keys.consul_records import (
     NodeRecord,
     ServiceRecord,
@@ -365,7 +365,7 @@ class CatalogIndex:
     def _key_changed(self, store: Store, change: Change, revision: int, instances: set[tuple[str, str]]) -> None:
         """Note what a key affects. Add the label and ID of its instance, if it has one, to ``instances``."""
         key = change.name
-        if key == consul_names.SETTINGS:
+        if key == core_keys.SETTINGS:
             self._mark_service(consul_names.SERVER_SERVICE, revision)
             self._mark_lists(revision, *self._lists)
         folder = key[: key.find("/", len(consul_names.ALL)) + 1]

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from discovery.consul.plan import Plan
 from discovery.model import KeyRecord
 from discovery.reserved_keys import consul_names
-from discovery.reserved_keys.consul_records import encode
+from discovery.reserved_keys.consul_records import Owner, encode
 
 Action = Literal["keep_alive", "read", "disrupt"]
 """What a request does: pass, warn, or end maintenance; read; or anything that can take a service out of DNS."""
@@ -26,25 +26,6 @@ Action = Literal["keep_alive", "read", "disrupt"]
 
 IdKind = Literal["service", "check"]
 GUARDED_OWNERS_MAX: Final = 4  # of one origin; with more, the agents of one machine would conflict with each other
-
-
-class Owner(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The holder of an ID on one node. This is a stored format.
-
-    Args:
-        origin: the origin of the client that registered the entry; empty if it is unknown.
-        local: that client was local.
-        shared: the ID has had several owners at once, and has had an owner ever since.
-        private: other origins must not use the entry. It is a node check, or its service has a default ID.
-        endpoint: the address and port of a service.
-    """
-
-    node: str
-    origin: str = ""
-    local: bool = False
-    shared: bool = False
-    private: bool = False
-    endpoint: str = ""
 
 
 _decode: Final = msgspec.json.Decoder(Owner).decode

@@ -23,12 +23,12 @@ from discovery.consul import check_definition, check_rules, instance_plan, takeo
 from discovery.consul.check_definition import require_own_targets, targets_are_limited
 from discovery.consul.fields import reject
 from discovery.consul.instance_plan import NODE_SERVICES_PER_PLAN, InstancePlan
-from discovery.consul.ownership import IdKind, Owner, OwnerIndex, endpoint, is_default_id
+from discovery.consul.ownership import IdKind, OwnerIndex, endpoint, is_default_id
 from discovery.consul.parsing import ServiceRegistration
 from discovery.consul.plan import CatalogView, Plan, lease_key, needs_lease
 from discovery.lease.ids import new_lease_id
 from discovery.model import Instance, Port
-from discovery.reserved_keys import agents, consul_names
+from discovery.reserved_keys import agents, consul_names, core_keys
 from discovery.reserved_keys.consul_records import (
     ACTIVE_KINDS,
     LIVENESS,
@@ -36,6 +36,7 @@ from discovery.reserved_keys.consul_records import (
     UNPROVEN,
     CheckRecord,
     NodeRecord,
+    Owner,
     ServiceRecord,
     Status,
     check_at,
@@ -420,7 +421,7 @@ class CatalogPlan:
             return False
         qualified = consul_names.qualified_id(record.node, record.id)
         service = (consul_names.NAMESPACE, record.label)
-        keys = [consul_names.key(consul_names.HOLDS, *service, instance) for instance in (plain, qualified)]
+        keys = [consul_names.key(core_keys.HOLDS, *service, instance) for instance in (plain, qualified)]
         if all(self.plan.key(key) is None for key in keys):
             return False  # these reads are guarded, so the usual registration needs no read barrier
         store = self.plan.store

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from discovery import feature_levels
 from discovery.consul import ownership
 from discovery.consul.fields import reject
-from discovery.consul.ownership import Action, Client, IdKind, Owner, OwnerIndex
+from discovery.consul.ownership import Action, Client, IdKind, OwnerIndex
 from discovery.consul.parsing import ServiceRegistration
 from discovery.consul.plan import CatalogView, Plan
 from discovery.consul.planner import CatalogPlan
@@ -24,6 +24,7 @@ from discovery.reserved_keys.agents import AgentInfo, Caller
 from discovery.reserved_keys.consul_records import (
     CheckRecord,
     NodeRecord,
+    Owner,
     ServiceRecord,
     check_by_id,
     encode,

@@ -36,7 +36,7 @@ from discovery.errors import (
 from discovery.model import Lease
 from discovery.raft.protocol.types import RaftStatus
 from discovery.registry.write_locks import WriteLocks
-from discovery.reserved_keys import consul_names
+from discovery.reserved_keys import consul_names, core_keys
 from discovery.retry.backoff import retry_delay_s
 from discovery.store import Store
 from discovery.store.failure_text import to_exception
@@ -142,7 +142,7 @@ class CatalogWriter:
         """Plan an operation on state that may be stale. Return ``None`` if it fails on that state."""
 
         def with_settings(catalog: CatalogPlan) -> None:
-            catalog.plan.key(consul_names.SETTINGS)  # they determine the scope of IDs
+            catalog.plan.key(core_keys.SETTINGS)  # they determine the scope of IDs
             operation(catalog)
 
         try:

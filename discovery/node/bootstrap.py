@@ -34,7 +34,7 @@ from discovery.raft.node import Raft
 from discovery.registry import host_removal, restored_tokens
 from discovery.registry.agent_contacts import Lag
 from discovery.registry.service import Registry
-from discovery.reserved_keys import consul_names
+from discovery.reserved_keys import consul_names, core_keys
 from discovery.reserved_keys.agents import NEW_CLUSTER, SETTINGS_KEY, liveness_key
 from discovery.store import Store
 from discovery.store.snapshot import backup
@@ -51,8 +51,6 @@ PENDING_FILE: Final = "restore-pending"
 """File in the data directory with the backup's path, so that a restart without ``--restore`` resumes the restore."""
 REBUILT_FILE: Final = "rebuilt-from"
 """File in the data directory in which ``discovery init --restore`` names its backup."""
-REBUILT_KEY: Final = "consul/rebuilt"
-"""The key with the Unix time at which that backup was restored."""
 RECONNECT_S: Final = 300.0
 """For this long after that time, restored leases wait for their clients, who may know only nodes that join later."""
 EDGE_POLL_S: Final = 1.0
@@ -228,7 +226,7 @@ class Bootstrap:
 
     async def _finish_rebuild(self) -> None:
         """Store the time of the rebuild, so that any later leader also waits for the clients."""
-        command = Put(REBUILT_KEY, b"%d" % time.time())
+        command = Put(core_keys.REBUILT, b"%d" % time.time())
         while True:
             try:
                 await self._registry.write(command, actor=self._registry.node_id)
@@ -252,7 +250,7 @@ class Bootstrap:
 
     def _awaited_leases(self) -> AwaitedLeases | None:
         store = self._registry.store
-        record = store.key(REBUILT_KEY)
+        record = store.key(core_keys.REBUILT)
         rebuilt_at = float(record.value) if record is not None and record.value.isdigit() else 0.0
         if not self._is_rebuild and abs(time.time() - rebuilt_at) >= RECONNECT_S:
             self._awaited.clear()

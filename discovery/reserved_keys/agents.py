@@ -14,7 +14,7 @@ import msgspec
 from discovery import feature_levels
 from discovery.access.acl import AccessTarget
 from discovery.model import KeyRecord, is_label
-from discovery.reserved_keys import consul_names
+from discovery.reserved_keys import consul_names, core_keys
 from discovery.traffic.hosts import HostNetwork
 from discovery.traffic.selection import Position
 
@@ -22,7 +22,7 @@ PERMISSION_TARGET: Final = AccessTarget("system", "agents")
 """An edge needs the ``register`` permission on this to be an agent."""
 LIVENESS_CHECK: Final = "serfHealth"
 """The ID of the node check that shows an agent's liveness lease."""
-SETTINGS_KEY: Final = consul_names.SETTINGS
+SETTINGS_KEY: Final = core_keys.SETTINGS
 TTL_MS: Final = 12_000
 """The TTL of a liveness lease. A new leader restarts it, so with an election a dead host is detected within 15 s."""
 HEARTBEAT_S: Final = 3.0

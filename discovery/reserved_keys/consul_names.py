@@ -31,8 +31,8 @@ AS_CONSUL: Final = " as consul"
 """Ends a rule whose service has the name that Consul clients use; see :func:`mapped_rule`."""
 
 
-# Key prefixes. They are a stored format; :mod:`.consul_records` describes the values.
-ALL: Final = "consul/"  # every key that the Consul API writes
+# Key prefixes. They are a stored format; :mod:`.consul_records` describes the values, and :mod:`.own_keys` lists them.
+ALL: Final = "consul/"  # every key that the Consul API writes, and those of :mod:`.core_keys`
 KV: Final = "consul/kv/"  # the clients' key-value data; all other keys are the API's own records
 NODES: Final = "consul/node/"  # agents, and the nodes registered through catalog/register
 SERVICES: Final = "consul/service/"
@@ -49,12 +49,9 @@ SESSIONS: Final = "consul/session/"
 LOCKS: Final = "consul/lock/"
 DELAYS: Final = "consul/lock-delay/"
 EVENTS: Final = "consul/event/"
+EVENT_AGENTS: Final = "consul/event-agents/"  # an event's ID and the agents that it selected, one per line
 QUERIES: Final = "consul/query/"  # prepared queries
 QUERY_GUARD: Final = "consul/query-count"  # a single key, rewritten with every prepared query to detect conflicts
-ISSUERS: Final = "consul/issuer/"  # the trusted issuers of JWTs; the value of a removed one is empty
-HOLDS: Final = "consul/hold/"  # HOST or NAMESPACE/SERVICE/ID: what operators want for it
-SUSPECTS: Final = "consul/suspect/"  # AGENT: the Unix ms at which its host was marked
-SETTINGS: Final = "consul/settings"  # a single key with the cluster settings
 
 
 _DIGEST_CHARS: Final = 8

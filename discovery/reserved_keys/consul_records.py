@@ -146,6 +146,25 @@ class CheckRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     modify: int = 1
 
 
+class Owner(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The holder of an ID on one node. Its key is ``consul/owner/KIND/ID/ORIGIN/NODE``.
+
+    Args:
+        origin: the origin of the client that registered the entry; empty if it is unknown.
+        local: that client was local.
+        shared: the ID has had several owners at once, and has had an owner ever since.
+        private: other origins must not use the entry. It is a node check, or its service has a default ID.
+        endpoint: the address and port of a service.
+    """
+
+    node: str
+    origin: str = ""
+    local: bool = False
+    shared: bool = False
+    private: bool = False
+    endpoint: str = ""
+
+
 class SessionRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     """A session (key ``consul/session/ID``, attached to a lease if it has a TTL).
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice
+from operator import attrgetter
 from types import MappingProxyType
 from typing import Any, Final
 
@@ -24,6 +25,7 @@ from discovery.command import Command, Failure, Idempotency, LeaseEffect, Meta, 
 from discovery.model import Change, Event, Group, Instance, InstanceRecord, KeyRecord, Lease, ServiceRecord, Token
 from discovery.naming.sites import is_mirror
 from discovery.naming.zones import AliasIndex
+from discovery.reserved_keys import own_keys
 from discovery.store import replica
 from discovery.store.apply import (
     audit,
@@ -489,9 +491,21 @@ class Store:
         return [(key, records[key]) for key in islice(self._tables.keys.with_prefix(prefix, after), limit)]
 
     def client_keys(self, prefix: str, after: str | None, limit: int) -> list[tuple[str, KeyRecord]]:
-        """Return :meth:`keys` without the records of agents and the cluster settings."""
+        """Return :meth:`keys` without the product's own keys, unless the prefix names their folder."""
         records = self._tables.keys.records
-        return [(key, records[key]) for key in islice(self._tables.keys.client_keys(prefix, after), limit)]
+        return [(key, records[key]) for key in islice(self._tables.keys.listed(prefix, after), limit)]
+
+    def has_deletable_key(self, prefix: str) -> bool:
+        """Return whether a delete of a prefix would remove a key."""
+        return any(self._tables.keys.deletable(prefix))
+
+    def own_keys_under(self, prefix: str) -> own_keys.Entry | None:
+        """Return an entry with keys that a delete of a prefix removes below feature level 15, and spares from then."""
+        keys = self._tables.keys
+        for entry in sorted(own_keys.spared_by(prefix), key=attrgetter("prefix")):
+            if entry in map(own_keys.find, keys.without_agent_records(keys.with_prefix(entry.prefix))):
+                return entry
+        return None
 
     def all_keys(self) -> Iterable[tuple[str, KeyRecord]]:
         """Return a live view of all keys and records, in no particular order. Listing 100,000 takes a few ms."""

@@ -8,8 +8,8 @@ To add a source, follow the example of :mod:`.etcd`:
    ``tests/import-rules.toml``. :mod:`.json_fields` reads JSON that any program may have written.
 3. Write the command in ``cli/sync/KIND.py``. It takes its options from :mod:`discovery.cli.sync.common`, and passes the
    adapter to :func:`~discovery.cli.sync.common.run`. Add it to ``COMMANDS`` in ``cli/sync/group.py``.
-4. Add the kind to ``_SYNC_KINDS`` in ``store/apply/audit.py``, which keeps the sync's keys out of the audit trail. That
-   changes what ``apply`` does, so it needs a new feature level.
+4. Add the kind to the table in ``reserved_keys/own_keys.py``, which keeps the sync's keys apart from those of users.
+   That changes what ``apply`` does, so it needs a new feature level.
 
 Work other than mirroring instances, such as writing back to the source, is a :class:`.engine.tasks.Task`. Only
 :mod:`.kubernetes` has no adapter; :mod:`.engine.source` says why.

@@ -39,7 +39,7 @@ from discovery.model import DEFAULTS_SERVICE, Instance, Service
 from discovery.naming import name_text, sites, static_records
 from discovery.naming.static_records import StaticRecords
 from discovery.naming.zones import CONSUL_ZONE, Zones, ancestors, forward_zones, is_reverse, is_within
-from discovery.reserved_keys import consul_names, sync_keys
+from discovery.reserved_keys import consul_names, core_keys, sync_keys
 from discovery.traffic import marks
 from discovery.traffic.hosts import Hosts
 from discovery.traffic.networks import Networks
@@ -61,7 +61,7 @@ ADDRESS_SIZES: Final = {codes.A: 2 + 4, codes.AAAA: 2 + 16}  # RDATA with its le
 HINFO_RFC8482: Final = rdata(b"\x07RFC8482\x00")
 CONSUL_NODES: Final = tuple(part.encode() for part in consul_keys.DNS_LOCATIONS[consul_names.NODES])
 """The pseudo-service whose instances are the Consul nodes."""
-CONSUL_SWITCH: Final = tuple(part.encode() for part in consul_keys.DNS_LOCATIONS[consul_names.SETTINGS])
+CONSUL_SWITCH: Final = tuple(part.encode() for part in consul_keys.DNS_LOCATIONS[core_keys.SETTINGS])
 """The pseudo-service that exists while the cluster settings enable the Consul zone."""
 SITE_SYNCS: Final = tuple(part.encode() for part in consul_keys.DNS_LOCATIONS[sync_keys.SITE_ROOT])
 """The pseudo-service that has an instance for each replica of a site's sync, and for each stale site."""

@@ -20,7 +20,7 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 from discovery import __version__
-from discovery.feature_levels import CONTAINERS, CONVERGENCE, DECLARATIONS, EXACT, LEVEL, SITES
+from discovery.feature_levels import CONTAINERS, CONVERGENCE, DECLARATIONS, EXACT, LEVEL, OWN_KEYS, SITES
 from harness.cluster.installations import Deployment, EdgeHost, Host
 from harness.cluster.nodes import HOST, free_port
 from harness.cluster.releases import EARLIER_RELEASES, source_of
@@ -361,6 +361,8 @@ class Upgrade:
         for request in () if self.has_agents else NEWER_THAN_0_1:
             refusal = new.request(*request)
             assert (refusal.status, b"feature level" in refusal.body) == (409, True), request
+        if LEVELS[self.release] < OWN_KEYS:
+            assert new.request("DELETE", "kv/?prefix=true").status == 409  # old nodes would also delete own keys
         if LEVELS[self.release] < CONVERGENCE:
             assert not has_adopted(new)  # its corrections would need that level
         with self.writing:  # on a busy machine, a write would fall between every two reads

@@ -215,6 +215,16 @@ def test_terminal_asks_before_deleting_by_prefix(node: Node) -> None:
 
 
 @pytest.mark.long
+def test_terminal_counts_no_own_keys_that_a_delete_spares(node: Node) -> None:
+    discovery(node, "kv", "delete", "--consul", "", "--prefix")
+    discovery(node, "kv", "put", "--consul", "ask", "1")
+
+    shown = on_terminal("kv", "delete", "consul/", "--prefix", typed="y\n")
+    assert "Delete 1 key (1 of Consul)" in shown
+    assert "discovery's own keys stay" in shown
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("command", [["instances"], ["explain", "--skip-resolver"]], ids=" ".join)
 def test_terminal_shows_statuses_in_color_and_users_text_as_text(node: Node, command: list[str]) -> None:
     node.request("PUT", "/v1/agent/service/register", {"Name": "paint", "Check": {"TTL": "10m"}})

@@ -316,7 +316,7 @@ def test_new_consul_key_is_read_back_exactly(page: Any, node: Node) -> None:
 @pytest.mark.long
 def test_folders_of_both_apis_are_paged_and_in_the_url(page: Any, node: Node) -> None:
     stored = [f"{'consul/kv/' * (number % 2)}tree/many/{number:03}" for number in range(410)]
-    stored += ["tree/same", "consul/kv/tree/same", "consul/kv/tree/50%25 &+/#?", "consul/check/web/x"]
+    stored += ["tree/same", "consul/kv/tree/same", "consul/kv/tree/50%25 &+/#?", "consul/says/web/x"]
     for start in range(0, len(stored), 100):
         puts = [{"put": {"key": key, "value_base64": "eA=="}} for key in stored[start : start + 100]]
         assert node.request("POST", "txn", {"then": puts}).status == 200

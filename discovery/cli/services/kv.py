@@ -17,7 +17,7 @@ from discovery.cli.common.command import Group
 from discovery.cli.common.targets import key_path
 from discovery.cli.services import kv_space, kv_transfer
 from discovery.client import http
-from discovery.reserved_keys import consul_names, kv_entry
+from discovery.reserved_keys import consul_names, kv_entry, own_keys
 from discovery.system import user_files
 
 _TOO_MANY_KEYS: Final = 413
@@ -149,7 +149,7 @@ def delete(
     """Delete KEY, or all keys with a prefix.
 
     Also succeeds if the key does not exist. A very large number of keys is deleted in several transactions. On a
-    terminal, --prefix asks first.
+    terminal, --prefix asks first. The keys in which discovery keeps its own state stay, unless KEY names their prefix.
     """
     stored = kv_space.stored(key, consul, prefix)
     is_interactive = all(stream and stream.isatty() for stream in (sys.stdin, sys.stdout, sys.stderr))
@@ -164,11 +164,18 @@ def delete(
     output.show(body, f"deleted {body['deleted']}, revision {body['revision']}", as_json)
     if not body["deleted"] and (hint := _other_space(key, consul, prefix, client)):
         output.hint(hint)
+    if prefix and _lists_more_than_it_deletes(stored):
+        output.hint("discovery's own keys stay, unless the prefix names their kind (docs/reference/api.md#own-keys)")
+
+
+def _lists_more_than_it_deletes(prefix: str) -> bool:
+    return own_keys.spared_by(prefix) != own_keys.hidden_from(prefix)
 
 
 def _confirm(prefix: str, stored: str, client: http.Client) -> None:
     """Count the keys with a prefix, and exit with 1 unless the user agrees to delete them."""
     query = {"prefix": "true", "limit": limits.LIST_LIMIT_MAX, "value_bytes": 0, "consistency": "strong"}
+    spared = own_keys.spared_by(stored)
     keys: list[str] = []
     body: Any = {"next": None}
     while "next" in body:
@@ -177,12 +184,12 @@ def _confirm(prefix: str, stored: str, client: http.Client) -> None:
             del query["value_bytes"]  # release 0.1.0 rejects it, and always sends the values
             continue
         body = output.require_success(response).json()
-        keys += [item["key"] for item in body["items"]]
+        keys += [item["key"] for item in body["items"] if own_keys.find(item["key"]) not in spared]
     if keys:
         of_consul = sum(key.startswith(consul_names.KV) for key in keys)
         counted = f"{len(keys)} {'keys' if keys[1:] else 'key'}" + (f" ({of_consul} of Consul)" if of_consul else "")
-        if records := sum(key.startswith(consul_names.ALL) for key in keys) - of_consul:
-            output.warn(f"{records} of these keys hold the agents, services, checks and settings of the cluster")
+        if records := sum(own_keys.find(key) is not None for key in keys):
+            output.warn(f"{records} of these keys hold the state of discovery itself")
         client.close()  # a firewall may drop the idle connection while the user decides
         click.confirm(f"Delete {counted} with the prefix {prefix!r}?", abort=True, err=True)
 

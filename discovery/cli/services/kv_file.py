@@ -13,10 +13,10 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from discovery import limits, validation
-from discovery.reserved_keys import consul_names
+from discovery.reserved_keys import consul_names, own_keys
 from discovery.syntax import inputs
 
-CONSUL_PREFIX: Final = "consul/"
+CONSUL_PREFIX: Final = consul_names.ALL
 """The native keys that store the Consul API's keys, sessions and catalog."""
 CONSUL_KEY_BYTES_MAX: Final = 4_096
 BATCH_BYTES_MAX: Final = 256 * 1024  # a larger entry is a batch of its own
@@ -260,6 +260,8 @@ def _validate_native(entry: Entry) -> None:
         raise InvalidExport(f"native keys under {CONSUL_PREFIX} belong to the Consul API; pass --consul or --prefix")
     if errors := validation.key(entry.key):
         raise InvalidExport(f"key {errors[0].rule}")
+    if rule := own_keys.write_rule(entry.key, entry.value):
+        raise InvalidExport(f"value {rule}")
 
 
 def _validate_consul(entry: Entry) -> None:

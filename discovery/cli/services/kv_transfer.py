@@ -22,7 +22,7 @@ from discovery.cli.services import kv_file, kv_space
 from discovery.cli.services.kv_file import CONSUL_PREFIX, Entry
 from discovery.client import http
 from discovery.client.problem import format_problem
-from discovery.reserved_keys import consul_names
+from discovery.reserved_keys import consul_names, own_keys
 from discovery.system import user_files
 from discovery.text import printable
 
@@ -51,7 +51,7 @@ def export(prefix: str, consul: bool, stale: bool, as_json: bool, client: http.C
         raise click.UsageError(f"native keys under {CONSUL_PREFIX} belong to the Consul API; export them with --consul")
     else:
         keys = _read_keys(prefix, stale, client)
-        native = {key: item for key, item in keys.items() if not key.startswith(CONSUL_PREFIX)}
+        native = {key: item for key, item in keys.items() if _is_native(prefix, key)}
         entries = [Entry(key, value) for key, (value, leased) in native.items() if not leased]
         if leased_count := len(native) - len(entries):
             output.note(f"note: left out {_count(leased_count, 'key')} with a lease")
@@ -60,6 +60,11 @@ def export(prefix: str, consul: bool, stale: bool, as_json: bool, client: http.C
     if not entries:
         output.note(f"note: no {'Consul' if consul else 'native'} keys to export{'' if consul else '; see --consul'}")
     click.echo(kv_file.dump(entries))
+
+
+def _is_native(prefix: str, key: str) -> bool:
+    """Return whether an export of native keys has a key. A server of release 0.10.0 or earlier also sends own keys."""
+    return not key.startswith(CONSUL_PREFIX) and not own_keys.is_hidden_from(prefix, key)
 
 
 def _export_consul(prefix: str, stale: bool, client: http.Client) -> list[Entry]:

@@ -17,19 +17,16 @@ from discovery import limits
 from discovery.access import token_lifecycle
 from discovery.command import AuditKind
 from discovery.model import Instance, KeyRecord, Policy, Port, Service, Token
-from discovery.reserved_keys import consul_names, sync_keys
+from discovery.reserved_keys import consul_names, core_keys, own_keys
 from discovery.reserved_keys.agents import read_settings
 from discovery.traffic.health import hold_of
 
-_SYNC_KINDS: Final = (sync_keys.CLUSTER, "consul", "etcd", sync_keys.KUBERNETES, "zookeeper")
 _INTERNAL: Final = (
     consul_names.ALL,
-    sync_keys.KV_BASES,
-    *(f"{sync_keys.ALL}{kind}/" for kind in _SYNC_KINDS),
-    "drill/writes/",
+    *(entry.prefix for entry in own_keys.TABLE if entry.folder != consul_names.ALL and not entry.is_audited),
 )
 _NODE_MAINTENANCE: Final = "/_node_maintenance"
-_DESCRIBED: Final = (consul_names.SETTINGS, consul_names.NODES, consul_names.QUERIES, consul_names.NODE_CHECKS)
+_DESCRIBED: Final = (core_keys.SETTINGS, consul_names.NODES, consul_names.QUERIES, consul_names.NODE_CHECKS)
 _YEAR_9999_S: Final = 253_402_300_799
 
 
@@ -75,7 +72,7 @@ def internal_key(key: str, old: KeyRecord | None, value: bytes | None) -> Entry 
     """
     if not key.startswith(_DESCRIBED) or (before := None if old is None else old.value) == value:
         return None
-    if key == consul_names.SETTINGS:
+    if key == core_keys.SETTINGS:
         changes = _differences(asdict(read_settings(before)), asdict(read_settings(value)))
         return Entry("setting", "changed", "cluster", changes) if changes else None
     if key.startswith(consul_names.NODES):

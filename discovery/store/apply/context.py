@@ -40,7 +40,7 @@ from discovery.model import (
     lease_text,
 )
 from discovery.naming import sites
-from discovery.reserved_keys import consul_names
+from discovery.reserved_keys import consul_names, core_keys
 from discovery.reserved_keys.agents import liveness_key, stored_settings
 from discovery.store.apply import audit, intents
 from discovery.store.tables.agent_records import is_agent, liveness_agent
@@ -54,9 +54,9 @@ from discovery.traffic import health, holds, marks, removals
 from discovery.validation import summary
 
 _KEYS_THAT_END_MARKS: Final = (
-    consul_names.SETTINGS,
+    core_keys.SETTINGS,
     consul_names.NODES,
-    consul_names.SUSPECTS,
+    core_keys.SUSPECTS,
     f"{consul_names.ALIVE}/",
 )
 
@@ -378,7 +378,7 @@ class ApplyContext:
     def unmark(self, host: str, *ended: Mark) -> None:
         """End some kinds of marks on one host."""
         if "host" in ended and host in self.tables.keys.suspect_hosts:
-            self.remove_key(consul_names.SUSPECTS + host, "deleted")
+            self.remove_key(core_keys.SUSPECTS + host, "deleted")
         if not self._catalog.suspects:
             return
         for record in self._catalog.on_host(host):
@@ -394,9 +394,9 @@ class ApplyContext:
             self.unmark(host, "port" if stored is None else "host")
         elif key.startswith(consul_names.NODES) and not is_agent(stored):
             self.unmark(key.removeprefix(consul_names.NODES), "host", "port")
-        elif key.startswith(consul_names.SUSPECTS) and stored is None:
-            self.unmark(key.removeprefix(consul_names.SUSPECTS), "host")
-        elif key == consul_names.SETTINGS and not stored_settings(keys.records.get).suspects:
+        elif key.startswith(core_keys.SUSPECTS) and stored is None:
+            self.unmark(key.removeprefix(core_keys.SUSPECTS), "host")
+        elif key == core_keys.SETTINGS and not stored_settings(keys.records.get).suspects:
             hosts = {marks.host_of(record.spec) for record in self._catalog.marked()}
             for host in sorted(hosts | keys.suspect_hosts.keys()):
                 self.unmark(host, "host", "port")
@@ -413,7 +413,7 @@ class ApplyContext:
         if self.owner or self._ledger.owners:
             self._ledger.put(key_scope(key), key, self.owner, self.tables.keys.size(key), len(key) + len(value))
         self.tables.keys.put(key, record)
-        if key.startswith(consul_names.HOLDS):
+        if key.startswith(core_keys.HOLDS):
             self._hold_keys.append(key)
         elif key.startswith(_KEYS_THAT_END_MARKS):
             self._unmarking_keys.append(key)
@@ -440,7 +440,7 @@ class ApplyContext:
             self.audit(*entry)
         self._ledger.remove(key_scope(key), key, self.tables.keys.size(key) or 0)
         self.tables.keys.remove(key, self.revision)
-        if key.startswith(consul_names.HOLDS):
+        if key.startswith(core_keys.HOLDS):
             self._hold_keys.append(key)
         elif key.startswith(_KEYS_THAT_END_MARKS):
             self._unmarking_keys.append(key)

@@ -11,7 +11,7 @@ from discovery import limits, validation
 from discovery.command import Failure, Result, SetHold, SetHostMaintenance, SetStatus
 from discovery.errors import FieldError
 from discovery.model import CONTAINER_ID, HoldKind, Instance, InstanceRecord
-from discovery.reserved_keys import consul_names
+from discovery.reserved_keys import consul_names, core_keys
 from discovery.store.apply import intents
 from discovery.store.apply.context import ApplyContext, check_revision, invalid
 from discovery.traffic import health, holds
@@ -179,7 +179,7 @@ def set_host_maintenance(ctx: ApplyContext, command: SetHostMaintenance) -> Resu
     """Start or end the maintenance of a host, and serve its instances accordingly."""
     host = command.host
     hosts = ctx.tables.keys.holds.hosts
-    key = consul_names.key(consul_names.HOLDS, host)
+    key = consul_names.key(core_keys.HOLDS, host)
     if errors := validation.node(host) + validation.key(key, level=ctx.level):
         return invalid(errors)
 

@@ -14,10 +14,10 @@ from discovery import feature_levels, limits, validation
 from discovery.command import Compare, Delete, Failure, Get, OpResult, Put, Result, Txn, TxnDone, TxnOp
 from discovery.errors import FieldError
 from discovery.model import KeyRecord
+from discovery.reserved_keys import consul_names
 from discovery.store.apply.catalog import check_attachment_limit
 from discovery.store.apply.context import ApplyContext, check_revision, invalid, limit_reached, unknown_lease
 from discovery.store.apply.quotas import Growth, fits_any_keys
-from discovery.store.tables.agent_records import hides_own_records
 
 _OPERATORS: Final[dict[str, Callable[[Any, Any], bool]]] = {"==": eq, "!=": ne, "<": lt, ">": gt}
 _ABSENT: Final = KeyRecord(b"", 0, 0, 0, 0)
@@ -90,13 +90,23 @@ def _check_deleted_size(keys: list[str]) -> Failure | None:
 
 
 def _matching(ctx: ApplyContext, op: Delete | Get) -> Iterable[str]:
-    """Return the keys that an operation covers. From feature level 8, a prefix never deletes agents or settings."""
+    """Return the keys that an operation covers."""
     keys = ctx.tables.keys
     if not op.prefix:
         return [op.key] if op.key in keys.records else []
-    skips_own = ctx.level >= feature_levels.AGENTS and (isinstance(op, Delete) or hides_own_records(op.key))
     limit = op.limit or None if isinstance(op, Delete) else None
-    return islice(keys.client_keys(op.key) if skips_own else keys.with_prefix(op.key), limit)
+    if ctx.level < feature_levels.OWN_KEYS:
+        return islice(_legacy_matching(ctx, op), limit)
+    return islice(keys.deletable(op.key) if isinstance(op, Delete) else keys.listed(op.key), limit)
+
+
+def _legacy_matching(ctx: ApplyContext, op: Delete | Get) -> Iterable[str]:
+    """Return the keys that a prefix covers below feature level 15. From level 8, it skips agents and settings."""
+    keys = ctx.tables.keys
+    names_folder = isinstance(op, Get) and op.key.startswith(consul_names.ALL)
+    if ctx.level < feature_levels.AGENTS or names_folder:
+        return keys.with_prefix(op.key)
+    return keys.without_agent_records(keys.with_prefix(op.key))
 
 
 def _delete(ctx: ApplyContext, op: Delete) -> int:

@@ -9,7 +9,7 @@ from discovery import limits, validation
 from discovery.command import MarkHost, MarkPorts, Result
 from discovery.errors import FieldError
 from discovery.model import InstanceRecord
-from discovery.reserved_keys import consul_names, consul_records
+from discovery.reserved_keys import consul_names, consul_records, core_keys
 from discovery.reserved_keys.agents import liveness_key, stored_settings
 from discovery.store.apply.context import ApplyContext, invalid
 from discovery.store.tables.agent_records import is_agent
@@ -26,7 +26,7 @@ def mark_host(ctx: ApplyContext, command: MarkHost) -> Result:
         ctx.unmark(host, "host")
         return ctx.written()
 
-    key = consul_names.SUSPECTS + host
+    key = core_keys.SUSPECTS + host
     registration = keys.records.get(liveness_key(host))
     registered_revision = registration.mod_revision if registration else 0
     unmarked_revision = keys.index(key, ctx.tables.log.floor)

@@ -22,7 +22,7 @@ from discovery.access.token_lifecycle import is_expired, is_expiring_login, logi
 from discovery.command import Failure, Result, Stage, Switch, Unstage, Written
 from discovery.errors import CorruptData, FieldError, InvalidInput
 from discovery.model import OWN_SERVICE, InstanceRecord, KeyRecord, Token
-from discovery.reserved_keys import consul_names, overlay_blocks
+from discovery.reserved_keys import consul_names, core_keys, overlay_blocks, own_keys
 from discovery.store.apply import restored_holds
 from discovery.store.apply.context import ApplyContext, invalid
 from discovery.store.apply.leases import check_history_id
@@ -370,7 +370,7 @@ def _drop_marks(fresh: Tables, level: int) -> None:
         if record.lease:
             fresh.leases.attach(record.lease, spec)
     if level >= feature_levels.MARKS and fresh.keys.suspect_hosts:
-        for key in list(fresh.keys.with_prefix(consul_names.SUSPECTS)):
+        for key in list(fresh.keys.with_prefix(core_keys.SUSPECTS)):
             if lease := fresh.keys.records[key].lease:
                 fresh.leases.detach(lease, key)
             fresh.keys.remove(key, fresh.revision)
@@ -433,7 +433,7 @@ def _keep_tokens(old: Tables, fresh: Tables, level: int) -> None:
 
 def _may_have_logged_out(saved: Token, old: Tables) -> bool:
     """Return whether the cluster may have dropped a token of the backup without keeping a revocation."""
-    knows_issuer = consul_names.ISSUERS + login_issuer(saved.name) in old.keys.records
+    knows_issuer = core_keys.ISSUERS + login_issuer(saved.name) in old.keys.records
     return is_expiring_login(saved) and knows_issuer and saved.name not in old.tokens
 
 
@@ -488,7 +488,7 @@ def _keep_removals(old: Tables, fresh: Tables) -> None:
 
 def _keep_issuers(old: Tables, fresh: Tables) -> None:
     """Keep the cluster's issuers, as it keeps their tokens. The backup may have keys or rules that were withdrawn."""
-    for key in old.keys.with_prefix(consul_names.ISSUERS):
+    for key in old.keys.with_prefix(core_keys.ISSUERS):
         if (known := fresh.keys.records.get(key)) is None or not known.lease:
             fresh.keys.put(key, KeyRecord(old.keys.records[key].value, 0, fresh.revision, fresh.revision, 1))
 
@@ -514,7 +514,7 @@ def occupied(tables: Tables, level: int = feature_levels.LEVEL) -> Failure | Non
     leases = len(tables.leases.records) - sum(1 for record in _node_instances(tables) if record.lease)
     keys = len(tables.keys.records)
     if level >= feature_levels.AGENTS:
-        keys -= _count_own_records(tables)
+        keys -= _count_agent_records(tables)
         leases -= len(_live_agents(tables))
     if level >= feature_levels.CONVERGENCE:
         keys -= sum(1 for _ in tables.keys.with_prefix(host_tokens.TOMBSTONES))
@@ -528,9 +528,10 @@ def occupied(tables: Tables, level: int = feature_levels.LEVEL) -> Failure | Non
     return Failure("conflict", f"the cluster is not empty, it holds {contents or 'shared leases'}: {remedy}")
 
 
-def _count_own_records(tables: Tables) -> int:
-    keys = (key for prefix in agent_records.PREFIXES for key in tables.keys.with_prefix(prefix))
-    return sum(agent_records.is_own_key(key, tables.keys.records) for key in keys)
+def _count_agent_records(tables: Tables) -> int:
+    prefixes = (entry.prefix for entry in own_keys.TABLE if entry.has_agent_records)
+    keys = (key for prefix in prefixes for key in tables.keys.with_prefix(prefix))
+    return sum(agent_records.is_record(key, tables.keys.records) for key in keys)
 
 
 def _has_exclusive_lease(tables: Tables, record: InstanceRecord) -> bool:

@@ -33,9 +33,9 @@ from discovery.model import (
     canonical_token,
 )
 from discovery.naming import sites
-from discovery.reserved_keys import consul_names, edge_keys
-from discovery.reserved_keys.issuer_level import issuer_level
-from discovery.store.tables.agent_records import is_own_key
+from discovery.reserved_keys import consul_names, core_keys, edge_keys
+from discovery.reserved_keys.issuer_record import issuer_level
+from discovery.store.tables.agent_records import is_record
 from discovery.store.tables.arrivals import Arrival
 from discovery.store.tables.audit import AuditRecord, by_id
 from discovery.store.tables.departures import Departure
@@ -192,7 +192,7 @@ class Snapshot:
         self._audit = tables.audit.rows()
         self._has_holds = bool(tables.keys.holds.instances or tables.keys.holds.hosts)
         self._has_suspect_hosts = bool(tables.keys.suspect_hosts)
-        self._issuers = [tables.keys.records[key].value for key in tables.keys.with_prefix(consul_names.ISSUERS)]
+        self._issuers = [tables.keys.records[key].value for key in tables.keys.with_prefix(core_keys.ISSUERS)]
         self._drains = tables.drains.rows()
         self._departures = tables.departures.rows()
         self._losses = list(tables.losses.services.values())
@@ -328,7 +328,7 @@ class Snapshot:
         """Return whether anything needs feature level 8."""
         keys = (key for key in self._keys if key.startswith(consul_names.ALL))
         return (
-            any(is_own_key(key, self._keys) or validation.is_extended_key(key, self._keys[key].value) for key in keys)
+            any(is_record(key, self._keys) or validation.is_extended_key(key, self._keys[key].value) for key in keys)
             or any(spec.is_extended or validation.has_extended_value(spec) for spec in self._specs())
             or any(lease.ttl_ms > limits.SESSION_LEASE_MS_MAX for lease in self._leases.values())
         )

@@ -1,7 +1,8 @@
 """The keys that a cluster writes about itself: the records of its agents, and its settings. No I/O.
 
 From feature level 8 every cluster has these keys, even if no client has written anything. They therefore do not make
-it "not empty" for a restore, and operations on all keys skip them. The Consul API defines their layout.
+it "not empty" for a restore, and no delete by prefix removes them. They share their prefixes
+(:mod:`discovery.reserved_keys.own_keys`) with the records of Consul clients.
 """
 
 from __future__ import annotations
@@ -14,12 +15,11 @@ import msgspec
 
 from discovery.model import KeyRecord
 from discovery.reserved_keys.agents import LIVENESS_CHECK, SETTINGS_KEY
-from discovery.reserved_keys.consul_names import ALIVE, ALL, CHECK_IDS, NODE_CHECKS, NODES, OUTPUTS, SUSPECTS
+from discovery.reserved_keys.consul_names import ALIVE, CHECK_IDS, NODE_CHECKS, NODES, OUTPUTS
+from discovery.reserved_keys.core_keys import SUSPECTS
 from discovery.store.tables.leases import LeaseRecord
 
 _CHECK_PREFIXES: Final = (NODE_CHECKS, f"{ALIVE}/", CHECK_IDS, f"{OUTPUTS}/")
-PREFIXES: Final = (SETTINGS_KEY, NODES, SUSPECTS, *_CHECK_PREFIXES)
-"""Disjoint prefixes that cover all of these keys, among others."""
 _LIVENESS_KEY: Final = re.compile(rf"{ALIVE}/([^/]+)/{LIVENESS_CHECK}")
 
 
@@ -70,8 +70,7 @@ def liveness_agent(key: str) -> str:
     return match[1] if match else ""
 
 
-def is_own_record(key: str, value: bytes) -> bool:
-    """Return whether a key holds the cluster settings, or the node, liveness check or mark of an agent."""
+def _may_be_record(key: str, value: bytes) -> bool:
     if key.startswith(NODES):
         return bool(_read(value).role)
     if key.endswith(f"/{LIVENESS_CHECK}") and key.startswith(_CHECK_PREFIXES):
@@ -79,16 +78,12 @@ def is_own_record(key: str, value: bytes) -> bool:
     return key == SETTINGS_KEY or key.startswith(SUSPECTS)
 
 
-def is_own_key(key: str, records: Mapping[str, KeyRecord]) -> bool:
-    """Like :func:`is_own_record`, but exact: a client can also register a check named ``serfHealth`` on its node."""
-    if not is_own_record(key, records[key].value):
+def is_record(key: str, records: Mapping[str, KeyRecord]) -> bool:
+    """Return whether a key holds the cluster settings, or the node, liveness check or mark of an agent."""
+    if not _may_be_record(key, records[key].value):
         return False
     if not key.startswith(_CHECK_PREFIXES):
         return True
+    # A client can also register a check named serfHealth on its node.
     node_key = NODES + key.split("/")[-2]
-    return node_key in records and is_own_record(node_key, records[node_key].value)
-
-
-def hides_own_records(prefix: str) -> bool:
-    """Return whether a read of a prefix omits the cluster's own records. A prefix under ``consul/`` shows them."""
-    return len(prefix) < len(ALL) and ALL.startswith(prefix)
+    return node_key in records and _may_be_record(node_key, records[node_key].value)

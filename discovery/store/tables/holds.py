@@ -6,31 +6,12 @@ Each intent is stored in a reserved key, so snapshots, backups and the feed of e
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from typing import Final
 
-import msgspec
-
-from discovery import validation
 from discovery.model import Instance
-from discovery.reserved_keys import consul_names
+from discovery.reserved_keys import consul_names, core_keys
 from discovery.store.tables.drains import InstanceKey
 from discovery.traffic import holds
 from discovery.traffic.holds import NO_INTENT, Intent
-
-_YEAR_9999_MS: Final = 253_402_300_799_000
-_decode: Final = msgspec.json.Decoder(Intent).decode
-
-
-def _read(value: bytes) -> Intent:
-    """Decode a stored intent. An operator can write anything to its key, and that must not stop ``apply``."""
-    try:
-        intent = _decode(value)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
-        return NO_INTENT
-    has_valid_weight = 0 <= intent.weight <= validation.UINT16_MAX
-    has_valid_time = 0 <= intent.since_ms <= _YEAR_9999_MS
-    has_distinct_holds = len(set(intent.holds)) == len(intent.holds)
-    return intent if has_valid_weight and has_valid_time and has_distinct_holds else NO_INTENT
 
 
 class Holds:
@@ -50,10 +31,10 @@ class Holds:
         self.lapsing_by_owner: dict[str, list[tuple[int, InstanceKey]]] = {}
 
     def track(self, key: str, value: bytes) -> None:
-        """Follow a change of a key under ``consul_names.HOLDS``. The value of a deleted key is empty."""
-        intent = _read(value)
-        parts = consul_names.parts(key, consul_names.HOLDS)
-        if key != consul_names.key(consul_names.HOLDS, *parts):
+        """Follow a change of a key under ``core_keys.HOLDS``. The value of a deleted key is empty."""
+        intent = core_keys.read_intent(value)
+        parts = consul_names.parts(key, core_keys.HOLDS)
+        if key != consul_names.key(core_keys.HOLDS, *parts):
             return  # with two spellings of one name, the index would depend on the order of loading
         match parts:
             case [host] if intent.holds:

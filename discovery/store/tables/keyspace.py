@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from copy import copy
 from typing import Final
 
 from discovery.model import Change, KeyRecord
-from discovery.reserved_keys import consul_names, sync_keys
-from discovery.store.tables.agent_records import is_own_key
+from discovery.reserved_keys import consul_names, core_keys, own_keys, sync_keys
+from discovery.store.tables import agent_records
 from discovery.store.tables.holds import Holds
 from discovery.store.tables.ledger import CONSUL_RECORDS, KEYS, Scope
 from discovery.store.tables.sorted_index import SortedIndex
 
-_INDEXED: Final = (sync_keys.SITE_ROOT, consul_names.HOLDS, consul_names.SUSPECTS)
+_INDEXED: Final = (sync_keys.SITE_ROOT, core_keys.HOLDS, core_keys.SUSPECTS)
 _UNIX_MS_DIGITS_MAX: Final = 14
+_LAST_CHAR: Final = "\U0010ffff"
 
 
 def key_scope(key: str) -> Scope:
@@ -94,17 +95,17 @@ class Keyspace:
             self._track(key, record.value, record.mod_revision)
 
     def _track(self, key: str, value: bytes, revision: int) -> None:
-        if key.startswith(consul_names.HOLDS):
+        if key.startswith(core_keys.HOLDS):
             self.holds.track(key, value)
-        elif key.startswith(consul_names.SUSPECTS):
+        elif key.startswith(core_keys.SUSPECTS):
             self._track_suspect(key, value)
         else:
             self._track_stale(key, revision)
 
     def _track_suspect(self, key: str, value: bytes) -> None:
-        host = key.removeprefix(consul_names.SUSPECTS)
+        host = key.removeprefix(core_keys.SUSPECTS)
         if key in self.records:
-            is_time = value.isdigit() and len(value) <= _UNIX_MS_DIGITS_MAX  # an operator can write anything
+            is_time = value.isdigit() and len(value) <= _UNIX_MS_DIGITS_MAX  # earlier releases stored any value
             self.suspect_hosts[host] = int(value) if is_time else 0
         else:
             del self.suspect_hosts[host]
@@ -146,9 +147,27 @@ class Keyspace:
         """Yield the existing keys that start with ``prefix`` and sort after ``after``, in order."""
         return (key for key in self._sorted.names(prefix, after) if key in self.records)
 
-    def client_keys(self, prefix: str, after: str | None = None) -> Iterator[str]:
-        """Yield the keys of :meth:`with_prefix`, except for the records of agents and the cluster settings."""
-        return (key for key in self.with_prefix(prefix, after) if not is_own_key(key, self.records))
+    def listed(self, prefix: str, after: str | None = None) -> Iterator[str]:
+        """Yield the keys of :meth:`with_prefix` that a client's list shows."""
+        return self._without(own_keys.hidden_from(prefix), prefix, after)
+
+    def deletable(self, prefix: str) -> Iterator[str]:
+        """Yield the keys that a delete of a prefix removes."""
+        return self.without_agent_records(self._without(own_keys.spared_by(prefix), prefix, None))
+
+    def without_agent_records(self, keys: Iterable[str]) -> Iterator[str]:
+        """Yield some existing keys, except for the records of agents and the cluster settings."""
+        return (key for key in keys if not agent_records.is_record(key, self.records))
+
+    def _without(self, entries: Collection[own_keys.Entry], prefix: str, after: str | None) -> Iterator[str]:
+        """Yield the keys of :meth:`with_prefix`. Those of some entries are skipped unread, since there can be many."""
+        keys = self.with_prefix(prefix, after)
+        while (key := next(keys, None)) is not None:
+            entry = own_keys.find(key) if entries else None
+            if entry is None or entry not in entries:
+                yield key
+            elif entry.prefix.endswith("/"):
+                keys = self.with_prefix(prefix, max(key, entry.prefix + _LAST_CHAR))
 
     def index(self, key: str, floor: int) -> int:
         """Return the revision of a key's last change or deletion, or the floor."""

@@ -23,7 +23,7 @@ from discovery.model import (
     Token,
     Verdict,
 )
-from discovery.reserved_keys import consul_names
+from discovery.reserved_keys import core_keys, own_keys
 from discovery.reserved_keys.agents import SETTINGS_KEY
 from discovery.store import Store
 from discovery.store.tables.agent_records import keys_of
@@ -308,7 +308,15 @@ class Recorder:
             c.Put(SETTINGS_KEY, pick(b"{}", b"{}", b'{"suspects":false}')),
         )
 
+    def own_keys_command(self):
+        entry = self.pick(*own_keys.TABLE)
+        key = entry.prefix + self.pick("", "x")
+        prefix = self.pick("", "s", entry.folder, entry.prefix[:-1], entry.prefix)
+        return self.pick(*[c.Put(key, b"1")] * 4, c.Delete(prefix, True), c.Txn((), (c.Get(prefix, True),), ()))
+
     def command(self):
+        if self.level >= feature_levels.OWN_KEYS and self.random.random() < 0.15:
+            return self.own_keys_command()
         if self.level >= feature_levels.MAX_ADDRESSES and self.random.random() < 0.02:
             return self.limit_command()
         if self.level >= feature_levels.MARKS and self.random.random() < 0.1:
@@ -376,7 +384,7 @@ class Recorder:
 
     def restore_after_logout(self):
         token = Token("jwt-ci-0123456789ab-01234567", bytes(32), ("read",), expires_ms=self.time_ms + 3_600_000)
-        self.apply(c.encode(c.Put(consul_names.ISSUERS + "ci", b"{}")))
+        self.apply(c.encode(c.Put(core_keys.ISSUERS + "ci", b"{}")))
         self.apply(c.encode(c.PutToken(token), None, "::1 jwt:ci"))
         saved = Store.load(self.store.snapshot().chunks())
         self.apply(c.encode(c.DropToken(token.name), None, "::1 jwt:ci"))

@@ -19,7 +19,7 @@ from discovery.model import Instance, InstanceRecord, KeyRecord, Port, Service, 
 from discovery.naming import sites, static_records
 from discovery.naming.static_records import StaticRecords
 from discovery.naming.zones import AliasIndex
-from discovery.reserved_keys import consul_names, sync_keys
+from discovery.reserved_keys import consul_names, core_keys, sync_keys
 
 ZONE = "cluster.local"
 
@@ -119,7 +119,7 @@ class Registry:
             },
             **{sync_keys.stale_key(sync_keys.site_sync(site)): {"since": 1} for site in sorted(self.stale_sites)},
             **{key: {} for key in sorted(self.other_keys)},
-            consul_names.SETTINGS: {"consul_zone": self.consul_zone},
+            core_keys.SETTINGS: {"consul_zone": self.consul_zone},
             **{
                 f"{consul_names.QUERIES}{name}": {"name": name, **definition}
                 for name, definition in self.queries.items()

@@ -6,17 +6,16 @@ import asyncio
 from types import SimpleNamespace
 from typing import Any
 from unittest import mock
-from urllib.parse import quote
 
 import pytest
 
 from discovery import errors, feature_levels
-from discovery.command import Batch, Deregister, Evict, Register, SetStatus, Txn
+from discovery.command import Batch, Delete, Deregister, Evict, Put, Register, SetStatus, Txn
 from discovery.consul.check_reaper import BATCH_SIZE, CheckReaper
 from discovery.consul.writer import CatalogWriter
 from discovery.feature_levels import ATOMIC, LEVEL
 from discovery.registry import write_locks
-from discovery.reserved_keys import consul_names
+from discovery.reserved_keys import consul_names, own_keys
 from harness.scale import scaled
 
 pytestmark = pytest.mark.usefixtures("level")
@@ -407,7 +406,7 @@ async def test_invalid_record_under_any_key_is_ignored(
     for value in INVALID_VALUES:
         await add_checked(client)
         await client.request("PUT", PASS)
-        assert (await client.request("PUT", f"/api/v1/kv/consul/{quote(key)}", value)).status == 200
+        await registry.write(Put(f"consul/{key}", value))  # as the API of an earlier release did
         await reaper.start_term()
         assert await reaper.try_work()
         for path in READS:
@@ -418,7 +417,8 @@ async def test_invalid_record_under_any_key_is_ignored(
             response = await client.request("PUT", f"/v1/agent/{path}")
             assert response.status < 500, (path, value, response.body)
         await client.request("PUT", "/v1/catalog/deregister", {"Node": "n"})
-        await client.request("DELETE", "/api/v1/kv/consul/?prefix=true")
+        for entry in own_keys.TABLE:
+            await registry.write(Delete(entry.prefix, prefix=True))
     assert "internal error" not in caplog.text
 
 

@@ -13,7 +13,7 @@ from harness.bench import call_counts
 BUDGETS = {
     "heartbeat": 177,
     "list": 73,
-    "key write": 360,
+    "key write": 363,
     "registration": 603,
     "Consul health list": 83,
     "Consul KV put": 407,

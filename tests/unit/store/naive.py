@@ -226,8 +226,11 @@ class Naive:
         self.created = command.key not in self.keys
         self.store_row(self.keys, command.key, command.value, command.lease, (command.key,))
 
+    def covers(self, prefix, key):
+        return key.startswith(prefix)
+
     def matching(self, op):
-        keys = sorted(key for key in self.keys if (key.startswith(op.key) if op.prefix else key == op.key))
+        keys = sorted(key for key in self.keys if (self.covers(op.key, key) if op.prefix else key == op.key))
         return keys[: getattr(op, "limit", 0) or None]
 
     def delete(self, command):
@@ -258,11 +261,15 @@ class Naive:
 
 
 class NaiveWithHolds(Naive):
-    """The store from feature level 14. Its clock stands still, and it serves all instances anew after a change."""
+    """The store at the current level. Its clock stands still, and it serves all instances anew after a change."""
 
     def __init__(self, time_ms):
         super().__init__()
         self.time_ms = time_ms
+
+    def covers(self, prefix, key):
+        is_spared = key.startswith("consul/hold/") and not prefix.startswith("consul/hold/")
+        return key.startswith(prefix) and not is_spared
 
     def intent(self, key):
         stored = self.keys.get(hold_key(key))

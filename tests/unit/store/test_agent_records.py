@@ -29,6 +29,7 @@ from discovery.command import (
     encode,
 )
 from discovery.model import Service, Token
+from discovery.reserved_keys import consul_names, own_keys
 from discovery.reserved_keys.agents import NEW_CLUSTER, SETTINGS_KEY, liveness_key
 from discovery.store import Store
 from discovery.store.recovery import with_new_history
@@ -191,8 +192,9 @@ def test_external_node_with_a_check_named_like_an_agents_is_client_data(log):
     node, check, _, index, _ = keys_of("ext")
     log(Batch(Guards(), (), (Put(node, b'{"name":"ext"}'), Put(check, b"{}"), Put(index, check.encode()))))
     assert log.store.snapshot().level() == 0
-    assert log.store.client_keys("", None, 10) == log.store.keys("")
-    assert log(Delete("", prefix=True)).deleted == 3
+    assert log(Delete(consul_names.CHECKS, prefix=True)).deleted == 1
+    assert log(Delete(consul_names.CHECK_IDS, prefix=True)).deleted == 1
+    assert log(Delete(consul_names.NODES, prefix=True)).deleted == 1
 
 
 def test_recovery_keeps_agents_settings_and_local_instances(hosts):
@@ -205,11 +207,18 @@ def test_recovery_keeps_agents_settings_and_local_instances(hosts):
 @pytest.mark.parametrize("prefix", ["", "con", "consul/"])
 def test_prefix_delete_spares_agents_and_settings(hosts, prefix):
     before = hosts.store.keys("")
-    hosts(Put("consul/node/external", b'{"name":"external"}'))
     hosts(Put("consul/kv/a/serfHealth", b""))
-    assert hosts(Delete(prefix, prefix=True, limit=2)).deleted == 2
+    assert hosts(Delete(prefix, prefix=True, limit=2)).deleted == 1
     assert hosts.store.keys("") == before
     assert hosts(Delete(SETTINGS_KEY)).deleted == 1
+
+
+def test_delete_of_their_own_prefix_spares_agents_and_settings(hosts):
+    before = hosts.store.keys("")
+    hosts(Put("consul/node/external", b'{"name":"external"}'))
+    for entry in own_keys.TABLE:
+        hosts(Delete(entry.prefix, prefix=True))
+    assert hosts.store.keys("") == before
 
 
 def test_transaction_reads_agents_only_under_their_prefix(hosts):

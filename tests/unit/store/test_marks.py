@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from discovery import command as c
 from discovery import limits
 from discovery.model import Check, Checks, Instance, Verdict
-from discovery.reserved_keys import consul_names
+from discovery.reserved_keys import consul_names, core_keys
 from discovery.reserved_keys.agents import SETTINGS_KEY, ClusterSettings, liveness_key
 from discovery.store import Store
 
@@ -72,7 +72,7 @@ def test_mark_changes_only_the_marks_and_the_revision(log):
     assert store.events() == events
     assert list(store.audit.records()) == audit
     assert store.serial == serial
-    assert store.client_keys(consul_names.SUSPECTS, None, 10) == []
+    assert not store.has_deletable_key(core_keys.SUSPECTS)
 
 
 @pytest.mark.parametrize(
@@ -80,7 +80,7 @@ def test_mark_changes_only_the_marks_and_the_revision(log):
     [
         pytest.param(c.MarkHost("e1", False), ("port",), id="host returns"),
         pytest.param(agent("e1", 103), ("port",), id="agent registers"),
-        pytest.param(c.Delete(consul_names.SUSPECTS + "e1"), ("port",), id="key is deleted"),
+        pytest.param(c.Delete(core_keys.SUSPECTS + "e1"), ("port",), id="key is deleted"),
         pytest.param(c.Revoke(AGENT_LEASE), ("host",), id="agent fails"),
         pytest.param(c.Delete(NODE), (), id="agent is removed"),
         pytest.param(c.Put(NODE, b'{"role":"edge","left":true}'), (), id="agent has left"),

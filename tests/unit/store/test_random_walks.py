@@ -176,7 +176,8 @@ class HoldWalker(StatusWalker):
         return c.SetHostMaintenance(draw(["e1", "e2"]), draw([False, True]), address, draw([False, True]))
 
     def delete_hold(self, store):
-        return c.Delete(self.some([key for key, _ in store.keys("consul/hold/")], "consul/"), True)
+        prefixes = [key for key, _ in store.keys("consul/hold/")]
+        return c.Delete(self.some([*prefixes, "consul/hold/"], "consul/"), True)
 
 
 class AgentWalker(Walker):

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from discovery.command import Put
 from harness.waiting import until
 
 
@@ -43,9 +44,9 @@ async def test_event_index_is_derived_from_last_event_id(client: Any) -> None:
     assert response.headers["X-Consul-Index"] == index_of(ids[2])
 
 
-async def test_invalid_event_record_is_ignored(client: Any) -> None:
+async def test_invalid_event_record_is_ignored(client: Any, registry: Any) -> None:
     """Go clients panic on an event ID that is not a UUID."""
-    await client.request("PUT", "/api/v1/kv/consul/event/001", b'{"id": "x", "name": "x", "number": 1}')
+    await registry.write(Put("consul/event/001", b'{"id": "x", "name": "x", "number": 1}'))
     assert (await client.request("GET", "/v1/event/list")).json == []
 
 

@@ -17,7 +17,7 @@ from discovery.consul.active_checks import StoredChecks
 from discovery.consul.index import CatalogIndex, MirrorIndex
 from discovery.errors import PreconditionFailed
 from discovery.model import Instance, InstanceRecord, Mirror, MirroredCheck, Port, is_instance_id
-from discovery.reserved_keys import consul_names, sync_keys
+from discovery.reserved_keys import consul_names, core_keys, sync_keys
 from discovery.reserved_keys.agents import ClusterSettings
 from discovery.reserved_keys.consul_names import mirror_id
 from discovery.security import tokens
@@ -264,7 +264,7 @@ async def test_loading_a_state_does_not_replay_its_mirrors(registry: Any, monkey
     [({"AliasService": "w1"}, OWN), ({"AliasService": "w1", "AliasNode": "h2"}, OWN), ({"AliasNode": "h2"}, SERF)],
 )
 async def test_alias_check_follows_a_mirror(h1: Any, registry: Any, alias: Any, check: Any, ids: Any) -> None:
-    await registry.write(Put(consul_names.SETTINGS, msgspec.json.encode(ClusterSettings(consul_ids=ids))))
+    await registry.write(Put(core_keys.SETTINGS, msgspec.json.encode(ClusterSettings(consul_ids=ids))))
     await write(h1, REGISTER, {"Name": "proxy", "Check": alias})
     ((key, _),) = registry.store.keys(consul_names.key(consul_names.CHECKS, "proxy") + "/")
     node = alias.get("AliasNode", "h1")
@@ -300,7 +300,7 @@ async def test_registration_has_no_takeover_guards_without_mirrors(h1: Any, regi
 @pytest.mark.parametrize("ids", ["agent", "cluster"])
 @pytest.mark.parametrize("check", [{"TTL": "10s"}, HTTP, {"CheckID": "renamed", "TTL": "10s"}])
 async def test_registration_replaces_the_mirror_in_one_change(h1: Any, registry: Any, check: Any, ids: Any) -> None:
-    await registry.write(Put(consul_names.SETTINGS, msgspec.json.encode(ClusterSettings(consul_ids=ids))))
+    await registry.write(Put(core_keys.SETTINGS, msgspec.json.encode(ClusterSettings(consul_ids=ids))))
     await put(registry, spec := copy_of())
     revision = registry.store.revision
     for _ in range(2):
@@ -383,10 +383,10 @@ async def test_mirror_of_an_older_registration_is_not_listed(h1: Any, registry: 
 
 
 async def test_service_that_moves_to_the_node_hides_a_cached_mirror(h1: Any, registry: Any) -> None:
-    await registry.write(Put(consul_names.SETTINGS, msgspec.json.encode(ClusterSettings(consul_ids="cluster"))))
+    await registry.write(Put(core_keys.SETTINGS, msgspec.json.encode(ClusterSettings(consul_ids="cluster"))))
     await write(h1, REGISTER, WEB)
     await put(registry, copy_of())
-    await registry.write(Put(consul_names.SETTINGS, msgspec.json.encode(ClusterSettings(consul_ids="agent"))))
+    await registry.write(Put(core_keys.SETTINGS, msgspec.json.encode(ClusterSettings(consul_ids="agent"))))
     assert len(await get(h1, "health/service/web")) == 2
     await write(h1, REGISTER, WEB)
     assert ["Mirror" in entry["Service"] for entry in await get(h1, "health/service/web")] == [False]

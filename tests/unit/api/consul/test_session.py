@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from discovery.command import Evict
+from discovery.command import Evict, Put
 
 
 async def create(client: Any, **fields: Any) -> str:
@@ -138,7 +138,7 @@ async def test_invalid_session_record_is_ignored(client: Any, registry: Any) -> 
     id = await create(client)
     stored = registry.store.key(f"consul/session/{id}").value
     for name, value in (("other", stored), ("odd", b"{"), ("long", b'{"id":"long","node":"n","lock_delay_ms":1e300}')):
-        await client.request("PUT", f"/api/v1/kv/consul/session/{name}", value)
+        await registry.write(Put(f"consul/session/{name}", value))
         assert (await client.request("PUT", f"/v1/kv/a?acquire={name}", b"")).status == 500
         assert (await client.request("GET", f"/v1/session/info/{name}")).json == []
         assert (await client.request("PUT", f"/v1/session/renew/{name}")).status == 404

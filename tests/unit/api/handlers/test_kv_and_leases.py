@@ -9,6 +9,7 @@ from urllib.parse import quote
 import pytest
 
 from discovery import limits
+from discovery.command import Put
 
 KV = "/api/v1/kv"
 TXN = "/api/v1/txn"
@@ -208,13 +209,15 @@ async def test_folders_are_listed_once_across_pages(client: Any, prefix: str, li
     assert folders == sorted({f"{prefix}{rest.partition('/')[0]}/" for rest in rests if "/" in rest})
 
 
-async def test_list_cuts_values_after_it_hides_secrets(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_list_cuts_values_after_it_hides_secrets(
+    client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(limits, "LIST_BYTES_MAX", 10)
     for key in ("a", "b"):
         await client.request("PUT", f"{KV}/{key}", b"0123456789")
     items = (await client.request("GET", f"{KV}/?prefix=true&value_bytes=3")).json["items"]
     assert [(item["value_base64"], item["size"]) for item in items] == [(b64(b"012"), 10)] * 2
-    await client.request("PUT", f"{KV}/consul/check/x", b'{"definition":{"body":"secret"},"notes":"long enough"}')
+    registry.apply(Put("consul/check/x", b'{"definition":{"body":"secret"},"notes":"long enough"}'))
     [item] = (await client.request("GET", f"{KV}/consul/check/x?prefix=true&value_bytes=31")).json["items"]
     assert item["value_base64"] == b64(b'{"definition":{"body":"<hidden>')
     for query in ("value_bytes=3", "folders=true"):
@@ -427,12 +430,12 @@ async def test_consul_keys_can_be_longer_and_larger(client: Any) -> None:
     assert (await client.request("DELETE", f"{KV}/{key}")).json["deleted"] == 1
 
 
-async def test_secrets_of_a_consul_check_are_hidden_in_every_read(client: Any) -> None:
+async def test_secrets_of_a_consul_check_are_hidden_in_every_read(client: Any, registry: Any) -> None:
     key, hidden = "consul/check/web/a/http", b'{"definition":{"header":"<hidden>"}}'
-    await client.request("PUT", f"{KV}/{key}", b'{"definition":{"header":{"X-Key":["secret"]}}}')
+    registry.apply(Put(key, b'{"definition":{"header":{"X-Key":["secret"]}}}'))
     assert (await client.request("GET", f"{KV}/{key}")).body == hidden
-    listed = (await client.request("GET", f"{KV}/?prefix=true")).json["items"]
+    listed = (await client.request("GET", f"{KV}/consul/?prefix=true")).json["items"]
     read = (await client.request("POST", "/api/v1/txn", {"then": [{"get": {"key": key}}]})).json["results"]
-    async with client.watch("?key_prefix=") as watch:
+    async with client.watch("?key_prefix=consul/") as watch:
         items = [*listed, *read[0]["get"]["items"], await watch.next()]
     assert [item["value_base64"] for item in items] == [b64(hidden)] * 3

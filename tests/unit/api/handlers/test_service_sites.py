@@ -24,7 +24,7 @@ async def test_sites_are_listed_with_counts_and_stale_marks(client: Any, registr
 
 async def test_watch_has_the_mirrors_and_stale_marks_but_no_key(client: Any, registry: Any) -> None:
     registry.register("a", namespace="default@east")
-    await client.request("PUT", STALE, b"secret")
+    await client.request("PUT", STALE, b'{"since": 1, "reason": "secret"}')
     async with client.watch(WATCH) as watch:
         instance, mark, _ = await watch.take(3)
         assert instance["namespace"] == "default@east"

@@ -49,6 +49,7 @@ def test_any_entries_survive_the_file_and_the_batches(seed: int) -> None:
         ('{"key": "x", "flags": -1}', "flags must be an integer"),
         ('{"key": "x", "flags": 1}', "pass --consul"),
         ('{"key": "consul/session/x"}', "belong to the Consul API"),
+        ('{"key": "sync/cluster/east/stale"}', "must be a valid record"),
         ('{"key": "a/../b"}', "segment"),
         pytest.param(json.dumps({"key": "x", "value": "AAAA" * 200_000}), "must be at most", id="large"),
     ],
@@ -150,6 +151,12 @@ def test_export_applies_the_changes_up_to_synced(cli, server) -> None:
     server.respond_with((200, {}), stream)
     assert json.loads(cli("kv", "export").stdout) == [{"key": "b", "flags": 0, "value": "MQ=="}]
     assert "consistency=strong" in server.requests[0].path
+
+
+def test_export_leaves_out_the_own_keys_that_an_older_server_sends(cli, server) -> None:
+    puts = [{"kind": "put", "key": key, "value_base64": ""} for key in ("sync/kubernetes-export/id", "sync/jobs")]
+    server.respond_with((200, {}), watch(*puts, {"kind": "synced"}))
+    assert [item["key"] for item in json.loads(cli("kv", "export").stdout)] == ["sync/jobs"]
 
 
 def test_interrupted_export_prints_no_keys(cli, server) -> None:

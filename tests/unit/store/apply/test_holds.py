@@ -330,6 +330,8 @@ def test_instance_follows_direct_changes_of_a_hold_key(log, kind, host):
     held = record(log).spec
     [(key, stored)] = log.store.keys("consul/hold/")
     log(Delete("consul/", True))
+    assert record(log).spec == held
+    log(Delete("consul/hold/", True))
     assert record(log).spec == free
     log(Grant(77, 60_000))
     log(Put(key, stored.value, 77))
