@@ -264,8 +264,8 @@ class HostDetector:
                 filtered.setdefault(endpoint.port, []).append(name)
         for port, names in filtered.items():
             remedy = (
-                f"allow TCP port {port} from the nodes in their firewalls, for example with "
-                f"`ufw allow from NODE to any port {port} proto tcp`; nothing needs to listen there"
+                f"allow TCP port {port} from the nodes in the firewall of such a host; nothing needs to listen there. "
+                "`discovery status` as root on that host prints the commands"
             )
             yield Condition("host_probes", f"cannot probe {_some(names)}, {effect}", remedy, "advice")
 

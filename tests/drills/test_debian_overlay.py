@@ -9,7 +9,7 @@ import re
 import pytest
 
 from discovery import limits
-from harness.cluster.container_site import TIMEOUT_S, Site, lookup
+from harness.cluster.container_site import TIMEOUT_S, Site, lookup, open_firewall
 from harness.cluster.debian_hosts import DOCKER_28, ENGINES, NETWORK_TOOLS, PODMAN, code_blocks, debian_hosts
 from harness.cluster.setup_hosts import join_commands
 from harness.containers.workloads import ERROR, MUSL, call, import_images, start, steady_calls
@@ -174,7 +174,7 @@ def test_blocked_tunnel_is_a_condition_and_the_printed_rule_opens_it(hosts):
     wait_for_problem(hosts, ".* gets no response through the overlay's tunnel")
 
     for host in hosts:
-        host.output(re.search(r"(?m)^  (ufw .*4790.*)$", host.output("discovery overlay add"))[1])
+        assert any("4790" in command for command in open_firewall(host, host.output("discovery overlay add")))
         host.output("ufw reload")
 
     wait_for_calls(hosts)

@@ -10,7 +10,7 @@ import time
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
-from typing import Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import click
 import msgspec
@@ -22,12 +22,16 @@ from discovery.cli.common import options, output
 from discovery.cli.common.command import Command
 from discovery.cli.setup.layout import default_layout
 from discovery.client.http import API, Client, Response, Unreachable
+from discovery.errors import ConfigError
 from discovery.explain import holds
 from discovery.explain.cluster import ClusterView, Finding, NodeReport, Samples, diagnose, summarize
 from discovery.explain.obstacles import Fleet
 from discovery.model import CONTAINER_ID
 from discovery.retry import server_list
 from discovery.system import dns_probe
+
+if TYPE_CHECKING:
+    from discovery.cli.setup.firewall.check import Blocked
 
 PATH: Final = f"{API}cluster"
 NODE_TIMEOUT_S: Final = 3.0  # per request, so that a hung node does not delay the report
@@ -36,14 +40,16 @@ OUTAGE_STATES: Final = ("down", "degraded", "drained")
 SUSPECT_REASONS: Final = {"host": "its host does not respond", "port": "its port has closed"}
 ROWS_MAX: Final = 20  # services or hosts in the text; --json has more
 INSTANCE_PAGES_MAX: Final = 10
+FIREWALL_REMEDY: Final = "run the firewall commands below; --json has them in firewall_commands"
 EPILOG: Final = """\
 Checks reachability, readiness, leadership, fault tolerance, disks, certificates, tokens, backups, quotas, versions,
 clocks, DNS workers, edges, eviction brakes, and each host's container tracker and last reload. A problem needs action
 now; advice can wait. A certificate is advice 30 days before it expires, and a problem 7 days before.
 
 Sends a DNS query to each node and edge. No answer is a problem on the server's own host, and advice elsewhere.
-Gives advice about containers that do not use their host's name server. Run as root on a host with containers, it also
-checks that host's engine setting and ufw rules, and looks for labeled containers that nothing registers.
+Gives advice about containers that do not use their host's name server. Run as root on a node or an edge, it also
+prints the commands for any rules that the host's firewall lacks, checks the engine's setting, and looks for labeled
+containers that nothing registers.
 
 Also lists the services that are down, degraded or drained, the suspect instances, and the hosts that have failed.
 Gives advice if calls cannot reach the containers of another host. Services do not affect the exit code.
@@ -67,8 +73,13 @@ def status(as_json: bool, client: Client) -> None:
     timeout_s = min(client.timeout_s, NODE_TIMEOUT_S)
     balancer = _balancer(cluster, response.server, client.server_list.configured)
     view = _collect_view(cluster, response.server, cast(str, client.token), timeout_s, balancer)
+    host, blocked = _check_firewall(view)
     findings = [*diagnose(view), *_advice_for_this_host(view, client)]
-    output.show(_to_json(view, findings), _format_status(view, findings), as_json)
+    commands: list[str] = []
+    for each in blocked:
+        findings.append(Finding("advice", host, f"lacks {each.firewall} rules for {each.summary}", FIREWALL_REMEDY))
+        commands += each.commands
+    output.show(_to_json(view, findings, commands), _format_status(view, findings, commands), as_json)
     has_problem = any(finding.kind == "problem" for finding in findings)
     sys.exit(1 if has_problem else 0)
 
@@ -77,7 +88,7 @@ def status(as_json: bool, client: Client) -> None:
 
 
 def _advice_for_this_host(view: ClusterView, client: Client) -> list[Finding]:
-    """Return what only a command on a host of containers can see: the engines' settings and the firewall."""
+    """Return what only a command on a host of containers can see, such as the engines' settings."""
     layout = default_layout(is_root=True, environ=os.environ)
     has_engine = shutil.which("docker") or shutil.which("podman")
     if not (has_engine and os.access(layout.config, os.R_OK)):
@@ -91,6 +102,24 @@ def _advice_for_this_host(view: ClusterView, client: Client) -> list[Finding]:
     addresses = {agent["name"]: agent["address"] for agent in view.agents}
     advice = containers.advice(layout, addresses, is_registered)
     return [Finding(each.kind, host, each.what, each.remedy) for host, each in advice]
+
+
+def _check_firewall(view: ClusterView) -> tuple[str, list[Blocked]]:
+    """Return the name of this host and what its firewalls block, if it is a node or an edge of the cluster."""
+    file = default_layout(is_root=True, environ=os.environ).config
+    if os.geteuid() != 0 or not file.exists():
+        return "", []
+    from discovery.cli.setup.firewall import check  # imported late, because they are slow to load
+    from discovery.config.loader import load
+
+    try:
+        config = load(file, {}, {})
+    except ConfigError:  # the daemon reports it at its next start or reload
+        return "", []
+    hosts = {view.cluster["node"], *(member["id"] for member in view.members), *(each["name"] for each in view.agents)}
+    if config.id not in hosts:
+        return "", []
+    return config.id, check.of_host(config, view.members, view.agents)
 
 
 def _balancer(cluster: Mapping[str, Any], server: str, configured: Sequence[str]) -> str:
@@ -259,13 +288,14 @@ def _parse_metrics(text: str) -> Samples:
 # Output
 
 
-def _to_json(view: ClusterView, findings: Sequence[Finding]) -> dict[str, Any]:
+def _to_json(view: ClusterView, findings: Sequence[Finding], firewall_commands: Sequence[str]) -> dict[str, Any]:
     """Build the ``--json`` document. ``ready``, ``missing`` and the cluster fields describe the node that responded."""
     responder = next(node for node in view.nodes if node.id == view.cluster["node"])
     return {
         "verdict": summarize(view, findings),
         "healthy": not any(finding.kind == "problem" for finding in findings),
         "findings": [msgspec.structs.asdict(finding) for finding in findings],
+        "firewall_commands": firewall_commands,
         "ready": not (responder.readiness_failures or responder.error),
         "missing": [{"field": name, "rule": detail} for name, detail in responder.readiness_failures],
         "backup_age_seconds": _backup_ages(view),
@@ -281,7 +311,7 @@ def _to_json(view: ClusterView, findings: Sequence[Finding]) -> dict[str, Any]:
     }
 
 
-def _format_status(view: ClusterView, findings: Sequence[Finding]) -> str:
+def _format_status(view: ClusterView, findings: Sequence[Finding], firewall_commands: Sequence[str]) -> str:
     cluster = view.cluster
     pairs = [(name, cluster[name]) for name in ("node", "leader", "term", "revision", "history")]
     pairs += [("level", cluster.get("level")), ("backup", _newest_backup(view))]
@@ -290,6 +320,8 @@ def _format_status(view: ClusterView, findings: Sequence[Finding]) -> str:
     parts += [*_format_holds(view), *_format_failed_hosts(view)]
     if findings:
         parts.append("\n".join(map(_format_finding, findings)))
+    if firewall_commands:
+        parts.append("\n  ".join(["For this host's firewall, run:", *firewall_commands]))
     verdict = summarize(view, findings)
     if down := view.outages and view.outages["down"]:
         verdict += "; 1 service is down" if down == 1 else f"; {down:,} services are down"

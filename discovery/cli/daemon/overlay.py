@@ -62,7 +62,8 @@ def add(cidr: str | None, overlay_public: bool, config_dir: Path | None, timeout
         progress.label = "waiting for the daemon to reach the cluster's leader"
         daemon.wait_until_ready()
         daemon = setup.add(daemon, setup.OverlayOptions(cidr or "", overlay_public), progress)
-        paragraphs = [setup.summary(daemon), containers.overlay_setting(daemon.config)]
+        paragraphs = [setup.summary(daemon), *commands.firewall_instructions(daemon)]
+        paragraphs.append(containers.overlay_setting(daemon.config))
     click.echo("\n\n".join(filter(None, paragraphs)))
 
 

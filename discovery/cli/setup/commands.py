@@ -374,8 +374,11 @@ def set_address(
         left = address.left_behind(daemon, old, ip)
         summary = _summary(daemon, daemon.write_profile())
         settings = containers.engine_settings(daemon) if old not in ("", ip) else []
+        rules = firewall_instructions(daemon)
         is_alone = not daemon.is_edge and len(daemon.members()) == 1
     click.echo(f"{daemon.config.id} has the address {ip}\n{summary}")
+    for paragraph in rules:
+        click.echo(f"\n{paragraph}")
     if left is None:
         output.warn("cannot list the instances, so some may keep this host's former address: run `discovery status`")
     elif left:
@@ -458,10 +461,17 @@ def _next_steps(daemon: LocalDaemon, settings: Options) -> str:
     from discovery.supervisor.sockets import dialable
 
     text = containers.summary(daemon, settings.engines) if settings.engines else containers.hint(daemon.config)
-    paragraphs = [overlay.summary(daemon) if settings.overlay else "", text]
+    paragraphs = [*firewall_instructions(daemon), overlay.summary(daemon) if settings.overlay else "", text]
     if settings.systemd and not daemon.config.containers.engines:  # the text about engines has these commands too
         paragraphs.append(host_resolver.instructions([dialable(daemon.config.dns.listen[-1])], daemon.config.zone))
     return "".join(f"\n\n{paragraph}" for paragraph in paragraphs if paragraph)
+
+
+def firewall_instructions(daemon: LocalDaemon) -> list[str]:
+    """Return a paragraph of commands for each firewall of this host that lacks rules."""
+    from discovery.cli.setup.firewall import check
+
+    return [blocked.instructions() for blocked in check.of_host(daemon.config, daemon.members(), daemon.agents())]
 
 
 @contextlib.contextmanager

@@ -13,7 +13,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from discovery.cli.common import output
-from discovery.cli.setup import engine_survey, firewall, host_resolver, name_servers, preflight, runners, toml_edit
+from discovery.cli.setup import engine_survey, host_resolver, name_servers, preflight, runners, toml_edit
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.join_tokens import CONTAINERS_HINT
 from discovery.cli.setup.layout import Layout, rewrite
@@ -192,13 +192,12 @@ def engine_settings(daemon: LocalDaemon, engines: Sequence[FoundEngine] = ()) ->
     second = name_servers.find_second(config.id, nodes)
     servers = [server, second] if second else [server]
 
-    queries = [traffic for kind in kinds for traffic in kind.traffic]
-    paragraphs = [firewall.instructions("the DNS queries of containers", queries)]
+    paragraphs = []
     if nodes and not second:
         paragraphs.append(_NO_SECOND_SERVER)
     paragraphs.append(host_resolver.instructions(servers, config.zone))
     paragraphs += [kind.setting(servers, config.zone) for kind in kinds]
-    return list(filter(None, paragraphs))
+    return paragraphs
 
 
 def overlay_setting(config: Config) -> str:
@@ -228,8 +227,7 @@ def advice(
 ) -> Iterator[tuple[str, Condition]]:
     """Yield this host's name with each reason why its containers cannot resolve names, or have none.
 
-    A command must look for these, because the daemon's user may read neither the firewall's rules nor the
-    containers' files.
+    A command must look for these, because the daemon's user may not read the containers' files.
 
     Args:
         addresses: those of a cluster's agents, by name. A host of another cluster gets no advice.

@@ -2,6 +2,13 @@
 
 from __future__ import annotations
 
+from typing import Final
+
+FIREWALL_HINT: Final = (
+    "`discovery status` as root on a node prints the commands for its firewall. For a host in another subnet, see "
+    "docs/deploy/hosts.md#ports-and-firewall"
+)
+
 
 class SetupError(Exception):
     """A step failed. The message says what failed and why, and ``hint`` says what to do."""

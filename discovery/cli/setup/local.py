@@ -144,6 +144,10 @@ class LocalDaemon:
         """Return the members that the daemon knows."""
         return list(json.loads(self._get(f"{API}cluster") or "{}").get("members", ()))
 
+    def agents(self) -> list[dict[str, Any]]:
+        """Return the nodes and edges that the daemon knows."""
+        return list(json.loads(self._get(f"{API}agents") or "{}").get("agents", ()))
+
     def external_urls(self) -> list[str]:
         """Return the external URLs if this is an edge that follows no member. Otherwise return none."""
         entries = server_list.entries_of_json(self.members())

@@ -20,8 +20,6 @@ from typing import Any, Final
 import dnslib
 
 from discovery import __version__
-from discovery.cli.setup import firewall
-from discovery.cli.setup.firewall import Traffic
 from discovery.conditions import Condition
 from discovery.config.addresses import WILDCARDS, is_loopback, listen_address
 from discovery.config.schema import Config
@@ -67,10 +65,6 @@ class Docker:
     has_overlay: bool = False
 
     name = "Docker"
-    traffic = (
-        Traffic(DNS_PORT, "172.17.0.0/16", interface="docker0"),
-        Traffic(DNS_PORT, "172.18.0.0/16", interface="br-+"),
-    )
 
     def setting(self, servers: Sequence[str], zone: str) -> str:
         """Return the instructions for these name servers."""
@@ -128,11 +122,6 @@ class Podman:
 
     name = "Podman"
     own_domain = "dns.podman"  # of the containers on a network; `dns_searches` would replace it
-    traffic = (
-        Traffic(DNS_PORT, "10.88.0.0/15", interface="podman+"),
-        # Unlike Docker's, Podman's own rules do not take its containers past ufw to a second name server.
-        Traffic(DNS_PORT, "10.88.0.0/15", interface="podman+", is_routed=True),
-    )
 
     def setting(self, servers: Sequence[str], zone: str) -> str:
         """Return the instructions for these name servers."""
@@ -297,7 +286,7 @@ def _ask(server: tuple[str, int], name: str, rtype: str, rclass: str) -> list[st
 
 
 def advice(engine: Engine, server: str, containers: Sequence[Container] = ()) -> Iterator[Condition]:
-    """Yield what an engine's setting and the firewall lack, as far as this user can see.
+    """Yield what an engine's setting lacks, as far as this user can see.
 
     Args:
         server: the daemon's address for containers, or an empty string if it serves them no DNS.
@@ -310,6 +299,3 @@ def advice(engine: Engine, server: str, containers: Sequence[Container] = ()) ->
             what = f"lacks the name server setting for {engine.name}'s containers: {flaw}"
             remedy = "repeat `init` or `join`, and apply the setting that it prints; see docs/guides/containers.md"
             yield Condition("container_dns", what, remedy, "advice")
-    if server and (commands := firewall.missing_commands(engine.traffic)):
-        what = f"has no ufw rule for the DNS queries of {engine.name}'s containers"
-        yield Condition("container_dns", what, f"run `{'; '.join(commands)}`", "advice")

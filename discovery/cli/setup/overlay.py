@@ -7,21 +7,19 @@ import shutil
 import time
 from dataclasses import dataclass
 from http import HTTPStatus
-from ipaddress import IPv4Network
 from typing import Final
 
 import msgspec
 
 from discovery.cli.common import output
 from discovery.cli.common.progress import Progress
-from discovery.cli.setup import firewall, join_tokens, overlay_runner, runners, toml_edit
+from discovery.cli.setup import join_tokens, overlay_runner, runners, toml_edit
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import Layout, rewrite
 from discovery.cli.setup.local import LocalDaemon
 from discovery.client.http import Client, Unreachable, path, with_query
 from discovery.client.problem import format_problem
 from discovery.conditions import Condition
-from discovery.config.addresses import parse_ip
 from discovery.config.loader import load
 from discovery.containers.model import overlay_files
 from discovery.containers.model.overlay_files import Membership, Report
@@ -150,20 +148,7 @@ def summary(daemon: LocalDaemon) -> str:
     ]
     if not overlay_runner.DROP_IN.exists():
         paragraphs.append("After a reboot, start the daemon, and then the overlay with `discovery overlay add`.")
-    paragraphs.append(firewall.instructions("the overlay's tunnel", _tunnel_traffic(saved.own.address, saved)))
-    return "\n\n".join(filter(None, paragraphs))
-
-
-def _tunnel_traffic(address: str, saved: Membership) -> list[firewall.Traffic]:
-    """Return the packets of the present peers, and of later ones in this host's subnet."""
-    link = kernel.observe().link_with(address)
-    subnet = link.subnets[address] if link else IPv4Network(address)
-    sources = [str(subnet)]
-    for host in saved.cluster.hosts:
-        ip = parse_ip(host.address)
-        if ip is not None and ip not in subnet:
-            sources.append(host.address)
-    return [firewall.Traffic(plan.PORT, source, "udp") for source in sources]
+    return "\n\n".join(paragraphs)
 
 
 def remove(daemon: LocalDaemon, progress: Progress) -> None:

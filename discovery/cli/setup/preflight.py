@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from discovery.cli.setup.configuration import Host, Member
-from discovery.cli.setup.errors import SetupError
+from discovery.cli.setup.errors import FIREWALL_HINT, SetupError
 from discovery.cli.setup.layout import Layout
 from discovery.security import client_tls
 from discovery.syntax import inputs
@@ -104,5 +104,5 @@ def check_raft_ports(members: Sequence[Member]) -> None:
     if 2 * len(failures) >= len(members) > 0:
         raise SetupError(
             f"cannot reach the Raft port of {', '.join(failures)}",
-            "allow TCP connections to that port between all nodes, then run this command again",
+            f"allow TCP connections to that port between all nodes, then run this command again. {FIREWALL_HINT}",
         )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import http.client
 import json
 import socket
@@ -20,7 +21,7 @@ from discovery.access.join_token import JoinToken
 from discovery.cli.common import output
 from discovery.cli.setup import join_tokens
 from discovery.cli.setup.configuration import Cluster
-from discovery.cli.setup.errors import Refused, SetupError
+from discovery.cli.setup.errors import FIREWALL_HINT, Refused, SetupError
 from discovery.client.http import API, Client, Response, Unreachable
 from discovery.client.problem import format_problem
 from discovery.errors import InvalidInput
@@ -45,6 +46,7 @@ def fetch_pinned_ca(token: JoinToken) -> tuple[str, str]:
     # A rotation revokes join tokens, but not login tokens. A former CA verifies the server through link certificates.
     fields = ("trusted", "former") if token.role == join_token.LOGIN else ("trusted",)
     reasons = []
+    filtered = []
     for server in _candidates(token):
         try:
             offered = _download_ca(server, client_tls.unverified_context(), fields)
@@ -57,15 +59,31 @@ def fetch_pinned_ca(token: JoinToken) -> tuple[str, str]:
             reason = f"its certificate is invalid or not signed by the CA in the {token.noun} ({error.verify_message})"
         except (OSError, http.client.HTTPException) as error:
             reason = client_tls.describe_error(error)
+            if _may_be_filtered(error):
+                filtered.append(server)
         except (ValueError, KeyError, TypeError, RecursionError):
             reason = "the response is not from a node that accepts join tokens"
         reasons.append(f"  {printable(server)}: {printable(reason)}")
+    hint = join_tokens.limitation(token) or _hint_for_unverified(token, filtered)
+    raise SetupError("\n".join([f"cannot verify any server in the {token.noun}", *reasons]), hint)
+
+
+def _may_be_filtered(error: Exception) -> bool:
+    """Return whether a connection has failed as it does at a firewall. A host that is down looks the same."""
+    rejections = (errno.EHOSTUNREACH, errno.EACCES)  # "administratively prohibited" in IPv4 and in IPv6
+    return isinstance(error, TimeoutError) or (isinstance(error, OSError) and error.errno in rejections)
+
+
+def _hint_for_unverified(token: JoinToken, filtered: Sequence[str]) -> str:
     way = "the external URL, that it passes TCP on to their HTTP port" if token.external else "their HTTP port"
-    hint = join_tokens.limitation(token) or (
+    hint = (
         f"check that the nodes run, that this host reaches {way}, and that its clock is right; "
         f"`{token.source}` on a node prints a token with the current addresses and CA"
     )
-    raise SetupError("\n".join([f"cannot verify any server in the {token.noun}", *reasons]), hint)
+    if not filtered:
+        return hint
+    port = urlsplit(filtered[0]).port or 443
+    return f"a firewall probably blocks TCP port {port} for this host. {FIREWALL_HINT}. Otherwise, {hint}"
 
 
 def _candidates(token: JoinToken) -> Sequence[str]:

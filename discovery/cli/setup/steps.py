@@ -27,6 +27,7 @@ from discovery.cli.common.progress import Progress
 from discovery.cli.setup import configuration, containers, overlay, preflight, remote, repair, runners, saved_ca
 from discovery.cli.setup.configuration import Cluster, Host
 from discovery.cli.setup.errors import Refused, SetupError
+from discovery.cli.setup.firewall import check, traffic
 from discovery.cli.setup.layout import PRIVATE, PUBLIC, Layout, NewFiles, write
 from discovery.cli.setup.local import LocalDaemon
 from discovery.cli.setup.overlay import OverlayOptions
@@ -116,10 +117,26 @@ def join(options: Options, token: JoinToken, progress: Progress) -> LocalDaemon:
     with _first_setup(options, host, cluster, is_edge, follow=remote.to_follow(token, server, cluster)) as daemon:
         _start(daemon, progress)
         if not is_edge:
-            _try_to_add(host, remote.Remote(msgspec.structs.replace(token, servers=(server,)), pinned))
+            with _blaming_the_firewall(daemon):
+                _try_to_add(host, remote.Remote(msgspec.structs.replace(token, servers=(server,)), pinned))
     if not is_edge:
-        _wait_for_vote(daemon, nodes, progress)
+        with _blaming_the_firewall(daemon):
+            _wait_for_vote(daemon, nodes, progress)
     return _finish(daemon, options, progress)
+
+
+@contextlib.contextmanager
+def _blaming_the_firewall(daemon: LocalDaemon) -> Iterator[None]:
+    """Add the missing rules to the error of a node that could not join, if its firewall keeps the other nodes out."""
+    try:
+        yield
+    except SetupError as error:
+        members = [{"id": id, "raft": raft} for id, raft in daemon.config.peers.items()]
+        found = check.of_host(daemon.config, members, agents=())
+        if not any(traffic.RAFT in blocked.traffic for blocked in found):
+            raise
+        message = "\n".join([str(error), *(f"On this host, {blocked.instructions()}" for blocked in found)])
+        raise type(error)(message, "run those commands, then this command again") from error
 
 
 def _try_to_add(host: Host, node: remote.Remote) -> None:
@@ -152,7 +169,8 @@ def _resume_join(options: Options, token: JoinToken, progress: Progress) -> Loca
         nodes = remote.Remote(token, pinned)
         daemon = repair.repair_node(daemon, nodes)
         try:
-            _wait_for_vote(daemon, nodes, progress)
+            with _blaming_the_firewall(daemon):
+                _wait_for_vote(daemon, nodes, progress)
         except Refused:  # a voter that has just restarted needs no valid token
             if not daemon.wait(daemon.votes, min(daemon.timeout_s, ELECTION_WAIT_S)):
                 raise

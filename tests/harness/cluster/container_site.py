@@ -39,7 +39,8 @@ class Site:
 
     def apply_engine_setting(self, host: Host, printed: str) -> None:
         """Do what `init` or `join` has printed about the firewall and the name servers."""
-        for commands in re.findall(r"(?m)^(?:ufw blocks|To resolve) .*:\n((?:  .+\n)+)", printed):
+        open_firewall(host, printed)
+        for commands in re.findall(r"(?m)^To resolve .*:\n((?:  .+\n)+)", printed):
             host.output(commands)
         match = re.search(rf"(/etc/(?:{self.engine}|containers)/\S+\w)\b.*?:\n((?:  [^\n]+\n)+)", printed, re.S)
         assert match, printed
@@ -97,6 +98,14 @@ class Site:
 
         before = expiry()
         eventually(lambda: expiry() > before + LEASE_TTL_S / 6, TIMEOUT_S, f"a heartbeat of {service}")
+
+
+def open_firewall(host: Host, printed: str) -> list[str]:
+    """Run the firewall commands in the output of `init`, `join`, `overlay add` or `status`, and return them."""
+    heading = r"(?:.* lacks rules for .*\. Run|For this host's firewall, run):"
+    commands = textwrap.dedent("".join(re.findall(rf"(?m)^{heading}\n((?:  .+\n)+)", printed)))
+    host.output(commands)
+    return commands.splitlines()
 
 
 def query(host: Host, service: str, timeout_s: float) -> DnsResponse:

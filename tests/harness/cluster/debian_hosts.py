@@ -40,6 +40,8 @@ PODMAN: Final = "podman"
 """The layer with only Podman. Docker's firewall drops the packets that other hosts send to Podman's containers."""
 NETWORK_TOOLS: Final = "network-tools"
 """The layer with ufw, wireguard-go, wg, iperf3 and conntrack. List it after an engine, whose users it would hide."""
+FIREWALLD: Final = "firewalld"
+"""The layer with firewalld, which starts at boot with its default settings. List it after an engine."""
 WITH_PYTHON: Final = ("systemd", "debian")
 """The usual system below those layers: Debian 13 with Python."""
 PLAIN: Final = ("plain", "debian")

@@ -165,6 +165,7 @@ def test_host_behind_a_firewall_is_reported_and_not_marked(since_s):
     [condition] = conditions(site)
     assert "cannot probe e1" in condition.what
     assert "port 8500" in condition.remedy
+    assert "`discovery status` as root on that host" in condition.remedy
 
     site.stopped = {"e1"}
     site.run(10)

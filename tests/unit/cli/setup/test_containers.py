@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from discovery.access.join_token import JoinToken
-from discovery.cli.setup import containers, firewall, join_tokens, name_servers, preflight, runners, toml_edit
+from discovery.cli.setup import containers, join_tokens, name_servers, preflight, runners, toml_edit
 from discovery.cli.setup.containers import FoundEngine
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import Layout
@@ -124,7 +124,6 @@ def empty_host(tmp_path, monkeypatch):
     monkeypatch.setattr(containers, "PODMAN_ALIVE_FILE", tmp_path / "alive")
     monkeypatch.setattr(name_servers, "DOCKER_FILE", tmp_path / "daemon.json")
     monkeypatch.setattr(name_servers, "DOCKER_PID_FILE", tmp_path / "docker.pid")
-    monkeypatch.setattr(firewall, "missing_commands", lambda traffic: [])
 
 
 @pytest.fixture

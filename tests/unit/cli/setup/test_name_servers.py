@@ -9,7 +9,7 @@ import textwrap
 import pytest
 
 from discovery import __version__
-from discovery.cli.setup import firewall, name_servers
+from discovery.cli.setup import name_servers
 from discovery.cli.setup.name_servers import Docker, Podman
 from discovery.containers.model.releases import Release
 from harness.containers.samples import container
@@ -29,7 +29,6 @@ def files(tmp_path, monkeypatch):
     monkeypatch.setattr(name_servers, "DOCKER_FILE", files["Docker"])
     monkeypatch.setattr(name_servers, "PODMAN_FILE", files["Podman"])
     monkeypatch.setattr(name_servers, "DOCKER_PID_FILE", tmp_path / "docker.pid")
-    monkeypatch.setattr(firewall, "UFW_DIR", tmp_path)
     return files
 
 
