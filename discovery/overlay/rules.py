@@ -63,6 +63,9 @@ table ip discovery_overlay {
         # A refused call stays untranslated, because br_netfilter would not translate its reset back.
         ip daddr . meta l4proto . th dport @ports goto translate
         iifname != $link ip daddr @unisolated goto translate
+        # Refuse a peer's other calls in the input chain. On their way back into the tunnel, Linux 5.10 would send an
+        # ICMP redirect, whose rate limit would then hold back the refusal.
+        iifname $link ip daddr $block ip daddr != $gateway dnat to $gateway
     }
     chain translate_own {
         type nat hook output priority -110
