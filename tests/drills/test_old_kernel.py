@@ -1,0 +1,43 @@
+"""The overlay on Linux 5.10 with nftables 0.9.8, which refuse rules that later versions accept."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import subprocess
+import sys
+
+import pytest
+
+from harness.cluster.old_kernel import run_on_old_kernel
+from harness.dev.tree import ROOT
+
+TIMEOUT_S = 3600  # emulation is slow
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(TIMEOUT_S + 60)]
+
+PYTEST = [sys.executable, "-P", "-m", "pytest", "tests/drills/test_overlay_kernel.py"]
+GUEST_SCRIPT = f"""
+uname --kernel-name --kernel-release
+nft --version
+export TESTS_FORBID_SKIPS=1
+export PYTEST_ADDOPTS='--verbose --tb=short --color=no --timeout=0'
+{shlex.join(PYTEST)}
+"""
+
+
+def cache_bytecode():
+    """Compile here what the guest imports. It would need minutes for that."""
+    environment = {**os.environ, "PYTHONDONTWRITEBYTECODE": ""}
+    subprocess.run([*PYTEST, "--collect-only"], cwd=ROOT, env=environment, stdout=subprocess.DEVNULL, check=True)
+
+
+def test_overlay_passes_its_kernel_tests_on_linux_5_10(tmp_path, require_root):
+    cache_bytecode()
+
+    guest = run_on_old_kernel(tmp_path, ["sh", "-ec", GUEST_SCRIPT], TIMEOUT_S)
+
+    print(guest.stdout)
+    assert "Linux 5.10." in guest.stdout
+    assert "nftables v0.9.8" in guest.stdout
+    assert guest.returncode == 0
