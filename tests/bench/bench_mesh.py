@@ -19,12 +19,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
-from harness.bench.cpu import pss_mib
+from harness.bench.cpu import own_pss_mib
 from harness.bench.dns_load import on_cpu_s
 from harness.bench.report import Range, Report
 from harness.bench.runner import parse_options, program_version, progress, publishing
 from harness.cluster.mesh import APP, APP_PORTS, TIMEOUT_S, Mesh, Run, descendants, get, inside, mesh_cluster
-from harness.cluster.processes import children
 from harness.cluster.requirements import require_client
 from harness.waiting import eventually
 
@@ -106,20 +105,15 @@ def compare(report: Report, title: str, web: Run, api: Run) -> None:
     report.headline({"Call": title, "Direct": plain, f"Through sidecars ({report.programs[0]})": through})
 
 
-def own_mib(pid: int) -> float:
-    """Return the memory of a process without its children."""
-    return pss_mib(pid) - sum(map(pss_mib, children(pid)))
-
-
 def memory(report: Report, mesh: Mesh, web: Run, api: Run) -> None:
     """Report the memory of the sidecars, and of a ``discovery run`` without one."""
     plain = web.host.start(
         f"exec discovery run plain --token-file {mesh.token('register:default/plain')} -- sleep inf", "plain.log"
     )
     eventually(lambda: mesh.request("GET", "namespaces/default/services/plain", allow=404).get("ready"), TIMEOUT_S)
-    report.row(MEMORY, "without `--mesh`", f"{own_mib(descendants(plain.pid, 'run', 'plain')[0]):.0f} MiB", "")
+    report.row(MEMORY, "without `--mesh`", f"{own_pss_mib(descendants(plain.pid, 'run', 'plain')[0]):.0f} MiB", "")
     for title, run in (("the caller", web), ("the application", api)):
-        cells = [f"{own_mib(pid):.0f} MiB" for pid in (run.pid, run.envoy_pid) if pid]
+        cells = [f"{own_pss_mib(pid):.0f} MiB" for pid in (run.pid, run.envoy_pid) if pid]
         report.row(MEMORY, title, *cells)
         report.headline(dict(zip(("Sidecar of", "`discovery run`", "Envoy"), (title, *cells), strict=False)))
 

@@ -1,10 +1,12 @@
-"""Measure a connection between containers of two hosts: through the overlay, a published port and Swarm's overlay.
+"""Measure the overlay on hosts that boot. Run by ``make bench``; it needs root, and each row takes about five minutes.
 
-Run by ``make bench``; it needs root and takes about five minutes. The published port and Swarm have a pair of hosts of
-their own, so that our rules cost them nothing. The rounds alternate between the paths.
+The row ``connection`` compares three paths between containers of two hosts: the overlay, a published port and Swarm's
+overlay. The last two have a pair of hosts of their own, so that our rules cost them nothing. The rounds alternate
+between the paths. The row ``idle`` compares the CPU time and memory of an idle edge with those of an earlier release.
 
-    bench_overlay.py                              print the table
-    bench_overlay.py --page docs/performance.md   also put it on that page
+    bench_overlay.py                              print the tables
+    bench_overlay.py idle                         run only this row
+    bench_overlay.py --page docs/performance.md   also put them on that page
 """
 
 from __future__ import annotations
@@ -13,9 +15,12 @@ import json
 import shlex
 import statistics
 import tempfile
+import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from harness.bench.idle_edge import IdleEdge
 from harness.bench.report import Range, Report
 from harness.bench.runner import parse_options, progress, publishing
 from harness.cluster.debian_hosts import DOCKER_28, NETWORK_TOOLS, TIMEOUT_S, Host
@@ -29,6 +34,11 @@ PORTS = IDENTITY_PORT, STREAM_PORT, ECHO_PORT = 80, 5201, 5202
 OURS, PUBLISHED, SWARM = "Cluster address", "Published port", "Swarm's overlay"
 TABLE = "One TCP connection between containers of two hosts"
 COLUMNS = ("Path", "Throughput", "Relative to Swarm", "Round trip", "Round trips per second, relative to Swarm")
+RELEASE, IDLE_CPU_MAX = "0.10.0", 0.6
+SETTLE_S, MINUTE_S, IDLE_MINUTES = 20, 60, 3
+ALL = "All"
+IDLE_TABLE = "An idle edge with the overlay and two containers"
+IDLE_COLUMNS = ("Process", "CPU time per minute", f"CPU time of {RELEASE}", "Memory", f"Memory of {RELEASE}")
 ECHO = f"""
 import socket
 server = socket.create_server(("", {ECHO_PORT}))
@@ -124,15 +134,81 @@ def measure(routes: dict[str, Route], report: Report) -> None:
             report.check_goal("round trips relative to Swarm", relative_trips, SHARE_OF_SWARM_MIN, at_least=True)
 
 
-def main() -> None:
-    options, report = parse_options("The overlay benchmark.", ()), Report()
+def compare_paths(page: Path | None) -> None:
+    report = Report()
     layers = dict.fromkeys(("n1", "n2", "manager", "worker"), (DOCKER_28, NETWORK_TOOLS))
     with (
-        publishing("overlay", report, options.page),
+        publishing("overlay", report, page),
         tempfile.TemporaryDirectory() as folder,
         packaged_hosts(Path(folder), layers) as hosts,
     ):
         measure(set_up_routes(*hosts), report)
+
+
+def with_total(figures: dict[str, float]) -> dict[str, float]:
+    return {**figures, ALL: sum(figures.values())}
+
+
+def idle_round(edges: Sequence[IdleEdge]) -> list[dict[str, float]]:
+    """Return the CPU seconds of each edge's processes during the same minute."""
+    started = [edge.cpu_s() for edge in edges]
+    time.sleep(MINUTE_S)
+    ended = [edge.cpu_s() for edge in edges]
+    used = []
+    for before, after in zip(started, ended, strict=True):
+        used.append(with_total({name: after[name] - before[name] for name in after}))
+    return used
+
+
+def measure_idle(current: IdleEdge, released: IdleEdge, report: Report) -> None:
+    time.sleep(SETTLE_S)
+    current_rounds = []
+    released_rounds = []
+    for _ in range(IDLE_MINUTES):
+        current_s, released_s = idle_round([current, released])
+        current_rounds.append(current_s)
+        released_rounds.append(released_s)
+        progress("idle edge", f"{current_s[ALL]:.2f} s, {RELEASE}: {released_s[ALL]:.2f} s")
+    current_mib = with_total(current.pss_mib())
+    released_mib = with_total(released.pss_mib())
+    # An edge that has stopped doing its job would be cheap.
+    current.wait_until_working()
+    released.wait_until_working()
+
+    report.table(IDLE_TABLE, *IDLE_COLUMNS)
+    for name in current_mib:
+        cpu = [statistics.median(used[name] for used in rounds) for rounds in (current_rounds, released_rounds)]
+        memory = (current_mib[name], released_mib[name])
+        cells = (name, *(f"{seconds:.2f} s" for seconds in cpu), *(f"{mib:.0f} MiB" for mib in memory))
+        report.row(IDLE_TABLE, *cells)
+        report.headline(dict(zip(IDLE_COLUMNS, cells, strict=True)))
+
+    ratio = Range.of_ratios([used[ALL] for used in current_rounds], [used[ALL] for used in released_rounds])
+    title = f"CPU time of all processes, relative to {RELEASE}"
+    report.check_goal(title, ratio, IDLE_CPU_MAX)
+    report.headline({"Measurement": title, "Result": str(ratio), "Goal": f"at most {IDLE_CPU_MAX}"})
+
+
+def compare_idle_edges(page: Path | None) -> None:
+    report = Report()
+    layers = dict.fromkeys(("n1", "worker"), (DOCKER_28,))
+    with (
+        publishing("idle edge", report, page),
+        tempfile.TemporaryDirectory() as folder,
+        packaged_hosts(Path(folder, "current"), layers) as current,
+        packaged_hosts(Path(folder, "released"), layers, RELEASE) as released,
+    ):
+        measure_idle(IdleEdge(*current), IdleEdge(*released), report)
+
+
+ROWS = {"connection": compare_paths, "idle": compare_idle_edges}
+
+
+def main() -> None:
+    options = parse_options("The overlay benchmark.", ROWS)
+    for title, row in ROWS.items():
+        if options.selects(title):
+            row(options.page)
 
 
 if __name__ == "__main__":

@@ -17,11 +17,14 @@ from harness.cluster.processes import children
 _TICKS_PER_S: Final = os.sysconf("SC_CLK_TCK")
 
 
-def cpu_s(pid: int) -> float:
-    """Return a process's user plus system seconds (proc(5), fields 14 and 15 of ``stat``), or 0 if it has exited."""
+def cpu_s(pid: int, *, with_exited_children: bool = False) -> float:
+    """Return a process's user plus system seconds (proc(5), fields 14 to 17 of ``stat``), or 0 if it has exited."""
     with contextlib.suppress(OSError):
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-        return (int(fields[11]) + int(fields[12])) / _TICKS_PER_S
+        ticks = int(fields[11]) + int(fields[12])
+        if with_exited_children:
+            ticks += int(fields[13]) + int(fields[14])
+        return ticks / _TICKS_PER_S
     return 0.0
 
 
@@ -32,9 +35,14 @@ def node_cpu_s(node: Node) -> float:
 
 def pss_mib(pid: int) -> float:
     """Return the proportional set size of a process and its descendants. A shared page counts once in total."""
+    return own_pss_mib(pid) + sum(map(pss_mib, children(pid)))
+
+
+def own_pss_mib(pid: int) -> float:
+    """Return the proportional set size of one process."""
     rollup = Path(f"/proc/{pid}/smaps_rollup").read_text()
     own_kib = next(int(line.split()[1]) for line in rollup.splitlines() if line.startswith("Pss:"))
-    return own_kib / 1024 + sum(map(pss_mib, children(pid)))
+    return own_kib / 1024
 
 
 def node_pss_mib(node: Node) -> float:

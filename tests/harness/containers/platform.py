@@ -3,11 +3,18 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
+import subprocess
+import sys
+import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
+from harness.cluster.build import cache
 from harness.cluster.container_site import TIMEOUT_S, Site
-from harness.cluster.debian_hosts import Host, boot_all, code_blocks, debian_hosts
+from harness.cluster.debian_hosts import Host, boot_all, code_blocks, copy_source, debian_hosts
+from harness.cluster.hosts import run
+from harness.cluster.releases import RELEASES
 from harness.cluster.requirements import require
 from harness.cluster.setup_hosts import join_commands
 from harness.containers import workloads
@@ -16,17 +23,40 @@ from harness.waiting import eventually
 
 
 @contextlib.contextmanager
-def packaged_hosts(folder: Path, layers: Mapping[str, Sequence[str]]) -> Iterator[list[Host]]:
-    """Boot hosts, by name and layers, that have the package of ``make dist`` and the images of ``workloads``."""
+def packaged_hosts(
+    folder: Path, layers: Mapping[str, Sequence[str]], release: str | None = None
+) -> Iterator[list[Host]]:
+    """Boot hosts, by name and layers, that have the package of ``make dist`` and the images of ``workloads``.
+
+    With ``release``, they have the package of that release instead.
+    """
     require(any((ROOT / "dist").glob("*.deb")), "the package: make dist")
+    dist = _dist_of(release) if release else ROOT / "dist"
     with debian_hosts(folder, list(layers), layers, boot=False) as hosts:
         for host in hosts:
-            host.mounts["/dist"] = ROOT / "dist"
+            host.mounts["/dist"] = dist
         boot_all(hosts)
         for host in hosts:
             host.output(f"cd /dist\n{code_blocks('install.md', 'Install the package')[0]}")
             workloads.import_images(host)
         yield hosts
+
+
+def _dist_of(release: str) -> Path:
+    """Return a directory with the package of a release. Its own scripts build it once, with this tree's Python."""
+    architecture = subprocess.check_output(["/usr/bin/dpkg", "--print-architecture"], text=True).strip()
+    python_lock = ROOT / f"requirements/conda-python-{architecture}.txt"
+    python_digest = hashlib.sha256(python_lock.read_bytes()).hexdigest()[:16]
+    target = cache() / f"dist-{RELEASES[release]}-{python_digest}"
+    if not target.exists():
+        with tempfile.TemporaryDirectory(dir=cache()) as folder:
+            source = Path(folder, "source")
+            dist = source / "dist"
+            copy_source(source, release)
+            run(f"{source}/packaging/build-python", sys.executable, str(dist))
+            run(sys.executable, f"{source}/packaging/bundle.py", "build", str(dist), f"--python-lock={python_lock}")
+            dist.rename(target)
+    return target
 
 
 def set_up(init: str, nodes: Sequence[Host], edges: Sequence[Host] = ()) -> None:
