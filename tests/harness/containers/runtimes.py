@@ -50,6 +50,8 @@ class Bundle:
     def kill(self) -> int:
         """Kill the main process directly, wait until the container is ``stopped``, and return the pid."""
         pid = self.pid
+        if not pid:  # pid 0 would signal this process group
+            raise ProcessLookupError(f"{self.id} is not running")
         os.kill(pid, signal.SIGKILL)
         eventually(lambda: self.state()["status"] == "stopped", TIMEOUT_S, f"{self.id} to be stopped")
         return pid

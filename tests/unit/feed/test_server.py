@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import signal
 import socket
 import stat
 import time
@@ -568,8 +569,10 @@ def test_kernel_pid_returns_peer_process():
     there.close()
 
 
-def test_kill_worker_spares_own_process_and_init():
-    kill_worker(os.getpid())
-    kill_worker(1)
-    kill_worker(0)
-    kill_worker(-1)
+def test_kill_worker_spares_own_process_init_and_process_groups(monkeypatch):
+    sent = []  # if the guard broke, a real call with -1 would kill all of the user's processes
+    monkeypatch.setattr(os, "kill", lambda pid, number: sent.append((pid, number)))
+    worker = os.getpid() + 1
+    for pid in (os.getpid(), 1, 0, -1, worker):
+        kill_worker(pid)
+    assert sent == [(worker, signal.SIGKILL)]

@@ -94,6 +94,7 @@ def recorder(monkeypatch: pytest.MonkeyPatch) -> Recorder:
     recorder = Recorder()
     monkeypatch.setattr(launch, "spawn", recorder.spawn)
     monkeypatch.setattr(Child, "signal", lambda child, number: recorder.signal(child, number))
+    monkeypatch.setattr("os.kill", lambda pid, number: pytest.fail(f"signaled pid {pid}, which the test has made up"))
     return recorder
 
 
