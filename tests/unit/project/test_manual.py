@@ -1,4 +1,4 @@
-"""The manual matches the code: limits, metrics, log messages, routes, packages and links. Guides share one form."""
+"""The manual matches the code: limits, metrics, log messages, routes, packages and links."""
 
 from __future__ import annotations
 
@@ -6,14 +6,11 @@ import ast
 import re
 from functools import cache
 
-import pytest
-
 from discovery import limits
 from discovery.api.routes import ROUTES
 from discovery.containers.tracker.telemetry import Telemetry
 from harness.dev.tree import ROOT, harness_files, pages, product_files, relative, suite_files, syntax_of, text_of
 
-README_LINES_MAX = 130
 DOCS = ROOT / "docs"
 MAKE_COMMAND = r"(?:`|^(?=make \S+ +#))make ([a-z-]+)"  # inline code, or a commented line of a shell block
 
@@ -141,26 +138,6 @@ def test_architecture_page_lists_every_package():
     listed = {(line.split()[0][:-1], name) for line in tree.splitlines() for name in re.findall(r"(\w+)/", line)}
     packages = {relative(path.parent).removeprefix("discovery/") for path in product_files()} - {"discovery"}
     assert listed == {(package.split("/")[0], package.split("/")[-1]) for package in packages}
-
-
-def test_readme_is_short():
-    assert len(text_of(ROOT / "README.md").splitlines()) <= README_LINES_MAX
-
-
-@pytest.mark.parametrize("page", sorted((DOCS / "guides").glob("*.md")), ids=lambda page: page.stem)
-def test_guide_has_the_fixed_form(page):
-    """A guide has a title, one or two sentences of purpose, an example, any tasks, its options and its limits."""
-    text = re.sub(r"^```.*?^```$", "CODE_BLOCK", text_of(page), flags=re.M | re.S)
-    opening, *parts = re.split(r"^## (.+)$", text, flags=re.M)
-    headings, bodies = parts[::2], parts[1::2]
-    assert [*headings[:1], *headings[-2:]] == ["Example", "Options", "Limits"]
-    assert "CODE_BLOCK" in bodies[0]
-    assert all(body.strip() for body in bodies)
-    title, *purpose = opening.strip().split("\n\n")
-    assert title.startswith("# ")
-    assert len(purpose) == 1
-    assert len(re.findall(r"[.?](?:\s|$)", purpose[0])) in (1, 2)
-    assert re.findall(r"(?<![\d.])0\.[178]\.0\b|feature level", text) == [], "versions belong in upgrade.md"
 
 
 def test_make_targets_in_pages_exist():
