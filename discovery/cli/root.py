@@ -43,46 +43,40 @@ Exit codes: 0 success, 1 failure, 2 usage or configuration error."""
 # By help heading: each command's name, its place in this package, and the first line of its docstring. That line is
 # repeated here so that `--help` and the completion of a command's name import no command.
 COMMANDS: Final = {
-    "Setup": {
+    "Everyday": {
         "dev": ("admin.dev:dev", "Run three local nodes and a sample service."),
+        "status": ("admin.status:status", "Check the cluster's health, and list services that are down."),
+        "services": ("services.catalog:services", "List the services in a namespace."),
+        "instances": ("services.catalog:instances", "List instances, their hosts, and why they are not ready."),
+        "explain": ("services.explain:explain", "Explain why a service is down, or how a name resolves."),
+        "run": ("services.run:run", "Run a command and keep it registered while it runs."),
+        "register": ("services.instance:register", "Register or replace an instance of a service."),
+        "deregister": ("services.instance:deregister", "Remove an instance of a service."),
+        "drain": ("services.drain:drain", "Take instances or a whole host out of DNS until `undrain`."),
+        "undrain": ("services.drain:undrain", "Put drained instances back into DNS."),
+    },
+    "Setup": {
         "init": ("setup.commands:init", "Start a secure cluster on this host, or rebuild one."),
         "join": ("setup.commands:join", "Add this host to a cluster, as a node or an edge."),
-    },
-    "Server": {
-        "serve": ("daemon.serve:serve", "Run a cluster node with its HTTP API and DNS server."),
-        "edge": ("daemon.edge:edge", "Run a host agent that does not join Raft."),
+        "upgrade": ("daemon.upgrade:upgrade", "Switch the running daemon to the installed version."),
+        "set-address": ("setup.commands:set_address", "Change the IP address of this node or edge."),
         "check-config": (
             "daemon.check_config:check_config",
             "Validate the configuration and show where each value is set.",
         ),
-        "health": ("daemon.health:health", "Check that the node on this host is alive."),
-        "upgrade": ("daemon.upgrade:upgrade", "Switch the running daemon to the installed version."),
-        "set-address": ("setup.commands:set_address", "Change the IP address of this node or edge."),
     },
-    "Registration": {
-        "run": ("services.run:run", "Run a command and keep it registered while it runs."),
-        "register": ("services.instance:register", "Register or replace an instance of a service."),
-        "heartbeat": ("services.instance:heartbeat", "Renew the lease of an instance."),
-        "deregister": ("services.instance:deregister", "Remove an instance of a service."),
-    },
-    "Traffic": {
-        "drain": ("services.drain:drain", "Take instances or a whole host out of DNS until `undrain`."),
-        "undrain": ("services.drain:undrain", "Put drained instances back into DNS."),
+    "Instances": {
         "maintenance": ("services.drain:maintenance", "Start or end the maintenance of instances."),
         "weight": ("services.drain:weight", "Override the weight of instances, or end that."),
         "service": ("services.service:service", "Shift a service's traffic, or manage its settings."),
+        "heartbeat": ("services.instance:heartbeat", "Renew the lease of an instance."),
     },
     "Data": {
         "namespaces": ("services.catalog:namespaces", "List the namespaces."),
-        "services": ("services.catalog:services", "List the services in a namespace."),
-        "instances": ("services.catalog:instances", "List instances, their hosts, and why they are not ready."),
         "resolve": ("services.catalog:resolve", "Show a node's DNS answer for a name."),
-        "explain": ("services.explain:explain", "Explain why a service is down, or how a name resolves."),
         "events": ("services.catalog:events", "Show recent registrations, expiries and other events."),
         "watch": ("services.watch:watch", "Stream changes to instances or keys."),
         "kv": ("services.kv:kv", "Read and write the key-value store."),
-        "sync": ("sync.group:sync", "Mirror services from another cluster or registry."),
-        "xds": ("admin.xds:xds", "Connect Envoy and gRPC clients over xDS."),
     },
     "Containers": {
         "agent": ("daemon.agent:agent", "Register Docker and Podman containers by their labels."),
@@ -91,7 +85,6 @@ COMMANDS: Final = {
         "attend": ("attend:attend", "Run the attendant for OCI hooks and the CNI plugin."),
     },
     "Cluster": {
-        "status": ("admin.status:status", "Check the cluster's health, and list services that are down."),
         "members": ("admin.cluster:members", "List the nodes and edges, or add, update or remove a member."),
         "leader": ("admin.cluster:leader", "Show the leader, or transfer leadership."),
         "settings": ("admin.cluster:settings", "Show or change the cluster-wide settings."),
@@ -108,6 +101,15 @@ COMMANDS: Final = {
         "issuers": ("admin.issuers:issuers", "Let workloads log in with their platform's JWT."),
         "audit": ("admin.audit:audit", "Show who changed what in the cluster."),
     },
+    "Integrations": {
+        "sync": ("sync.group:sync", "Mirror services from another cluster or registry."),
+        "xds": ("admin.xds:xds", "Connect Envoy and gRPC clients over xDS."),
+    },
+    "Daemon": {
+        "serve": ("daemon.serve:serve", "Run a cluster node with its HTTP API and DNS server."),
+        "edge": ("daemon.edge:edge", "Run a host agent that does not join Raft."),
+        "health": ("daemon.health:health", "Check that the node on this host is alive."),
+    },
     "Other": {
         "completion": ("admin.about:completion", "Print the completion script for a shell."),
         "manual": ("admin.manual:manual", "Print the man page or a reference in Markdown."),
@@ -117,7 +119,7 @@ COMMANDS: Final = {
 }
 # The other commands only send requests or read files, and also work on other Unix systems.
 LINUX_COMMANDS: Final = frozenset(
-    (*COMMANDS["Setup"], *COMMANDS["Server"], "run", "agent", "oci-hook", "attend", "recover", "drill")
+    (*COMMANDS["Setup"], *COMMANDS["Daemon"], "dev", "run", "agent", "oci-hook", "attend", "recover", "drill")
 )
 
 _LOCATIONS: Final = {name: place for section in COMMANDS.values() for name, (place, _) in section.items()}

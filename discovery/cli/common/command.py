@@ -118,11 +118,14 @@ class Group(Command, click.Group):
         self.format_commands(ctx, formatter)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write one "Commands:" section, which tools that scan ``--help`` look for, with a label row per group."""
+        """Write one "Commands:" section, which tools that scan ``--help`` look for, with each group below a label."""
         rows = []
         for label, names in _group(self.list_commands(ctx), self.command_sections, ""):
-            rows += [(f"[{label}]", "")] if label else []
-            rows += [(name, self._summary(name)) for name in names]
+            indent = ""
+            if label:
+                rows.append((f"[{label}]", ""))
+                indent = "  "
+            rows += [(indent + name, self._summary(name)) for name in names]
         with formatter.section("Commands"):
             formatter.write_dl(rows)
 
