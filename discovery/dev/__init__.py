@@ -1,1 +1,1 @@
-"""The local cluster of ``discovery dev``: its processes, their runner, and the commands to try."""
+"""The local cluster of ``discovery dev``: its processes, their runner, their output, and the commands to try."""

@@ -5,6 +5,7 @@ The node addresses and the sample's name are read from the command lines, so the
 
 from __future__ import annotations
 
+import math
 import shlex
 import socket
 import sys
@@ -20,6 +21,7 @@ from discovery.dev import procfile
 
 QUERY_TIMEOUT_S: Final = 1.0
 POLL_S: Final = 0.1
+PATIENCE_S: Final = 30.0  # a slower start gets a message
 
 
 def option(command: Sequence[str], flag: str) -> str | None:
@@ -35,7 +37,7 @@ def servers(commands: Mapping[str, Sequence[str]], flag: str) -> list[str]:
 def sample_name(commands: Mapping[str, Sequence[str]]) -> str | None:
     """Return the DNS name of the first service that is started with ``discovery run``."""
     for command in commands.values():
-        if "run" in command[:-1]:
+        if procfile.subcommand(command) == "run" and command[-1] != "run":
             return f"{command[command.index('run') + 1]}.default.svc.cluster.local"
     return None
 
@@ -80,9 +82,15 @@ def greet(runner: procfile.Runner, commands: Mapping[str, Sequence[str]], last_l
     name, nodes = sample_name(commands), servers(commands, "--dns")
     if name is None or not nodes or not servers(commands, "--http"):
         return
+    log_dir = runner.console.log_dir
+    logs = [f"The logs are in {log_dir}."] if log_dir else []
+    overdue_at = time.monotonic() + PATIENCE_S
     while not all(resolves(server, name) for server in nodes):
         if not runner.running():
             return
+        if time.monotonic() >= overdue_at:
+            overdue_at = math.inf
+            awaited = ", ".join(runner.starting_nodes()) or f"every node to resolve {name}"
+            runner.console.show(" ".join([f"Still waiting for {awaited}.", *logs]))
         time.sleep(POLL_S)
-    for line in (*greeting(commands, name), last_line):
-        runner.print_line("", line)
+    runner.console.show("\n".join([*greeting(commands, name), *logs, last_line]))

@@ -23,6 +23,9 @@ The nodes listen on 127.0.0.1: HTTP on 8500 to 8502, DNS on 8600 to 8602, Raft o
 They need no token. Try a failover in another terminal:
   discovery drill all
 
+Each process has a log file, which starts empty. The terminal shows only warnings and errors. With --procfile, that
+needs --log-dir.
+
 A process that exits is reported, and the others keep running. SIGUSR1 starts it again. Ctrl-C stops everything.
 
 Exit codes: 0 stopped by a signal; 1 a port is in use, or all processes have exited; 2 usage error."""
@@ -48,13 +51,20 @@ Exit codes: 0 stopped by a signal; 1 a port is in use, or all processes have exi
     metavar="FILE",
     help="Run the processes of this Procfile instead",
 )
-def dev(data_dir: Path | None, port_offset: int, procfile: Path | None) -> None:
+@click.option(
+    "--log-dir",
+    type=click.Path(file_okay=False, path_type=Path),
+    metavar="DIR",
+    help="Write the logs to DIR  [default: logs in the data directory]",
+)
+@click.option("--verbose", is_flag=True, help="Print all output of the processes")
+def dev(data_dir: Path | None, port_offset: int, procfile: Path | None, log_dir: Path | None, verbose: bool) -> None:
     """Run three local nodes and a sample service."""
     if procfile is None:
-        sys.exit(_run_default(data_dir, port_offset))
+        sys.exit(_run_default(data_dir, port_offset, log_dir, verbose))
     if data_dir is not None or port_offset:
         raise click.UsageError("--data-dir and --port-offset do not apply to a Procfile: edit its commands instead")
-    sys.exit(_run(_read_procfile(procfile), os.environ, "Press Ctrl-C to stop."))
+    sys.exit(_run(_read_procfile(procfile), os.environ, "Press Ctrl-C to stop.", log_dir, verbose))
 
 
 def _read_procfile(file: Path) -> dict[str, list[str]]:
@@ -68,7 +78,7 @@ def _read_procfile(file: Path) -> dict[str, list[str]]:
         raise click.UsageError(f"{file}: {error}") from error
 
 
-def _run_default(data_dir: Path | None, port_offset: int) -> int:
+def _run_default(data_dir: Path | None, port_offset: int, log_dir: Path | None, verbose: bool) -> int:
     if taken := [str(port) for port in cluster.ports(port_offset) if not cluster.is_free(port)]:
         output.fail(
             f"cannot start the cluster, because these ports are in use: {', '.join(taken)}. "
@@ -87,10 +97,18 @@ def _run_default(data_dir: Path | None, port_offset: int) -> int:
         fate = f"is kept in {directory}" if data_dir else "is then deleted; pass --data-dir to keep it"
         # A node that a drill kills leaves its socket directory behind.
         env["RUNTIME_DIRECTORY"] = stack.enter_context(tempfile.TemporaryDirectory(prefix="discovery-"))
-        return _run(cluster.commands(directory, port_offset), env, f"Press Ctrl-C to stop. The data {fate}.")
+        last_line = f"Press Ctrl-C to stop. The data {fate}."
+        return _run(cluster.commands(directory, port_offset), env, last_line, log_dir or directory / "logs", verbose)
 
 
-def _run(commands: Mapping[str, list[str]], env: Mapping[str, str], last_line: str) -> int:
+def _run(
+    commands: Mapping[str, list[str]], env: Mapping[str, str], last_line: str, log_dir: Path | None, verbose: bool
+) -> int:
     from discovery.dev import greeting, procfile  # imported late to keep --help and completion quick
+    from discovery.dev.console import Console
 
-    return procfile.run(commands, sys.stdout, lambda runner: greeting.greet(runner, commands, last_line), env)
+    try:
+        console = Console(commands, sys.stdout, log_dir and Path(os.path.expanduser(log_dir)), verbose)
+    except OSError as error:
+        output.fail(f"cannot write to {error.filename}: {error.strerror}; choose another --log-dir")
+    return procfile.run(commands, console, lambda runner: greeting.greet(runner, commands, last_line), env)

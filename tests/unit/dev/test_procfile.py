@@ -16,6 +16,7 @@ from click.testing import CliRunner
 
 from discovery.cli.admin.dev import dev
 from discovery.dev import cluster, greeting, procfile
+from discovery.dev.console import Console
 from harness.waiting import eventually
 
 ROOT = Path(__file__).parents[3]
@@ -41,9 +42,13 @@ def test_parse_error_names_the_line(text: str, message: str) -> None:
         procfile.parse(text)
 
 
+def runner_of(commands: dict[str, list[str]], out: io.StringIO, log_dir: Path | None = None) -> procfile.Runner:
+    return procfile.Runner(commands, Console(commands, out, log_dir))
+
+
 def test_exit_of_one_process_is_reported_and_others_keep_running() -> None:
     out = io.StringIO()
-    runner = procfile.Runner({"short": ["sh", "-c", "echo hello; exit 3"], "long": ["sleep", "60"]}, out)
+    runner = runner_of({"short": ["sh", "-c", "echo hello; exit 3"], "long": ["sleep", "60"]}, out)
     runner.start()
     eventually(lambda: "short | exited (code 3); the other processes keep running" in out.getvalue())
     assert runner.running() == ["long"]
@@ -54,7 +59,7 @@ def test_exit_of_one_process_is_reported_and_others_keep_running() -> None:
 
 def test_process_that_ignores_sigterm_is_killed() -> None:
     out = io.StringIO()
-    runner = procfile.Runner({"slow": ["sh", "-c", "trap '' TERM; echo up; while :; do sleep 0.01; done"]}, out)
+    runner = runner_of({"slow": ["sh", "-c", "trap '' TERM; echo up; while :; do sleep 0.01; done"]}, out)
     runner.start()
     eventually(lambda: "up" in out.getvalue())
     runner.stop(timeout_s=0.1)
@@ -63,10 +68,58 @@ def test_process_that_ignores_sigterm_is_killed() -> None:
 
 def test_missing_program_is_reported() -> None:
     out = io.StringIO()
-    runner = procfile.Runner({"a": ["/nonexistent"]}, out)
+    runner = runner_of({"a": ["/nonexistent"]}, out)
     runner.start()
     assert out.getvalue() == "a | cannot start /nonexistent: No such file or directory\n"
     assert runner.running() == []
+
+
+def test_failed_process_shows_why_and_requested_stop_is_quiet(tmp_path: Path) -> None:
+    out = io.StringIO()
+    commands = {"a": ["sh", "-c", "echo no such file; exit 3"], "b": ["sh", "-c", "echo up; exec sleep 60"]}
+    runner = runner_of(commands, out, tmp_path)
+    runner.start()
+    eventually(lambda: "exited" in out.getvalue() and (tmp_path / "b.log").read_text())
+    runner.stop()
+    assert out.getvalue() == "a | no such file\na | exited (code 3); the other processes keep running\n"
+    assert (tmp_path / "b.log").read_text() == "up\nexited (SIGTERM)\n"
+
+
+def with_service(node_script: str) -> dict[str, list[str]]:
+    """Return shell commands that look like a service and a node. The shell ignores the words after its script."""
+    return {
+        "web": ["sh", "-c", "exec sleep 60", "discovery", "run", "web"],
+        "n1": ["sh", "-c", node_script, "discovery", "serve"],
+    }
+
+
+def test_service_starts_after_the_nodes_are_ready(tmp_path: Path) -> None:
+    out, go = io.StringIO(), tmp_path / "go"
+    runner = runner_of(with_service(f"until [ -e {go} ]; do sleep 0.01; done; echo ready id=n1; exec sleep 60"), out)
+    runner.start()
+    assert runner.running() == ["n1"]
+    go.touch()
+    eventually(lambda: not runner.starting_nodes())
+    runner.start_pending()
+    assert runner.running() == ["n1", "web"]
+    runner.stop()
+
+
+def test_service_does_not_wait_for_a_node_that_has_exited() -> None:
+    runner = runner_of(with_service("exit 1"), io.StringIO())
+    runner.start()
+    eventually(lambda: not runner.starting_nodes())
+    runner.start_pending()
+    assert runner.running() == ["web"]
+    runner.stop()
+
+
+def test_unusable_log_directory_is_named_before_anything_starts(tmp_path: Path) -> None:
+    (tmp_path / "Procfile").write_text(f"a: touch {tmp_path}/started\n")
+    result = CliRunner().invoke(dev, ["--procfile", f"{tmp_path}/Procfile", "--log-dir", f"{tmp_path}/Procfile/logs"])
+    assert result.exit_code == 1
+    assert f"cannot write to {tmp_path}/Procfile/logs: Not a directory; choose another --log-dir" in result.stderr
+    assert not (tmp_path / "started").exists()
 
 
 def undo_nohup() -> None:
@@ -163,6 +216,16 @@ def test_greeting_waits_until_every_node_resolves_the_sample(monkeypatch: pytest
     commands = procfile.parse((ROOT / "Procfile").read_text())
     for silent, is_greeted in (("127.0.0.1:8602", False), ("", True)):
         monkeypatch.setattr(greeting, "resolves", lambda server, name, silent=silent: server != silent)
-        runner = Mock(running=lambda: False)
-        greeting.greet(runner, commands, "")
-        assert runner.print_line.called is is_greeted
+        out = io.StringIO()
+        greeting.greet(runner_of(commands, out), commands, "")
+        assert bool(out.getvalue()) is is_greeted
+
+
+def test_slow_start_names_the_nodes_and_the_logs(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    commands, out = procfile.parse((ROOT / "Procfile").read_text()), io.StringIO()
+    polls = iter([["n2"], ["n2"], []])
+    runner = Mock(console=Console(commands, out, tmp_path), running=lambda: next(polls), starting_nodes=lambda: ["n2"])
+    monkeypatch.setattr(greeting, "PATIENCE_S", 0)
+    monkeypatch.setattr(greeting, "resolves", lambda server, name: False)
+    greeting.greet(runner, commands, "")
+    assert out.getvalue() == f"Still waiting for n2. The logs are in {tmp_path}.\n"
