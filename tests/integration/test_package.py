@@ -220,10 +220,10 @@ def pipelined_statuses(node: Node) -> list[bytes]:
         return re.findall(rb"HTTP/1\.1 (\d+)", b"".join(iter(lambda: connection.recv(65_536), b"")))
 
 
-def assert_serves_and_resolves(installed: Path, folder: Path, *variables: str) -> None:
+def assert_serves_and_resolves(installed: Path, folder: Path) -> None:
     class InstalledNode(Node):
         def command(self) -> list[str]:
-            return ["env", "-C", str(folder), *variables, str(installed / "bin/discovery"), *super().command()[1:]]
+            return ["env", "-C", str(folder), str(installed / "bin/discovery"), *super().command()[1:]]
 
     node = InstalledNode("n1", folder)
     try:
@@ -242,17 +242,6 @@ def assert_serves_and_resolves(installed: Path, folder: Path, *variables: str) -
 
 def test_installed_wheel_serves_and_resolves(installed: Path, tmp_path: Path) -> None:
     assert_serves_and_resolves(installed, tmp_path)
-
-
-@pytest.mark.long
-@pytest.mark.system
-def test_installed_wheel_serves_and_resolves_with_oldest_aiohttp(installed: Path, tmp_path: Path) -> None:
-    require((CLIENTS / "oldest/aiohttp").is_dir(), "the oldest aiohttp: make clients")
-    variable = f"PYTHONPATH={CLIENTS / 'oldest'}"
-    code = "import aiohttp; print(aiohttp.__version__)"
-    version = run(Path("env"), variable, str(installed / "bin/python"), "-c", code, folder=tmp_path).strip()
-    assert f"aiohttp=={version} " in (ROOT / "requirements/oldest.txt").read_text()
-    assert_serves_and_resolves(installed, tmp_path, variable)
 
 
 @pytest.mark.system

@@ -160,7 +160,7 @@ def test_tls_verifies_the_name_of_the_service_also_on_an_open_connection(library
 
     with caller(library, [name, f"{name}-other"], ca_file=str(tmp_path / "ca.pem")) as call:
         assert call("GET", f"https://{name}/", None).text == "ok"
-        with pytest.raises(FAILURES, match=r"(?i)hostname mismatch"):
+        with pytest.raises(FAILURES, match=r"(?i)hostname (mismatch|\S+ doesn.t match)"):
             call("GET", f"https://{name}-other/", None)
 
 

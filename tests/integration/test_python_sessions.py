@@ -500,6 +500,13 @@ def test_mount_refuses_an_httpx_whose_proxies_it_cannot_recognize(silent_registr
             client.mount(session)
 
 
+def test_mount_names_the_versions_of_httpx_that_have_transports(silent_registry, monkeypatch):
+    with Client(silent_registry) as client, create_session("httpx") as session:
+        monkeypatch.delattr(httpx, "HTTPTransport")
+        with pytest.raises(InvalidArgument, match="install 'httpx<1'"):
+            client.mount(session)
+
+
 @pytest.mark.parametrize("duplicate", [copy.copy, copy.deepcopy, lambda session: pickle.loads(pickle.dumps(session))])
 async def test_copy_of_a_session_calls_services_with_its_settings(duplicate, name, provide):
     provide()

@@ -34,17 +34,19 @@ def library_of(value: object, class_name: str) -> Any:
 
 def mount(session: Any, router: Router) -> None:
     """Make a client of httpx call services with its own transports."""
-    if not _has_known_internals(session):
+    httpx = library_of(session, "Client") or library_of(session, "AsyncClient")
+    if not hasattr(httpx, "HTTPTransport"):  # as in the previews of httpx 1.0, where `mounts` is gone too
+        raise InvalidArgument("this version of httpx has no HTTPTransport, which the adapter needs; install 'httpx<1'")
+    if not _has_known_internals(session, httpx):
         raise InvalidArgument("mount does not support this version of httpx; use httpx_mounts")
     if not isinstance(session._transport_for_url, _TransportForUrl):
         session._transport_for_url = _TransportForUrl(session)
     session._transport_for_url.routers.insert(0, router)
 
 
-def _has_known_internals(session: Any) -> bool:
+def _has_known_internals(session: Any, httpx: Any) -> bool:
     if not hasattr(session, "_transport_for_url") or not hasattr(session, "_transport"):
         return False
-    httpx = library_of(session, "Client") or library_of(session, "AsyncClient")
     sample = httpx.HTTPTransport(proxy="http://localhost", verify=False)  # it sends nothing, and loading CAs is slow
     return _is_proxy(sample)
 
