@@ -29,9 +29,10 @@ UV_STAMP := $(VENV)/.uv-$(call digest,$(UV_LOCK))
 PACKAGES_STAMP := $(VENV)/.packages-$(call digest,$(RUN_LOCK) $(IMAGE_LOCK))
 RUN_STAMP := $(VENV)/.project-$(INSTALL)
 STAMP := $(VENV)/.installed-$(call digest,$(LOCK) $(RELEASED_LOCK))
-CLIENTS_STAMP := $(CLIENTS)/.installed-$(call digest,$(CLIENTS_LOCK) $(OLDEST_LOCK) $(NPM_LOCK))
+CLIENTS_STAMP := $(CLIENTS)/.installed-$(call digest,$(CLIENTS_LOCK) $(NPM_LOCK))
 DOCS_STAMP := $(VENV)/docs/.installed-$(call digest,$(DOCS_LOCK))
 MUTATION_STAMP := $(VENV)/mutmut/.installed-$(call digest,$(MUTATION_LOCK))
+OLDEST_STAMP := $(VENV)/oldest/.installed-$(call digest,$(OLDEST_LOCK))
 WHEELS_STAMP := $(WHEELS)/.fetched-$(call digest,$(RUN_LOCK) $(IMAGE_LOCK))
 
 install = requirements/install $(1) --quiet
@@ -44,8 +45,10 @@ ARCHITECTURES ?=
 BENCHMARKS ?= consul http install xds overlay mesh dead_time calls slow_disk eureka dns scale agents sync
 SOAK_MINUTES ?= 120
 PROCFILE ?= Procfile
+LOG_DIR ?= .run/logs
 # pytest-xdist workers. Tests that start processes mostly wait, so they get more workers than there are cores.
 CORES := $(shell nproc)
+QUICK_WORKERS ?= $(shell echo $$(($(CORES) < 8 ? $(CORES) : 8)))
 CPU_WORKERS ?= $(shell echo $$(($(CORES) < 15 ? $(CORES) + 1 : 16)))
 PROCESS_WORKERS ?= $(shell echo $$(($(CORES) < 8 ? $(CORES) + 3 : 11)))
 SYSTEM_WORKERS ?= 5
@@ -56,41 +59,52 @@ export PYTHONSAFEPATH := 1
 # The tests start hundreds of processes. Without cached bytecode, each would take twice as long to start.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run test test-setup test-system test-long check lint types coverage mutate simulate bench soak docs fmt man manifests dist-chart protos pictures packages arm64-tools lintian-tools clients programs slow-programs layers wheels dist dist-python previous-package unpacked-package lock clean
+.PHONY: help run test test-slow test-all slow-list test-setup test-system test-long check lint types coverage mutate simulate bench soak docs fmt man manifests dist-chart protos pictures packages arm64-tools lintian-tools clients programs slow-programs layers wheels dist dist-python previous-package unpacked-package lock clean
 
 help:
-	@echo 'make run          Run three nodes and a sample service. Ctrl-C stops them. Data is in .run/.'
-	@echo 'make test         Run the unit, simulation and loopback cluster tests. T=PATH selects some.'
-	@echo 'make test-system  Run the fault drills and the tests that need root or third-party programs.'
-	@echo 'make test-long    Run the slow tests, for hours. PARTS selects some of: $(LONG_PARTS).'
-	@echo 'make check        Run lint, types and the unit tests.'
-	@echo 'make lint         Check style, formatting and import rules.'
-	@echo 'make types        Run mypy.'
-	@echo 'make coverage     Measure the branch coverage of test and test-system, including daemon processes.'
-	@echo 'make mutate       Plant bugs in the files in MODULES, and list those that the tests in T miss.'
-	@echo 'make simulate     Run the simulator. SEEDS=1..1000 sets a range, SEEDS=17 replays one seed.'
-	@echo 'make bench        Run the benchmarks on the packaged build. BENCHMARKS=dns selects some, BUILD=pip uses .venv.'
-	@echo 'make soak         Check that memory, descriptors and disk use level off under churn. SOAK_MINUTES is $(SOAK_MINUTES).'
-	@echo 'make dist         Build the Debian package, the archive, the Python packages and the chart in dist/. ARCHITECTURES can name amd64 and arm64.'
-	@echo 'make dist-python  Build the sdist, and the wheels of the server and of the client, in dist/.'
-	@echo 'make docs         Build the manual as a searchable site in site/. A broken link is an error.'
-	@echo 'make fmt          Format the code and sort imports.'
-	@echo 'make man          Regenerate the man page and the references of commands, options and permissions.'
-	@echo 'make manifests    Regenerate the plain Kubernetes manifests from the Helm chart.'
-	@echo 'make dist-chart   Package the Helm chart in dist/.'
-	@echo 'make protos       Extract the descriptors of the xDS messages from the package xds-protos.'
-	@echo 'make pictures     Regenerate the screenshots of the web UI.'
-	@echo 'make lock         Update the lock files in requirements/ (needs uv, micromamba and npm).'
-	@echo 'make clean        Remove all generated files.'
+	@echo 'Everyday'
+	@echo '  make run          Run three nodes and a sample service. Ctrl-C stops them. Data and logs are in .run/.'
+	@echo '  make test         Run the quick tests and a secured cluster. T=PATH runs those tests instead, also the slow ones.'
+	@echo '  make check        Run lint, types and the quick tests.'
+	@echo '  make fmt          Format the code and sort imports.'
+	@echo '  make docs         Build the manual as a searchable site in site/. A broken link is an error.'
+	@echo
+	@echo 'More checks'
+	@echo '  make lint         Check style, formatting and import rules.'
+	@echo '  make types        Run mypy.'
+	@echo '  make test-all     Run all unit, simulation and loopback cluster tests.'
+	@echo '  make test-slow    Run those of test-all that test leaves out.'
+	@echo '  make test-system  Run the fault drills and the tests that need root or third-party programs.'
+	@echo '  make test-long    Run the longest tests, for hours. PARTS selects some of the parts in tests/suites.mk.'
+	@echo '  make coverage     Measure the branch coverage of test-all and test-system, including daemon processes.'
+	@echo '  make mutate       Plant bugs in the files in MODULES, and list those that the tests in T miss.'
+	@echo '  make simulate     Run the simulator. SEEDS=1..1000 sets a range, SEEDS=17 replays one seed.'
+	@echo '  make bench        Run the benchmarks on the packaged build. BENCHMARKS=dns selects some, BUILD=pip uses .venv.'
+	@echo '  make soak         Check that memory, descriptors and disk use level off under churn. SOAK_MINUTES is $(SOAK_MINUTES).'
+	@echo
+	@echo 'Packages'
+	@echo '  make dist         Build the Debian package, the archive and the two below in dist/. ARCHITECTURES can name amd64 and arm64.'
+	@echo '  make dist-python  Build the sdist, and the wheels of the server and of the client.'
+	@echo '  make dist-chart   Package the Helm chart.'
+	@echo
+	@echo 'Generated files'
+	@echo '  make man          Regenerate the man page and the references of commands, options and permissions.'
+	@echo '  make manifests    Regenerate the plain Kubernetes manifests from the Helm chart.'
+	@echo '  make protos       Extract the descriptors of the xDS messages from the package xds-protos.'
+	@echo '  make pictures     Regenerate the screenshots of the web UI.'
+	@echo '  make slow-list    Time the unit and simulation tests, or those in T, and update tests/slow.txt.'
+	@echo '  make lock         Update the lock files in requirements/ (needs uv, micromamba and npm).'
+	@echo '  make clean        Remove the environments, caches, builds and .run/.'
 
 run: $(RUN_STAMP)
-	@PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/discovery dev --procfile $(PROCFILE)
+	@PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/discovery dev --procfile $(PROCFILE) --log-dir $(LOG_DIR)
 
 # Tests
 
 include tests/suites.mk
 
-QUICK := -q -m "not long and not system"
+# `test` and `test-slow` divide these tests, which need only Python and make, by the mark `slow`.
+PORTABLE := not long and not system
 # The tests of a file often share a cluster, so each file stays on one worker. Files start in the order of the arguments.
 BY_FILE := --dist loadfile --no-loadscope-reorder
 
@@ -98,8 +112,22 @@ BY_FILE := --dist loadfile --no-loadscope-reorder
 $(STAMP).compiled: $(STAMP)
 	@$(PYTEST) -q --collect-only tests >/dev/null; touch $@
 
-test: $(STAMP) $(if $(T),,$(STAMP).compiled)
-	@$(PYTEST) $(QUICK) $(or $(T),-n $(PROCESS_WORKERS) $(BY_FILE) $(filter tests/integration/%,$(ORDERED_FILES)) $(CPU_BOUND))
+ifdef T
+test test-all: $(STAMP)
+	@$(PYTEST) -q -m "$(PORTABLE)" $(T)
+else
+test: $(STAMP)
+	@$(PYTEST) -q -m "$(PORTABLE) and not slow" -n $(QUICK_WORKERS) $(BY_FILE) $(QUICK_INTEGRATION) $(CPU_BOUND)
+
+test-all: $(STAMP).compiled
+	@$(PYTEST) -q -m "$(PORTABLE)" -n $(PROCESS_WORKERS) $(BY_FILE) $(INTEGRATION) $(CPU_BOUND)
+endif
+
+test-slow: $(STAMP).compiled
+	@$(PYTEST) -q -m "$(PORTABLE) and slow" -n $(PROCESS_WORKERS) $(BY_FILE) $(or $(T),$(INTEGRATION) $(CPU_BOUND_SLOW))
+
+slow-list: $(STAMP)
+	@$(PYTEST) -q -m "$(PORTABLE)" -n $(QUICK_WORKERS) $(BY_FILE) --update-slow-list $(or $(T),$(CPU_BOUND))
 
 test-setup: packages clients programs $(STAMP).compiled
 
@@ -117,6 +145,7 @@ endif
 test-long: export TESTS_FULL := 1
 test-long: $(if $(findstring packages,$(or $(T),$(PARTS))),previous-package lintian-tools)
 test-long: $(if $(findstring fresh,$(or $(T),$(PARTS))),$(CLIENTS)/pythons/done)
+test-long: $(if $(findstring oldest,$(or $(T),$(PARTS))),$(OLDEST_STAMP))
 test-long: $(if $(findstring container_calls,$(or $(T),$(PARTS))),dist)
 test-long: $(STAMP) packages clients programs slow-programs layers wheels
 ifdef T
@@ -127,8 +156,7 @@ else
 		test -z "$$failed" || { echo "These parts failed:$$failed" >&2; exit 1; }
 endif
 
-check: lint types
-	@$(PYTEST) $(QUICK) -n $(CPU_WORKERS) --dist worksteal tests/unit
+check: lint types test
 
 lint: $(STAMP)
 	$(BIN)/ruff check .
@@ -140,7 +168,7 @@ types: $(STAMP)
 
 coverage: $(STAMP)
 	$(BIN)/coverage erase
-	-$(MAKE) --keep-going test test-system PYTEST='$(BIN)/coverage run -m pytest'
+	-$(MAKE) --keep-going test-all test-system PYTEST='$(BIN)/coverage run -m pytest'
 	$(BIN)/coverage combine --quiet
 	$(BIN)/coverage report --skip-covered
 
@@ -208,7 +236,7 @@ lock:
 	uv pip compile $(COMPILE) --group pyproject.toml:docs -o $(DOCS_LOCK)
 	uv pip compile $(COMPILE) --group pyproject.toml:mutation -c $(LOCK) -o $(MUTATION_LOCK)
 	uv pip compile $(COMPILE) --group pyproject.toml:uv -o $(UV_LOCK)
-	uv pip compile $(COMPILE) --group pyproject.toml:oldest --no-deps -o $(OLDEST_LOCK)
+	uv pip compile $(COMPILE) --group pyproject.toml:oldest -o $(OLDEST_LOCK)
 	uv pip compile $(COMPILE) --group pyproject.toml:released --no-deps -o $(RELEASED_LOCK)
 	locked=$$($(PYTHON) packaging/bundle.py lock 3.14 amd64) && echo "$$locked" >requirements/conda-python-amd64.txt
 	locked=$$($(PYTHON) packaging/bundle.py lock 3.14 arm64) && echo "$$locked" >requirements/conda-python-arm64.txt
@@ -235,7 +263,7 @@ $(PACKAGES_STAMP): | $(UV_STAMP)
 	@echo 'Installing the build tools.' >&2
 	@$(call install,$(VENV)) --require-hashes -r $(IMAGE_LOCK)
 	@echo 'Installing the run-time packages.' >&2
-	@requirements/install $(VENV) --no-build-isolation --require-hashes -r $(RUN_LOCK)
+	@$(call install,$(VENV)) --no-build-isolation --require-hashes -r $(RUN_LOCK)
 	@rm -f $(VENV)/.packages-* && touch $@
 
 $(VENV)/.project-editable: $(PACKAGES_STAMP) pyproject.toml
@@ -269,20 +297,24 @@ $(MUTATION_STAMP): | $(UV_STAMP)
 	@$(call install,$(VENV)) --require-hashes -r $(MUTATION_LOCK) --target $(@D)
 	@touch $@
 
+# The lower bounds of all dependencies. Some have no wheels for a Python newer than 3.13.
+$(OLDEST_STAMP): | $(UV_STAMP)
+	@rm -rf $(@D)
+	@$(call install,$(VENV)) --require-hashes -r $(OLDEST_LOCK) --target $(@D)
+	@touch $@
+
 packages:
 	@tests/install-packages
 
 arm64-tools lintian-tools: packages
 	@tests/install-packages $(@:-tools=)
 
-# Third-party clients (Envoy, Caddy, gRPC, Patroni and others), and the oldest supported aiohttp.
+# Third-party clients (Envoy, Caddy, gRPC, Patroni and others).
 clients: $(CLIENTS_STAMP)
 
 $(CLIENTS_STAMP): | packages $(UV_STAMP)
 	@test -x $(CLIENTS)/bin/python || $(PYTHON) -m venv $(CLIENTS)
 	@$(call install,$(CLIENTS)) --require-hashes -r $(CLIENTS_LOCK)
-	@rm -rf $(CLIENTS)/oldest
-	@$(call install,$(CLIENTS)) --require-hashes -r $(OLDEST_LOCK) --target $(CLIENTS)/oldest
 	@if npm --version >/dev/null 2>&1; then \
 		mkdir -p $(CLIENTS)/npm && cp requirements/npm/package.json $(NPM_LOCK) $(CLIENTS)/npm/ \
 		&& npm ci --prefix $(CLIENTS)/npm --ignore-scripts --no-audit --no-fund --loglevel=error >/dev/null; \

@@ -20,6 +20,7 @@ from harness.cluster import requirements
 from harness.cluster.installations import Host
 from harness.cluster.nodes import Cluster, Node, running_cluster, running_node
 from harness.cluster.secured import SecuredCluster, secured_cluster
+from harness.dev import slow_tests
 from harness.scale import scaled
 
 CI = os.environ.get("TESTS_FORBID_SKIPS") == "1"  # set by .ci/run
@@ -53,15 +54,29 @@ hypothesis.settings.load_profile("mutation" if MUTATING else "project")
 os.environ["DISCOVERY_PROFILE"] = ""  # no test may use the machine's client profile
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--update-slow-list", action="store_true", help="update tests/slow.txt for the tests that run")
+
+
 def pytest_configure(config: pytest.Config) -> None:
+    if not hasattr(config, "workerinput"):  # a worker of pytest-xdist sees only some of the tests
+        config.pluginmanager.register(slow_tests.Timer())
     requirements.allowed = "not system" not in config.option.markexpr
     gc.set_threshold(50_000, 50, 100)  # as rarely as the daemon
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark the fault drills, and every test that uses ``require_root`` or ``require_tool``, as system tests."""
+    """Add the marks that choose a test's suite.
+
+    Fault drills, and tests that use ``require_root`` or ``require_tool``, are ``system``. Integration tests, and those
+    in ``tests/slow.txt``, are ``slow`` unless they are marked ``quick``.
+    """
+    listed = slow_tests.read()
     for item in items:
+        takes_long = item.path.parent.name == "integration" or slow_tests.function_of(item.nodeid) in listed
+        if takes_long and not item.get_closest_marker("quick"):
+            item.add_marker(pytest.mark.slow)
         if item.path.parent.name == "drills" or {"require_root", "require_tool"} & set(item.fixturenames):
             item.add_marker(pytest.mark.system)
         if item.path.parent.name not in ("drills", "integration") and item.get_closest_marker("system"):

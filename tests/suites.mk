@@ -2,7 +2,10 @@
 
 files = $(foreach name,$(2),$(or $(wildcard tests/$(1)/test_$(name).py),$(error tests/suites.mk: tests/$(1)/test_$(name).py does not exist)))
 CPU_BOUND := tests/simulation tests/unit
-# Every worker imports each file that it is given, so `make test-system` names only these. tests/conftest.py checks the pattern.
+# Every worker imports each file that it is given, so a suite names only the files that have tests for it.
+QUICK_INTEGRATION = $(shell grep -l 'mark\.quick' tests/integration/test_*.py)
+CPU_BOUND_SLOW = $(wildcard $(sort $(shell sed -n 's/::.*//p' tests/slow.txt)))
+# tests/conftest.py checks this pattern.
 CPU_BOUND_SYSTEM = $(shell grep -rlE --include='test_*.py' 'require_root|require_tool|mark\.system' $(CPU_BOUND))
 PROCESS_FILES := $(sort $(wildcard tests/drills/test_*.py tests/integration/test_*.py))
 
@@ -12,9 +15,10 @@ SLOW_FILES := $(call files,drills,rolling_upgrade containers_secured containers)
 	$(call files,drills,sync_cluster host_record service_files consul_sync agents failover) \
 	$(call files,integration,cluster mtls join_command edge upgrade enroll)
 ORDERED_FILES := $(SLOW_FILES) $(filter-out $(SLOW_FILES),$(PROCESS_FILES))
+INTEGRATION := $(filter tests/integration/%,$(ORDERED_FILES))
 
 # Split a part that takes more than 30 minutes on two cores. A file that no part names belongs to `drills` or `features`.
-LONG_PARTS := properties fleet hosts live_hosts maintenance year faults slow_links load containers container_calls engines names overlay systemd packages arm64 kubernetes kubelets helm helm_hosts consul eureka migration grpc mesh calls guides browser python fresh fresh_pythons upgrades drills features
+LONG_PARTS := properties fleet hosts live_hosts maintenance year faults slow_links load containers container_calls engines names overlay systemd packages arm64 kubernetes kubelets helm helm_hosts consul eureka migration grpc mesh calls guides browser python oldest fresh fresh_pythons upgrades drills features
 LONG_fleet := $(call files,drills,fleet)
 LONG_hosts := $(call files,drills,agents checks closed_ports dead_hosts edge_hosts partitioned_hosts restore sites drill*)
 LONG_live_hosts := $(call files,drills,live_hosts)
@@ -45,6 +49,7 @@ LONG_guides := $(call files,drills,guides_* etcd_zookeeper_guides)
 LONG_migration := $(call files,drills,migration_guide nomad)
 LONG_browser := $(call files,integration,ui*)
 LONG_python := $(call files,integration,package python_client*)
+LONG_oldest := $(call files,drills,oldest_dependencies)
 LONG_fresh := $(call files,drills,fresh_host)
 LONG_upgrades := $(call files,drills,*_upgrade*)
 OTHER_FILES := $(filter-out $(foreach part,$(LONG_PARTS),$(LONG_$(part))),$(PROCESS_FILES))

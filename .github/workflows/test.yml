@@ -1,4 +1,5 @@
-# Runs the README's test command on each supported Python. The system tests need root on Debian; see .ci/run.
+# Runs the README's test command, and the rest of `make test-all`, on each supported Python.
+# The system tests need root on Debian; see .ci/run.
 name: Test
 
 on:
@@ -30,6 +31,7 @@ jobs:
         with:
           python-version: ${{ matrix.python }}
       - run: make test
+      - run: make test-slow
 
   lint:
     runs-on: ubuntu-24.04

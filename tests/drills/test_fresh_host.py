@@ -108,7 +108,7 @@ def test_make_run_serves_the_example_of_the_readme(tmp_path, debian):
 
 @pytest.mark.parametrize("debian", DEBIAN_LAYERS)
 def test_make_test_passes(tmp_path, debian):
-    assert_succeeds(tmp_path, debian, "make test")
+    assert_succeeds(tmp_path, debian, "make test; make test-slow")
 
 
 @pytest.mark.parametrize("version", supported_pythons())

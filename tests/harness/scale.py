@@ -1,4 +1,4 @@
-"""The number of examples and seeds: few in ``make test``, and all in ``make test-long``, which sets ``TESTS_FULL``."""
+"""The number of examples and seeds: few by default, and all in ``make test-long``, which sets ``TESTS_FULL``."""
 
 from __future__ import annotations
 

@@ -35,10 +35,13 @@ class Playground:
 
     def __init__(self, folder: Path) -> None:
         procfile, self._output, self.data = folder / "Procfile", folder / "output", folder / "data"
+        self.logs = folder / "logs"
         procfile.write_text(relocate((ROOT / "Procfile").read_text(), self.data))
+        # Without RUN_STAMP, make installs nothing while other tests use the environment.
+        variables = [f"PROCFILE={procfile}", f"LOG_DIR={self.logs}", "RUN_STAMP="]
         with self._output.open("wb") as out:
             self.process = subprocess.Popen(
-                ["make", "--no-print-directory", "run", f"PROCFILE={procfile}"],
+                ["make", "--no-print-directory", "run", *variables], env=os.environ | {"MAKEFLAGS": ""},
                 cwd=ROOT, stdin=subprocess.DEVNULL, stdout=out, stderr=out, start_new_session=True,
             )  # fmt: skip
 
@@ -54,7 +57,12 @@ class Playground:
         os.killpg(self.process.pid, signal.SIGINT)
 
     def dns_ports(self) -> list[int]:
-        return [int(port) for port in re.findall(r"\| ready id=.* dns=127.0.0.1:([0-9]+)", self.output())]
+        logs = "".join(path.read_text() for path in self.logs.iterdir())
+        return [int(port) for port in re.findall(r"^ready id=.* dns=127.0.0.1:([0-9]+)", logs, re.M)]
+
+    def lines_without_warnings(self) -> list[str]:
+        """Return the lines of the output, except the warnings that a node on a busy machine may log."""
+        return [line for line in self.output().splitlines() if not re.match(r"n\d +\| \S+ WARNING ", line)]
 
 
 @pytest.fixture
@@ -66,23 +74,37 @@ def playground(tmp_path: Path) -> Iterator[Playground]:
     playground.process.wait()
 
 
-def test_printed_commands_work_and_killing_one_node_keeps_the_others(playground: Playground, require_tool) -> None:
-    require_tool("dig", "bind9-dnsutils")
-    dig = playground.wait_for(r"\| +(dig @[^\n]*)")[1]
-    resolve = playground.wait_for(r"\| +([^\n]*discovery resolve [^\n]*)")[1]
-    assert _run(dig) == "127.0.0.1\n"
-    assert _run(resolve) == f"{NAME}. 5 IN A 127.0.0.1\n"
-
-    eventually(lambda: len(playground.dns_ports()) == 3, what="three ready lines")
-    pid = int(_run(f"pgrep -o -f 'discovery serve --id n1 --data-dir {playground.data}'"))
-    os.kill(pid, signal.SIGKILL)
-    playground.wait_for(r"n1 +\| exited \(SIGKILL\); the other processes keep running")
-    serving = [port for port in playground.dns_ports() if _resolves(port)]
-    assert len(serving) == 2
+@pytest.mark.quick
+def test_output_is_only_the_welcome_and_the_logs_are_in_files(playground: Playground) -> None:
+    playground.wait_for("Press Ctrl-C to stop")
+    welcome = playground.lines_without_warnings()
+    assert welcome[0].startswith(f"3 nodes are running and resolve {NAME}.")
+    assert welcome[-2:] == [f"The logs are in {playground.logs}.", "Press Ctrl-C to stop."]
+    assert " INFO " in (playground.logs / "n1.log").read_text()
+    assert "Connection refused" not in (playground.logs / "hello.log").read_text()
 
     playground.interrupt()
     playground.process.wait(40)
-    assert re.search(r"n3 +\| exited \(code 0\)", playground.output())
+    assert playground.lines_without_warnings() == welcome
+    assert (playground.logs / "n3.log").read_text().endswith("exited (code 0)\n")
+
+
+def test_printed_commands_work_and_killing_one_node_keeps_the_others(playground: Playground, require_tool) -> None:
+    require_tool("dig", "bind9-dnsutils")
+    dig = playground.wait_for(r"  (dig @[^\n]*)")[1]
+    resolve = playground.wait_for(r"  ([^\n]*discovery resolve [^\n]*)")[1]
+    assert _run(dig) == "127.0.0.1\n"
+    assert _run(resolve) == f"{NAME}. 5 IN A 127.0.0.1\n"
+
+    assert len(playground.dns_ports()) == 3
+    pid = int(_run(f"pgrep -o -f 'discovery serve --id n1 --data-dir {playground.data}'"))
+    os.kill(pid, signal.SIGKILL)
+    playground.wait_for(r"n1 +\| exited \(SIGKILL\); the other processes keep running")
+    eventually(lambda: sum(map(_resolves, playground.dns_ports())) == 2, what="answers from two nodes")
+
+    playground.interrupt()
+    playground.process.wait(40)
+    assert (playground.logs / "n3.log").read_text().endswith("exited (code 0)\n")
     assert not alive(pid)
 
 

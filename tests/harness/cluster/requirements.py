@@ -23,14 +23,14 @@ PROGRAM_PYTHON: Final = next(PROGRAM.parents[1].glob("versions/*/bin/python"), P
 """The Python of that command, in an unpacked archive or a virtual environment."""
 
 allowed = True
-"""False during ``make test``, which must not depend on the machine. ``tests/conftest.py`` sets it."""
+"""False during ``make test-all``, which must not depend on the machine. ``tests/conftest.py`` sets it."""
 
 
 def require(available: bool, what: str) -> None:
     """Skip the test unless ``what`` is available.
 
     Raises:
-        AssertionError: the test runs in ``make test``.
+        AssertionError: the test runs in ``make test-all``.
     """
     assert allowed, f"this test needs {what}; mark it with @pytest.mark.system"
     if not available:

@@ -15,6 +15,7 @@ def test_workflow_runs_the_test_command_on_each_supported_python():
     job = yaml.safe_load(WORKFLOW.read_text())["jobs"]["test"]
     assert job["strategy"]["matrix"]["python"] == supported_pythons()
     assert {"run": "make test"} in job["steps"]
+    assert {"run": "make test-slow"} in job["steps"]
 
 
 @pytest.mark.system
