@@ -12,7 +12,7 @@ from pathlib import Path
 
 from harness.cluster.build import cache
 from harness.cluster.container_site import TIMEOUT_S, Site
-from harness.cluster.debian_hosts import Host, boot_all, code_blocks, copy_source, debian_hosts
+from harness.cluster.debian_hosts import WITH_PYTHON, Host, boot_all, code_blocks, copy_source, debian_hosts
 from harness.cluster.hosts import run
 from harness.cluster.releases import RELEASES
 from harness.cluster.requirements import require
@@ -24,7 +24,7 @@ from harness.waiting import eventually
 
 @contextlib.contextmanager
 def packaged_hosts(
-    folder: Path, layers: Mapping[str, Sequence[str]], release: str | None = None
+    folder: Path, layers: Mapping[str, Sequence[str]], release: str | None = None, system: tuple[str, str] = WITH_PYTHON
 ) -> Iterator[list[Host]]:
     """Boot hosts, by name and layers, that have the package of ``make dist`` and the images of ``workloads``.
 
@@ -34,6 +34,7 @@ def packaged_hosts(
     dist = _dist_of(release) if release else ROOT / "dist"
     with debian_hosts(folder, list(layers), layers, boot=False) as hosts:
         for host in hosts:
+            host.system = system
             host.mounts["/dist"] = dist
         boot_all(hosts)
         for host in hosts:
