@@ -20,6 +20,11 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 GUIDE = "guides/overlay.md"
 LAYERS = {"n1": [DOCKER_28, NETWORK_TOOLS], "worker": [PODMAN, NETWORK_TOOLS]}
 REFUSED = f"{ERROR}Connection refused"
+CONFIG = "/etc/discovery/discovery.toml"
+CRASHING_IP = """#!/bin/bash
+case "$*" in *-j* | *-details*) kill -SEGV $$ ;; esac
+exec -a ip /usr/bin/ip.real "$@"
+"""
 TWO_PORTS = "--env PORTS='80 81'"
 
 
@@ -187,13 +192,117 @@ def test_missing_program_and_overlapping_route_close_the_tunnel_until_they_are_c
         ("mv /usr/sbin/nft /root", "lacks the program nft", "mv /root/nft /usr/sbin"),
         ("ip route add 10.210.9.0/24 dev eth0", "overlaps its route", "ip route delete 10.210.9.0/24"),
     ):
-        edge.output(fault)
+        edge.output(f"{fault}; systemctl restart discovery-overlay")
         wait_for_problem(hosts, f"worker.* {problem}")
         assert "discovery0" not in edge.output("ip link")
         assert problem in edge.shell("discovery overlay add").stderr
 
         edge.output(repair)
         wait_for_calls(hosts)
+
+
+def test_wider_route_of_a_vpn_fails_no_call(hosts):
+    node, edge = hosts
+    edge.output("ip link add vpn up type veth peer name vpn-peer; ip link set vpn-peer up")
+
+    with steady_calls(edge, "on-n1") as results:
+        edge.output("ip route add 10.0.0.0/8 dev vpn")
+        eventually(lambda: "wider route to 10.0.0.0/8" in node.output("discovery status"), TIMEOUT_S, "advice")
+    assert set(results) == {"on-n1"}
+
+    edge.output("ip route add 10.192.0.0/10 dev vpn table 52; ip rule add lookup 52 priority 5270")
+    wait_for_calls(hosts)
+
+    edge.output("ip link delete vpn; ip rule delete lookup 52")
+    eventually(lambda: "10.210.0.0/16" not in edge.output("ip rule"), TIMEOUT_S, "the removal of the routing rule")
+
+
+def test_download_crosses_a_narrow_path_that_drops_fragments(hosts):
+    node, edge = hosts
+    serve = "head -c 200000 /dev/zero >/tmp/file; httpd -f -h /tmp"
+    node.output(f"docker run --detach --label discovery.service=narrow {MUSL} sh -c '{serve}'")
+    download = "podman exec on-worker timeout 10 wget -qO- http://narrow/file | wc -c"
+    eventually(lambda: int(edge.output(download)) == 200_000, TIMEOUT_S, "a download")
+
+    node.network.narrow_udp_path(1380)
+    try:
+        eventually(lambda: "mtu lock 1330" in node.output("ip route"), TIMEOUT_S, "the MTU of the path")
+        assert int(edge.output(download)) == 200_000
+    finally:
+        node.network.heal()
+
+    eventually(lambda: "mtu lock 1330" not in node.output("ip route"), TIMEOUT_S, "the full MTU")
+
+
+@pytest.mark.parametrize("number", [0, 1], ids=["docker", "podman"])
+def test_writer_learns_that_its_server_is_gone(hosts, number):
+    here, there = hosts[number], hosts[1 - number]
+    name = f"sink-{here.engine}"
+    here.output(f"{here.engine} run --detach --name {name} --label discovery.service={name} {MUSL} nc -ll -p 80 -e cat")
+    eventually(lambda: address_of(there, name).startswith("10.210."), TIMEOUT_S, "a cluster address")
+    # Without a FIN, as if it were lost, only the overlay can tell the writer.
+    pid = here.output(f"{here.engine} inspect --format '{{{{.State.Pid}}}}' {name}").strip()
+    script = f"exec 3<>/dev/tcp/{address_of(there, name)}/80; touch {name}; while echo line >&3; do sleep 0.5; done"
+    there.output(f"systemd-run --unit {name} --working-directory /root bash -ec '{script}'")
+    eventually(lambda: there.output(f"ls {name}"), TIMEOUT_S, "the connection")
+
+    here.output(f"nsenter --target {pid} --net ip link set eth0 down; {here.engine} kill {name}")
+
+    eventually(lambda: there.shell(f"systemctl is-active {name}").returncode, 30, "the writer's error")
+
+
+@pytest.mark.parametrize("variant", ["nft", "legacy"])
+def test_removed_rules_return(hosts, variant):
+    _, edge = hosts
+    edge.output(f"update-alternatives --set iptables /usr/sbin/iptables-{variant}")
+    try:
+        for damage in ("iptables -F FORWARD", "nft delete table ip discovery_overlay", "ip link delete discovery0"):
+            edge.output(damage)
+            eventually(lambda: "0x1000" in edge.output("iptables -S FORWARD"), 30, "the iptables rule")
+            eventually(lambda: edge.output("nft list table ip discovery_overlay; ip link show discovery0"), 30, damage)
+    finally:
+        edge.output("update-alternatives --auto iptables")
+    wait_for_calls(hosts)
+
+
+def test_overlay_needs_no_json_from_ip(hosts):
+    _, edge = hosts
+    edge.output("mv /usr/bin/ip /usr/bin/ip.real")
+    edge.write("/usr/bin/ip", CRASHING_IP, 0o755)
+    try:
+        edge.output("discovery overlay remove; discovery overlay add")
+        wait_for_calls(hosts)
+    finally:
+        edge.output("mv /usr/bin/ip.real /usr/bin/ip")
+
+
+@pytest.mark.parametrize(
+    ("fault", "repair"),
+    [
+        pytest.param(f"echo '= =' >>{CONFIG}", f"sed -i '$d' {CONFIG}", id="invalid configuration"),
+        pytest.param(f"mount --bind -o ro {CONFIG} {CONFIG}", f"umount {CONFIG}", id="read-only configuration"),
+        pytest.param("systemctl kill --signal STOP discovery", "systemctl kill --signal CONT discovery", id="hung"),
+    ],
+)
+def test_removal_gives_the_network_back_when_the_daemon_cannot_be_updated(hosts, fault, repair):
+    node, edge = hosts
+    edge.output(fault)
+
+    result = edge.shell("discovery overlay remove --wait 5s", timeout_s=300)
+
+    edge.output(repair)
+    assert not re.search(r"discovery|10\.210\.", edge.output("ip address; ip route; nft list ruleset; iptables -S"))
+    assert "overlay" not in edge.output("systemctl list-unit-files 'discovery*'")
+    assert result.returncode == 0 or "run this command again" in result.stderr
+    eventually(lambda: edge.output("discovery overlay remove"), TIMEOUT_S, "the rest of the removal")
+    assert list(blocks(node)) == ["n1"]
+    edge.output("discovery overlay add")
+
+
+def test_removal_with_a_mistyped_directory_changes_nothing(hosts):
+    _, edge = hosts
+    assert "does not exist" in edge.shell("discovery overlay remove --config-dir /etc/discovry").stderr
+    assert answer(edge, "on-n1") == "on-n1"
 
 
 def test_full_block_is_a_condition_and_leaves_the_container_registered(hosts):

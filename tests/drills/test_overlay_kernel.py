@@ -19,7 +19,7 @@ from discovery.overlay.host import Route
 from discovery.overlay.plan import PORT, VNI, Plan, Tunnel, gateway, mac
 from discovery.overlay.targets import Attachment, Target
 from discovery.reserved_keys.overlay_blocks import OverlayHost
-from harness.cluster.hosts import hosts, run
+from harness.cluster.hosts import hosts
 from harness.containers.bridges import DROPPED, REFUSED, SILENCE_S, TIMEOUT_S, Namespace, exchange
 from harness.containers.glibc_caller import call_by_name
 from harness.waiting import eventually
@@ -351,17 +351,6 @@ def test_routing_rule_exists_only_while_it_is_needed(site):
     assert site.here.output("ip rule") == before
 
 
-def narrow_the_path(site, mtu):
-    """Drop fragments and larger packets between the hosts, without an ICMP error."""
-    for host in (site.here, site.there):
-        host.shell("ip link set eth0 gso_max_segs 1; ip link set br0 gso_max_segs 1")
-    for container in (site.web, site.remote):
-        container.shell("ip link set br0 gso_max_segs 1")
-    drops = f"ip frag-off & 0x3fff != 0 drop; ip length > {mtu} drop;"
-    table = f"table bridge path {{ chain narrow {{ type filter hook prerouting priority -300; {drops} }}; }}"
-    run("nsenter", f"--net=/run/netns/{site.network.bridge}", "nft", table)
-
-
 def measure_the_path(site):
     for host, peer in ((site.here, site.there), (site.there, site.here)):
         with host.inside():
@@ -373,7 +362,7 @@ def measure_the_path(site):
 @pytest.mark.parametrize("path_mtu", [1500, 1380, 1280])
 def test_large_messages_cross_a_narrow_path_that_drops_fragments(site, path_mtu):
     earlier = connect(site, site.remote)
-    narrow_the_path(site, path_mtu)
+    site.network.narrow_udp_path(path_mtu)
 
     assert measure_the_path(site) == path_mtu - 50
 
@@ -385,10 +374,10 @@ def test_large_messages_cross_a_narrow_path_that_drops_fragments(site, path_mtu)
 
 
 def test_path_that_widens_again_is_noticed(site):
-    narrow_the_path(site, 1380)
+    site.network.narrow_udp_path(1380)
     assert measure_the_path(site) == 1330
 
-    run("nsenter", f"--net=/run/netns/{site.network.bridge}", "nft", "delete table bridge path")
+    site.network.heal()
 
     assert measure_the_path(site) == 1500
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
@@ -12,10 +11,6 @@ from discovery.cli.common import options, output
 from discovery.cli.common.command import Group
 from discovery.cli.setup import commands
 from discovery.client import http
-
-if TYPE_CHECKING:
-    from discovery.cli.setup.layout import Layout
-    from discovery.cli.setup.local import LocalDaemon
 
 # The commands import most modules late, to keep --help and completion quick.
 
@@ -32,14 +27,6 @@ def overlay() -> None:
     """Let containers on different hosts call each other."""
 
 
-def _local_daemon(layout: Layout, timeout_s: float) -> LocalDaemon:
-    from discovery.cli.setup import runners, steps
-    from discovery.cli.setup.local import LocalDaemon
-
-    layout, config = steps.existing(layout)
-    return LocalDaemon(layout, config, runners.installed(layout, bool(config.edge.follow)), timeout_s)
-
-
 @overlay.command()
 @click.argument("cidr", required=False, type=commands.Parsed(commands.overlay_range))
 @commands.overlay_public_option
@@ -51,12 +38,12 @@ def add(cidr: str | None, overlay_public: bool, config_dir: Path | None, timeout
     CIDR is the range of the cluster addresses. It defaults to that of the other hosts, or else to 10.210.0.0/16. DNS
     keeps answering, and containers keep running. Running the command again is harmless.
     """
-    from discovery.cli.setup import containers, runners
+    from discovery.cli.setup import containers, runners, steps
     from discovery.cli.setup import overlay as setup
 
     layout = commands.layout_of(config_dir, timeout_s)
     with commands.running(layout) as progress:
-        daemon = _local_daemon(layout, timeout_s)
+        daemon = steps.local_daemon(layout, timeout_s)
         if not runners.running_pid(daemon.layout):
             daemon.runner.start()
         progress.label = "waiting for the daemon to reach the cluster's leader"
@@ -74,15 +61,15 @@ def remove(config_dir: Path | None, timeout_s: float) -> None:
     """Remove the overlay from this host.
 
     Removes the unit, the interface and the rules, and gives the host's block back. Containers keep running, and
-    DNS keeps answering, except that a node without a leader restarts. Connections to cluster addresses end.
+    DNS keeps answering, except that a node without a leader restarts. Connections to cluster addresses end. If the
+    daemon or its configuration is broken, the command still removes the tunnel, and says what is left to do.
     """
-    from discovery.cli.setup import overlay as setup
+    from discovery.cli.setup import overlay_removal
 
     layout = commands.layout_of(config_dir, timeout_s)
     with commands.running(layout) as progress:
-        daemon = _local_daemon(layout, timeout_s)
-        setup.remove(daemon, progress)
-    click.echo(f"{daemon.config.id} does not have the overlay now")
+        name = overlay_removal.remove(layout, timeout_s, progress)
+    click.echo(f"{name} does not have the overlay now")
 
 
 @overlay.command("list")

@@ -1,13 +1,10 @@
-"""Add the overlay to this host or remove it, for ``--overlay`` and ``discovery overlay``."""
+"""Add the overlay to this host, for ``--overlay`` and ``discovery overlay add``."""
 
 from __future__ import annotations
 
 import os
-import shutil
-import time
 from dataclasses import dataclass
 from http import HTTPStatus
-from typing import Final
 
 import msgspec
 
@@ -17,19 +14,15 @@ from discovery.cli.setup import join_tokens, overlay_runner, runners, toml_edit
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import Layout, rewrite
 from discovery.cli.setup.local import LocalDaemon
-from discovery.client.http import Client, Unreachable, path, with_query
-from discovery.client.problem import format_problem
+from discovery.client.http import Client, path, with_query
 from discovery.conditions import Condition
 from discovery.config.loader import load
 from discovery.containers.model import overlay_files
 from discovery.containers.model.overlay_files import Membership, Report
-from discovery.node.tracker_reports import STARTING
 from discovery.overlay import kernel, plan
 from discovery.reserved_keys import overlay_blocks
 from discovery.system import user_files
 from discovery.system.state_file import StateFile
-
-DRAIN_S_MAX: Final = 30
 
 
 @dataclass(frozen=True)
@@ -40,7 +33,8 @@ class OverlayOptions:
     allows_public: bool = False
 
 
-def _require_root() -> None:
+def require_root() -> None:
+    """Raise SetupError unless this process runs as root."""
     if os.geteuid() != 0:
         raise SetupError("changing the overlay needs root", "run this with sudo")
 
@@ -54,7 +48,7 @@ def check(wanted: OverlayOptions, address: str, has_engines: bool, is_new_host: 
     if not has_engines:
         hint = "add --containers to `discovery init` or `discovery join`"
         raise SetupError("the overlay needs a host that registers its containers", hint)
-    _require_root()
+    require_root()
     if missing := kernel.missing_program():
         raise _error(missing)
     if obstacle := plan.obstacle(kernel.observe(), wanted.range, address, wanted.allows_public, is_new_host):
@@ -149,43 +143,3 @@ def summary(daemon: LocalDaemon) -> str:
     if not overlay_runner.DROP_IN.exists():
         paragraphs.append("After a reboot, start the daemon, and then the overlay with `discovery overlay add`.")
     return "\n\n".join(paragraphs)
-
-
-def remove(daemon: LocalDaemon, progress: Progress) -> None:
-    """Take this host out of the overlay. Its containers lose their cluster addresses before the tunnel closes."""
-    _require_root()
-    layout = daemon.layout
-    if daemon.config.containers.overlay:
-        layout.overlay_marker.touch()
-        configure(layout, OverlayOptions())
-    if layout.overlay_marker.exists() and runners.running_pid(layout):
-        progress.label = f"reconfiguring {daemon.config.id}"
-        daemon = daemon.reconfigured(daemon.runner)
-        progress.label = "waiting for cached answers to expire"
-        daemon.wait(lambda: _has_tracker_started(daemon), DRAIN_S_MAX)
-        time.sleep(min(daemon.config.dns.ttl + 1, DRAIN_S_MAX))
-    layout.overlay_marker.unlink(missing_ok=True)
-
-    # The peers must stop trusting this host before it stops filtering its containers' packets.
-    failure = _release_block(daemon)
-    overlay_runner.uninstall(layout)
-    kernel.remove()
-    shutil.rmtree(overlay_runner.directory_of(layout), ignore_errors=True)
-    if failure:
-        hint = "unless this host has left the cluster, run this command again when the daemon reaches a quorum"
-        raise SetupError(f"removed the overlay from this host, but could not tell the cluster: {failure}", hint)
-
-
-def _has_tracker_started(daemon: LocalDaemon) -> bool:
-    raised = daemon.conditions()
-    return raised is not None and STARTING not in raised
-
-
-def _release_block(daemon: LocalDaemon) -> str:
-    """Give this host's block back. Return why that failed, or an empty string."""
-    try:
-        with daemon.client() as client:
-            response = client.write("DELETE", path("agents", daemon.config.id, "overlay"))
-    except Unreachable as error:
-        return str(error)
-    return "" if response.ok else format_problem(response)

@@ -268,6 +268,12 @@ def _runner(options: Options, layout: Layout, is_edge: bool) -> runners.Runner:
     return runners.Systemd(layout, is_edge) if options.systemd else runners.Detached(layout, is_edge)
 
 
+def local_daemon(layout: Layout, timeout_s: float) -> LocalDaemon:
+    """Return the daemon of a host that was set up. Only ``layout.config_dir`` is used."""
+    layout, config = existing(layout)
+    return LocalDaemon(layout, config, runners.installed(layout, bool(config.edge.follow)), timeout_s)
+
+
 def existing(layout: Layout, *, is_moving: bool = False) -> tuple[Layout, Config]:
     """Return the layout and the configuration of a host that was set up. Only ``layout.config_dir`` is used.
 

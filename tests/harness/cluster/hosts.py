@@ -113,6 +113,13 @@ class Hosts:
             run("ip", "-n", name, "link", "set", "eth0", "gso_max_segs", "1")
         run("ip", "-n", self.names[number], "link", "set", "eth0", "mtu", str(size))
 
+    def narrow_udp_path(self, size: int) -> None:
+        """Drop fragments and UDP packets above a size, without an ICMP error, until :meth:`heal` is called."""
+        for name in self.names:  # otherwise segmentation offload passes oversized packets between namespaces
+            run("ip", "-n", name, "link", "set", "eth0", "gso_max_segs", "1")
+        drops = f"ip frag-off & 0x3fff != 0 drop; ip protocol udp ip length > {size} drop;"
+        self._set_rules(drops, hook="prerouting priority -300")  # br_netfilter would reassemble the fragments
+
     def limit_bandwidth(self, number: int, rate: str) -> None:
         """Limit traffic to a host to ``rate`` in tc syntax, such as ``1mbit``. An empty string removes the limit."""
         qdisc = ("ip", "netns", "exec", self.bridge, "tc", "qdisc")
@@ -122,8 +129,8 @@ class Hosts:
         else:
             run(*qdisc, "del", "dev", f"v{number}", "root")
 
-    def _set_rules(self, rules: str) -> None:
-        chain = f"chain forward {{ type filter hook forward priority 0; {rules} }};"
+    def _set_rules(self, rules: str, hook: str = "forward priority 0") -> None:
+        chain = f"chain faults {{ type filter hook {hook}; {rules} }};"
         run(
             "ip", "netns", "exec", self.bridge, "nft", "-f", "-", text=f"{_CLEAR_TABLE} table {_TABLE} {{ {chain} }};\n"
         )

@@ -1,0 +1,110 @@
+"""Take this host out of the overlay, for ``discovery overlay remove``.
+
+An operator may need this command because nothing else works. It therefore gives the host its network back even if the
+configuration is invalid, the disk is full or the daemon hangs, and then says what is left to do.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import shutil
+import time
+import tomllib
+from pathlib import Path
+from typing import Final
+
+from discovery.cli.common.progress import Progress
+from discovery.cli.setup import overlay, overlay_runner, runners, steps
+from discovery.cli.setup.errors import SetupError
+from discovery.cli.setup.layout import Layout
+from discovery.cli.setup.local import LocalDaemon
+from discovery.client.http import Unreachable, path
+from discovery.client.problem import format_problem
+from discovery.containers.model.overlay_files import REPORT, Report
+from discovery.errors import RegistryError
+from discovery.node.tracker_reports import STARTING
+from discovery.overlay import kernel
+from discovery.system import user_files
+from discovery.system.state_file import StateFile
+
+DRAIN_S_MAX: Final = 30
+_FAILURES: Final = (SetupError, RegistryError, Unreachable, user_files.InvalidFile, OSError)
+
+
+def remove(layout: Layout, timeout_s: float, progress: Progress) -> str:
+    """Remove the overlay, and return the host's name. Only ``layout.config_dir`` is used."""
+    overlay.require_root()
+    try:
+        daemon = _withdraw_addresses(steps.local_daemon(layout, timeout_s), progress)
+    except _FAILURES as error:
+        if not layout.config.exists():  # the directory may be mistyped
+            raise
+        _close_without_daemon(_with_data_dir(layout))
+        cause = error.detail if isinstance(error, RegistryError) else error
+        hint = "fix the cause, then run this command again, so that the other hosts stop trusting this one"
+        raise SetupError(f"removed the tunnel and the rules, but could not update the daemon: {cause}", hint) from error
+
+    # The peers must stop trusting this host before it stops filtering its containers' packets.
+    failure = _release_block(daemon)
+    _close(daemon.layout)
+    shutil.rmtree(overlay_runner.directory_of(daemon.layout), ignore_errors=True)
+    if failure:
+        hint = "unless this host has left the cluster, run this command again when the daemon reaches a quorum"
+        raise SetupError(f"removed the overlay from this host, but could not tell the cluster: {failure}", hint)
+    return daemon.config.id
+
+
+def _withdraw_addresses(daemon: LocalDaemon, progress: Progress) -> LocalDaemon:
+    """Make the daemon register its containers without cluster addresses, and wait for cached answers to expire."""
+    layout = daemon.layout
+    if daemon.config.containers.overlay:
+        layout.overlay_marker.touch()
+        overlay.configure(layout, overlay.OverlayOptions())
+    if layout.overlay_marker.exists() and runners.running_pid(layout):
+        progress.label = f"reconfiguring {daemon.config.id}"
+        daemon = daemon.reconfigured(daemon.runner)
+        progress.label = "waiting for cached answers to expire"
+        daemon.wait(lambda: _has_tracker_started(daemon), DRAIN_S_MAX)
+        time.sleep(min(daemon.config.dns.ttl + 1, DRAIN_S_MAX))
+    layout.overlay_marker.unlink(missing_ok=True)
+    return daemon
+
+
+def _has_tracker_started(daemon: LocalDaemon) -> bool:
+    raised = daemon.conditions()
+    return raised is not None and STARTING not in raised
+
+
+def _release_block(daemon: LocalDaemon) -> str:
+    """Give this host's block back. Return why that failed, or an empty string."""
+    try:
+        with daemon.client() as client:
+            response = client.write("DELETE", path("agents", daemon.config.id, "overlay"))
+    except _FAILURES as error:
+        return str(error)
+    return "" if response.ok else format_problem(response)
+
+
+def _close(layout: Layout) -> None:
+    try:
+        overlay_runner.uninstall(layout)
+    finally:
+        kernel.remove()
+
+
+def _close_without_daemon(layout: Layout) -> None:
+    """Close the tunnel. An empty report makes a tracker that still runs withdraw the cluster addresses."""
+    _close(layout)
+    with contextlib.suppress(OSError):
+        StateFile(overlay_runner.directory_of(layout) / REPORT, Report()).save(Report(), durable=False)
+
+
+def _with_data_dir(layout: Layout) -> Layout:
+    """Return the layout with the data directory of a configuration file that may have errors in other lines."""
+    with contextlib.suppress(user_files.InvalidFile):
+        for line in user_files.read_text(layout.config, errors="replace").splitlines():
+            with contextlib.suppress(tomllib.TOMLDecodeError):
+                if isinstance(data_dir := tomllib.loads(line).get("data_dir"), str):
+                    return dataclasses.replace(layout, data_dir=Path(data_dir))
+    return layout
