@@ -271,3 +271,22 @@ def test_uninstalling_takes_the_socket_of_podman_from_the_group(tmp_path: Path) 
 
         assert host.output("stat --format %G /run/podman /run/podman/podman.sock").split() == ["root", "root"]
         assert host.output("find /etc/systemd -name '*discovery*'") == ""
+
+
+def test_stopped_docker_stays_stopped(tmp_path):
+    with debian_hosts(tmp_path, ["n1"], [ENGINES]) as (host,):
+        host.install()
+        host.import_busybox()
+        host.output("discovery init --systemd --containers --overlay")
+        host.output(f"docker run --detach --restart always --label discovery.service=web {BUSYBOX} httpd -f")
+        eventually(lambda: lookup(host, "web"), TIMEOUT_S, "the registration")
+
+        host.output("systemctl stop docker")
+        throughout(lambda: host.shell("systemctl is-active docker").stdout == "inactive\n", 10, "the stop")
+        host.output("systemctl restart discovery discovery-overlay")
+
+        eventually(lambda: "docker.service is stopped" in host.shell("discovery status").stdout, TIMEOUT_S, "a problem")
+        assert host.shell("systemctl is-active docker.socket docker").stdout.split() == ["active", "inactive"]
+
+        host.output("systemctl start docker")
+        eventually(lambda: lookup(host, "web"), TIMEOUT_S, "the registration")

@@ -1,1 +1,1 @@
-"""Linux facilities for observing containers: pidfds, network namespaces and OOM events."""
+"""Linux facilities for observing containers: pidfds, network namespaces, OOM events and socket activation."""

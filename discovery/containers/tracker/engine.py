@@ -25,6 +25,7 @@ from aiodocker.containers import DockerContainer
 from aiodocker.exceptions import DockerError
 
 from discovery.client.async_http import describe_error
+from discovery.containers.linux import activation
 from discovery.containers.model import compose, container
 from discovery.containers.model.container import Container, EngineNetwork
 from discovery.containers.model.releases import Feature, Release
@@ -106,14 +107,16 @@ class Engine:
     Args:
         url: ``unix:///path/to/socket`` or ``tcp://HOST:PORT``.
         variables: whether inspections include Registrator's variables.
+        may_start: whether a connection may make systemd start a stopped Docker, as that of any other client does.
     """
 
-    def __init__(self, url: str, *, variables: bool = False) -> None:
+    def __init__(self, url: str, *, variables: bool = False, may_start: bool = True) -> None:
         self.url = url
         self.path = url.removeprefix(_UNIX)
         self.is_socket = url.startswith(_UNIX)
         self.release = Release("Docker")
         self._variables = variables
+        self._may_start = may_start
         self._docker: Docker | None = None
         self._ingress_networks: frozenset[str] | None = None  # cached until the next container list
 
@@ -124,7 +127,11 @@ class Engine:
             if self.is_socket
             else aiohttp.TCPConnector(limit=CONNECTIONS_MAX)
         )
-        session = aiohttp.ClientSession(connector=connector, timeout=timeout, read_bufsize=LINE_BYTES_MAX)
+        trace = aiohttp.TraceConfig()
+        trace.on_connection_create_start.append(self._before_connecting)
+        session = aiohttp.ClientSession(
+            connector=connector, timeout=timeout, read_bufsize=LINE_BYTES_MAX, trace_configs=[trace]
+        )
         self._docker = Docker(url=self.url, connector=connector, session=session, timeout=timeout)
         # The URL prefix to use with a custom connector.
         self._docker.docker_host = f"{_UNIX}localhost" if self.is_socket else f"http://{self.url.removeprefix(_TCP)}"
@@ -134,6 +141,10 @@ class Engine:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         await self._client.session.close()
+
+    async def _before_connecting(self, *_: object) -> None:
+        if not self._may_start and self.is_socket and await activation.would_start_docker(self.path):
+            raise EngineUnavailable("docker.service is stopped")
 
     @property
     def _client(self) -> Docker:
