@@ -52,8 +52,8 @@ def test_packages_can_be_built(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("subject", TESTS)
-def test_tests_pass(subject: str, tmp_path: Path) -> None:
+def test_tests_pass(subject: str) -> None:
     marks, *paths = TESTS[subject]
-    options = ["-q", "-m", f"{marks} and not long and not system", f"--basetemp={tmp_path}"]
+    options = ["-q", "-m", f"{marks} and not long and not system"]
     options += [f"--deselect=tests/integration/{test}" for test in NEED_URLLIB3_2]
     print(run(sys.executable, "-m", "pytest", *options, *paths).splitlines()[-1])
