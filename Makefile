@@ -59,7 +59,7 @@ export PYTHONSAFEPATH := 1
 # The tests start hundreds of processes. Without cached bytecode, each would take twice as long to start.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run test test-slow test-all slow-list test-setup test-system test-long check lint types coverage mutate simulate bench soak docs fmt man manifests dist-chart protos pictures packages arm64-tools lintian-tools clients programs slow-programs layers wheels dist dist-python previous-package unpacked-package lock clean
+.PHONY: help run test test-slow test-all slow-list test-setup test-system test-long check lint types coverage mutate simulate bench soak docs fmt man manifests dist-chart protos pictures packages arm64-tools lintian-tools qemu-tools clients programs slow-programs layers wheels dist dist-python previous-package unpacked-package lock clean
 
 help:
 	@echo 'Everyday'
@@ -147,6 +147,8 @@ test-long: $(if $(findstring packages,$(or $(T),$(PARTS))),previous-package lint
 test-long: $(if $(findstring fresh,$(or $(T),$(PARTS))),$(CLIENTS)/pythons/done)
 test-long: $(if $(findstring oldest,$(or $(T),$(PARTS))),$(OLDEST_STAMP))
 test-long: $(if $(findstring container_calls,$(or $(T),$(PARTS))),dist)
+test-long: $(if $(findstring firewalls,$(or $(T),$(PARTS))),dist)
+test-long: $(if $(findstring old_kernel,$(or $(T),$(PARTS))),qemu-tools $(CLIENTS)/debian-11/done)
 test-long: $(STAMP) packages clients programs slow-programs layers wheels
 ifdef T
 	$(PYTEST) -m long -s $(T)
@@ -306,7 +308,7 @@ $(OLDEST_STAMP): | $(UV_STAMP)
 packages:
 	@tests/install-packages
 
-arm64-tools lintian-tools: packages
+arm64-tools lintian-tools qemu-tools: packages
 	@tests/install-packages $(@:-tools=)
 
 # Third-party clients (Envoy, Caddy, gRPC, Patroni and others).
@@ -351,6 +353,10 @@ $(CLIENTS)/bin/helm: requirements/conda-helm.txt
 
 $(CLIENTS)/pythons/done: pyproject.toml $(UV_LOCK) $(IMAGE_LOCK) $(RUN_LOCK) $(LOCK) $(RELEASED_LOCK)
 	@tests/install-programs pythons
+
+# Linux 5.10 and the network programs of its time.
+$(CLIENTS)/debian-11/done: | packages
+	@tests/install-programs debian-11
 
 # The root file systems of the hosts that the long tests boot. The script skips those that are current.
 layers: $(STAMP) packages
