@@ -98,9 +98,10 @@ def test_narrow_token_reads_only_the_keys_that_have_changed(node: Node, agent: N
     kept, changed, deleted = (owner.takeover_key(("default", "web"), id) for id in "abc")
     with contextlib.ExitStack() as stack:
         registry = RegistryClient(stack.enter_context(agent.client(secret)), owner)
-        first = [registry.request("PUT", f"kv/{key}", b"1") for key in (kept, changed, deleted)][-1]
+        first = [registry.request("PUT", f"kv/{key}", {"n": 1}) for key in (kept, changed, deleted)][-1]
         history, since = first.headers["x-registry-history"], first.json()["revision"]
-        revision = [registry.request("PUT", f"kv/{changed}", value) for value in (b"2", b"3")][-1].json()["revision"]
+        registry.request("PUT", f"kv/{changed}", {"n": 2})
+        revision = registry.request("PUT", f"kv/{changed}", {"n": 3}).json()["revision"]
         registry.request("DELETE", f"kv/{deleted}")
         changes = registry.key_changes(owner.prefix, history, since)
         assert {key: item and item["revision"] for key, item in changes.items()} == {changed: revision, deleted: None}
