@@ -209,6 +209,19 @@ def test_consul_keys_survive_import_and_export_with_their_flags(cli: Cli, node: 
     assert "left out 4 Consul keys" in result.stderr
 
 
+def test_export_has_a_users_key_beside_the_own_ones(cli: Cli) -> None:
+    cli("kv put consul/mine 3")
+    exported = cli("kv export consul/").stdout
+    assert exported == kv_file.dump([Entry("consul/mine", b"3")]) + "\n"
+    assert "consul/mine" in cli("kv export").stdout
+
+    cli("kv delete consul/mine")
+    cli("kv import -", input=exported)
+
+    assert cli("kv get consul/mine").stdout.strip() == "3"
+    cli("kv delete consul/mine")
+
+
 def test_export_has_one_revision_while_a_client_writes(cli: Cli, node: Host) -> None:
     cli("kv import -", input=kv_file.dump(Entry(f"w/m{n}", b"x" * 500) for n in range(3000)))
     exports: list[dict[str, str]] = []

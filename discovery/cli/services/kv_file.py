@@ -16,7 +16,6 @@ from discovery import limits, validation
 from discovery.reserved_keys import consul_names, own_keys
 from discovery.syntax import inputs
 
-CONSUL_PREFIX: Final = consul_names.ALL
 """The native keys that store the Consul API's keys, sessions and catalog."""
 CONSUL_KEY_BYTES_MAX: Final = 4_096
 BATCH_BYTES_MAX: Final = 256 * 1024  # a larger entry is a batch of its own
@@ -253,11 +252,18 @@ def _parse_entry(item: dict[str, Any], prefix: str) -> Entry:
     return Entry(prefix + key, data, flags or 0)
 
 
+def is_cluster_state(key: str) -> bool:
+    """Return whether a key has a record that is valid only in its cluster, so that no file may carry it."""
+    return key.startswith(consul_names.ALL) and own_keys.find(key) is not None
+
+
 def _validate_native(entry: Entry) -> None:
     if entry.flags:
         raise InvalidExport("has flags, which only Consul keys can store; pass --consul")
-    if entry.key.startswith(CONSUL_PREFIX):
-        raise InvalidExport(f"native keys under {CONSUL_PREFIX} belong to the Consul API; pass --consul or --prefix")
+    if entry.key.startswith(consul_names.KV):
+        raise InvalidExport(f"native keys under {consul_names.KV} belong to the Consul API; pass --consul or --prefix")
+    if is_cluster_state(entry.key):
+        raise InvalidExport("is one of discovery's own keys; pass --prefix, or restore a backup instead")
     if errors := validation.key(entry.key):
         raise InvalidExport(f"key {errors[0].rule}")
     if rule := own_keys.write_rule(entry.key, entry.value):

@@ -19,7 +19,7 @@ from discovery.cli.common import options, output, targets
 from discovery.cli.common.command import Command
 from discovery.cli.common.progress import Progress
 from discovery.cli.services import kv_file, kv_space
-from discovery.cli.services.kv_file import CONSUL_PREFIX, Entry
+from discovery.cli.services.kv_file import Entry
 from discovery.client import http
 from discovery.client.problem import format_problem
 from discovery.reserved_keys import consul_names, own_keys
@@ -47,15 +47,17 @@ def export(prefix: str, consul: bool, stale: bool, as_json: bool, client: http.C
     """
     if consul:
         entries = _export_consul(prefix, stale, client)
-    elif prefix.startswith(CONSUL_PREFIX):
-        raise click.UsageError(f"native keys under {CONSUL_PREFIX} belong to the Consul API; export them with --consul")
+    elif prefix.startswith(consul_names.KV):
+        raise click.UsageError(f"keys under {consul_names.KV} belong to the Consul API; export them with --consul")
+    elif kv_file.is_cluster_state(prefix):
+        raise click.UsageError("that prefix has discovery's own keys; back them up with `discovery snapshot save`")
     else:
         keys = _read_keys(prefix, stale, client)
         native = {key: item for key, item in keys.items() if _is_native(prefix, key)}
         entries = [Entry(key, value) for key, (value, leased) in native.items() if not leased]
         if leased_count := len(native) - len(entries):
             output.note(f"note: left out {_count(leased_count, 'key')} with a lease")
-        if consul_count := sum(key.startswith(f"{CONSUL_PREFIX}kv/") for key in keys):
+        if consul_count := sum(key.startswith(consul_names.KV) for key in keys):
             output.note(f"note: left out {_count(consul_count, 'Consul key')}; export Consul keys with --consul")
     if not entries:
         output.note(f"note: no {'Consul' if consul else 'native'} keys to export{'' if consul else '; see --consul'}")
@@ -64,7 +66,9 @@ def export(prefix: str, consul: bool, stale: bool, as_json: bool, client: http.C
 
 def _is_native(prefix: str, key: str) -> bool:
     """Return whether an export of native keys has a key. A server of release 0.10.0 or earlier also sends own keys."""
-    return not key.startswith(CONSUL_PREFIX) and not own_keys.is_hidden_from(prefix, key)
+    if key.startswith(consul_names.KV) or kv_file.is_cluster_state(key):
+        return False
+    return not own_keys.is_hidden_from(prefix, key)
 
 
 def _export_consul(prefix: str, stale: bool, client: http.Client) -> list[Entry]:
