@@ -51,7 +51,8 @@ def remove(layout: Layout, timeout_s: float, progress: Progress) -> str:
     shutil.rmtree(overlay_runner.directory_of(daemon.layout), ignore_errors=True)
     if failure:
         hint = "unless this host has left the cluster, run this command again when the daemon reaches a quorum"
-        raise SetupError(f"removed the overlay from this host, but could not tell the cluster: {failure}", hint)
+        message = "removed the overlay from this host, but could not tell the cluster, which still lists the host"
+        raise SetupError(f"{message}. The request to release its block failed: {failure}", hint)
     return daemon.config.id
 
 
