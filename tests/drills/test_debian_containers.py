@@ -284,6 +284,7 @@ def test_stopped_docker_stays_stopped(tmp_path):
         host.output("systemctl stop docker")
         throughout(lambda: host.shell("systemctl is-active docker").stdout == "inactive\n", 10, "the stop")
         host.output("systemctl restart discovery discovery-overlay")
+        assert "docker.service is stopped" in host.shell("discovery overlay add").stderr
 
         eventually(lambda: "docker.service is stopped" in host.shell("discovery status").stdout, TIMEOUT_S, "a problem")
         assert host.shell("systemctl is-active docker.socket docker").stdout.split() == ["active", "inactive"]

@@ -95,7 +95,8 @@ def find(urls: Sequence[str], systemd: bool) -> list[FoundEngine]:
     failures = []
     for url in dict.fromkeys((*given, *usual)):
         try:
-            engines.append(FoundEngine(url, engine_survey.identify(url)))
+            release = engine_survey.identify(url, may_start=True)  # during a boot, Docker may still wait for its turn
+            engines.append(FoundEngine(url, release))
         except ConnectionError as error:
             failures.append(str(error))
             if url in given:
@@ -254,8 +255,7 @@ def _advice_about_engines(config: Config, address: str) -> Iterator[Condition]:
     flaws: list[tuple[str, resolvers.Flaw]] = []
     for url in config.containers.engines:
         socket = Path(url.removeprefix(_UNIX)).resolve()
-        is_stopped = socket == DOCKER_SOCKET and not _is_docker_running()
-        if is_stopped or not url.startswith(_UNIX):  # the files of a remote engine are on its own host
+        if not url.startswith(_UNIX):  # the files of a remote engine are on its own host
             continue
         try:
             found = engine_survey.survey(url)
@@ -268,17 +268,12 @@ def _advice_about_engines(config: Config, address: str) -> Iterator[Condition]:
     yield from resolvers.conditions(flaws)
 
 
-def _is_docker_running() -> bool:
-    """Return whether Docker runs, without a request, which would start it through its socket unit."""
-    return name_servers.DOCKER_PID_FILE.exists()
-
-
 def _labeled_containers() -> list[str]:
     """Return the short IDs of this host's labeled containers. Without ``--containers``, Podman may have no socket."""
     commands = []
     if PODMAN_ALIVE_FILE.exists():  # otherwise no container runs, and the command would create Podman's storage
         commands.append(["podman"])
-    if _is_docker_running():
+    if name_servers.DOCKER_PID_FILE.exists():  # a request would start a stopped Docker through its socket unit
         commands.append(["docker", "--host", f"{_UNIX}{DOCKER_SOCKET}"])
     ids: list[str] = []
     for command in commands:

@@ -30,9 +30,9 @@ class Survey(NamedTuple):
     containers: list[Container]
 
 
-def identify(url: str) -> Release:
+def identify(url: str, *, may_start: bool = False) -> Release:
     """Return the release of the engine at a URL. Raises ConnectionError."""
-    return _ask(url, lambda engine: engine.identify())
+    return _ask(url, lambda engine: engine.identify(), may_start=may_start)
 
 
 def survey(url: str) -> Survey:
@@ -47,11 +47,11 @@ def survey(url: str) -> Survey:
     return _ask(url, collect)
 
 
-def _ask(url: str, question: Callable[[Engine], Awaitable[_Result]]) -> _Result:
+def _ask(url: str, question: Callable[[Engine], Awaitable[_Result]], *, may_start: bool = False) -> _Result:
     from discovery.containers.tracker.engine import Engine, EngineUnavailable
 
     async def ask() -> _Result:
-        async with Engine(url) as engine:
+        async with Engine(url, may_start=may_start) as engine:
             return await question(engine)
 
     try:

@@ -110,7 +110,7 @@ class Engine:
         may_start: whether a connection may make systemd start a stopped Docker, as that of any other client does.
     """
 
-    def __init__(self, url: str, *, variables: bool = False, may_start: bool = True) -> None:
+    def __init__(self, url: str, *, variables: bool = False, may_start: bool = False) -> None:
         self.url = url
         self.path = url.removeprefix(_UNIX)
         self.is_socket = url.startswith(_UNIX)

@@ -101,7 +101,7 @@ class EngineWatcher:
         runs_checks: bool = True,
         observers: Sequence[NameWatcher | ResolverWatcher] = (),
     ) -> None:
-        self.engine = Engine(url, variables=options.sources.registrator, may_start=False)
+        self.engine = Engine(url, variables=options.sources.registrator)
         self.running: dict[str, Container] = {}
         self.synced = False
         self.engine_name = ""

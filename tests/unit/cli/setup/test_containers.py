@@ -6,6 +6,7 @@ import asyncio
 import os
 import tomllib
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -15,6 +16,7 @@ from discovery.cli.setup.containers import FoundEngine
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import Layout
 from discovery.config.loader import load
+from discovery.containers.linux import activation
 from discovery.containers.model.releases import Release
 from discovery.system import host
 from harness.containers.samples import inspection
@@ -174,7 +176,8 @@ async def test_status_lets_containers_of_old_podman_keep_their_networks_resolver
     assert what.endswith(": on-default")
 
 
-async def test_status_does_not_start_a_stopped_docker(layout, engine):
+async def test_status_does_not_start_a_stopped_docker(layout, engine, monkeypatch):
+    monkeypatch.setattr(activation, "would_start_docker", AsyncMock(return_value=True))
     name_servers.DOCKER_PID_FILE.unlink()
 
     assert await asyncio.to_thread(advice, layout) == []

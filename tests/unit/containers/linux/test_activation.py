@@ -43,9 +43,9 @@ async def test_host_without_systemd_and_another_socket_start_nothing(systemctl, 
     assert not await activation.would_start_docker(str(tmp_path / "podman.sock"))
 
 
-async def test_client_that_may_not_start_docker_sends_it_nothing(systemctl, tmp_path):
+async def test_client_sends_nothing_to_a_stopped_docker(systemctl, tmp_path):
     systemctl("active inactive")
-    async with FakeEngine(tmp_path / "docker.sock") as docker, Engine(docker.url, may_start=False) as engine:
+    async with FakeEngine(tmp_path / "docker.sock") as docker, Engine(docker.url) as engine:
         with pytest.raises(EngineUnavailable, match="is stopped"):
             await engine.version()
         assert docker.requests == []
