@@ -118,16 +118,18 @@ class Group(Command, click.Group):
         self.format_commands(ctx, formatter)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write one "Commands:" section, which tools that scan ``--help`` look for, with each group below a label."""
-        rows = []
-        for label, names in _group(self.list_commands(ctx), self.command_sections, ""):
-            indent = ""
-            if label:
-                rows.append((f"[{label}]", ""))
-                indent = "  "
-            rows += [(indent + name, self._summary(name)) for name in names]
+        """Write one "Commands:" section, with each group below a label.
+
+        Tools that scan ``--help`` look for that heading, and for names after exactly two spaces. The labels therefore
+        stand out by having only one.
+        """
+        all_names = self.list_commands(ctx)
+        width = max(map(len, all_names), default=0)
         with formatter.section("Commands"):
-            formatter.write_dl(rows)
+            for label, names in _group(all_names, self.command_sections, ""):
+                if label:
+                    formatter.write(f" [{label}]\n")
+                formatter.write_dl([(name.ljust(width), self._summary(name)) for name in names])
 
 
 def _split_options(args: list[str]) -> tuple[list[str], list[str]]:

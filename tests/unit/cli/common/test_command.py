@@ -44,7 +44,7 @@ def test_group_lists_each_command_once_with_its_full_summary_on_one_line(path: s
     for name, command in COMMANDS[path].commands.items():
         summary = command.help.splitlines()[0]
         assert summary.endswith("."), name
-        assert len(re.findall(rf"^ +{name} +{re.escape(summary)}$", text, re.M)) == 1, name
+        assert len(re.findall(rf"^  {name} +{re.escape(summary)}$", text, re.M)) == 1, name
 
 
 @pytest.mark.parametrize("path", WITH_HELP)
@@ -60,8 +60,8 @@ def test_each_option_is_described_once_in_a_short_section(path: str) -> None:
 
 def test_top_level_commands_are_indented_below_labels_and_everyday_ones_come_first() -> None:
     section = help_of("").partition("\nCommands:\n")[2].partition("\n\n")[0]
-    labels = re.findall(r"^  (\S+)", section, re.M)
-    names = re.findall(r"^    (\S+)", section, re.M)
+    labels = re.findall(r"^ (\S+)", section, re.M)
+    names = re.findall(r"^  (\S+)", section, re.M)
     assert labels[:2] == ["[Everyday]", "[Setup]"]
     assert names[:4] == ["dev", "status", "services", "instances"]
     assert sorted(names) == sorted(group.commands)
