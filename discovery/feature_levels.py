@@ -107,6 +107,8 @@ MAX_ADDRESSES: Final = 14
 """A selection policy can limit the records in an A or AAAA answer."""
 OWN_KEYS: Final = 15
 """A read or delete of a wider prefix leaves out the product's own keys (:mod:`discovery.reserved_keys.own_keys`)."""
+SERVICE_ADDRESSES: Final = 15
+"""Services can have an address that hosts balance. Agents report whether theirs does, and its silent tunnels."""
 LEVEL: Final = 15
 """The highest level that this version supports."""
 

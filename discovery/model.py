@@ -336,6 +336,7 @@ class Service(msgspec.Struct, frozen=True, gc=False, array_like=True):
         policy: the selection policy, or ``None`` if no rule is set. It needs feature level 10.
         aliases: further DNS names, in lower case and without the final dot. They need feature level 10.
         allow_from: who may call it in the mesh, as ``NAMESPACE/SERVICE`` or ``NAMESPACE/*``. It needs feature level 12.
+        service_address: whether it gets a service address; ``None`` for the cluster's setting. It needs level 15.
     """
 
     namespace: str
@@ -352,6 +353,7 @@ class Service(msgspec.Struct, frozen=True, gc=False, array_like=True):
     policy: Policy | None = None
     aliases: tuple[str, ...] = ()
     allow_from: tuple[str, ...] = ()
+    service_address: bool | None = None
 
     @property
     def has_routing(self) -> bool:
@@ -375,6 +377,7 @@ class Service(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 _BASIC_SERVICE_FIELDS: Final = Service.__struct_fields__.index("policy")
+_MESH_SERVICE_FIELDS: Final = Service.__struct_fields__.index("service_address")
 _BASIC_POLICY_FIELDS: Final = Policy.__struct_fields__.index("failover")
 _FAILOVER_POLICY_FIELDS: Final = Policy.__struct_fields__.index("max_addresses")
 
@@ -576,8 +579,10 @@ def canonical_record(record: InstanceRecord) -> Any:
 def canonical_settings(record: ServiceRecord) -> Any:
     """Return a value that encodes service settings as :func:`canonical_record` encodes an instance."""
     spec = record.spec
-    if spec.max_addresses:
+    if spec.service_address is not None:
         return record
+    if spec.max_addresses:
+        return astuple(spec)[:_MESH_SERVICE_FIELDS], *astuple(record)[1:]
     fields = astuple(spec)[:_BASIC_SERVICE_FIELDS]
     if spec.has_routing or spec.allow_from:
         policy_fields = _FAILOVER_POLICY_FIELDS if spec.failover or spec.allow_from else _BASIC_POLICY_FIELDS

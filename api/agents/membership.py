@@ -298,6 +298,8 @@ _NETWORK: Final = Body(
         "has_overlay": Field(FLAG, "Whether its callers reach cluster addresses"),
         "tracks_containers": Field(FLAG, "Whether it runs the container tracker"),
         "keeps_addresses": Field(FLAG, "Whether no address is withheld from its callers"),
+        "has_service_addresses": Field(FLAG, "Whether its kernel balances the service addresses"),
+        "silent_peers": Field(list_of(_LINE, limits.HOST_SILENT_PEERS_MAX), "Hosts that its tunnel does not reach"),
     }
 )
 AGENT: Final = Body(

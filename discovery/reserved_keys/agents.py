@@ -93,7 +93,12 @@ class AgentInfo(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def at_level(self, level: int) -> AgentInfo:
         """Return the description that a cluster at this feature level can store."""
-        return self if level >= feature_levels.ROUTES else msgspec.structs.replace(self, network=None)
+        if level >= feature_levels.SERVICE_ADDRESSES or self.network is None:
+            return self
+        if level < feature_levels.ROUTES:
+            return msgspec.structs.replace(self, network=None)
+        network = msgspec.structs.replace(self.network, has_service_addresses=False, silent_peers=())
+        return msgspec.structs.replace(self, network=network)
 
     @property
     def position(self) -> Position:
@@ -156,6 +161,7 @@ class ClusterSettings(msgspec.Struct, frozen=True):
         edge_keys: whether edges get the keys of users (:mod:`.edge_keys`). It needs feature level 12.
         check_targets: what a check may probe unless an operator registered it. It needs feature level 12.
         suspects: whether silent hosts and closed ports are marked. It needs feature level 14.
+        service_addresses: whether services get a service address unless they opt out. It needs feature level 15.
     """
 
     consul_ids: Literal["agent", "cluster"] = "cluster"
@@ -163,11 +169,12 @@ class ClusterSettings(msgspec.Struct, frozen=True):
     edge_keys: bool = True
     check_targets: Literal["any", "instance"] = "any"
     suspects: bool = True
+    service_addresses: bool = False
 
     @property
     def has_guards(self) -> bool:
         """Whether a setting of feature level 12 differs from its default."""
-        return self != ClusterSettings(self.consul_ids, self.consul_zone, suspects=self.suspects)
+        return not self.edge_keys or self.check_targets != "any"
 
     def encode(self) -> bytes:
         """Return the value of :data:`SETTINGS_KEY`, without the settings of later levels unless they are in use."""
@@ -176,6 +183,8 @@ class ClusterSettings(msgspec.Struct, frozen=True):
             del fields["edge_keys"], fields["check_targets"]
         if self.suspects:
             del fields["suspects"]
+        if not self.service_addresses:
+            del fields["service_addresses"]
         return msgspec.json.encode(fields)
 
 

@@ -51,12 +51,18 @@ class Table(msgspec.Struct, frozen=True):
         holders: by block, such as ``10.210.3.0/24``.
         cursor: the position in the range at which the search for a free block starts.
         history: the history of the store in which the cursor last moved. A restore starts a new one.
+        service_blocks: those that no host can claim, because they have service addresses (:mod:`.service_addresses`).
+        service_cursor: the position at which the search for a free service address starts.
+        service_history: the restored history in which that cursor last moved, or empty.
     """
 
     range: str = ""
     holders: dict[str, Holder] = {}
     cursor: int = 0
     history: str = ""
+    service_blocks: tuple[str, ...] = ()
+    service_cursor: int = 0
+    service_history: str = ""
 
 
 class OverlayHost(msgspec.Struct, frozen=True):
@@ -149,6 +155,8 @@ def claim(table: Table, host: Holder, cidr: str, saved: str, history: str, now_s
         table = Table(cidr, history="" if saved else history)
     if saved in others:
         raise Conflict(f"its block {saved} now belongs to {others[saved].name}")
+    if saved in table.service_blocks:
+        raise Conflict(f"its block {saved} now has service addresses")
 
     held = (block for block, holder in table.holders.items() if holder == host)
     block = saved or next(held, "")
@@ -164,7 +172,8 @@ def claim(table: Table, host: Holder, cidr: str, saved: str, history: str, now_s
 def _free_block(table: Table, history: str, now_s: int) -> str:
     blocks = blocks_of(table.range)
     rotation = blocks[table.cursor :] + blocks[: table.cursor]
-    free = [block for block in rotation if _is_free(table.holders.get(block), now_s)]
+    for_hosts = (block for block in rotation if block not in table.service_blocks)
+    free = [block for block in for_hosts if is_vacant(table.holders.get(block), now_s)]
     if not free:
         return ""
     if table.history == history:
@@ -174,5 +183,6 @@ def _free_block(table: Table, history: str, now_s: int) -> str:
     return free[len(free) // 2 + spread]
 
 
-def _is_free(holder: Holder | None, now_s: int) -> bool:
+def is_vacant(holder: Holder | None, now_s: int) -> bool:
+    """Return whether no host holds a block, or has held it lately."""
     return holder is None or 0 < holder.vacated_s <= now_s - limits.OVERLAY_QUARANTINE_S

@@ -17,7 +17,15 @@ import msgspec
 
 from discovery import model
 from discovery.access import host_tokens
-from discovery.reserved_keys import consul_names, consul_records, core_keys, edge_keys, overlay_blocks, sync_keys
+from discovery.reserved_keys import (
+    consul_names,
+    consul_records,
+    core_keys,
+    edge_keys,
+    overlay_blocks,
+    service_addresses,
+    sync_keys,
+)
 from discovery.reserved_keys.agents import ClusterSettings
 from discovery.reserved_keys.issuer_record import Issuer
 from discovery.traffic.holds import Intent
@@ -113,6 +121,12 @@ def _has_range(key: str, table: overlay_blocks.Table) -> bool:
     return overlay_blocks.is_range(table.range) and table.holders.keys() <= set(overlay_blocks.blocks_of(table.range))
 
 
+def _is_key_of_address(key: str, record: service_addresses.AddressRecord) -> bool:
+    has_owner = service_addresses.service_of(key) is not None
+    is_released = key == service_addresses.released_key(record.address)
+    return (has_owner or is_released) and overlay_blocks.is_private(record.address) and "/" not in record.address
+
+
 def _is_key_of_node(key: str, node: consul_records.NodeRecord) -> bool:
     return key == consul_names.key(consul_names.NODES, node.name)
 
@@ -169,6 +183,12 @@ TABLE: Final = (
     Entry(host_tokens.TOMBSTONES, "the time at which a host was removed", _is_number),
     Entry(edge_keys.MARKER, "the mark of an edge that gets no keys", _never),
     Entry(overlay_blocks.KEY, "the blocks of the overlay", _record(overlay_blocks.Table, _has_range), "overlay"),
+    Entry(
+        service_addresses.PREFIX,
+        "a service address",
+        _record(service_addresses.AddressRecord, _is_key_of_address),
+        "service",
+    ),
     # The catalog of agents and Consul clients
     Entry(consul_names.NODES, "a node", _record(consul_records.NodeRecord, _is_key_of_node), has_agent_records=True),
     Entry(consul_names.SERVICES, "a Consul service", _record(consul_records.ServiceRecord, _is_key_of_service)),

@@ -7,7 +7,7 @@ host carry the address of its own host, because the engines translate them. The 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from ipaddress import IPv4Network
+from ipaddress import IPv4Network, collapse_addresses
 from typing import Final, NamedTuple
 
 import msgspec
@@ -45,6 +45,8 @@ class HostNetwork(msgspec.Struct, frozen=True, omit_defaults=True):
         routes: with the overlay, its routes to subnets that have none of its own addresses.
         project_names: the services in ``default`` whose names unrelated containers have on user-defined networks.
         name_servers: where its daemon serves DNS, as ``IP:PORT``.
+        has_service_addresses: its kernel balances the service addresses. This needs feature level 15.
+        silent_peers: the hosts from which its tunnel gets no response. This needs feature level 15.
     """
 
     addresses: tuple[str, ...] = ()
@@ -55,6 +57,8 @@ class HostNetwork(msgspec.Struct, frozen=True, omit_defaults=True):
     routes: tuple[SubnetRoute, ...] = ()
     project_names: tuple[str, ...] = ()
     name_servers: tuple[str, ...] = ()
+    has_service_addresses: bool = False
+    silent_peers: tuple[str, ...] = ()
 
     @property
     def has_containers(self) -> bool:
@@ -165,6 +169,15 @@ class Hosts:
         if self.own is not None:
             ranges += [self.own.address, *self.own.network.addresses, *self.own.network.bridges]
         return ranges
+
+    def inner_subnets(self, overlay_range: str) -> tuple[str, ...]:
+        """Return the range and the IPv4 container bridges of the hosts with the overlay, merged where they adjoin."""
+        texts = {overlay_range}
+        for host in self._by_name.values():
+            if host.network.has_overlay:
+                texts.update(host.network.bridges)
+        subnets = (subnet for text in texts for subnet in reach.parse_subnets((text,)))
+        return tuple(map(str, collapse_addresses(each for each in subnets if isinstance(each, IPv4Network))))
 
     def named(self, name: str) -> Host | None:
         """Return the host of an agent."""

@@ -11,10 +11,12 @@ from __future__ import annotations
 
 import ipaddress
 import json
+import re
 from collections.abc import Mapping
 from functools import lru_cache
 from typing import Final, Literal, NamedTuple
 
+from discovery import limits
 from discovery.syntax import inputs
 
 CONTAINER_ID: Final = "container.id"
@@ -26,10 +28,13 @@ CLUSTER_ADDRESS: Final = "container.cluster_address"
 """The key of a container's IPv4 address in the overlay."""
 CLUSTER_PORTS: Final = "container.cluster_ports"
 """The key of the ports that other hosts reach at the cluster address, such as ``80/tcp,53/udp``."""
+CLUSTER_PORTS_MAX: Final = limits.META_VALUE_CHARS_MAX // len("65535/sctp,")
+"""The number of ports that fit there."""
 HEADER: Final = "X-Registry-Viewpoint"
 """A request with this header asks for the client's viewpoint. The response has it in the same header."""
 
 _LOOPBACK: Final = ("127.0.0.0/8", "::1/128")
+_PORT: Final = re.compile(r"([1-9][0-9]{0,4})/(?:tcp|udp|sctp)")
 
 Reason = Literal["registered", "overlay", "published", "bridge", "loopback"]
 
@@ -102,7 +107,7 @@ def decide(
         is_other_site: the instance belongs to another cluster, which has its own overlay and its own agents.
     """
     cluster_address = meta.get(CLUSTER_ADDRESS, "")
-    if viewpoint.has_overlay and not is_other_site and _is_canonical(cluster_address):
+    if viewpoint.has_overlay and not is_other_site and is_canonical(cluster_address):
         # A route leads to every port, but a cluster address only to the declared ones.
         is_routed = bool(addresses) and is_within(addresses[0], viewpoint.routed_bridges)
         if not is_routed:
@@ -123,7 +128,7 @@ def decide(
 
     published = meta.get(PUBLISHED, "")
     is_first_withheld = addresses[0] not in kept
-    if is_first_withheld and _is_canonical(published) and not viewpoint.is_here(published):
+    if is_first_withheld and is_canonical(published) and not viewpoint.is_here(published):
         return Reach((published,), "published")
     return Reach(kept, "loopback" if is_within(addresses[0], _LOOPBACK) else "bridge")
 
@@ -133,7 +138,7 @@ def _is_elsewhere(viewpoint: Viewpoint, meta: Mapping[str, str], host: str) -> b
     if host:
         return host not in viewpoint.agents
     host_address = meta.get(HOST_ADDRESS, "")
-    return _is_canonical(host_address) and not viewpoint.is_here(host_address)
+    return is_canonical(host_address) and not viewpoint.is_here(host_address)
 
 
 def _usable_for_container(viewpoint: Viewpoint, addresses: tuple[str, ...]) -> tuple[str, ...]:
@@ -155,12 +160,18 @@ def is_within(address: str, subnets: tuple[str, ...]) -> bool:
     return ip is not None and any(ip in subnet for subnet in parse_subnets(subnets))
 
 
-def _is_canonical(text: str) -> bool:
+def is_canonical(text: str) -> bool:
     """Return whether text is an IP address in the registry's form. Any client can write metadata."""
     if ":" not in text:
         return inputs.IPV4.fullmatch(text) is not None
     ip = _parse_address(text)
     return ip is not None and str(ip) == text and "%" not in text
+
+
+def is_port(text: str) -> bool:
+    """Return whether text is a port in the form of :data:`CLUSTER_PORTS`."""
+    match = _PORT.fullmatch(text)
+    return match is not None and int(match[1]) < 2**16
 
 
 @lru_cache(4096)

@@ -23,7 +23,7 @@ from discovery.containers.tracker.plan import Cause
 from discovery.containers.tracker.sink import ClaimSink
 from discovery.system.state_file import StateFile
 from discovery.traffic.hosts import OVERLAY_INTERFACE
-from discovery.traffic.reach import CLUSTER_ADDRESS, CLUSTER_PORTS
+from discovery.traffic.reach import CLUSTER_ADDRESS, CLUSTER_PORTS, CLUSTER_PORTS_MAX
 
 HOLD_S: Final = 5.0
 POLL_S: Final = 0.1
@@ -38,7 +38,6 @@ ABANDONED: Final = Condition(
     "still has the overlay's tunnel, but does not update its peers because containers.overlay is not set",
     "run `discovery overlay remove` or `discovery overlay add` on it",
 )
-_PORTS_LISTED_MAX: Final = limits.META_VALUE_CHARS_MAX // len("65535/sctp,")
 
 
 def conditions_without_overlay() -> Sequence[Condition]:
@@ -133,7 +132,7 @@ def _with_address(claim: Claim, entry: ClusterAddress) -> Claim:
     if claim.key not in entry.instances:
         return claim
     meta = dict(cast(dict[str, str], claim.body["meta"]))
-    added = {CLUSTER_ADDRESS: entry.address, CLUSTER_PORTS: ",".join(entry.ports[:_PORTS_LISTED_MAX])}
+    added = {CLUSTER_ADDRESS: entry.address, CLUSTER_PORTS: ",".join(entry.ports[:CLUSTER_PORTS_MAX])}
     for key, value in added.items():
         if value and len(meta) < limits.META_PAIRS_MAX:  # the registry would refuse the whole instance
             meta[key] = value
