@@ -88,7 +88,7 @@ def block_of(address: str) -> str:
 
 def capacity(cidr: str) -> int:
     """Return the number of service addresses that a range has, unless hosts hold some of their blocks."""
-    blocks = 2 ** (overlay_blocks.BLOCK_PREFIX - IPv4Network(cidr).prefixlen)
+    blocks = 1 << (overlay_blocks.BLOCK_PREFIX - IPv4Network(cidr).prefixlen)
     return max(1, blocks // _POOL_SHARE) * _PER_BLOCK
 
 
