@@ -198,6 +198,7 @@ class SetService(msgspec.Struct, frozen=True, array_like=True, tag="set_service"
         clears_callers: an empty ``allow_from`` replaces the stored list. Otherwise it keeps that list, so that a client
             that does not know the setting cannot erase it. This needs no feature level: below 12 there is no list.
         clears_max_addresses: the same for a ``max_addresses`` of 0.
+        clears_service_address: the same for a ``service_address`` of ``None``.
     """
 
     service: Service
@@ -205,6 +206,7 @@ class SetService(msgspec.Struct, frozen=True, array_like=True, tag="set_service"
     retained: tuple[str, ...] = ()
     clears_callers: bool = False
     clears_max_addresses: bool = False
+    clears_service_address: bool = False
 
 
 class DeleteService(msgspec.Struct, frozen=True, array_like=True, tag="delete_service"):
@@ -539,6 +541,7 @@ SINCE_FIELD: Final[dict[type, tuple[tuple[str, int], ...]]] = {
         ("service.failover", feature_levels.SITES),
         ("service.allow_from", feature_levels.MESH),
         ("service.max_addresses", feature_levels.MAX_ADDRESSES),
+        ("service.chooses_address", feature_levels.SERVICE_ADDRESSES),
     ),
     SetStatus: (("is_conditional", feature_levels.CONDITIONAL_STATUS),),
     DeleteService: (("is_conditional", feature_levels.POLICIES),),

@@ -370,6 +370,11 @@ class Service(msgspec.Struct, frozen=True, gc=False, array_like=True):
         """The limit on A and AAAA records in its policy, or 0. It needs feature level 14."""
         return 0 if self.policy is None else self.policy.max_addresses
 
+    @property
+    def chooses_address(self) -> bool:
+        """Whether it opts in to a service address or out of one. That needs feature level 15."""
+        return self.service_address is not None
+
     def with_max_addresses(self, count: int) -> Service:
         """Return the settings with another limit. A policy without any rule is dropped."""
         policy = msgspec.structs.replace(self.policy or Policy(), max_addresses=count)
@@ -579,7 +584,7 @@ def canonical_record(record: InstanceRecord) -> Any:
 def canonical_settings(record: ServiceRecord) -> Any:
     """Return a value that encodes service settings as :func:`canonical_record` encodes an instance."""
     spec = record.spec
-    if spec.service_address is not None:
+    if spec.chooses_address:
         return record
     if spec.max_addresses:
         return astuple(spec)[:_MESH_SERVICE_FIELDS], *astuple(record)[1:]

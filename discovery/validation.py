@@ -593,7 +593,16 @@ def service(spec: Service, level: int = LEVEL) -> list[FieldError]:
         errors += ttl(spec.default_ttl_ms, "default_ttl")
     if spec.policy is not None:
         errors += _check_no_policy(spec.policy) if spec.type == "external" else policy(spec.policy)
-    return errors + aliases(spec.aliases) + _check_callers(spec)
+    return errors + aliases(spec.aliases) + _check_callers(spec) + _check_service_address(spec)
+
+
+def _check_service_address(spec: Service) -> list[FieldError]:
+    if spec.service_address and spec.namespace == "system":
+        return [_error("service_address", "must not be true in the namespace system, which gets no service addresses")]
+    if spec.service_address and spec.type != "headless":
+        rule = f"must not be true for type {spec.type}, which has its own DNS answer: unset it, or use type headless"
+        return [_error("service_address", rule)]
+    return []
 
 
 def _check_callers(spec: Service) -> list[FieldError]:

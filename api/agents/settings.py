@@ -27,6 +27,7 @@ BODY: Final = Body(
         "edge_keys": Field(FLAG, "Whether edges hold the keys of users, rather than forward reads of them"),
         "check_targets": Field(choice("any", "instance"), "What a check may probe unless an operator registered it"),
         "suspects": Field(FLAG, "Whether instances on a silent host or with a closed port are left out of answers"),
+        "service_addresses": Field(FLAG, "Whether services get a service address unless they opt out"),
     }
 )
 
@@ -69,6 +70,8 @@ async def put(call: Call) -> web.StreamResponse:
             _require_support(call, fields)
         if not settings.suspects:
             require_level(call.registry.status(), feature_levels.MARKS)
+        if fields.get("service_addresses"):
+            require_level(call.registry.status(), feature_levels.SERVICE_ADDRESSES)
         try:
             # the request is idempotent, and a stored result would outlive a failed attempt
             command = Put(SETTINGS_KEY, settings.encode(), if_revision=revision)

@@ -68,7 +68,7 @@ async def get(call: Call) -> web.StreamResponse:
 
 
 async def put(call: Call) -> web.StreamResponse:
-    """Replace the settings of a service. If allow_from or max_addresses is absent, it is kept."""
+    """Replace the settings of a service. If allow_from, max_addresses or service_address is absent, it is kept."""
     namespace, name = call.service_in_path()
     command = requests.service(namespace, name, call.body)
     spec = command.service

@@ -258,6 +258,9 @@ SERVICE: Final = Body(
             list_of(TEXT, limits.CALLERS_MAX),
             "Who may call it in the mesh: SERVICE, NAMESPACE/SERVICE or NAMESPACE/*. If absent, the list is kept",
         ),
+        "service_address": Field(
+            nullable(FLAG), "Whether it gets a service address. null follows the cluster. If absent, the choice is kept"
+        ),
         **dict.fromkeys(("namespace", "name"), _IN_PATH),
         **_read_only("instances", "ready", "braked", "created_revision", "revision", "dns", "notes"),
     }
@@ -581,12 +584,14 @@ def service(namespace: str, name: str, body: bytes) -> SetService:
         policy=_policy(fields),
         aliases=fields.get("aliases", ()),
         allow_from=_callers(fields.get("allow_from", ()), namespace),
+        service_address=fields.get("service_address"),
     )
     reject_all(validation.service(spec))
     return SetService(
         spec,
         clears_callers=fields.get("allow_from") == (),
         clears_max_addresses=fields.get("max_addresses") == 0,
+        clears_service_address="service_address" in fields and not spec.chooses_address,
     )
 
 

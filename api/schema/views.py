@@ -240,6 +240,7 @@ class SettingsView(TypedDict):
     failover: tuple[str, ...]
     aliases: tuple[str, ...]
     allow_from: tuple[str, ...]
+    service_address: bool | None
 
 
 class _Notes(TypedDict, total=False):
@@ -302,6 +303,7 @@ def settings(spec: Service) -> SettingsView:
         "failover": policy.failover,
         "aliases": spec.aliases,
         "allow_from": spec.allow_from,
+        "service_address": spec.service_address,
     }
 
 

@@ -150,7 +150,7 @@ class StateFile:
             logger.warning("cannot load the saved state from %s, waiting for a node: %s", path, problem)
             return
         self._lacks_records = path == self._legacy_path or metadata.level < edge_frames.RECORDS_LEVEL
-        if self._lacks_records or metadata.level < min(feature_levels.MAX_ADDRESSES, feature_levels.supported()):
+        if self._lacks_records or metadata.level < min(feature_levels.SERVICE_ADDRESSES, feature_levels.supported()):
             self._outdated_store = store
         else:
             self._saved, self._saved_level = _version(store), metadata.level

@@ -623,6 +623,7 @@ class Upgrade:
                     "edge_keys": True,
                     "check_targets": "any",
                     "suspects": True,
+                    "service_addresses": False,
                 }
                 assert host.query("ext.node.consul.").rcode == "REFUSED"
             assert "app-n1-1" in call(edge, "GET", "/v1/agent/services")

@@ -28,6 +28,7 @@ def test_node_stays_registered_across_restart_and_restore(tmp_path: Path) -> Non
             "edge_keys": True,
             "check_targets": "any",
             "suspects": True,
+            "service_addresses": False,
         }
         assert agents(node)["n1"]["status"] == "alive"
         before = liveness(node), node.request("GET", "/v1/catalog/nodes").json()
@@ -55,4 +56,5 @@ def test_older_cluster_and_its_backup_keep_their_settings(tmp_path: Path) -> Non
                 "edge_keys": True,
                 "check_targets": "any",
                 "suspects": True,
+                "service_addresses": False,
             }

@@ -234,6 +234,11 @@ def leader(to: str | None, as_json: bool, client: Client) -> None:
     default=None,
     help="Leave instances out of answers while their host is silent or their port is closed",
 )
+@click.option(
+    "--service-addresses/--no-service-addresses",
+    default=None,
+    help="Give each service one address that hosts with the overlay balance over its instances, unless it opts out",
+)
 @options.client
 def settings(as_json: bool, client: Client, **values: Any) -> None:
     """Show or change the cluster-wide settings."""
@@ -241,6 +246,11 @@ def settings(as_json: bool, client: Client, **values: Any) -> None:
     target = path("settings")
     body = options.write(client, "PUT", target, changes) if changes else options.read(client, target)
     output.show(body, output.fields((name, str(value).lower()) for name, value in body.items()), as_json)
+    if changes.get("service_addresses"):
+        overlay = options.read_optional(client, path("overlay"))
+        if overlay is not None and not overlay["hosts"]:
+            output.note("service addresses have no effect until a host has the overlay")
+            output.hint("on each container host, run `discovery overlay add`")
 
 
 def fetch_agents(node: Client, cluster: Mapping[str, Any]) -> Sequence[Mapping[str, Any]] | None:

@@ -27,10 +27,10 @@ ATTEMPTS_MAX: Final = 10
 SETTINGS: Final = (
     "type", "virtual_ips", "ports", "external_name", "dns_ttl", "default_ttl", "publish_not_ready", "min_healthy",
     "brake_timeout", "prefer", "prefer_min", "use_priority", "use_weight", "max_addresses", "split", "failover",
-    "aliases", "allow_from",
+    "aliases", "allow_from", "service_address",
 )  # fmt: skip
 # The server keeps these settings if a write omits them. The values clear them.
-_CLEARED_BY: Final[Mapping[str, object]] = {"allow_from": [], "max_addresses": 0}
+_CLEARED_BY: Final[Mapping[str, object]] = {"allow_from": [], "max_addresses": 0, "service_address": None}
 _DURATIONS: Final = ("dns_ttl", "default_ttl", "brake_timeout")
 _READ_ONLY: Final = (
     "namespace",
@@ -216,6 +216,12 @@ def show(name: str, namespace: str, consistency: str | None, as_json: bool, clie
     "NAMESPACE/* (repeatable; replaces the list)",
 )
 @click.option(
+    "--service-address/--no-service-address",
+    default=None,
+    help="Give the service one address that hosts balance, even before its first instance, or never. "
+    "By default, `discovery settings` decides",
+)
+@click.option(
     "--unset",
     multiple=True,
     type=options.Choice(tuple(_UNSET_NAMES)),
@@ -258,12 +264,17 @@ def set_(
         _note_lost_callers(target, before.get("allow_from", []), view.get("allow_from", []))
 
     # An older edge omits these settings from a read, so `--unset all` could not know that they needed clearing.
-    overlooked = [setting for setting in _CLEARED_BY if view.get(setting) and setting not in before | changes]
+    overlooked = [setting for setting in _clearing(view) if setting not in before | changes]
     if overlooked and "all" in removed:
         output.fail(
             f"{overlooked[0]} is unchanged, because this edge is older than the cluster",
             hint="upgrade that edge, or pass a node with --server",
         )
+
+
+def _clearing(view: View) -> View:
+    """Return the values that clear those settings of a service that a write would otherwise keep."""
+    return {setting: empty for setting, empty in _CLEARED_BY.items() if view.get(setting, empty) != empty}
 
 
 def _note_lost_callers(target: Service, before: list[str], after: list[str]) -> None:
@@ -347,7 +358,7 @@ def _update(
             output.fail(f"{response.server} does not support the setting {unknown[0]}", hint="upgrade that server")
         kept = current
         if "all" in removed:
-            kept = {setting: empty for setting, empty in _CLEARED_BY.items() if current.get(setting)}
+            kept = _clearing(current)
         elif current and "failover" not in current:
             _reject_old_edge(client, response.server)
         body = {key: value for key, value in kept.items() if key not in (*_READ_ONLY, *removed)} | dict(changes)

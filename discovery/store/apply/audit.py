@@ -141,6 +141,7 @@ def _settings(spec: Service) -> dict[str, Any]:
         "split": tuple(f"{tag}={_scaled(share, limits.SPLIT_TOTAL // 100, '%')}" for tag, share in policy.split),
         "aliases": spec.aliases,
         "allow_from": spec.allow_from,
+        "service_address": spec.service_address,
     }
 
 

@@ -536,12 +536,15 @@ def set_service(ctx: ApplyContext, command: SetService) -> Result:
     if refusal := _alias_refusal(ctx, command, None if old is None else old.spec):
         return refusal
 
-    # A client that does not know these two settings must not erase them.
+    # A client that does not know these settings must not erase them.
     if old is not None and not spec.allow_from and not command.clears_callers:
         spec = msgspec.structs.replace(spec, allow_from=old.spec.allow_from)
     replaces_limit = spec.max_addresses or command.clears_max_addresses or spec.type == "external"
     if old is not None and old.spec.max_addresses and not replaces_limit:
         spec = spec.with_max_addresses(old.spec.max_addresses)
+    if old is not None and not spec.chooses_address and not command.clears_service_address:
+        ends_opt_in = old.spec.service_address and spec.type != "headless"
+        spec = msgspec.structs.replace(spec, service_address=None if ends_opt_in else old.spec.service_address)
     if old is not None and old.spec == spec:
         return ctx.written(dns=old.mod_revision, service=old)
 

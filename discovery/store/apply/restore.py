@@ -114,6 +114,8 @@ class ValidatingLoader(Loader):
                 raise InvalidInput(f"service {name} needs feature level {feature_levels.MESH}")
             if self.level < feature_levels.MAX_ADDRESSES and record.spec.max_addresses:
                 raise InvalidInput(f"service {name} needs feature level {feature_levels.MAX_ADDRESSES}")
+            if self.level < feature_levels.SERVICE_ADDRESSES and record.spec.chooses_address:
+                raise InvalidInput(f"service {name} needs feature level {feature_levels.SERVICE_ADDRESSES}")
             aliases += len(record.spec.aliases)
             self._track_revision(record.mod_revision)
         super()._services(rows)

@@ -270,6 +270,8 @@ class Snapshot:
         """Return the feature level required to restore the content, or 0. The cases go from the highest level down."""
         rule_levels = set(map(validation.token_level, self._tokens))
         settings = [service[3].spec for service in self._services if service[3] is not None]
+        if any(spec.chooses_address for spec in settings):
+            return feature_levels.SERVICE_ADDRESSES
         if feature_levels.LOGIN_RULES in map(issuer_level, self._issuers):
             return feature_levels.LOGIN_RULES
         if any(spec.max_addresses for spec in settings):

@@ -46,6 +46,7 @@ _OPERATOR_SETTINGS: Final = (
     "brake_timeout",
     "aliases",
     "allow_from",
+    "service_address",
     *_POLICY_FIELDS,
 )
 _DEFAULTS: Final[Body] = {
@@ -356,7 +357,9 @@ class RegistryClient:
 
     def set_settings(self, key: Key, settings: ManagedSettings, stored: StoredSettings) -> None:
         """Replace the managed settings and keep the operator's. If only defaults remain, delete the settings."""
-        dropped = _POLICY_FIELDS if settings.type == "external" else ()  # it has no instances to select from
+        dropped = [*_POLICY_FIELDS] if settings.type == "external" else []  # it has no instances to select from
+        if settings.type != "headless" and stored.others.get("service_address"):  # only a headless one can opt in
+            dropped.append("service_address")
         body = msgspec.to_builtins(settings) | {
             name: value for name, value in stored.others.items() if name not in dropped
         }

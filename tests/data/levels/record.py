@@ -285,6 +285,12 @@ class Recorder:
         settings = Service(*self.pick(*SERVICES)).with_max_addresses(self.pick(0, 0, 1, 2, -1))
         return c.SetService(settings, clears_max_addresses=self.pick(False, True))
 
+    def address_command(self):
+        settings = Service(*self.pick(*SERVICES), service_address=self.pick(None, None, True, False))
+        if self.random.random() < 0.3:
+            settings = replace(settings, type="virtual", virtual_ips=("10.0.0.9",))
+        return c.SetService(settings, clears_service_address=self.pick(False, True))
+
     def hold_command(self):
         pick = self.pick
         specs = [record.spec for record in self.store.all_instances()]
@@ -315,6 +321,8 @@ class Recorder:
         return self.pick(*[c.Put(key, b"1")] * 4, c.Delete(prefix, True), c.Txn((), (c.Get(prefix, True),), ()))
 
     def command(self):
+        if self.level >= feature_levels.SERVICE_ADDRESSES and self.random.random() < 0.04:
+            return self.address_command()
         if self.level >= feature_levels.OWN_KEYS and self.random.random() < 0.15:
             return self.own_keys_command()
         if self.level >= feature_levels.MAX_ADDRESSES and self.random.random() < 0.02:

@@ -118,7 +118,7 @@ async def test_state_of_release_0_7_is_complete(config: Config) -> None:
     assert not await loads_as_legacy(config)
 
 
-@pytest.mark.parametrize("level", [11, 13])
+@pytest.mark.parametrize("level", [11, 13, 14])
 async def test_state_of_older_release_needs_a_snapshot_for_the_settings_it_dropped(config: Config, level: int) -> None:
     async def needs_snapshot(replacement: Store | None = None) -> bool:
         state_file, edge = StateFile(config), replica()

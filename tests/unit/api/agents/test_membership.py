@@ -393,7 +393,14 @@ async def test_settings_are_updated_in_part(client: Any) -> None:
     assert (
         changed.json
         == stored.json
-        == {"consul_ids": "cluster", "consul_zone": True, "edge_keys": True, "check_targets": "any", "suspects": True}
+        == {
+            "consul_ids": "cluster",
+            "consul_zone": True,
+            "edge_keys": True,
+            "check_targets": "any",
+            "suspects": True,
+            "service_addresses": False,
+        }
     )
     await create_session(client, "s")
     assert await sessions(client) == {"s": "discovery"}

@@ -29,6 +29,7 @@ DEFAULTS = {
     "split": {},
     "aliases": [],
     "allow_from": [],
+    "service_address": None,
     "instances": 0,
     "ready": 0,
     "braked": 0,

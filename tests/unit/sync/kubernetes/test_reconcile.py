@@ -1034,6 +1034,23 @@ def test_callers_survive_changes_of_the_managed_settings_and_the_end_of_the_serv
     assert world.registry.settings() == theirs
 
 
+@pytest.mark.parametrize(("choice", "if_external"), [(True, None), (False, False)])
+def test_choice_of_a_service_address_survives_unless_the_type_excludes_it(world, choice, if_external):
+    theirs = model.Service("default", "web", service_address=choice)
+    world.registry.apply(command.SetService(theirs))
+    world.start()
+    world.cluster.set("web", "a", **PUBLISH)
+    world.run(2)
+    world.cluster.delete("web")
+    world.run(2)
+    assert world.registry.settings() == theirs
+
+    world.cluster.set("web", "a", **external("example.org"))
+    world.run(2)
+    assert world.registry.settings().type == "external"
+    assert world.registry.settings().service_address is if_external
+
+
 def test_policy_written_just_before_the_settings_are_deleted_stays(world: World) -> None:
     theirs = model.Service("default", "web", policy=model.Policy(("zone",)))
     world.cluster.set("web", "a", **PUBLISH)

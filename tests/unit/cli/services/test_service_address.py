@@ -1,0 +1,40 @@
+"""The commands for service addresses."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from discovery.api.schema import views
+from discovery.model import Service, ServiceRecord
+
+RECORD = ServiceRecord(Service("default", "web", service_address=False), 1, 1, 1)
+OPTED_OUT = json.loads(json.dumps(views.service("default", "web", RECORD, (0, 0), 0, "local")))
+
+
+@pytest.mark.parametrize(
+    ("option", "choice"),
+    [
+        ("--service-address", True),
+        ("--no-service-address", False),
+        ("--dns-ttl=3", False),
+        ("--unset=service-address", None),
+        ("--unset=all", None),
+    ],
+)
+def test_choice_is_replaced_kept_or_cleared(cli, server, option, choice):
+    server.respond_with((200, OPTED_OUT))
+
+    assert cli("service", "set", "web", option).exit_code == 0
+    assert server.requests[-1].json()["service_address"] is choice
+
+
+@pytest.mark.parametrize(("hosts", "has_note"), [([], True), ([{"name": "a"}], False)])
+def test_cluster_setting_says_that_it_needs_the_overlay(cli, server, hosts, has_note):
+    server.respond_with((200, {"service_addresses": True}), (200, {"hosts": hosts}))
+
+    result = cli("settings", "--service-addresses")
+
+    assert server.requests[0].json() == {"service_addresses": True}
+    assert ("no effect until a host has the overlay" in result.stderr) is has_note
