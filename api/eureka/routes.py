@@ -30,6 +30,7 @@ from discovery.api.schema import codec, requests
 from discovery.command import Deregister, SetHold, SetStatus
 from discovery.errors import Conflict, NotFound, PreconditionFailed, RegistryError, Unavailable
 from discovery.model import InstanceRecord
+from discovery.registry import tracker_meta
 from discovery.reserved_keys import consul_names
 from discovery.traffic.holds import DRAINS, withholding
 
@@ -183,6 +184,7 @@ async def update_metadata(call: Call) -> web.StreamResponse:
         if mapping.DIRTY not in meta or record.spec.is_mirrored:
             raise Conflict("this instance was not registered by a Eureka client: change its metadata at its source")
         spec = replace(record.spec, meta=mapping.updated_meta(record.spec, _query(call)))
+        tracker_meta.authorize(call.access, spec, record)
         try:
             await call.write_and_wait(instance_status.amendment(record, spec))
         except PreconditionFailed:

@@ -34,6 +34,7 @@ from discovery.errors import FieldError, Forbidden, HolderConflict, NotFound
 from discovery.lease.heartbeats import Beat, Records
 from discovery.lease.ids import new_lease_id
 from discovery.model import Instance, InstanceRecord, Lease, Service
+from discovery.registry import tracker_meta
 from discovery.registry.agent_directory import AgentDirectory
 from discovery.reserved_keys import consul_names, sync_keys
 from discovery.store import Store
@@ -137,6 +138,9 @@ async def register_command(
     target = AccessTarget(instance.namespace, instance.service)
     if type(call.access) is EdgeAccess and containers.authorize_service(call, target):
         await containers.require_own_registration(call, command)
+    if instance.meta:
+        stored = call.store.instance(instance.namespace, instance.service, instance.id)
+        tracker_meta.authorize(call.access, command.instance, stored)
     return command
 
 

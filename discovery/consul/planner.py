@@ -28,6 +28,7 @@ from discovery.consul.parsing import ServiceRegistration
 from discovery.consul.plan import CatalogView, Plan, lease_key, needs_lease
 from discovery.lease.ids import new_lease_id
 from discovery.model import Instance, Port
+from discovery.registry import tracker_meta
 from discovery.reserved_keys import agents, consul_names, core_keys
 from discovery.reserved_keys.consul_records import (
     ACTIVE_KINDS,
@@ -318,6 +319,8 @@ class CatalogPlan:
         )
         if record.node == consul_names.CLUSTER_NODE and registration.caller and self.level >= feature_levels.POLICIES:
             spec = instance_plan.at_caller(spec, registration.caller, self.node(registration.caller.agent))
+        if spec.meta:
+            tracker_meta.authorize(self._access, spec, self.plan.store.instance(spec.namespace, record.label, instance))
         self.instances.specs[record.label, instance] = replace(spec, id=instance)
         self.instances.affected.add((record.label, instance))
         self._write_service(record, previous)

@@ -165,3 +165,9 @@ def test_rule_needs_its_feature_level():
 
     assert level_of(command) == feature_levels.CONTAINERS
     assert isinstance(registry.apply(command), Failure)
+
+
+async def test_edge_gives_its_container_a_cluster_address(edge):
+    edge.join("register:containers:*")
+
+    assert (await edge.register(meta=CONTAINER["meta"] | {"container.cluster_address": "10.210.1.2"})).status == 201

@@ -1,0 +1,35 @@
+"""Keep clients from forging the metadata with which a container tracker reports a cluster address. No I/O.
+
+Callers get that address in place of the registered ones, and a service address leads to it. A forged one would open a
+way to another service's container.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from discovery.access.acl import Access
+from discovery.errors import FieldError, Forbidden
+from discovery.model import Instance, InstanceRecord
+from discovery.naming import sites
+from discovery.reserved_keys.agents import PERMISSION_TARGET
+from discovery.traffic import reach
+
+_KEYS: Final = frozenset({reach.CLUSTER_ADDRESS, reach.CLUSTER_PORTS})
+_RULE: Final = "may be set only by the container tracker of the instance's host"
+
+
+def authorize(access: Access, spec: Instance, stored: InstanceRecord | None) -> None:
+    """Check the metadata of a registration that would replace ``stored``. Raises Forbidden."""
+    for key, value in spec.meta:
+        if key not in _KEYS:
+            continue
+        is_repeated = (
+            stored is not None and (key, value) in stored.spec.meta and stored.spec.addresses == spec.addresses
+        )
+        is_of_other_site = sites.is_mirror(spec.namespace)  # no caller gets the addresses of another overlay
+        # An edge that did not join has a token that speaks for any host, as a node's does.
+        may_be_tracker = access.owns(spec) or access.allows("register", PERMISSION_TARGET)
+        if not (is_repeated or is_of_other_site or may_be_tracker):
+            detail = f"the metadata {key} {_RULE}, because it leads calls into the overlay: remove that key"
+            raise Forbidden(detail, (FieldError(f"meta.{key}", _RULE),))
