@@ -81,7 +81,7 @@ _API_ROUTES: Final = (
         GET=Endpoint(
             services.get,
             "read",
-            topic=topics.service,
+            topic=topics.service_with_address,
             etag=True,
             responses={200: views.ServiceView},
             permission="read",
@@ -95,6 +95,11 @@ _API_ROUTES: Final = (
             permission="operate",
         ),
         DELETE=Endpoint(services.delete, "write", _IF_REVISION, responses={204: None}, permission="operate"),
+    ),
+    Route.of(
+        "service_address",
+        _SERVICE + "/address",
+        DELETE=Endpoint(services.release_address, "write", responses={204: None}, permission="operate"),
     ),
     Route.of(
         "service_lost",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 
 from aiohttp import web
@@ -14,10 +15,12 @@ from discovery.api.request.context import Call
 from discovery.api.request.pagination import filter_names, in_slices, names_after, page_of, take_page
 from discovery.api.schema import codec, requests, views
 from discovery.api.schema.responses import Namespaces, ServiceCount
-from discovery.command import DeleteService
-from discovery.errors import Conflict, InvalidInput, NotFound, RegistryError
-from discovery.model import Service
+from discovery.command import DeleteService, Written
+from discovery.errors import Conflict, InvalidInput, NotApplied, NotFound, PreconditionFailed, RegistryError
+from discovery.model import Service, ServiceRecord
+from discovery.registry import address_release
 from discovery.registry.topics import index_of
+from discovery.reserved_keys import service_addresses
 from discovery.store import Store
 
 
@@ -56,15 +59,22 @@ def _service_counts(store: Store, namespace: str, name: str) -> ServiceCount:
 
 
 async def get(call: Call) -> web.StreamResponse:
-    """Get the settings and instance counts of a service. 404 if it has neither settings nor instances."""
+    """Get the settings, instance counts and address of a service. 404 if it has no settings, instances or address."""
     namespace, name = call.service_in_path()
     store = call.store
-    index = store.index_of_service(namespace, name)
-    record, counts = store.service(namespace, name), store.counts(namespace, name)
-    if record is None and not counts[0]:
+    index = index_of(store, topics.service_with_address(call))
+    record = store.service(namespace, name)
+    view = _view(call, namespace, name, record)
+    if record is None and not view["instances"] and not view["address"]:
         return call.not_found(NotFound(f"no service {name} in namespace {namespace}"), index)
-    view = views.service(namespace, name, record, counts, store.braked(namespace, name), call.app.zone)
     return call.read_response(view, index, store.revision)
+
+
+def _view(call: Call, namespace: str, name: str, record: ServiceRecord | None) -> views.ServiceView:
+    store = call.store
+    counts, braked = store.counts(namespace, name), store.braked(namespace, name)
+    address = service_addresses.find(store.key, namespace, name)
+    return views.service(namespace, name, record, counts, braked, call.app.zone, address)
 
 
 async def put(call: Call) -> web.StreamResponse:
@@ -81,9 +91,7 @@ async def put(call: Call) -> web.StreamResponse:
         result = await call.write(replace(command, if_revision=if_revision, retained=retained))
     except Conflict as conflict:
         raise _with_alias_owner(call, spec, conflict) from None
-    counts = call.store.counts(namespace, name)
-    braked = call.store.braked(namespace, name)
-    view = views.service(namespace, name, result.service, counts, braked, call.app.zone)
+    view = _view(call, namespace, name, result.service)
     if spec.dns_ttl is not None and (notes := views.ttl_notes(spec.dns_ttl, call.app.resolver.ttl_max)):
         view["notes"] = notes
     return await call.write_response(result, 201 if result.created else 200, view)
@@ -94,6 +102,32 @@ async def delete(call: Call) -> web.StreamResponse:
     return await call.write_response(
         await call.write(DeleteService(*call.service_in_path(), call.number("if_revision"))), 204
     )
+
+
+async def release_address(call: Call) -> web.StreamResponse:
+    """Release the service address of a service, if it has one. 409 while it has instances or has opted in."""
+    namespace, name = call.service_in_path()
+    await call.registry.barrier()
+    store = call.store
+    if count := len(store.instances(namespace, name)):
+        raise Conflict(f"service {name} has {count} instances, which need its address: deregister them first")
+    settings = store.service(namespace, name)
+    if settings is not None and settings.spec.service_address:
+        remedy = f"discovery service set {namespace}/{name} --unset service-address"
+        raise Conflict(f"service {name} is declared with service_address: run `{remedy}` first")
+
+    key = service_addresses.key(namespace, name)
+    stored = store.key(key)
+    record = None if stored is None else service_addresses.read(stored.value)
+    if stored is None or record is None:
+        return await call.write_response(Written(store.revision, changed=False), 204)
+    command = address_release.release(key, stored.mod_revision, record.address, int(time.time()))
+    try:
+        # The request is idempotent, and a stored result would outlive a failed attempt.
+        result = await call.registry.write(command, actor=call.actor)
+    except PreconditionFailed:
+        raise NotApplied(f"cannot release the address of service {name}, which has just changed; try again") from None
+    return await call.write_response(result, 204)
 
 
 def _check_loop(store: Store, spec: Service, zone: str) -> None:

@@ -74,6 +74,11 @@ def service(call: Call) -> Topic:
     return topics.service(*call.service_in_path())
 
 
+def service_with_address(call: Call) -> Topic:
+    """Return the topic of a service and its service address."""
+    return topics.service_with_address(*call.service_in_path())
+
+
 def instance(call: Call) -> Topic:
     """Return the topic of one instance."""
     return topics.instance(*call.instance_in_path())

@@ -263,6 +263,7 @@ SERVICE: Final = Body(
         ),
         **dict.fromkeys(("namespace", "name"), _IN_PATH),
         **_read_only("instances", "ready", "braked", "created_revision", "revision", "dns", "notes"),
+        **_read_only("address", "address_obstacle"),
     }
 )
 

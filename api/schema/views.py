@@ -38,6 +38,7 @@ from discovery.model import (
     lease_text,
 )
 from discovery.naming import sites
+from discovery.reserved_keys.service_addresses import AddressRecord
 
 
 def host_label(spec: Instance) -> str:
@@ -248,10 +249,15 @@ class _Notes(TypedDict, total=False):
 
 
 class ServiceView(SettingsView, _Notes):
-    """A service with its settings and instance counts. ``braked`` counts expired instances kept by ``min_healthy``."""
+    """A service with its settings and instance counts. ``braked`` counts expired instances kept by ``min_healthy``.
+
+    ``address`` is its service address. DNS answers with that unless ``address_obstacle`` gives a reason.
+    """
 
     namespace: str
     name: str
+    address: str | None
+    address_obstacle: str | None
     instances: int
     ready: int
     braked: int
@@ -261,7 +267,13 @@ class ServiceView(SettingsView, _Notes):
 
 
 def service(
-    namespace: str, name: str, record: ServiceRecord | None, counts: tuple[int, int], braked: int, zone: str
+    namespace: str,
+    name: str,
+    record: ServiceRecord | None,
+    counts: tuple[int, int],
+    braked: int,
+    zone: str,
+    address: AddressRecord | None = None,
 ) -> ServiceView:
     """Return the view of a service, with default settings if it has none.
 
@@ -272,6 +284,8 @@ def service(
         "namespace": namespace,
         "name": name,
         **settings(spec),  # type: ignore[typeddict-item]  # mypy looks for the optional key here
+        "address": None if address is None else address.address,
+        "address_obstacle": address.obstacle if address and address.obstacle else None,
         "instances": counts[0],
         "ready": counts[1],
         "braked": braked,

@@ -12,6 +12,7 @@ from typing import Final, Generic, TypeVar
 
 from discovery.model import Change
 from discovery.naming import sites
+from discovery.reserved_keys import service_addresses
 from discovery.reserved_keys.sync_keys import stale_site
 from discovery.store import Store
 
@@ -36,6 +37,11 @@ def service(namespace: str, name: str) -> Topic:
     return ("service", namespace, name)
 
 
+def service_with_address(namespace: str, name: str) -> Topic:
+    """Return the topic for a service and its service address."""
+    return ("addressed", namespace, name)
+
+
 def service_sites(namespace: str, name: str) -> Topic:
     """Return the topic for a service, its mirrors at all sites, and the stale keys of sites."""
     return ("sites", namespace, name)
@@ -56,11 +62,19 @@ def prefix(text: str) -> Topic:
     return ("prefix", text)
 
 
+def _index_with_address(store: Store, namespace: str, name: str) -> int:
+    index = store.index_of_service(namespace, name)
+    if not store.keys(service_addresses.PREFIX, None, 1):  # the floor would wake readers for a key that never existed
+        return index
+    return max(index, store.index_of_key(service_addresses.key(namespace, name)))
+
+
 _INDEX: Final[dict[str, Callable[..., int]]] = {
     "anything": lambda store: store.revision,
     "catalog": Store.index_of_catalog,
     "namespace": Store.index_of_namespace,
     "service": Store.index_of_service,
+    "addressed": _index_with_address,
     "sites": Store.index_of_service_sites,
     "instance": Store.index_of_instance,
     "key": Store.index_of_key,
@@ -148,10 +162,13 @@ class TopicIndex(Generic[_Member]):
                     yield ("prefix", change.name[:length])
             if self._site_topics and stale_site(change.name):
                 yield from self._site_topics
+            if owner := service_addresses.service_of(change.name):
+                yield ("addressed", *owner)
             return
         yield CATALOG
         yield ("namespace", change.namespace)
         yield ("service", change.namespace, change.service)
+        yield ("addressed", change.namespace, change.service)
         if self._site_topics:
             yield ("sites", change.namespace, change.service)
             if sites.is_mirror(change.namespace):

@@ -35,6 +35,8 @@ _DURATIONS: Final = ("dns_ttl", "default_ttl", "brake_timeout")
 _READ_ONLY: Final = (
     "namespace",
     "name",
+    "address",
+    "address_obstacle",
     "instances",
     "ready",
     "braked",
@@ -110,7 +112,7 @@ def service() -> None:
 @options.consistency
 @options.client
 def show(name: str, namespace: str, consistency: str | None, as_json: bool, client: http.Client) -> None:
-    """Show the settings and instance counts of a service."""
+    """Show a service's settings, instance counts and address."""
     _print(options.read(client, targets.service(name, namespace).path(), consistency=consistency), as_json)
 
 
@@ -416,21 +418,28 @@ def _print_split(target: Service, view: View, report: split.Report, as_json: boo
 @options.namespace
 @options.client
 def delete(name: str, namespace: str, as_json: bool, client: http.Client) -> None:
-    """Delete the settings of a service that has no instances.
+    """Delete the settings and address of an empty service.
 
-    Its allow_from must be empty. Also succeeds if the service does not exist, and says so. To end the report of a
-    service that is down, use `discovery service dismiss`.
+    It must have no instances, and its allow_from must be empty. Also succeeds if the service does not exist, and says
+    so. To end the report of a service that is down, use `discovery service dismiss`.
     """
     target = targets.service(name, namespace)
     before = client.get(f"{target.path()}?consistency=strong")
     existed = before.status != HTTPStatus.NOT_FOUND
+    view = output.require_success(before).json() if existed else {}
     if existed:
-        has_instances = output.require_success(before).json()["instances"]
+        has_instances = view["instances"]
         response = client.write("DELETE", target.path())
         hint = f"to keep the instances and reset the settings, run `discovery service set {target} --unset all`"
         output.require_success(response, hint if response.status == HTTPStatus.CONFLICT and has_instances else "")
+        response = client.write("DELETE", target.path("address"))
+        is_older_server = response.status in (HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED)
+        if not is_older_server:
+            output.require_success(response)
     if as_json:
         output.print_json({"service": str(target), "existed": existed})
+    elif view.get("address"):
+        click.echo(f"deleted {target}, and released its address {view['address']}")
     elif existed:
         click.echo(f"deleted the settings of {target}")
     else:
@@ -477,11 +486,18 @@ def _print(view: Mapping[str, Any], as_json: bool) -> None:
     pairs = [
         ("service", f"{view['namespace']}/{view['name']}"),
         ("instances", f"{view['instances']}, {view['ready']} ready{held}"),
+        ("address", _format_address(view)),
         *settings.items(),
         ("revision", view["revision"]),
         ("dns", " ".join(view["dns"])),
     ]
     click.echo(output.fields(pairs))
+
+
+def _format_address(view: Mapping[str, Any]) -> str | None:
+    if view.get("address_obstacle"):
+        return f"{view['address']}, not in DNS answers; see `discovery explain {view['namespace']}/{view['name']}`"
+    return view.get("address")
 
 
 def _format_setting(name: str, value: Any) -> object:

@@ -11,6 +11,8 @@ WEB = f"{SERVICES}/web"
 DEFAULTS = {
     "namespace": "default",
     "name": "web",
+    "address": None,
+    "address_obstacle": None,
     "type": "headless",
     "virtual_ips": [],
     "ports": [],

@@ -38,3 +38,22 @@ def test_cluster_setting_says_that_it_needs_the_overlay(cli, server, hosts, has_
 
     assert server.requests[0].json() == {"service_addresses": True}
     assert ("no effect until a host has the overlay" in result.stderr) is has_note
+
+
+@pytest.mark.parametrize("obstacle", [None, "off"])
+def test_show_says_whether_dns_answers_with_the_address(cli, server, obstacle):
+    server.respond_with((200, OPTED_OUT | {"address": "10.210.255.1", "address_obstacle": obstacle}))
+
+    text = cli("service", "show", "web").stdout
+
+    assert "10.210.255.1" in text
+    assert ("not in DNS answers" in text) is bool(obstacle)
+
+
+@pytest.mark.parametrize(("status", "exit_code"), [(200, 0), (404, 0), (405, 0), (409, 1)])
+def test_delete_also_releases_the_address_if_the_server_can(cli, server, status, exit_code):
+    server.respond_with((200, OPTED_OUT), (200, {}), (status, {}))
+
+    assert cli("service", "delete", "web").exit_code == exit_code
+    assert server.requests[-1].method == "DELETE"
+    assert server.requests[-1].path.endswith("/services/web/address")

@@ -1,0 +1,15 @@
+"""Take a service address away from its service. No I/O."""
+
+from __future__ import annotations
+
+import msgspec
+
+from discovery.command import Batch, Guards, Put
+from discovery.reserved_keys import service_addresses
+from discovery.reserved_keys.service_addresses import AddressRecord
+
+
+def release(key: str, revision: int, address: str, now_s: int) -> Batch:
+    """Return the command that releases the address in a service's key, unless the key has left ``revision``."""
+    released = Put(service_addresses.released_key(address), msgspec.json.encode(AddressRecord(address, unused_s=now_s)))
+    return Batch(Guards(keys=((key, revision),)), puts=(released,), deletes=(key,))
