@@ -5,6 +5,7 @@ The number of requests does not grow with the catalog.
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import os
 import socket
@@ -28,7 +29,7 @@ from discovery.explain.target import Target
 from discovery.model import OWN_SERVICE, STATUSES, is_instance_id, is_name
 from discovery.naming import sites
 from discovery.naming.zones import CONSUL_ZONE
-from discovery.reserved_keys import consul_names
+from discovery.reserved_keys import consul_names, service_addresses
 from discovery.retry import server_list
 from discovery.syntax import inputs, resolv_conf
 from discovery.system import dns_probe, threads, user_files
@@ -101,6 +102,7 @@ class Collector:
             self._node()
         elif facts.target.kind == "other" and parse_ip(text):
             self._cluster_address(text)
+            self._service_with_address(text)
         if self._caller:
             facts.caller = mesh.qualify(self._caller, facts.target.namespace or namespace)
             facts.target = target.with_mesh_port(facts.target)
@@ -132,6 +134,7 @@ class Collector:
         facts = self._facts
         hosts = self._facts.fleet.hosts
         server = (facts.cluster or {}).get("node", "")
+        depends_on_host = facts.service_address or any(reach.CONTAINER_ID in each["meta"] for each in facts.instances)
         facts.viewpoint = self._own_viewpoint
         if self._client_ip is not None:
             own = facts.viewpoint  # a server without a leader lists no agents, but it still knows its own host
@@ -139,7 +142,7 @@ class Collector:
             if not is_on_server_host:
                 hosts.set_own(hosts.named(server))
                 facts.viewpoint = hosts.viewpoint_of_caller(self._client_ip)
-        elif facts.position is not None and any(reach.CONTAINER_ID in each["meta"] for each in facts.instances):
+        elif facts.position is not None and depends_on_host:
             host = hosts.named(facts.position.agent)
             if host is not None and hosts.have_containers and parse_ip(host.address):
                 self._client_ip = host.address
@@ -155,6 +158,24 @@ class Collector:
             path = f"{owner['namespace']}/{owner['service']}/{owner['id']}"
             facts.target = target.parse(path, namespace="", zone=facts.zone, namespaces=(), consul_zone=CONSUL_ZONE)
             facts.cluster_address = address
+
+    def _service_with_address(self, address: str) -> None:
+        """Explain the service that has a service address, if there is one. It may have no instance to find it by."""
+        facts = self._facts
+        query: dict[str, Any] = {"prefix": "true", "limit": limits.LIST_LIMIT_MAX}
+        while not facts.target.service and (page := self._get(http.path("kv", service_addresses.PREFIX), **query)):
+            for item in page["items"]:
+                record = service_addresses.read(base64.b64decode(item["value_base64"]))
+                owner = service_addresses.service_of(item["key"])
+                if owner and record and record.address == address:
+                    path = "/".join(owner)
+                    facts.target = target.parse(
+                        path, namespace="", zone=facts.zone, namespaces=(), consul_zone=CONSUL_ZONE
+                    )
+                    facts.typed_service_address = address
+            if "next" not in page:
+                return
+            query["after"] = page["next"]
 
     def _get(self, path: str, what: str = "", **query: object) -> Any:
         """Return the body of a successful response, or ``None``. A failure to read ``what`` is recorded."""
@@ -281,6 +302,7 @@ class Collector:
                 self._instances(site)
             facts.instances_complete &= len(facts.named_sites) <= SITES_READ_MAX + 1
             self._place_caller()
+            self._address_settings()
             if facts.needs_selection:
                 self._selection()
             elif facts.has_suspects and found.kind == "query":
@@ -299,6 +321,13 @@ class Collector:
         if found.instance:
             names = [instance["dns"][1] for instance in facts.instances if instances.is_named(facts, instance)]
             facts.target = replace(found, name=names[0] if names else f"{found.instance.lower()}.{found.name}")
+
+    def _address_settings(self) -> None:
+        """Read what decides whether the service gets a service address."""
+        facts = self._facts
+        facts.has_service_addresses = (self._get(http.path("settings")) or {}).get("service_addresses", False)
+        if facts.may_get_service_address:
+            facts.overlay = self._get(http.path("overlay"))
 
     def _crashes(self) -> None:
         """Ask whether a service that has had a failure is in a crash loop. An edge forwards the question."""

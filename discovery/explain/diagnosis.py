@@ -10,7 +10,7 @@ from typing import Final
 
 from discovery import limits
 from discovery.access import mesh
-from discovery.explain import addresses, calls, holds, host_diagnosis, instances, mirrors, policy
+from discovery.explain import addresses, calls, holds, host_diagnosis, instances, mirrors, policy, service_address
 from discovery.explain.calls import MeshReport
 from discovery.explain.facts import Facts, Finding, Host, Json
 from discovery.explain.host_diagnosis import brief
@@ -23,6 +23,7 @@ from discovery.reserved_keys import consul_names
 REMOVALS_MAX: Final = 5
 CONDITIONS_MAX: Final = 5
 _SEVERITIES: Final = ("error", "warning", "note")
+_IN_VERDICT: Final = ("probe_failed", "edge_token", "service_address_refuses")
 _REGISTERING: Final = frozenset({"engine", "tracker", "registration", "container_labels", "service_files"})
 _CAUSES: Final = {
     "draining": ("draining", "Run: discovery undrain {instance}"),
@@ -110,7 +111,9 @@ def diagnose(facts: Facts) -> Explanation:
     findings += _about_crashes(facts)
     findings += _about_holds(facts)
     findings += addresses.diagnose(facts, resolves)
-    findings += _about_hosts(facts, resolves)
+    findings += service_address.diagnose(facts)
+    is_refused = any(finding.code == "service_address_refuses" for finding in findings)
+    findings += _about_hosts(facts, resolves and not is_refused)
     findings += [*policy.diagnose(facts), *mirrors.diagnose(facts, resolves), *host_diagnosis.diagnose(facts)]
     if resolves is False and not any(finding.severity == "error" for finding in findings):
         findings.append(_no_record(facts))
@@ -155,6 +158,8 @@ def _verdict(facts: Facts, resolves: bool | None, findings: list[Finding]) -> st
     name = facts.target.name
     if facts.cluster_address:
         name = f"{facts.cluster_address} is the cluster address of {name}, which"
+    elif facts.typed_service_address:
+        name = f"{facts.typed_service_address} is the service address of {name}, which"
     if not resolves:
         outcome = f"{name} does not resolve."
         if resolves is None:
@@ -170,11 +175,13 @@ def _verdict(facts: Facts, resolves: bool | None, findings: list[Finding]) -> st
     verdict = f"{name} resolves to {brief(record['data'] for record in facts.answers)}"
     if facts.failover_site:
         verdict += f" (failed over to the site {facts.failover_site})"
-    if len((facts.selection or {}).get("groups", ())) > 1:
+    if facts.is_answered_with_service_address:
+        verdict += " (its service address)"
+    elif len((facts.selection or {}).get("groups", ())) > 1:
         verdict += " (each answer has one group of the split)"
     if any(code.startswith("resolver_") for code in codes):
         verdict += " in the cluster, but not with this host's resolver"
-    failing = (finding.message for finding in findings if finding.code in ("probe_failed", "edge_token"))
+    failing = (finding.message for finding in findings if finding.code in _IN_VERDICT)
     return _sentences(verdict if verdict.endswith(".") else f"{verdict}.", *failing)
 
 
@@ -347,7 +354,10 @@ def _no_instances(facts: Facts, guess: str) -> Finding:
     removals = instances.removals(facts)
     register = f"discovery register {target.service} -n {target.namespace}"
     if not removals:
-        state = "has settings, but no instances" if facts.service else "is not registered"
+        state = "is not registered"
+        if facts.service:
+            has_only_address = facts.service.get("revision") == 0
+            state = "has no instances" if has_only_address else "has settings, but no instances"
         remedy = f"{guess}To register an instance: {register}"
         if any(each["name"] == "container_labels" for raised in facts.conditions.values() for each in raised):
             remedy = f"{guess}If it is a container, read the daemon's log on its host. Otherwise, run: {register}"

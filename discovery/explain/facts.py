@@ -99,6 +99,9 @@ class Facts:
         viewpoint: that of the caller's host; ``None`` if the caller gets the registered addresses.
         is_answer_for_position: the DNS answer is for the host of ``position``, and not for this one.
         cluster_address: what the user typed, if ``target`` is the container that has this address in the overlay.
+        typed_service_address: what the user typed, if ``target`` is the service that has this service address.
+        has_service_addresses: the cluster setting ``service_addresses``.
+        overlay: the overlay's range and hosts.
     """
 
     target: Target
@@ -140,6 +143,30 @@ class Facts:
     viewpoint: Viewpoint | None = None
     is_answer_for_position: bool = False
     cluster_address: str = ""
+    typed_service_address: str = ""
+    has_service_addresses: bool = False
+    overlay: Json | None = None
+
+    @property
+    def may_get_service_address(self) -> bool:
+        """Whether the name is of the kind that gets a service address, and the service or the cluster asks for one."""
+        target, service = self.target, self.service or {}
+        selects_instances = target.host or target.instance or target.tags or target.port
+        is_elsewhere = target.consul_zone or target.in_clusterset or self.other_site
+        if target.kind != "service" or selects_instances or is_elsewhere or "address" not in service:
+            return False
+        return bool(self.has_service_addresses or service["service_address"] or self.service_address)
+
+    @property
+    def service_address(self) -> str:
+        """The service address with which DNS answers some callers, or an empty string."""
+        service = self.service or {}
+        return "" if service.get("address_obstacle") else service.get("address") or ""
+
+    @property
+    def is_answered_with_service_address(self) -> bool:
+        """Whether this caller gets the service address."""
+        return any(record["data"] == self.service_address for record in self.answers if record["type"] == "A")
 
     @property
     def caller_host(self) -> str:

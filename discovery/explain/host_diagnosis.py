@@ -38,9 +38,8 @@ def diagnose(facts: Facts) -> Iterator[Finding]:
     theirs = _canonical(host.name.addresses if host.name else ())
     nodes = _canonical(address for node in facts.nodes for address in node["addresses"])
     control = _canonical(host.control.addresses)
-    is_ours = ours & theirs or (
-        facts.policy_applies and theirs and _belong_to(facts, theirs, instances.candidates(facts))
-    )
+    is_selectable = facts.policy_applies and theirs and _belong_to(facts, theirs, instances.candidates(facts))
+    is_ours = ours & theirs or is_selectable or facts.service_address in theirs
     resolves_nodes = control & nodes if nodes else control
     if not is_ours and not resolves_nodes:
         yield _not_connected(facts, host, host.control, zone)
@@ -75,6 +74,8 @@ def _addresses_of(facts: Facts, members: list[Json]) -> set[str]:
 
 def _agree(facts: Facts, ours: set[str], theirs: set[str]) -> bool:
     """Return whether the answers match. Two answers for a huge service can be different parts of it."""
+    if facts.may_get_service_address and theirs == {facts.service_address}:
+        return True  # the server may see this host at another address than its name server does
     if not ours:
         return bool(facts.answers) == bool(theirs)  # a CNAME that leaves our zones can have any address
     if facts.policy_applies:

@@ -15,7 +15,7 @@ from discovery.explain.facts import Facts, Json
 from discovery.explain.target import Target
 from discovery.naming import sites
 from discovery.traffic import health
-from discovery.traffic.reach import CLUSTER_PORTS, CONTAINER_ID, Reach
+from discovery.traffic.reach import CLUSTER_ADDRESS, CLUSTER_PORTS, CONTAINER_ID, Reach
 
 _HOLD: Final = re.compile(r"status .*(draining|maintenance)")  # the event of a hold says nothing about checks
 LISTED_MAX: Final = 20
@@ -196,6 +196,12 @@ def report(facts: Facts, instance: Json) -> InstanceReport:
         cause = cause or "undelivered"
         reason = _join_reasons(reason, "is declared on this host, but not delivered to the cluster yet")
 
+    shows_cluster_address = is_candidate and seen.reason == "overlay"
+    if _is_tracked(instance) and cause != "not_ready":  # that reason names the container already
+        reason = _join_reasons(reason, _describe_container(instance))
+    if CLUSTER_ADDRESS in instance["meta"] and not shows_cluster_address:
+        reason = _join_reasons(reason, f"has the cluster address {instance['meta'][CLUSTER_ADDRESS]}")
+
     return InstanceReport(
         id=instance["id"],
         name=instance["dns"][1],
@@ -292,13 +298,20 @@ def _why_not_ready(instance: Json, checks: list[Json], failing: list[Json], even
 
 
 def _why_set_not_ready(instance: Json) -> str:
-    meta = instance["meta"]
-    is_tracked = CONTAINER_ID in meta and "container.engine" in meta
-    if not is_tracked:
+    if not _is_tracked(instance):
         return "was set to not_ready"
+    return f"{_describe_container(instance)}, whose HEALTHCHECK or check label is not passing"
+
+
+def _is_tracked(instance: Json) -> bool:
+    return CONTAINER_ID in instance["meta"] and "container.engine" in instance["meta"]
+
+
+def _describe_container(instance: Json) -> str:
+    meta = instance["meta"]
     name = meta.get("container.name", meta[CONTAINER_ID])
     host = instance.get("host") or meta.get("container.host", "an unknown host")
-    return f"is the container {name} on {host}, whose HEALTHCHECK or check label is not passing"
+    return f"is the container {name} on {host}"
 
 
 def _describe(check: Json) -> str:

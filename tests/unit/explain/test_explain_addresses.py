@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from typing import get_args
 
 import msgspec
 import pytest
@@ -10,13 +11,16 @@ from hypothesis import strategies as st
 
 from discovery.api.schema import views
 from discovery.client.instance import Instance
-from discovery.command import Register
+from discovery.command import Put, Register
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.zone.settings import DnsSettings
-from discovery.explain import collect, target
+from discovery.explain import collect, service_address, target
 from discovery.explain.obstacles import Fleet
-from discovery.model import InstanceRecord
+from discovery.model import Instance as Spec
+from discovery.model import InstanceRecord, Port
 from discovery.registry.agent_directory import AgentDirectory
+from discovery.reserved_keys import service_addresses
+from discovery.traffic import balancing
 from discovery.traffic.hosts import Host, HostNetwork, SubnetRoute
 from harness.api.registry import MemoryRegistry
 from harness.api.server import serving
@@ -184,6 +188,151 @@ async def test_loopback_address_is_a_warning_unless_the_cluster_is_on_loopback(s
 
     await site.add([Host("h3", "10.0.0.3", HostNetwork(("10.0.0.3",)))])
     assert codes(await site.explain("web")) == ["loopback"]
+
+
+VIP = "10.210.255.1"
+WEB = "/api/v1/namespaces/default/services/web"
+BALANCING = [OVERLAY[0], host(2, DOCKER, has_overlay=True, has_service_addresses=True)]
+
+
+def machine(address, ports=(Port("http", 80),), **fields):  # noqa: B008
+    return Spec("default", "web", "vm", (address,), ports, **fields)
+
+
+async def turn_on(site, hosts, *specs):
+    await site.add(hosts, *specs)
+    await site.client.request("PUT", "/api/v1/settings", {"service_addresses": True})
+    for member in hosts:
+        if member.network.has_overlay:
+            path = f"/api/v1/agents/{member.name}/overlay"
+            assert (await site.client.request("PUT", path, {"range": "10.210.0.0/16"})).status == 200
+
+
+def allocate(site, obstacle=""):
+    record = service_addresses.AddressRecord(VIP, obstacle=obstacle)
+    site.registry.apply(Put(service_addresses.key("default", "web"), msgspec.json.encode(record)))
+
+
+def test_each_reason_has_a_text():
+    assert service_address._REASONS.keys() == set(get_args(balancing.Reason))
+
+
+@pytest.mark.parametrize(
+    ("spec", "code"),
+    [
+        (machine("db.example.org"), "host_name"),
+        (machine("fd00::1"), "ipv6"),
+        (machine("10.0.5.1", networks=("lan",)), "networks"),
+        (machine("10.0.5.1", ports=()), "no_ports"),
+        (machine("10.210.1.2"), "local_address"),
+        (PLAIN, "no_cluster_address"),
+        (MAPPED, "unallocated"),
+    ],
+)
+async def test_service_without_a_service_address_gets_the_reason(site, spec, code):
+    await turn_on(site, BALANCING, spec)
+
+    findings = (await site.explain("web", code=None))["findings"]
+
+    [finding] = [each for each in findings if each["code"].startswith("service_address")]
+    assert finding["code"] == f"service_address_{code}"
+    assert finding["remedy"]
+
+
+@pytest.mark.parametrize(
+    ("settings", "code"),
+    [({"service_address": False}, "off"), ({"type": "virtual", "virtual_ips": ["10.96.0.1"]}, "type")],
+)
+async def test_settings_rule_out_the_service_address(site, settings, code):
+    await turn_on(site, BALANCING, MAPPED)
+    await site.client.request("PUT", WEB, settings)
+
+    assert f"service_address_{code}" in codes(await site.explain("web"))
+
+
+async def test_service_address_needs_the_overlay(site):
+    await turn_on(site, TWO, PUBLISHED)
+
+    assert codes(await site.explain("web")) == ["service_address_no_overlay"]
+
+
+async def test_former_service_address_is_not_mentioned_once_the_feature_is_off(site):
+    await site.add(BALANCING, MAPPED)
+    allocate(site, "off")
+
+    assert codes(await site.explain("web")) == []
+
+
+@pytest.mark.parametrize(("last", "remedy"), [(OVERLAY[1], "Upgrade h2"), (TWO[1], "overlay add")])
+async def test_host_that_does_not_balance_gets_no_service_address(site, last, remedy):
+    await turn_on(site, [OVERLAY[0], last], machine("10.0.5.1"))
+    allocate(site)
+
+    [finding] = (await site.explain("web"))["findings"]
+
+    assert finding["code"] == "service_address_host"
+    assert VIP in finding["message"]
+    assert remedy in finding["remedy"]
+
+
+@pytest.fixture
+def answers_with_vip(monkeypatch):
+    """Give the collector the answer that a balancing host gets."""
+
+    def resolve(collector):
+        record = {"name": collector._facts.target.name, "ttl": 5, "type": "A", "data": VIP}
+        collector._facts.responses["A"] = {"rcode": "NOERROR", "stale": False, "answers": [record]}
+
+    monkeypatch.setattr(collect.Collector, "_resolve", resolve)
+
+
+async def test_service_address_is_shown_with_the_ready_instances_that_it_misses(site, answers_with_vip):
+    draining = msgspec.structs.replace(machine("10.0.5.2", ports=()), id="old", status="draining")
+    await turn_on(site, BALANCING, MAPPED, machine("10.0.5.1", ports=()), draining)
+    allocate(site)
+
+    explanation = await site.explain("web")
+
+    assert explanation["verdict"].endswith(f"resolves to {VIP} (its service address).")
+    assert codes(explanation) == ["draining", "service_address_unreachable", "service_address"]
+    assert "cannot reach vm: no open port" in explanation["findings"][1]["message"]
+
+
+async def test_address_of_an_empty_service_finds_it_and_says_that_calls_are_refused(site, answers_with_vip):
+    await turn_on(site, BALANCING)
+    allocate(site)
+
+    explanation = await site.explain(VIP)
+
+    assert explanation["name"] == "web.default.svc.cluster.local"
+    assert "refused" in explanation["verdict"]
+    assert codes(explanation) == ["service_address_refuses", "service_address_owner", "service_address"]
+
+
+async def test_resolver_may_return_the_service_address(site, monkeypatch):
+    await turn_on(site, OVERLAY, MAPPED)
+    allocate(site)
+    monkeypatch.setattr(collect, "system_resolver", lambda name: [VIP])
+
+    assert codes(await site.run("explain", "web.default.svc.cluster.local.")) == ["service_address_host", "resolver_ok"]
+
+
+async def test_containers_behind_a_silent_tunnel_are_named(site):
+    await site.add([OVERLAY[0], host(2, DOCKER, has_overlay=True, silent_peers=("h1",))], MAPPED)
+
+    [finding] = [each for each in (await site.explain("web"))["findings"] if each["code"] == "silent_tunnel"]
+
+    assert "no response from h1" in finding["message"]
+    assert "silent_tunnel" not in codes(await site.explain("web", "--from-host=h1"))
+
+
+async def test_instance_line_names_the_container_its_host_and_its_cluster_address(site):
+    spec = container("a", "h1", "172.17.0.2", cluster_address="10.210.1.2", engine="docker", name="shop-web-1")
+    await site.add(OVERLAY, msgspec.structs.replace(spec, status="draining"))
+
+    [report] = (await site.explain("web", code=1))["instances"]
+
+    assert report["reason"] == "is draining; is the container shop-web-1 on h1; has the cluster address 10.210.1.2"
 
 
 def fleet_of(hosts):

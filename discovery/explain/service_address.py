@@ -1,0 +1,175 @@
+"""Report the address of a service, or why it has none, and the instances that it cannot reach. No I/O.
+
+The rules are in :mod:`discovery.traffic.balancing`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from discovery.explain import instances
+from discovery.explain.facts import Facts, Finding, Json
+from discovery.explain.host_diagnosis import brief
+from discovery.model import Instance, Mirror, Port, Service
+from discovery.traffic import balancing
+from discovery.traffic.reach import CLUSTER_ADDRESS
+
+_ADD_OVERLAY: Final = "Run `discovery overlay add` on {host} (docs/guides/overlay.md)."
+_OF_SERVICE: Final = {
+    "off": ("it has opted out", "To follow the cluster, run: discovery service set {path} --unset service-address"),
+    "namespace": ("the namespace system has none", ""),
+    "type": ("it is virtual or external", ""),
+}
+_OF_INSTANCE: Final = {
+    "host_name": ("an instance has a host name", "Register its IPv4 address instead."),
+    "ipv6": ("an instance has an IPv6 address", "Register only its IPv4 address."),
+    "networks": ("an instance has addresses on named networks", "Register one IPv4 address, without a network."),
+    "no_ports": (
+        "no open port is known",
+        "Register the ports. For a container, name them in the label discovery.port.",
+    ),
+    "no_cluster_address": (
+        "a container has no cluster address",
+        "Run `discovery overlay add` on its host, and remove the label discovery.overlay=false or discovery.address.",
+    ),
+    "local_address": (
+        "an instance has a loopback, link-local or multicast address, or one in a container bridge or the overlay",
+        "Register an address of its machine, or let the container tracker register it.",
+    ),
+}
+_REASONS: Final = _OF_SERVICE | _OF_INSTANCE
+"""The cause and the remedy for each :data:`balancing.Reason`."""
+
+
+def diagnose(facts: Facts) -> Iterator[Finding]:
+    """Yield the findings about the service address, for a name that could have one."""
+    if facts.typed_service_address:
+        message = f"{facts.typed_service_address} is the service address of {facts.target.path}."
+        yield Finding("note", "service_address_owner", message)
+    yield from _about_silent_peers(facts)
+    if facts.service is None or not facts.may_get_service_address:
+        return
+
+    blocked = _unreachable(facts)
+    reason = _obstacle(facts, facts.service)
+    if reason:
+        yield _ruled_out(facts, reason, blocked.get(reason, []))
+    elif not facts.service_address:
+        yield from _not_allocated(facts, facts.service)
+    elif not facts.is_answered_with_service_address:
+        yield _not_answered(facts)
+    else:
+        message = f"{facts.service_address} is the service address. The caller's host balances it over the instances."
+        yield Finding("note", "service_address", message)
+        yield from _about_calls(facts, blocked)
+
+
+def _spec(view: Json) -> Instance:
+    """Convert an instance from the API to what :func:`balancing.endpoint` reads."""
+    return Instance(
+        view["namespace"],
+        view["service"],
+        view["id"],
+        tuple(view["addresses"]),
+        tuple(Port(port["name"], port["port"], port["protocol"]) for port in view["ports"]),
+        meta=tuple(view["meta"].items()),
+        networks=tuple(view.get("networks") or ()),
+        mirror=Mirror(view["mirror"]["sync"]) if view.get("mirror") else None,
+    )
+
+
+def _inner_subnets(facts: Facts) -> tuple[str, ...]:
+    return facts.fleet.hosts.inner_subnets((facts.overlay or {}).get("range", ""))
+
+
+def _unreachable(facts: Facts) -> dict[str, list[Json]]:
+    """Return the instances that a service address cannot reach, by reason."""
+    inner_subnets = _inner_subnets(facts)
+    blocked: dict[str, list[Json]] = {}
+    for view in facts.instances:
+        endpoint = balancing.endpoint(_spec(view), inner_subnets)
+        if not isinstance(endpoint, balancing.Endpoint):
+            blocked.setdefault(endpoint, []).append(view)
+    return blocked
+
+
+def _obstacle(facts: Facts, view: Json) -> str | None:
+    """Return why DNS answers with no service address. The leader records that only for a service that has one."""
+    if view["address"]:
+        return view["address_obstacle"] and str(view["address_obstacle"])
+    settings = Service(view["namespace"], view["name"], view["type"], service_address=view["service_address"])
+    if reason := balancing.setting_obstacle(settings.namespace, settings, facts.has_service_addresses):
+        return reason
+    if _lacks_overlay(facts):  # otherwise, each container would be blamed for its missing cluster address
+        return None
+    local = [_spec(each) for each in facts.instances if not each.get("site")]
+    return balancing.instance_obstacle(local, _inner_subnets(facts))
+
+
+def _lacks_overlay(facts: Facts) -> bool:
+    return facts.overlay is not None and not facts.overlay["hosts"]
+
+
+def _ruled_out(facts: Facts, reason: str, blocked: list[Json]) -> Finding:
+    cause, remedy = _REASONS.get(reason, (reason, ""))  # a later release may have other reasons
+    ids = f" ({brief(view['id'] for view in blocked)})" if blocked else ""
+    message = f"DNS answers with no service address, because {cause}{ids}."
+    if address := (facts.service or {})["address"]:
+        message += f" Hosts still balance {address} for the callers that have it."
+    remedy = remedy.format(path=facts.target.path)
+    return Finding("note" if reason in _OF_SERVICE else "warning", f"service_address_{reason}", message, remedy)
+
+
+def _not_allocated(facts: Facts, view: Json) -> Iterator[Finding]:
+    if _lacks_overlay(facts):
+        message = "The service has no service address, because no host has the overlay."
+        yield Finding("warning", "service_address_no_overlay", message, _ADD_OVERLAY.format(host="each host"))
+    elif view["instances"] or view["service_address"]:
+        message = "The service qualifies for a service address, but has none. Unless it is new, the range is full."
+        remedy = "Run discovery status. To free the address of an unused service, run: discovery service delete NAME"
+        yield Finding("warning", "service_address_unallocated", message, remedy)
+
+
+def _not_answered(facts: Facts) -> Finding:
+    """Describe a service address that this caller does not get."""
+    known = f"The service address is {facts.service_address}"
+    host = facts.fleet.hosts.named(facts.caller_host)
+    if host is not None and host.network.has_overlay and not host.network.has_service_addresses:
+        message = f"{known}, but {host.name} does not balance service addresses, so its callers get the instances."
+        remedy = f"Upgrade {host.name} to 0.11.0 or later. If it has that version, run `discovery status` on it."
+        return Finding("warning", "service_address_host", message, remedy)
+    if facts.viewpoint is None or not facts.viewpoint.has_overlay:
+        message = f"{known}, but only callers on a host with the overlay get it."
+        return Finding("note", "service_address_host", message, _ADD_OVERLAY.format(host="the caller's host"))
+    return Finding("note", "service_address", f"{known}, but this answer does not have it.")
+
+
+def _about_calls(facts: Facts, blocked: dict[str, list[Json]]) -> Iterator[Finding]:
+    """Yield the ready instances that get no call through the address, and a finding if none gets any."""
+    ready = {view["id"] for view in instances.candidates(facts)}
+    for reason, views in blocked.items():
+        if ids := [view["id"] for view in views if view["id"] in ready]:
+            ready.difference_update(ids)
+            cause, remedy = _REASONS[reason]
+            message = f"The service address cannot reach {brief(ids)}: {cause}."
+            yield Finding("warning", "service_address_unreachable", message, remedy)
+    if not ready and facts.instances_complete and not facts.failover_site:
+        message = "Calls to it are refused, because it reaches no ready instance."
+        yield Finding("warning", "service_address_refuses", message, "Start an instance, or make one ready.")
+
+
+def _about_silent_peers(facts: Facts) -> Iterator[Finding]:
+    """Yield a finding if containers of the service are on hosts that the caller's tunnel does not reach."""
+    host = facts.fleet.hosts.named(facts.caller_host)
+    if host is None:
+        return
+    containers = [view for view in facts.instances if CLUSTER_ADDRESS in view["meta"] and not view.get("site")]
+    if suspects := [view for view in containers if view.get("host") in host.network.silent_peers]:
+        peers = brief(dict.fromkeys(view["host"] for view in suspects))
+        message = (
+            f"The tunnel of {host.name} gets no response from {peers}, so the containers there are suspect for its "
+            f"callers: {brief(view['id'] for view in suspects)}."
+        )
+        remedy = f"Run `discovery status` on {host.name}, and check the firewalls between these hosts."
+        yield Finding("warning", "silent_tunnel", message, remedy)
