@@ -18,10 +18,11 @@ from discovery.api.schema import codec, requests
 from discovery.consul import agent_membership
 from discovery.model import Instance, InstanceRecord
 from discovery.naming import sites
-from discovery.reserved_keys import consul_names
+from discovery.reserved_keys import consul_names, service_addresses
 from discovery.reserved_keys.agents import PERMISSION_TARGET
 from discovery.store import Store
 from discovery.store.tables.instance_index import INDEXED_META, Names
+from discovery.traffic.reach import CLUSTER_ADDRESS, HOST_ADDRESS
 
 CANDIDATES_MAX: Final = 5_000  # sorting more would stall the event loop, and a scan soon fills a page with so many
 
@@ -32,6 +33,8 @@ class Filters(msgspec.Struct, frozen=True):
     Args:
         host: the name or address of a host, in lower case.
         host_address: the address of the agent with that name, if the client may know it.
+        address: a registered address, a cluster address, a service address, or the address of a container's host.
+        addressed_service: the namespace and name of the service that has ``address`` as its service address.
     """
 
     status: str | None
@@ -40,6 +43,8 @@ class Filters(msgspec.Struct, frozen=True):
     host: str = ""
     host_address: str = ""
     only_impaired: bool = False
+    address: str = ""
+    addressed_service: tuple[str, str] | None = None
 
     def apply(self, records: Iterable[InstanceRecord | None]) -> Iterator[InstanceRecord | None]:
         """Yield the records that pass, and ``None`` after every :data:`SCAN_STEP` items."""
@@ -47,6 +52,7 @@ class Filters(msgspec.Struct, frozen=True):
         tags = self.tags
         meta = self.meta
         host = self.host
+        address = self.address
         only_impaired = self.only_impaired
         for number, record in enumerate(records, 1):
             if number % SCAN_STEP == 0:
@@ -62,21 +68,38 @@ class Filters(msgspec.Struct, frozen=True):
                 continue
             if tags and not tags.issubset(spec.tags):
                 continue
+            if address and not self._is_at_address(spec):
+                continue
             if not host or self._is_on_host(spec):
                 yield record
 
     def _is_on_host(self, spec: Instance) -> bool:
-        if self.host in spec.addresses:
+        if self.host in spec.addresses or (HOST_ADDRESS, self.host) in spec.meta:
             return True
         if spec.agent:
             return spec.agent.lower() == self.host
         return self.host_address in spec.addresses
 
+    def _is_at_address(self, spec: Instance) -> bool:
+        if self.address in spec.addresses or (spec.namespace, spec.service) == self.addressed_service:
+            return True
+        return (CLUSTER_ADDRESS, self.address) in spec.meta or (HOST_ADDRESS, self.address) in spec.meta
+
+    def _names_at_address(self, store: Store) -> set[Names]:
+        found = store.names_at(self.address)
+        found |= store.names_with_meta((CLUSTER_ADDRESS, self.address))
+        found |= store.names_with_meta((HOST_ADDRESS, self.address))
+        if self.addressed_service:
+            found.update((*self.addressed_service, id) for id in store.instances(*self.addressed_service))
+        return found
+
     def candidates(self, store: Store) -> Collection[Names] | None:
         """Return a small superset of the instances that pass, or ``None`` if no index has one."""
         sets: list[Collection[Names]] = []
         if self.host:
-            sets.append(store.names_at(self.host, self.host_address))
+            sets.append(store.names_at(self.host, self.host_address) | store.names_with_meta((HOST_ADDRESS, self.host)))
+        if self.address:
+            sets.append(self._names_at_address(store))
         if self.meta:
             key, _ = self.meta
             if key in INDEXED_META:
@@ -95,8 +118,13 @@ def common_filters(call: Call) -> Filters:
 
 
 def list_filters(call: Call) -> Filters:
-    """Return the :func:`common_filters` with ``?host=`` and ``?impaired=``. Raises InvalidInput."""
+    """Return the :func:`common_filters` with ``?host=``, ``?address=`` and ``?impaired=``. Raises InvalidInput."""
     filters = msgspec.structs.replace(common_filters(call), only_impaired=call.flag("impaired"))
+    if call.flag("service_address"):
+        call.with_etag = False  # a service gets its address while the list's index stays the same
+    if (address := _address(call)) is not None:
+        call.with_etag = False
+        filters = msgspec.structs.replace(filters, address=address, addressed_service=service_at(call.store, address))
     text = call.option("host")
     if text is None:
         return filters
@@ -106,6 +134,34 @@ def list_filters(call: Call) -> Filters:
     call.with_etag = False  # the agent's address can change while the list's index does not
     agent = agent_membership.find(call.store, host) if can_read_agents(call) else None
     return msgspec.structs.replace(filters, host=host, host_address=agent.address if agent else "")
+
+
+def _address(call: Call) -> str | None:
+    text = call.option("address")
+    if text is None:
+        return None
+    address = validation.canonical_host(text.strip())
+    if not address:
+        codec.reject("address", "must be an IP address or a host name", text)
+    return address
+
+
+def service_at(store: Store, address: str) -> tuple[str, str] | None:
+    """Return the service that has a service address."""
+    encoded = address.encode()
+    for key, stored in store.keys(service_addresses.PREFIX):
+        record = service_addresses.read(stored.value) if encoded in stored.value else None  # decoding all is slow
+        if record is not None and record.address == address:
+            return service_addresses.service_of(key)
+    return None
+
+
+def service_address(store: Store, namespace: str, service: str, wanted: str | None = None) -> str:
+    """Return the service address with which DNS answers, or "". One that is ``wanted`` counts even if DNS does not."""
+    record = service_addresses.find(store.key, namespace, service)
+    if record is None or (record.obstacle and record.address != wanted):
+        return ""
+    return record.address
 
 
 def can_read_agents(call: Call) -> bool:

@@ -44,7 +44,7 @@ from discovery.traffic import placement
 LIST_QUERY: Final = frozenset({"status", "tag", "meta"})
 REASONS: Final[tuple[DeregisterReason, ...]] = get_args(DeregisterReason)
 DELETE_QUERY: Final = frozenset({"lease", "if_revision", "reason", "detail", "planned"})
-_SEARCH_QUERY: Final = LIST_QUERY | PAGE_QUERY | {"consul", "host", "impaired"}
+_SEARCH_QUERY: Final = LIST_QUERY | PAGE_QUERY | {"consul", "host", "impaired", "address", "service_address"}
 ALL_QUERY: Final = _SEARCH_QUERY | {"namespace", "site"}
 PAGED_QUERY: Final = _SEARCH_QUERY | {"id"}  # with any of these, a list is not cached
 OTHER_NAMES_META: Final = frozenset({"eureka.vipAddress", "eureka.secureVipAddress"})
@@ -456,6 +456,11 @@ async def _page_response(
     if call.flag("consul"):
         async for item, record in in_slices(zip(items, records, strict=True)):
             item.consul = call.app.consul_view(record.spec, call.store) or msgspec.UNSET
+    if call.flag("service_address"):
+        wanted = call.option("address")
+        async for item in in_slices(items):
+            address = instance_search.service_address(call.store, item.namespace, item.service, wanted)
+            item.service_address = address or msgspec.UNSET
     body = codec.encode(list_body(items, next_after, revision, settings))
     headers = {} if settings is None else call.selection_headers()
     return call.bytes_response(body, index, revision, JSON, headers | call.viewpoint_headers())

@@ -14,7 +14,7 @@ from aiohttp import web
 
 from discovery import limits
 from discovery.api.handlers import audit, instances, topics
-from discovery.api.handlers.instance_search import can_read_agents
+from discovery.api.handlers.instance_search import can_read_agents, service_address, service_at
 from discovery.api.http import read_budget
 from discovery.api.request.context import Call
 from discovery.api.request.listing import (
@@ -37,6 +37,7 @@ from discovery.naming import sites
 from discovery.registry.topics import Topic
 from discovery.reserved_keys import consul_names
 from discovery.store.tables.catalog import settings_size
+from discovery.syntax import inputs
 
 QUERY: Final = frozenset({"overview", "service", "services", "search", "id", "from"})
 _COMMON_QUERY: Final = frozenset({"overview", "namespace", "from", "consistency", "index", "wait"})
@@ -54,13 +55,17 @@ _SEPARATOR: Final = "|"  # between the places of a service and a row in ``after`
 
 
 class ServiceSummary(msgspec.Struct, omit_defaults=True):
-    """A service with the counts of all its instances, whatever the search. ``index`` is that of its last change."""
+    """A service with the counts of all its instances, whatever the search. ``index`` is that of its last change.
+
+    ``address`` is its service address, if DNS answers with one.
+    """
 
     namespace: str
     name: str
     counts: Counts
     index: int
     consul_name: str = ""
+    address: str = ""
     settings: views.SettingsView | None = None
 
 
@@ -159,7 +164,13 @@ def _search(call: Call) -> Search:
     search = Search.parse(call.option("search") or "")
     if len(search.words) + len(search.states) > limits.SEARCH_WORDS_MAX:
         codec.reject("search", f"must have at most {limits.SEARCH_WORDS_MAX} words")
-    return search
+    return msgspec.structs.replace(search, words=tuple([_name_if_service_address(call, word) for word in search.words]))
+
+
+def _name_if_service_address(call: Call, word: str) -> str:
+    """Translate a word of a search. A listing does not follow the keys that hold the service addresses."""
+    service = service_at(call.store, word) if inputs.IPV4.fullmatch(word) else None
+    return word if service is None else "/".join(service) + " "  # the space excludes longer names
 
 
 # Listings
@@ -295,6 +306,7 @@ async def _add_counts(
         service = listing.services.get("/".join(names))
         counts = Counts() if service is None else copy(service.counts)
         summary = ServiceSummary(*names, counts, store.index_of_service(*names), consul_name(store, *names))
+        summary.address = service_address(store, *names)
         record = store.service(*names) if with_settings else None
         if record is not None:
             summary.settings = views.settings(record.spec)

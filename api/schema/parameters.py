@@ -21,6 +21,10 @@ def _number(minimum: int, maximum: int = INTEGER_MAX) -> dict[str, Any]:
 # Both tables map a parameter's name to its JSON Schema and its description.
 QUERY: Final[dict[str, tuple[Schema, str]]] = {
     "actor": (_TEXT, "Only changes by this token, from this address or through this edge"),
+    "address": (
+        _TEXT,
+        "Only instances with this address, cluster address or service address, and the containers of its host",
+    ),
     "after": (_TEXT, "Start after this item; use `next` from the previous page"),
     "client": (_TEXT, "Resolve for this client address, which selects the network (default: the requester)"),
     "consistency": ({"type": "string", "enum": ["stale", "strong"]}, "strong: a linearizable read through the leader"),
@@ -80,6 +84,7 @@ QUERY: Final[dict[str, tuple[Schema, str]]] = {
     "service": (NAME_SCHEMA, "Only this service"),
     "services": (_TEXT, "The comma-separated services to report on, each NAMESPACE/SERVICE"),
     "since": (_number(0), "Only changes after this revision"),
+    "service_address": (_FLAG, "Add the service address to the instances of each service that has one"),
     "site": (SITE_SCHEMA, "Only the instances of this site. A selection then does not fail over"),
     "sites": (_FLAG, "Also watch the mirrors of the service at all sites, and which sites are stale"),
     "split": (_TEXT, "Preview this split, a JSON object of percentages by tag, in place of the stored one"),

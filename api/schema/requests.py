@@ -210,7 +210,7 @@ INSTANCE: Final = Body(
         **dict.fromkeys(("namespace", "service", "id"), _IN_PATH),
         "node": Field(TEXT, "Must be the Consul node that the instance is on"),
         **_read_only("created_revision", "revision", "dns", "notes", "consul", "local"),
-        **_read_only("holds", "own_status", "suspect"),
+        **_read_only("holds", "own_status", "suspect", "service_address"),
         "warning": Field(ANYTHING, "With mirror: true if a check warns in the source. Otherwise it is ignored"),
     },
     extra_schema={

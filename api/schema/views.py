@@ -131,7 +131,7 @@ class InstanceView(msgspec.Struct, gc=False):
     ``local`` is present if a client on the host of its Consul node has registered it.
     ``holds`` is present if an operator has set any, and ``own_status`` is then the status without them.
     ``suspect`` is present while its ``host`` does not respond, or its ``port`` has closed.
-    ``consul`` is present only in the response to ``?consul=true``.
+    ``consul`` and ``service_address`` are present only if the query parameter of that name asks for them.
     """
 
     namespace: str
@@ -163,6 +163,7 @@ class InstanceView(msgspec.Struct, gc=False):
     suspect: Mark | msgspec.UnsetType = msgspec.UNSET
     notes: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     consul: ConsulView | msgspec.UnsetType = msgspec.UNSET
+    service_address: str | msgspec.UnsetType = msgspec.UNSET
 
 
 def ttl_notes(dns_ttl: int, zone_ttl: int) -> tuple[str, ...]:

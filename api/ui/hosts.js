@@ -153,7 +153,7 @@ export class Hosts {
       ({ instance, name: instance.consul?.name ?? serviceKeyOf(instance).replace(/^default\//, "") }));
     redraw($("host-instances"), listed.map(({ instance, name }) => [name, instance.id, instance.revision]), () => listed.map(({ instance, name }) => {
       const control = button(printable(name), () => openInstance(instance));
-      control.append(" ", element("span", printable(instance.consul?.id ?? instance.id)));
+      control.append(" ", element("span", printable(instance.meta["container.name"] ?? instance.consul?.id ?? instance.id)));
       const item = element("li", control, element("span.status", nameOf(instance)));
       item.dataset.status = healthOf(instance);
       return item;

@@ -124,7 +124,7 @@ export class InstanceDialog {
     $("instance-results").hidden = !checks.length && !error;
     drawChecks($("instance-checks"), checks);
     setText($("instance-checks-note"), error && `Cannot read the check results: ${printable(error, 600)}`);
-    drawFacts($("instance-facts"), factsOf(item, gone ? "" : outcomeOf(this.#serviceOf(item), item).text));
+    drawFacts($("instance-facts"), factsOf(item, gone ? undefined : this.#serviceOf(item)));
     const events = this.#events
       .map((event) => [clock(Date.parse(event.time), now()), [labelOf(event), printable(reasonOf(event))].filter(Boolean).join(": ")]);
     redraw($("instance-events"), events, () => events.map(([time, text]) => element("li", element("time", time), ` ${text}`)));
@@ -166,8 +166,10 @@ function checkOf({ type, target, address = target, port, path, service, alias, i
   return `${type} ${address.includes(":") ? `[${address}]` : address}:${port}${path ?? ""}${service ? ` ${service}` : ""} every ${span(interval)}`;
 }
 
-function factsOf(item, outcome) {
+function factsOf(item, service) {
   if (!item.addresses) return [];
+  const outcome = service && outcomeOf(service, item).text;
+  const { "container.name": container, "container.cluster_address": clusterAddress, ...meta } = item.meta;
   const port = (each) => `${each.port}/${each.protocol}${each.name ? ` ${each.name}` : ""}`;
   const network = (place) => (item.networks?.[place] ? ` on ${item.networks[place]}` : "");
   const { consul } = item;
@@ -180,8 +182,11 @@ function factsOf(item, outcome) {
     ["Source checks", (item.mirror?.checks ?? []).map((check) => `${check.status}: ${check.name || check.id}`)],
     ["Consul name", consul ? [consul.name] : []],
     ["Consul ID", consul ? [consul.id] : []],
-    ["Instance ID", consul && consul.id !== item.id ? [item.id] : []],
+    ["Container", container ? [container] : []],
+    ["Instance ID", titleOf(item) === item.id ? [] : [item.id]],
     ["DNS", item.dns],
+    ["Service address", service?.address ? [service.address] : []],
+    ["Cluster address", clusterAddress ? [clusterAddress] : []],
     ["Address", item.addresses.map((address, place) => address + network(place))],
     ["Host", item.host ? [item.host] : []],
     ["Consul node", item.node && item.node !== item.host ? [item.node] : []],
@@ -191,7 +196,7 @@ function factsOf(item, outcome) {
     ["Checks", (item.checks ?? []).map(checkOf)],
     ["Weight", item.weight === 1 && item.priority === 0 ? [] : [`${item.weight}, priority ${item.priority}`]],
     ["Tags", item.tags],
-    ...Object.entries(item.meta).map(([name, value]) => [name, [value]]),
+    ...Object.entries(meta).map(([name, value]) => [name, [value]]),
     ["Revision", [`${item.revision}, created at ${item.created_revision}`]],
   ];
 }

@@ -46,15 +46,18 @@ export function nameOf(instance) {
   return state === "drained" ? instance.status : state;
 }
 
-/** Return the ID that its users know. The registry derives another one for a Consul ID that is not unique or valid. */
-export const titleOf = ({ id, consul }) => (consul && consul.id !== id ? `${consul.id} · ${consul.node}` : id);
+/** Return the name that its users know: that of a container, or a Consul ID for which the registry has derived another one. */
+export function titleOf({ id, consul, host, meta = {} }) {
+  if (meta["container.name"]) return [meta["container.name"], host ?? meta["container.host"]].filter(Boolean).join(" · ");
+  return consul && consul.id !== id ? `${consul.id} · ${consul.node}` : id;
+}
 
 /** Return the length of the longest ID in the rows, for the width of its column. */
 export const longestId = (rows) => rows.reduce((chars, { instance, event }) => Math.max(chars, titleOf(instance ?? event ?? { id: "" }).length), 0);
 
-/** Format the first address and port, followed by the number of other ports. */
+/** Format the cluster address or else the first address, and the first port, followed by the number of other ports. */
 export function formatEndpoint(instance) {
-  const [address] = instance.addresses;
+  const address = instance.meta["container.cluster_address"] ?? instance.addresses[0];
   const host = address.includes(":") ? `[${address}]` : address;
   const ports = instance.ports.map((port) => port.port);
   if (!ports.length) return address;
@@ -88,7 +91,7 @@ function fillInstance(target, instance, service) {
   const [name, address, status, lease, share, location, about] = target.children;
   setText(name, printable(titleOf(instance)));
   name.title = name.textContent;
-  setText(address, formatEndpoint(instance));
+  setText(address, printable(formatEndpoint(instance)));
   const state = stateOf(instance);
   setText(status, nameOf(instance));
   const problem = state === "ready" ? "" : printable(problemOf(instance));
@@ -137,7 +140,7 @@ function fillService(target, service) {
 function dnsOf(service) {
   const [first] = service.live.values();
   if (service.settings?.type === "external") return `→ ${service.settings.external_name}`;
-  return first?.dns[0] ?? "";
+  return [service.address, first?.dns[0]].filter(Boolean).join(" · ");
 }
 
 /** Summarize the health of a service. */

@@ -197,7 +197,8 @@ const loadCluster = serialized(async () => {
     drawSignIn(current.token);
     members.ids = new Set(current.members.map((member) => member.id));
     [link.unreachable, link.at] = [false, now()];
-    if (registry.error || registry.missing) followChanges(); // failures get too old without a change
+    const isBehind = current.revision > registry.screen?.top.revision; // the watch does not report service addresses
+    if (registry.error || registry.missing || isBehind) followChanges(); // failures get too old without a change
     if (link.live) {
       loadEvents();
       loadOutages();

@@ -55,6 +55,7 @@ function countsOf({ passing = 0, warning = 0, critical = 0, drained = 0, failed 
 class Service {
   live = new Map();
   settings = null;
+  address = ""; // its service address
   details = null; // its tags and mesh ports, while it is selected
   absentCallers = []; // its allowed callers that match no service
   outage = null; // its entry in the cluster's list of outages
@@ -72,11 +73,12 @@ class Service {
     this.site = siteOf(namespace);
   }
 
-  update({ counts, index, settings = null, consul_name: consulName = "" }) {
+  update({ counts, index, settings = null, address = "", consul_name: consulName = "" }) {
     Object.assign(this, countsOf(counts));
     if (index !== this.#index) this.changes += 1;
     this.#index = index;
     this.settings = settings;
+    this.address = address;
     this.consulName = consulName === this.name ? "" : consulName;
   }
 

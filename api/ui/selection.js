@@ -65,26 +65,36 @@ export function outcomeOf(service, instance) {
   return { state: "selected", label: tags ? `${share} · ${tags}` : share, text: `Selected${tags && ` for ${tags}`}, with ${share} of the traffic.` };
 }
 
-/** Display the policy, aliases, callers and other sites of the selected service, if it has any, and the columns that go with a policy. */
+/** Display the policy, service address, aliases, callers and other sites of the selected service, if it has any, and the columns that go with a policy. */
 export function drawPolicy(registry, { selected }) {
   const service = registry.services.get(selected);
   const { callers, problems } = meshOf(service);
   const [rules, aliases, sites] = [rulesOf(service), service?.settings?.aliases ?? [], sitesOf(service)];
+  const address = addressOf(service);
   $("table").classList.toggle("policy", rules.length > 0);
-  $("policy").hidden = !rules.length && !aliases.length && !callers.length && !sites.length;
+  $("policy").hidden = !rules.length && !address.length && !aliases.length && !callers.length && !sites.length;
   if ($("policy").hidden) return;
   const { position, steps = [], error } = (rules.length && service.selection) || {};
-  const subjects = [rules.length && "selection policy", aliases.length && "aliases", callers.length && "callers"].filter(Boolean);
+  const subjects = [rules.length && "selection policy", address.length && "service address", aliases.length && "aliases", callers.length && "callers"].filter(Boolean);
   setText($("policy-title"), (LIST.format(subjects) || "other sites").replace(/^./, (letter) => letter.toUpperCase()));
   drawFacts($("policy-facts"), [
     ["Rules", rules.length ? [rules.join(" · ")] : []],
     ["Position", position ? [`${position.host || "this agent"}${position.locality ? ` in ${position.locality}` : ", which has no locality"}`] : []],
     ["Result", error ? [`Cannot read the selection: ${printable(error, 600)}`] : resultOf(service, position, steps)],
+    ["Service address", address],
     ["Sites", sites],
     ["Aliases", aliases.length ? [aliases.join(", ")] : []],
     ["Allowed callers", callers],
     ["Mesh", problems],
   ]);
+}
+
+/** Describe the service address and the service's own choice, if it has either. */
+function addressOf(service) {
+  const choice = service?.settings?.service_address ?? null; // null follows the cluster
+  if (choice === false) return ["turned off for this service"];
+  if (service?.address) return [choice ? `${service.address}, turned on for this service` : service.address];
+  return choice ? ["turned on for this service, but not in use; “discovery explain” says why"] : [];
 }
 
 function resultOf(service, position, steps) {

@@ -17,6 +17,7 @@ import pytest
 
 from discovery.command import Meta, Register, StartHistory, encode
 from discovery.model import Instance, Port
+from discovery.reserved_keys import service_addresses
 from discovery.store import Store
 from discovery.store.snapshot import backup
 from harness.cluster.cli import run_cli
@@ -510,3 +511,24 @@ def test_ui_and_command_line_show_a_closed_port(page: Any, node: Node) -> None:
     page.locator("#instance-facts", has_text="It gets no traffic while others can take it").wait_for()
     assert "is suspect, because its port has closed" in run_cli("instances", "marked", "--server", node.url).stdout
     assert run_cli("resolve", "marked", "--server", node.url).stdout.split()[4:] == ["127.0.0.2"]
+
+
+def test_container_is_shown_and_found_by_the_addresses_that_callers_see(page: Any, node: Node) -> None:
+    for number, host in enumerate(("east", "west")):
+        meta = {"container.name": "shop-web-1", "container.cluster_address": f"10.210.{number}.2"}
+        node.register("boxed", f"3f2a9c81d07{number}", "172.17.0.2", ports={"http": 80}, ttl=None, host=host, meta=meta)
+    node.register("boxed-too", "other", "10.0.0.7", ttl=None)
+    row(page, "shop-web-1 · east").get_by_text("10.210.0.2:80").wait_for()
+    row(page, "shop-web-1 · west").get_by_text("10.210.1.2:80").wait_for()
+
+    key = service_addresses.key("default", "boxed")
+    assert node.request("PUT", f"kv/{key}", b'{"address": "10.210.255.1"}').status == 200
+    page.locator("#table .service", has_text="10.210.255.1").wait_for()
+
+    page.locator("#find").fill("10.210.255.1")
+    row(page, "other").wait_for(state="detached")
+    row(page, "shop-web-1 · west").click()
+    facts = page.locator("#instance-facts")
+    facts.get_by_text("10.210.255.1").wait_for()
+    facts.get_by_text("3f2a9c81d071", exact=True).wait_for()
+    facts.get_by_text("172.17.0.2").wait_for()

@@ -106,7 +106,7 @@ def add_shop(node: Host, namespace: str, host: str, address: str) -> None:
     node.register("web", LONG_ID, "10.9.100.200", namespace, tags=["v2"], **mesh | {"ttl": 3600})
     node.register("cart", "cart-0", address, namespace, host=host, ttl=3600)
     node.register("db", "db-0", "10.9.0.3", namespace, ttl=None)
-    settings = {"split": {"v1": 100}, "allow_from": [f"{namespace}/*"], "dns_ttl": 3}
+    settings = {"split": {"v1": 100}, "allow_from": [f"{namespace}/*"], "dns_ttl": 3, "service_address": False}
     assert node.request("PUT", f"namespaces/{namespace}/services/web", settings).status == 201
 
 
@@ -133,6 +133,8 @@ def operate(page: Any, node: Host, namespace: str, host: str, look: Audit = lamb
     assert settings["split"] == {"v1": 80, "v2": 20}
     assert settings["allow_from"] == [f"{namespace}/cart"]
     assert settings["dns_ttl"] == 3
+    assert settings["service_address"] is False
+    page.locator("#policy", has_text="turned off for this service").wait_for()
     look("service")
 
     page.locator("#table .instance", has_text="web-0").click()

@@ -18,10 +18,11 @@ from discovery.cli.services import listing
 from discovery.client import http
 from discovery.client.service_names import Service, is_qualified
 from discovery.explain import syncs
-from discovery.model import STATUSES
+from discovery.model import CONTAINER_NAME, STATUSES
 from discovery.naming import sites
 from discovery.syntax import inputs
 from discovery.text import printable
+from discovery.traffic.reach import CLUSTER_ADDRESS
 
 
 def _parse_site(ctx: click.Context, param: click.Parameter, value: str | None) -> str:
@@ -117,6 +118,7 @@ Examples:
   discovery instances web --site east
   discovery instances --status critical   # in all services and namespaces
   discovery instances --host worker-1
+  discovery instances --address 10.210.1.4
   discovery instances --namespace prod    # all services in one namespace
 
 To act on what it shows, see `discovery drain` and `discovery service split`.""",
@@ -133,6 +135,13 @@ To act on what it shows, see `discovery drain` and `discovery service split`."""
 )
 @click.option("--tag", metavar="TAG", help="List only instances with this tag")
 @click.option("--host", metavar="NAME", help="List only instances on the host with this name or address")
+@click.option(
+    "--address",
+    "-a",
+    type=listing.wanted_address,
+    metavar="IP",
+    help="List only instances with this address, cluster address or service address, and the containers of its host",
+)
 @click.option(
     "--meta",
     type=options.pair,
@@ -152,6 +161,7 @@ def instances(
     status: str | None,
     tag: str | None,
     host: str | None,
+    address: str | None,
     meta: Sequence[tuple[str, str]],
     limit: int | None,
     after: str | None,
@@ -174,6 +184,7 @@ def instances(
     if meta:
         filters.append(lambda each: all(each["meta"].get(key) == value for key, value in meta))
     narrowing = {"host": host, "meta": "=".join(meta[0]) if meta else None}
+    narrowing |= {"address": address, "service_address": "true"}
     if status in ("warning", "critical", "drained"):
         narrowing["impaired"] = "true"
     target = None
@@ -193,8 +204,12 @@ def instances(
         narrowing["site"] = only or None
     if host is not None:
         filters.append(listing.on_host(client, host))
+    if address is not None:
+        filters.append(listing.at_address(address))
 
     body = _matching(client, target, query, narrowing, filters)
+    if address is not None:
+        listing.refuse_ambiguous(address, body["instances"])
     if as_json:
         output.print_json(body)
         return
@@ -234,13 +249,24 @@ def _matching(
 
 def _instance_table(entries: Sequence[Mapping[str, Any]]) -> str:
     """Format instances. A column after LEFT appears only if an instance has a value for it."""
-    entries = [{**instance, "tags": ",".join(instance["tags"])} for instance in entries]
+    entries = [{**instance, **_optional_cells(instance)} for instance in entries]
     extra = ["host", "locality"] if any(instance.get("locality") for instance in entries) else []
-    for name in ("origin", "host", "tags", "reason"):
+    for name in ("origin", "host", "tags", "container", "cluster_address", "service_address", "reason"):
         if name not in extra and any(instance.get(name) for instance in entries):
             extra.append(name)
-    headings = ("INSTANCE", "ADDRESSES", "PORTS", "STATUS", "LEASE", "LEFT", *map(str.upper, extra))
+    headings = ["INSTANCE", "ADDRESSES", "PORTS", "STATUS", "LEASE", "LEFT"]
+    headings += [name.upper().replace("_", "-") for name in extra]  # one word each, for scripts that split lines
     return output.table(headings, [(*_row(instance), *map(instance.get, extra)) for instance in entries])
+
+
+def _optional_cells(instance: Mapping[str, Any]) -> dict[str, str | None]:
+    meta = instance.get("meta", {})
+    return {
+        "host": listing.host_of(instance) or None,
+        "tags": ",".join(instance["tags"]),
+        "container": meta.get(CONTAINER_NAME),
+        "cluster_address": meta.get(CLUSTER_ADDRESS),
+    }
 
 
 def _with_origins(client: http.Client, entries: Sequence[dict[str, Any]]) -> Sequence[dict[str, Any]]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Iterator, Mapping, Sequence
 from http import HTTPStatus
 from typing import Any, Final
@@ -17,6 +18,7 @@ from discovery.client.service_names import Service
 from discovery.explain.holds import end_command
 from discovery.model import OWN_SERVICE, HoldKind
 from discovery.naming import sites
+from discovery.traffic import reach
 from discovery.traffic.holds import STATUS_OF
 
 _ABSENT: Final = "not registered"
@@ -42,10 +44,10 @@ selection_options = options.combined(
     click.option(
         "--address",
         "-a",
-        type=options.address,
+        type=listing.wanted_address,
         metavar="IP",
-        help="Select the instances with this address, or this host's on an interface or in a "
-        "CIDR: of SERVICE, or else of every service",
+        help="Select by the address of an instance, a service or a host, or by this host's on an interface or in a "
+        "CIDR: among the instances of SERVICE, or else of every service",
     ),
     options.visible,
     options.client,
@@ -60,7 +62,7 @@ Examples:
   discovery drain web web-0
   discovery drain default/web/web-0 --visible cluster
   discovery drain --host worker-1      # everything on one host
-  discovery drain --address 10.0.0.7   # everything with one address""",
+  discovery drain --address 10.0.0.7   # an instance, a service or a host""",
 )
 @selection_options
 def drain(**selection: Any) -> None:
@@ -157,7 +159,12 @@ def reset_weight(**selection: Any) -> None:
 
 
 def _drain_kind(selection: Mapping[str, Any]) -> HoldKind:
-    return "host_drain" if selection["host"] else "drain"
+    return "host_drain" if _is_by_host(selection) else "drain"
+
+
+def _is_by_host(selection: Mapping[str, Any]) -> bool:
+    """Return whether ``--host`` selects the instances. Beside ``--address``, it only tells containers apart."""
+    return bool(selection["host"]) and selection["address"] is None
 
 
 def _change(
@@ -178,7 +185,7 @@ def _change(
     if kind == "weight" and not supports_holds:
         output.fail("this command needs 0.10.0 or later on all servers", hint="register the instance with the weight")
     is_one_namespace = targets.has_namespace_flag() and selection["namespace"] != ""
-    is_whole_host = selection["host"] and selection["service"] is None and not is_one_namespace
+    is_whole_host = _is_by_host(selection) and selection["service"] is None and not is_one_namespace
     if kind == "maintenance" and is_whole_host and held:
         _change_host(client, held, resume, visible, as_json, selection)
         return
@@ -197,7 +204,7 @@ def _change(
         elif supports_holds:
             after = _set_hold(client, instance, kind, resume, visible)
         else:
-            after = _set_status(client, instance, kind, resume, visible, by_host=bool(selection["host"]))
+            after = _set_status(client, instance, kind, resume, visible, by_host=_is_by_host(selection))
         if after is None:
             output.warn(f"{name} was deregistered in the meantime")
             continue
@@ -341,14 +348,15 @@ def _check_selection(
     service: str | None, instance_id: str | None, namespace: str, select_all: bool, address: object, host: str | None
 ) -> None:
     """Raise UsageError unless the arguments select instances in exactly one way."""
+    has_place = address is not None or host is not None
     if service is None:
-        if (address is None) == (host is None) or select_all:
+        if not has_place or select_all:
             raise click.UsageError("give SERVICE ID, SERVICE --all, --host NAME or --address IP")
         return
     target, instance_id = targets.instance_or_service(service, instance_id, namespace)
-    given = [instance_id is not None, select_all, address is not None, host is not None]
+    given = [instance_id is not None, select_all, has_place]
     if given.count(True) != 1:
-        choices = "ID, --all, --host and --address"
+        choices = "ID, --all, and --host or --address"
         raise click.UsageError(f"give exactly one of {choices}; see `discovery instances {target}`")
 
 
@@ -357,7 +365,7 @@ def _select(
     service: str | None,
     instance_id: str | None,
     namespace: str,
-    address: str | Mapping[str, str] | None,
+    address: str | None,
     host: str | None,
     absent: Sequence[Mapping[str, Any]] = (),
 ) -> list[Mapping[str, Any]]:
@@ -366,13 +374,10 @@ def _select(
     An address selects the instances of another site only with its namespace, because sites may use the same addresses.
     ``absent`` are the holds without an instance, which are selected by their names and their last host.
     """
-    if isinstance(address, Mapping):
-        address = address["address"]
-    wanted = None if address is None else validation.canonical_host(address)
-    place = host or wanted
+    narrowing = {"host": host, "address": address, "service_address": address and "true"}
     if service is None:
         only = namespace.lower() if targets.has_namespace_flag() else None
-        listed = [*_list(client, http.path("instances"), place), *absent]
+        listed = [*_list(client, http.path("instances"), narrowing), *absent]
         instances = [instance for instance in listed if _is_in_scope(instance, only)]
     else:
         target, instance_id = targets.instance_or_service(service, instance_id, namespace)
@@ -384,10 +389,32 @@ def _select(
             if response.status == HTTPStatus.NOT_FOUND:
                 output.fail(f"no instance {target}/{instance_id}", hint=f"see `discovery instances {target}`")
             return [output.require_success(response).json()]
-        instances = [*_list(client, target.path("instances"), place), *absent]
+        instances = [*_list(client, target.path("instances"), narrowing), *absent]
     if host is not None:
-        return list(filter(listing.on_host(client, host), instances))
-    return [instance for instance in instances if wanted is None or wanted in instance["addresses"]]
+        instances = list(filter(listing.on_host(client, host), instances))
+    if address is not None:
+        instances = list(filter(listing.at_address(address), _with_former_addresses(client, instances)))
+    if place := address or host:  # --host accepts an address too
+        listing.refuse_ambiguous(place.strip(), instances)
+    return instances
+
+
+def _with_former_addresses(client: http.Client, instances: Sequence[Mapping[str, Any]]) -> Iterator[Mapping[str, Any]]:
+    """Add the addresses of their services and hosts to the stand-ins, so that the same address ends a hold."""
+    read = functools.cache(lambda path: options.read_optional(client, path) or {})
+    for instance in instances:
+        if instance["status"] != _ABSENT:
+            yield instance
+            continue
+        meta = {}
+        for agent in read(http.path("agents")).get("agents", ()):
+            if agent["name"] != instance["host"]:
+                continue
+            bridges = tuple((agent.get("network") or {}).get("bridges", ()))
+            was_container = any(reach.is_within(address, bridges) for address in instance["addresses"])
+            if was_container:
+                meta[reach.HOST_ADDRESS] = agent["address"]
+        yield {**instance, "meta": meta, "service_address": read(_service_of(instance).path()).get("address")}
 
 
 def _is_in_scope(instance: Mapping[str, Any], namespace: str | None) -> bool:
@@ -399,11 +426,11 @@ def _is_in_scope(instance: Mapping[str, Any], namespace: str | None) -> bool:
     return not sites.is_mirror(instance["namespace"])
 
 
-def _list(client: http.Client, path: str, place: str | None) -> Iterator[Mapping[str, Any]]:
-    """Yield the instances of a list. The server may leave out those without ``place`` as their host or address."""
+def _list(client: http.Client, path: str, narrowing: Mapping[str, object]) -> Iterator[Mapping[str, Any]]:
+    """Yield the instances of a list, which the caller must still filter."""
     after = None
     while True:
-        page = listing.read_page(client, path, {"host": place}, consistency="strong", after=after)
+        page = listing.read_page(client, path, narrowing, consistency="strong", after=after)
         yield from page["instances"]
         after = page.get("next")
         if not after:

@@ -11,15 +11,18 @@ from collections.abc import Callable, Mapping, Sequence
 from http import HTTPStatus
 from typing import Any, Final
 
+from discovery import validation
 from discovery.cli.common import options, output
 from discovery.client import http
 from discovery.client.service_names import Service
-from discovery.model import STATUSES
+from discovery.model import CONTAINER_HOST, CONTAINER_ID, STATUSES
+from discovery.traffic.reach import CLUSTER_ADDRESS, HOST_ADDRESS
 
 Filter = Callable[[Mapping[str, Any]], bool]
 
 EXPLAINED_SERVICES_MAX: Final = 20
 REASON_CHARS_MAX: Final = 120
+_NAMED_HOSTS_MAX: Final = 10
 UI_STATUSES: Final[Mapping[str, Filter]] = {
     "passing": lambda instance: instance["status"] == "ready" and not _has_doubt(instance),
     "warning": lambda instance: instance["status"] == "ready" and _has_doubt(instance),
@@ -51,7 +54,7 @@ def on_host(client: http.Client, host: str) -> Filter:
         return {agent["address"] for agent in response.json()["agents"] if agent["name"] == host}
 
     def is_on_host(instance: Mapping[str, Any]) -> bool:
-        if host in instance["addresses"]:
+        if host in instance["addresses"] or host == instance.get("meta", {}).get(HOST_ADDRESS):
             return True
         named: str | None = instance.get("host") or instance.get("node")
         if named:
@@ -59,6 +62,48 @@ def on_host(client: http.Client, host: str) -> Filter:
         return not agent_addresses().isdisjoint(instance["addresses"])
 
     return is_on_host
+
+
+def wanted_address(text: str) -> str:
+    """Convert the value of an ``--address`` that selects instances. A network after ``@`` is ignored."""
+    address = options.address(text)
+    return validation.canonical_host(address if isinstance(address, str) else address["address"])
+
+
+def at_address(address: str) -> Filter:
+    """Return a test for the instances that ``?address=`` finds. They must be listed with their service addresses."""
+
+    def is_at_address(instance: Mapping[str, Any]) -> bool:
+        meta = instance.get("meta", {})
+        others = (meta.get(CLUSTER_ADDRESS), meta.get(HOST_ADDRESS), instance.get("service_address"))
+        return address in instance["addresses"] or address in others
+
+    return is_at_address
+
+
+def host_of(instance: Mapping[str, Any]) -> str:
+    """Return the name of an instance's host, or "". A container has one even if its host has no agent."""
+    host: str = instance.get("host") or instance.get("meta", {}).get(CONTAINER_HOST, "")
+    return host
+
+
+def refuse_ambiguous(address: str, instances: Sequence[Mapping[str, Any]]) -> None:
+    """Exit if containers on several hosts have registered an address. Every host has its own 172.17.0.2."""
+    containers = [each for each in instances if CONTAINER_ID in each.get("meta", {}) and address in each["addresses"]]
+    by_host = {host_of(container): container for container in containers}
+    if len(by_host) < 2:
+        return
+    places = []
+    for host, container in sorted(by_host.items())[:_NAMED_HOSTS_MAX]:
+        cluster_address = container["meta"].get(CLUSTER_ADDRESS)
+        suffix = f" at {cluster_address}" if cluster_address else ""
+        places.append(f"{host} ({output.instance_name(container)}{suffix})")
+    if len(by_host) > len(places):
+        places.append("and more")
+    output.fail(
+        output.row([f"containers on {len(by_host)} hosts have the address {address}: {', '.join(places)}"]),
+        hint=f"select one with `--address {address} --host NAME`, by its cluster address, or by its instance name",
+    )
 
 
 def add_reasons(client: http.Client, entries: Sequence[dict[str, Any]]) -> None:

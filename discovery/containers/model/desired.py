@@ -18,14 +18,14 @@ from discovery.containers.model.container import Container
 from discovery.containers.model.labels import ServiceSpec
 from discovery.containers.model.selection import Sources, select_services
 from discovery.errors import FieldError
-from discovery.model import CONTAINER_HOST, CONTAINER_ID, Check, Status, is_label
+from discovery.model import CONTAINER_HOST, CONTAINER_ID, CONTAINER_NAME, Check, Status, is_label
 from discovery.traffic import reach
 
 Key = tuple[str, str, str]
 """Namespace, service and id of an instance."""
 
 META_ID = CONTAINER_ID
-META_NAME = "container.name"
+META_NAME = CONTAINER_NAME
 META_HOST = CONTAINER_HOST
 META_ENGINE = "container.engine"
 

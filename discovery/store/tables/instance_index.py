@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from discovery.model import CONTAINER_HOST, Instance
-from discovery.traffic.reach import CLUSTER_ADDRESS
+from discovery.traffic.reach import CLUSTER_ADDRESS, HOST_ADDRESS
 
 Names = tuple[str, str, str]
 """The namespace, service and ID of an instance."""
@@ -13,7 +13,7 @@ Names = tuple[str, str, str]
 Term = str | tuple[str, str]
 """An address, a host name in lower case, or a metadata pair with a key in :data:`INDEXED_META`."""
 
-INDEXED_META: Final = frozenset({CONTAINER_HOST, CLUSTER_ADDRESS})  # trackers and ``explain`` ask for these
+INDEXED_META: Final = frozenset({CONTAINER_HOST, CLUSTER_ADDRESS, HOST_ADDRESS})  # trackers and operators ask by these
 
 
 def terms_of(spec: Instance, indexed_host: str) -> tuple[Term, ...]:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import random
 
+import msgspec
 import pytest
 
 from discovery.api.handlers import instance_search
-from discovery.command import Deregister, PutToken
+from discovery.command import Deregister, Put, PutToken
 from discovery.model import STATUSES, Change, InstanceRecord
+from discovery.reserved_keys import service_addresses
 from discovery.security import tokens
 from harness.api.server import serving
 from harness.commands import leased
@@ -50,9 +52,46 @@ async def test_host_selects_by_name_and_by_address(registry, client, path):
     assert await ids(client, f"{path}?host=h3") == []
 
 
-async def test_list_of_a_host_has_no_etag_because_it_depends_on_the_agent(client):
+async def add_container(registry, id, host_address, cluster_address, **fields):
+    meta = (("container.cluster_address", cluster_address), ("container.host_address", host_address))
+    await add(registry, id, "172.17.0.2", meta=meta, **fields)
+
+
+async def give_address(registry, address, obstacle=""):
+    record = service_addresses.AddressRecord(address, obstacle=obstacle)
+    await registry.write(Put(service_addresses.key("default", "web"), msgspec.json.encode(record)))
+
+
+@pytest.mark.parametrize("candidates_max", [-1, 100], ids=["scan", "index"])
+async def test_address_selects_an_instance_a_service_or_a_host(registry, client, monkeypatch, candidates_max):
+    monkeypatch.setattr(instance_search, "CANDIDATES_MAX", candidates_max)
+    await add_container(registry, "first", "10.0.0.1", "10.210.0.2")
+    await add_container(registry, "second", "10.0.0.2", "10.210.1.2")
+    await add(registry, "process", "10.0.0.1", service="db")
+    await give_address(registry, "10.210.255.12")
+
+    assert await ids(client, f"{ALL}?address=10.210.1.2") == ["second"]
+    assert await ids(client, f"{ALL}?address=10.210.255.12") == ["first", "second"]
+    assert await ids(client, f"{ALL}?address=10.210.255.1") == []
+    assert await ids(client, f"{ALL}?address=10.0.0.1") == ["process", "first"]
+    assert await ids(client, f"{ALL}?host=10.0.0.1") == ["process", "first"]
+    assert await ids(client, f"{WEB}?address=172.17.0.2&host=10.0.0.2") == ["second"]
+
+
+async def test_service_address_that_dns_no_longer_gives_is_shown_only_to_a_search_for_it(registry, client):
+    await add(registry, "a")
+    await give_address(registry, "10.210.255.1", obstacle="off")
+
+    [listed] = (await client.request("GET", f"{WEB}?service_address=true")).json["instances"]
+    assert "service_address" not in listed
+    [found] = (await client.request("GET", f"{WEB}?service_address=true&address=10.210.255.1")).json["instances"]
+    assert found["service_address"] == "10.210.255.1"
+
+
+@pytest.mark.parametrize("query", ["host=h1", "address=10.0.0.1", "service_address=true"])
+async def test_list_has_no_etag_if_it_depends_on_an_agent_or_a_service_address(client, query):
     assert "etag" in (await client.request("GET", ALL)).headers
-    assert "etag" not in (await client.request("GET", f"{ALL}?host=h1")).headers
+    assert "etag" not in (await client.request("GET", f"{ALL}?{query}")).headers
 
 
 async def test_limited_token_learns_neither_other_services_nor_the_address_of_an_agent(registry, client):
@@ -81,7 +120,9 @@ async def test_namespace_site_id_and_impaired_narrow_a_list(registry, client):
     assert [event["id"] for event in events] == ["a", "c"]
 
 
-@pytest.mark.parametrize("query", ["host=", "host=+", "impaired=maybe", "namespace=a+b", "site=a+b"])
+@pytest.mark.parametrize(
+    "query", ["host=", "host=+", "address=", "service_address=maybe", "impaired=maybe", "namespace=a+b", "site=a+b"]
+)
 async def test_invalid_filter_is_rejected_before_a_blocking_query_waits(client, query):
     response = await client.request("GET", f"{ALL}?{query}&index=1")
     assert response.status == 400

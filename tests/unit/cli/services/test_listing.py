@@ -25,6 +25,7 @@ MINE, OTHER = instance("mine", "h1"), instance("other", "h2")
         ("--namespace shop", "namespace=shop"),
         ("--status critical", "impaired=true"),
         ("--meta a=b", "meta=a%3Db"),
+        ("--address 10.0.0.1", "address=10.0.0.1"),
         ("web mine", "id=mine"),
     ],
 )
@@ -32,7 +33,7 @@ def test_instances_sends_its_filter_in_one_request(server, cli, arguments, query
     server.respond_with((200, {"instances": []}))
     assert cli("instances", "--json", *arguments.split()).exit_code == 0
     [request] = server.requests
-    assert request.path.endswith(f"/instances?{query}")
+    assert set(request.path.partition("/instances?")[2].split("&")) == {query, "service_address=true"}
 
 
 def test_instances_filters_for_an_old_server(server, cli):
