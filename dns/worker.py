@@ -36,7 +36,13 @@ import msgspec
 import discovery
 from discovery.dns.protocol import codes
 from discovery.dns.protocol.cookies import Cookies
-from discovery.dns.server.deferred import DeferredHandler, DeferringServer, IndexWaiter, handle_stream_message
+from discovery.dns.server.deferred import (
+    HELD_RETRY_S,
+    DeferredHandler,
+    DeferringServer,
+    IndexWaiter,
+    handle_stream_message,
+)
 from discovery.dns.server.feed_client import FeedClient
 from discovery.dns.server.network_responder import NetworkResponder
 from discovery.dns.server.query_log import LoggedHandler, LoggedServer, QueryLog
@@ -208,6 +214,8 @@ class Worker:
                 self._listen_deadline = min(self._listen_deadline, time.monotonic() + SYNC_S_MAX)
             wait_s = min(wait_s, max(0.0, self._listen_deadline - time.monotonic()))
 
+        if self.responder.held:
+            wait_s = min(wait_s, HELD_RETRY_S)
         has_signed_work = self.tsig_handler is not None and self.tsig_handler.pending
         if self.feed.pending or self._waiter.pending or has_signed_work:
             self.loop.poll(0)
@@ -336,7 +344,8 @@ class Worker:
         self.tcp.close()
 
     def _has_deferred(self) -> bool:
-        return self._waiter.pending or (self.forwarding is not None and bool(self.forwarding.forwarder.waiting))
+        is_forwarding = self.forwarding is not None and bool(self.forwarding.forwarder.waiting)
+        return self._waiter.pending or bool(self.responder.held) or is_forwarding
 
     def _samples(self) -> tuple[frames.Sample, ...]:
         """Return this worker's metrics. Counters are totals since the worker started."""

@@ -1,8 +1,9 @@
 """The keys that DNS workers need, and their form in the feed. No I/O.
 
-Consul nodes, prepared queries, the cluster settings and the state of site syncs are keys in the store. Workers receive
-each as a *pseudo-instance*: an instance in the namespace ``""``, whose ID is the key. That of an agent has its
-:class:`discovery.traffic.hosts.Host` as JSON in the field ``host``, which earlier workers ignore.
+Consul nodes, prepared queries, the cluster settings, the state of site syncs and service addresses are keys in the
+store. Workers receive each as a *pseudo-instance*: an instance in the namespace ``""``, whose ID is the key. That of an
+agent has its :class:`discovery.traffic.hosts.Host` as JSON in the field ``host``, which earlier workers ignore. That of
+a service address has its record there.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import msgspec
 
 from discovery import model, validation
 from discovery.naming.zones import CONSUL_ZONE
-from discovery.reserved_keys import sync_keys
+from discovery.reserved_keys import service_addresses, sync_keys
 from discovery.reserved_keys.agents import read_settings
 from discovery.reserved_keys.consul_names import NODES, QUERIES
 from discovery.reserved_keys.core_keys import SETTINGS
@@ -27,6 +28,7 @@ DNS_LOCATIONS: Final = {
     QUERIES: ("", "query"),
     SETTINGS: ("", "settings"),
     SITE_ROOT: ("", "sync"),
+    service_addresses.PREFIX: ("", "address"),
 }
 """The namespace and service under which DNS workers store the keys of each prefix, as pseudo-instances.
 
@@ -87,7 +89,7 @@ def marks_site(key: str) -> bool:
 
 def dns_location(key: str) -> tuple[str, str] | None:
     """Return the namespace and service under which DNS workers store a key, or ``None`` if they do not need it."""
-    if not key.startswith((NODES, QUERIES, SETTINGS)) and not marks_site(key):
+    if not key.startswith((NODES, QUERIES, SETTINGS, service_addresses.PREFIX)) and not marks_site(key):
         return None
     return next(names for prefix, names in DNS_LOCATIONS.items() if key.startswith(prefix))
 
@@ -97,11 +99,19 @@ def dns_instance(key: str, value: bytes) -> model.Instance | None:
     if key.startswith(SITE_ROOT):
         return model.Instance(*DNS_LOCATIONS[SITE_ROOT], key, (), hostname="sync") if marks_site(key) else None
     try:
+        if key.startswith(service_addresses.PREFIX):
+            return _service_address(key, value)
         if key.startswith(SETTINGS):
             return _zone_switch(key, value)
         return _node(key, value) if key.startswith(NODES) else _query(key, value)
     except (msgspec.MsgspecError, ValueError, RecursionError):
         return None
+
+
+def _service_address(key: str, value: bytes) -> model.Instance | None:
+    if service_addresses.service_of(key) is None:
+        return None
+    return model.Instance(*DNS_LOCATIONS[service_addresses.PREFIX], key, (), host=value.decode())
 
 
 def _zone_switch(key: str, value: bytes) -> model.Instance | None:

@@ -56,10 +56,10 @@ from discovery.naming import sites
 from discovery.reserved_keys import consul_names
 
 PROTOCOL: Final = 1
-FORMAT: Final = 4
+FORMAT: Final = 5
 """Release 0.1.0 has format 0. Format 3 adds host names, policies, mirrors, more query criteria and the settings.
 
-Format 4 adds the hosts of agents.
+Format 4 adds the hosts of agents, and format 5 the service addresses.
 """
 _FORMAT_WITH_MIRRORS: Final = 3  # from this one on, a worker ignores what it does not know
 OUTDATED_FORMAT: Final = 3

@@ -36,6 +36,7 @@ from discovery.feed.server import FeedHub
 from discovery.lease.leadership import BackgroundTasks
 from discovery.model import Token
 from discovery.node import external_urls
+from discovery.node.address_installer import AddressInstaller
 from discovery.node.control import Control
 from discovery.node.own_addresses import AddressWatch
 from discovery.node.own_network import NetworkWatch
@@ -108,7 +109,9 @@ class Frontend:
         self.has_current_addresses = asyncio.Event()
         self.has_current_addresses.set()
         self.addresses = AddressWatch(Path(settings.config.data_dir), lambda: self.agent, lambda: registry.store)
-        registry.conditions += [self._conditions, self._tracker_reports.conditions, self.addresses.conditions]
+        self._installer = AddressInstaller(settings.config, registry, self._refresh_network)
+        parts = (self._tracker_reports, self.addresses, self._installer)
+        registry.conditions += [self._conditions, *(part.conditions for part in parts)]
 
     def _conditions(self) -> Iterator[conditions.Condition]:
         yield from resources.conditions()
@@ -141,6 +144,7 @@ class Frontend:
         control.listen(set_workers, on_reload)
         self._tasks.spawn("static files", control.watch_static_files(self._settings.versions_file, self.reload))
         self._tasks.spawn("tracker reports", self._tracker_reports.run(self._on_tracker_report))
+        self._tasks.spawn("service addresses", self._installer.run())
 
     def hold_dns_for_tracker(self) -> None:
         """Keep new DNS workers from answering until the tracker has reported. Call this before :meth:`start_feed`."""
@@ -213,11 +217,16 @@ class Frontend:
 
     def set_agent(self, agent: AgentInfo) -> None:
         """Replace the description of this agent, also while serving. Add the current network of its host."""
-        network = msgspec.structs.replace(self._network.read(agent.address), project_names=self._contested_names())
+        network = msgspec.structs.replace(
+            self._network.read(agent.address),
+            project_names=self._contested_names(),
+            has_service_addresses=self._installer.is_balancing,
+            silent_peers=self._installer.silent_peers,
+        )
         agent = msgspec.structs.replace(agent, network=network)
         self.agent = agent
 
-        own = Host(agent.name, agent.address, network, agent.locality)
+        own = Host(agent.name, agent.address, network, agent.locality, service_addresses=self._installer.state)
         AgentDirectory.of(self._registry).set_own(own)
         if self._hub is not None:
             awaits_tracker = not self.has_current_addresses.is_set()

@@ -42,6 +42,7 @@ from discovery.feed.server import FeedHub
 from discovery.lease.leadership import BackgroundTasks
 from discovery.liveness.host_monitor import HostMonitor
 from discovery.node import live_recovery, self_registration
+from discovery.node.address_allocator import AddressAllocator
 from discovery.node.agent import REGISTERING, NodeAgent
 from discovery.node.backups import BackupScheduler
 from discovery.node.bootstrap import Bootstrap
@@ -200,6 +201,9 @@ class Node:
         self._tasks.spawn("hosts", self._host_monitor.run(WatchManager.of(self._registry)))
         self._tasks.spawn("locality", Relocator(self._registry).run())
         self._tasks.spawn("sync settings", SyncReaper(self._registry).run())
+        allocator = AddressAllocator(self._registry)
+        self._registry.conditions.append(allocator.conditions)
+        self._tasks.spawn("address allocation", allocator.run())
 
     async def _trust_bundle(self) -> trust.Bundle | None:
         """Return the CAs that clients must trust, or ``None`` if this node cannot tell."""

@@ -11,13 +11,14 @@ import shutil
 import signal
 import subprocess
 import textwrap
+import time
 from collections.abc import Iterable
 from typing import Final
 
 from discovery.conditions import Condition
-from discovery.overlay import conntrack, iptables, nftables, routing, rules
+from discovery.overlay import conntrack, iptables, nftables, routing, rules, service_table
 from discovery.overlay.host import INTERFACE, HostState
-from discovery.overlay.plan import Plan, Tunnel
+from discovery.overlay.plan import Balancing, Plan, Tunnel
 
 logger: Final = logging.getLogger(__name__)
 
@@ -122,10 +123,14 @@ class Kernel:
 
     Attributes:
         dropped_calls: how many allowed calls another firewall of this host has dropped.
+        service_error: why the service addresses are not installed, or empty. Cluster addresses work without them.
     """
 
     def __init__(self) -> None:
         self.dropped_calls = 0
+        self.service_error = ""
+        self._balancing: Balancing | None = None  # what is installed, if that is known
+        self._slot_counts: set[int] = set()  # those that have a chain
         self._dropped_in_table = 0  # the part of dropped_calls that the installed counters show
         self._range = ""
         self._tables = ""  # the installed input for nft
@@ -138,6 +143,8 @@ class Kernel:
         Args:
             state: observed before the plan's containers were last known to run.
         """
+        if plan.tunnel.range != self._range or not self._has_service_table():
+            self._balancing = None
         self._range = plan.tunnel.range
         # A firewall reload removes the rule. New tables reset the counters, so that the drops since then do not count.
         was_reloaded = _set_accept_rule(self._range)
@@ -146,9 +153,12 @@ class Kernel:
             self._tables = ""  # if a step fails, the next call repeats them all
             _run("nft -f -", tables)
             self._listing = _list_tables()
+            self._balance(plan)  # before the flows go, so that their next packets find the new slots
             conntrack.forget_stale_flows(plan)
             self._tables = tables
             self._dropped_in_table = 0
+        else:
+            self.apply_balancing(plan)
 
         with contextlib.suppress(CommandFailed):  # a port goes away with its container
             _batch("ip -force", rules.port_commands(plan, state))
@@ -160,6 +170,49 @@ class Kernel:
             _batch("bridge", rules.forwarding_commands(plan.tunnel, installed))
             self._link = _describe_link(plan.tunnel, observe())
         _batch("ip", rules.rule_commands(plan.tunnel, state))
+
+    def apply_balancing(self, plan: Plan) -> None:
+        """Like :meth:`apply`, for a plan that differs from the last one only in its slots. This is much faster."""
+        if self._balance(plan):
+            conntrack.forget_stale_flows(plan)
+
+    def _balance(self, plan: Plan) -> bool:
+        """Install the slots, and return whether flows may be out of date now."""
+        installed, self._balancing = self._balancing, None
+        if installed == plan.balancing:
+            self._balancing = installed
+            return False
+        try:
+            may_have_stale_flows = self._change_slots(installed, plan.balancing)
+        except CommandFailed as error:
+            if installed is not None:  # another program may have removed elements, so replace the table
+                return self._balance(plan)
+            self.service_error = str(error)
+            nftables.delete_service_table()  # old slots could lead to other services
+            return True
+        self.service_error = ""
+        self._balancing = plan.balancing
+        return may_have_stale_flows
+
+    def _change_slots(self, installed: Balancing | None, wanted: Balancing) -> bool:
+        if not wanted.slots:
+            nftables.delete_service_table()
+            return True
+        start = ""
+        is_new = installed is None or not installed.slots
+        if installed is None or is_new:
+            start, installed, self._slot_counts = service_table.empty_table(self._range), Balancing(), set()
+        difference = service_table.Difference(installed.slots, wanted.slots)
+        remaining_s = None if wanted.valid_until_s is None else wanted.valid_until_s - time.time()
+        _run("nft -f -", "".join([start, *difference.commands(self._slot_counts), service_table.validity(remaining_s)]))
+        self._slot_counts |= difference.sizes
+        return is_new or difference.removes_destination or wanted.dead_peers != installed.dead_peers
+
+    def _has_service_table(self) -> bool:
+        """Return whether the table of services has the rules that were installed, if any were."""
+        if self._balancing is None or not self._balancing.slots:
+            return True
+        return nftables.count_service_rules() == service_table.FIXED_RULES + len(self._slot_counts)
 
     def poll(self) -> bool:
         """Read what the kernel sends no event for. Return whether the plan must be applied again. Raises OSError."""

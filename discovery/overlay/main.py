@@ -18,15 +18,17 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
+from msgspec.structs import replace
+
 from discovery import __version__, conditions, limits
 from discovery.conditions import Condition
 from discovery.config.schema import Containers
 from discovery.containers.model import address, overlay_files
 from discovery.containers.model.desired import Options
-from discovery.containers.model.overlay_files import ClusterAddress, Membership, Report
+from discovery.containers.model.overlay_files import ClusterAddress, Membership, Report, Services
 from discovery.containers.model.selection import Sources
 from discovery.containers.tracker.tasks import BackgroundTasks, wait_for_event
-from discovery.overlay import changes, kernel, ledger
+from discovery.overlay import changes, kernel, ledger, services
 from discovery.overlay.engines import LocalEngine
 from discovery.overlay.host import HostState
 from discovery.overlay.plan import Plan, Tunnel, closed_bridges, plan_tunnel
@@ -34,17 +36,17 @@ from discovery.overlay.probes import Probes
 from discovery.overlay.rules import ALLOWED_MARK
 from discovery.overlay.settings import SettingsFile
 from discovery.overlay.targets import Inspected, Target, target_of
-from discovery.system.state_file import StateFile
+from discovery.system.state_file import StateFile, follow_directory
 
 logger: Final = logging.getLogger(__name__)
 
 LEDGER_FILE: Final = "ledger.json"
 CHECK_INTERVAL_S: Final = 2.0
-POLL_S: Final = 0.2
 RETRY_S: Final = 1.0
 ENGINE_WAIT_S: Final = 15.0
 FAILING_S_MAX: Final = 5.0  # a command may fail while a firewall reloads
 DROPS_REPORTED_S: Final = 60.0
+KERNEL_REMEDY: Final = "compare its kernel and programs with what the overlay needs (docs/guides/overlay.md#limits)"
 FIREWALL_DROPS: Final = Condition(
     "overlay_firewall",
     "has a firewall that drops forwarded calls to cluster addresses",
@@ -59,8 +61,11 @@ class Overlay:
     def __init__(self, settings: Containers, directory: Path, tasks: BackgroundTasks) -> None:
         self._settings = settings
         self._options = _options(settings)
-        self._changed = asyncio.Event()
-        self._engines = [LocalEngine(url, self._options, tasks, self._changed.set) for url in settings.engines]
+        self._woken = asyncio.Event()
+        self._must_observe = False
+        self._engines = [LocalEngine(url, self._options, tasks, self._on_host_change) for url in settings.engines]
+        self._services = StateFile(directory / overlay_files.SERVICES, Services())
+        self._planner = services.Planner()
         self._membership = StateFile(directory / overlay_files.MEMBERSHIP, Membership())
         self._report = StateFile(directory / overlay_files.REPORT, Report())
         self._ledger = StateFile(directory / LEDGER_FILE, ledger.Ledger())
@@ -68,30 +73,42 @@ class Overlay:
         self._kernel = kernel.Kernel()
         self._state = HostState()
         self._applied: Plan | None = None  # while the kernel is known to agree with it
-        self._probes = Probes()
+        self._probes = Probes(self._woken.set)
         self._logged: Sequence[Condition] = ()
         self._failing_since_s = math.inf
         self._dropped_at_s = -math.inf
         tasks.start(self._probes.run())
-        tasks.start(self._follow_membership())
-        for follower in changes.followers(settings.overlay, self._changed.set):
+        tasks.start(self._probes.verify_doubts())
+        tasks.start(follow_directory(directory, self._read_files))
+        for follower in changes.followers(settings.overlay, self._on_host_change):
             tasks.start(follower)
+
+    def _on_host_change(self) -> None:
+        self._must_observe = True
+        self._woken.set()
+
+    def _read_files(self) -> None:
+        if self._membership.refresh():
+            self._on_host_change()
+        if self._services.refresh():
+            self._woken.set()
 
     async def run(self) -> None:
         """Run until canceled."""
         await self._wait_for_engines()
-        self._changed.set()
+        self._must_observe = True
         while True:
+            self._woken.clear()
             try:
                 report = await self._reconcile()
             except OSError as error:
                 await self._handle_failure(error)
                 await asyncio.sleep(RETRY_S)  # a failed attempt causes events itself, so do not wait for those
-                self._changed.set()
+                self._must_observe = True
             else:
                 self._failing_since_s = math.inf
                 self._publish(report)
-                await wait_for_event(self._changed, CHECK_INTERVAL_S)
+                await wait_for_event(self._woken, CHECK_INTERVAL_S)
 
     async def _wait_for_engines(self) -> None:
         """Leave the mappings of the previous process alone until their containers are known."""
@@ -100,14 +117,8 @@ class Overlay:
                 return
             async with asyncio.timeout(ENGINE_WAIT_S):
                 while not all(engine.is_known for engine in self._engines):
-                    await self._changed.wait()
-                    self._changed.clear()
-
-    async def _follow_membership(self) -> None:
-        while True:
-            await asyncio.sleep(POLL_S)
-            if self._membership.refresh():
-                self._changed.set()
+                    await self._woken.wait()
+                    self._woken.clear()
 
     def _containers(self) -> dict[str, Inspected]:
         return {each.container.id: each for engine in self._engines for each in engine.containers()}
@@ -119,8 +130,8 @@ class Overlay:
 
     async def _reconcile(self) -> Report:
         needs_repair = await self._poll()
-        if needs_repair or self._changed.is_set():
-            self._changed.clear()
+        if needs_repair or self._must_observe:
+            self._must_observe = False
             await self._observe()
 
         state, settings = self._state, self._settings
@@ -166,13 +177,24 @@ class Overlay:
         internal = {subnet for network in networks if network.is_internal for subnet in network.subnets}
         closed = closed_bridges(state, tunnel.own.address, internal)
         targets_by_address = {addresses[id]: targets[id] for id in addresses}
-        await self._apply(Plan(tunnel, targets_by_address, closed), state)
+        wanted, dead_peers = self._services.value, self._probes.dead_peers
+        rules, balancing = self._planner.plan(wanted, tunnel, state, targets_by_address, dead_peers, time.time())
+        await self._apply(Plan(tunnel, targets_by_address, closed, rules, balancing), state)
+        self._probes.doubt({*wanted.suspect_hosts, *wanted.failed_s})
 
         entries = {id: ClusterAddress(each.container.started_at) for id, each in containers.items()}
         for id, cluster_address in addresses.items():
             ports = tuple(f"{port}/{protocol}" for port, protocol in sorted(targets[id].ports))
             entries[id] = ClusterAddress(entries[id].started_at, cluster_address, ports, targets[id].instances)
-        return Report(tunnel.own.block, entries, conditions.bounded([*raised, *self._conditions()]))
+        installed = Services() if self._kernel.service_error else wanted
+        return Report(
+            block=tunnel.own.block,
+            containers=entries,
+            conditions=conditions.bounded([*raised, *self._conditions()]),
+            services_version=installed.version,
+            services_revision=installed.revision,
+            silent_peers=tuple(peer.name for peer in self._probes.silent_peers),
+        )
 
     def _assign(self, targets: Mapping[str, Target], block: str) -> list[Condition]:
         """Update the ledger, and return why some containers are not in it."""
@@ -192,9 +214,12 @@ class Overlay:
         return []
 
     async def _apply(self, plan: Plan, state: HostState) -> None:
-        if plan != self._applied:
+        applied = self._applied
+        if applied is None or plan != replace(applied, balancing=plan.balancing):
             await asyncio.to_thread(self._kernel.apply, plan, state)
-            self._applied = plan
+        elif plan != applied:
+            await asyncio.to_thread(self._kernel.apply_balancing, plan)
+        self._applied = plan
         self._probes.peers = plan.tunnel.peers
 
     def _conditions(self) -> Iterator[Condition]:
@@ -203,6 +228,8 @@ class Overlay:
             yield from engine.conditions()
         if time.monotonic() - self._dropped_at_s < DROPS_REPORTED_S:
             yield FIREWALL_DROPS
+        if error := self._kernel.service_error:
+            yield Condition("service_addresses", f"cannot install the service addresses: {error}", KERNEL_REMEDY)
 
     async def _handle_failure(self, error: OSError) -> None:
         """Close the tunnel if the failure lasts. Its rules may be missing or out of date."""
@@ -212,8 +239,7 @@ class Overlay:
             return
         with contextlib.suppress(OSError):
             await asyncio.to_thread(kernel.remove)
-        remedy = "compare its kernel and programs with what the overlay needs (docs/guides/overlay.md#limits)"
-        failed = Condition("overlay", f"cannot set up the overlay: {error}", remedy)
+        failed = Condition("overlay", f"cannot set up the overlay: {error}", KERNEL_REMEDY)
         self._publish(self._without_tunnel([kernel.missing_program() or failed]))
 
     def _publish(self, report: Report) -> None:

@@ -7,6 +7,7 @@ import socket
 import struct
 from typing import Final
 
+from discovery.overlay import service_table
 from discovery.overlay.rules import TABLE
 from discovery.system import netlink
 
@@ -14,6 +15,7 @@ NETLINK_NETFILTER: Final = 12
 _NFNLGRP_NFTABLES: Final = 1 << 6  # linux/netfilter/nfnetlink.h
 _BATCH_BEGIN, _BATCH_END = 0x10, 0x11
 _DELTABLE, _NEWGEN, _NEWOBJ, _GETOBJ = 0xA02, 0xA0F, 0xA12, 0xA13  # linux/netfilter/nf_tables.h
+_NEWRULE, _GETRULE, _DELRULE = 0xA06, 0xA07, 0xA08
 _TABLE: Final = 1  # every object has the name of its table in this attribute
 _OBJ_NAME, _OBJ_DATA, _COUNTER_PACKETS = 2, 4, 2
 _IP, _BRIDGE, _IP6 = 2, 7, 10
@@ -21,6 +23,7 @@ _NLM_F_REQUEST: Final = 1
 _HEADER: Final = struct.Struct("!BxH")  # struct nfgenmsg: family, subsystem
 _BATCH: Final = _HEADER.pack(socket.AF_UNSPEC, _DELTABLE >> 8)
 _OWN_TABLE: Final = netlink.attribute(_TABLE, TABLE.encode() + b"\0")
+_SERVICE_TABLE: Final = netlink.attribute(_TABLE, service_table.TABLE.encode() + b"\0")
 _IPTABLES_TABLE: Final = "filter"
 _ABSENT: Final = (errno.ENOENT, errno.EOPNOTSUPP, errno.EAFNOSUPPORT, errno.EPROTONOSUPPORT)
 """The errors for a missing table, also in a kernel that cannot have it."""
@@ -35,7 +38,16 @@ def concerns(kind: int, payload: bytes) -> bool:
     """Return whether a notification is about a table with rules of the overlay."""
     if kind == _NEWGEN:  # it ends every transaction
         return False
-    return netlink.text(_attributes(payload).get(_TABLE, b"")) in (TABLE, _IPTABLES_TABLE)
+    table = netlink.text(_attributes(payload).get(_TABLE, b""))
+    if table == service_table.TABLE:  # its elements change with every deployment
+        return kind in (_DELTABLE, _DELRULE)
+    return table in (TABLE, _IPTABLES_TABLE)
+
+
+def count_service_rules() -> int:
+    """Return the number of rules in the table of services. Listing it with ``nft`` can take seconds. Raises OSError."""
+    responses = netlink.request(NETLINK_NETFILTER, _GETRULE, _HEADER.pack(_IP, 0) + _SERVICE_TABLE)
+    return sum(kind == _NEWRULE for data in responses for kind, _ in netlink.messages(data))
 
 
 def counters() -> dict[str, int]:
@@ -52,17 +64,27 @@ def counters() -> dict[str, int]:
 
 def delete_tables() -> None:
     """Delete those of the overlay's tables that exist. Raises OSError."""
+    delete_service_table()
     for family in (_IP, _IP6, _BRIDGE):
-        transaction = (
-            netlink.message(_BATCH_BEGIN, _BATCH, _NLM_F_REQUEST)
-            + netlink.message(_DELTABLE, _HEADER.pack(family, 0) + _OWN_TABLE)
-            + netlink.message(_BATCH_END, _BATCH, _NLM_F_REQUEST)
-        )
-        try:
-            netlink.change(NETLINK_NETFILTER, transaction)
-        except OSError as error:
-            if error.errno not in _ABSENT:
-                raise
+        _delete_table(family, _OWN_TABLE)
+
+
+def delete_service_table() -> None:
+    """Delete the table of services if it exists. Raises OSError."""
+    _delete_table(_IP, _SERVICE_TABLE)
+
+
+def _delete_table(family: int, name: bytes) -> None:
+    transaction = (
+        netlink.message(_BATCH_BEGIN, _BATCH, _NLM_F_REQUEST)
+        + netlink.message(_DELTABLE, _HEADER.pack(family, 0) + name)
+        + netlink.message(_BATCH_END, _BATCH, _NLM_F_REQUEST)
+    )
+    try:
+        netlink.change(NETLINK_NETFILTER, transaction)
+    except OSError as error:
+        if error.errno not in _ABSENT:
+            raise
 
 
 def _attributes(payload: bytes) -> dict[int, bytes]:

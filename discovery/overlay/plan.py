@@ -50,6 +50,37 @@ class Tunnel(msgspec.Struct, frozen=True):
     path_mtus: dict[str, int] = {}
 
 
+Slots = Mapping[tuple[int, str], tuple[str, ...]]
+"""For each port number and protocol of a service address, the addresses among which the kernel picks."""
+
+
+class ServiceRules(msgspec.Struct, frozen=True):
+    """What the overlay's own table must know of the service addresses.
+
+    Args:
+        blocks: those that have service addresses.
+        inner_subnets: the range and this host's container bridges.
+        translations: each service address with each bridge address that it may lead to.
+    """
+
+    blocks: frozenset[str] = frozenset()
+    inner_subnets: tuple[str, ...] = ()
+    translations: frozenset[tuple[str, str]] = frozenset()
+
+
+class Balancing(msgspec.Struct, frozen=True):
+    """The slots of each service address.
+
+    Args:
+        valid_until_s: the Unix time at which the kernel stops using them, or ``None`` if they cannot become wrong.
+        dead_peers: those that the cluster and this host's probes both miss. Open connections to them are cut.
+    """
+
+    slots: Mapping[str, Slots] = {}
+    valid_until_s: float | None = None
+    dead_peers: frozenset[OverlayHost] = frozenset()
+
+
 class Plan(msgspec.Struct, frozen=True):
     """What the kernel should have.
 
@@ -61,6 +92,8 @@ class Plan(msgspec.Struct, frozen=True):
     tunnel: Tunnel
     targets: dict[str, Target] = {}
     closed_bridges: tuple[str, ...] = ()
+    services: ServiceRules = ServiceRules()
+    balancing: Balancing = Balancing()
 
     def translations(self) -> set[tuple[str, str]]:
         """Return each cluster address with each bridge address that it may lead to."""

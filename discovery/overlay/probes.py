@@ -15,20 +15,23 @@ import secrets
 import socket
 import struct
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from discovery.conditions import Condition
+from discovery.containers.tracker.tasks import wait_for_event
 from discovery.overlay.plan import MTU, PORT, TCP_IP_BYTES, VXLAN_BYTES, gateway
 from discovery.reserved_keys.overlay_blocks import OverlayHost
 
 logger: Final = logging.getLogger(__name__)
 
 INTERVAL_S: Final = 3.0
+DOUBT_INTERVAL_S: Final = 1.0
 MEASURE_INTERVAL_S: Final = 20.0
 TIMEOUT_S: Final = 3.0
 STRAGGLER_S: Final = 0.5  # how long a larger probe may be answered after a smaller one
 FAILURES_MIN: Final = 3  # these take longer than the cluster needs to notice that a host has failed
+COPIES_IN_DOUBT: Final = 4  # one lost packet must not cut connections
 NAMES_MAX: Final = 5
 _PATH_MTUS: Final = (*range(1500, 1260, -20), 1200, 1100, 1000, 800, 620)
 _SIZES: Final = (MTU, *(mtu - VXLAN_BYTES for mtu in _PATH_MTUS))
@@ -49,9 +52,9 @@ class NotPermitted(Exception):
     """The kernel does not let this process send probes."""
 
 
-async def responds(peer: OverlayHost) -> bool:
+async def responds(peer: OverlayHost, copies: int = 1) -> bool:
     """Return whether a peer's kernel answers through the tunnel. Raises :class:`NotPermitted`."""
-    return bool(await _largest_answered(peer, [TCP_IP_BYTES]))
+    return bool(await _largest_answered(peer, [TCP_IP_BYTES] * copies))
 
 
 async def measure(peer: OverlayHost) -> int:
@@ -112,10 +115,18 @@ class _Path(NamedTuple):
 
 
 class Probes:
-    """The probes of the live hosts among ``peers``, which the owner keeps current."""
+    """The probes of ``peers``, which the owner keeps current.
 
-    def __init__(self) -> None:
+    Args:
+        on_change: called when :attr:`silent_peers` or :attr:`dead_peers` may have changed.
+    """
+
+    def __init__(self, on_change: Callable[[], None] = lambda: None) -> None:
         self.peers: Sequence[OverlayHost] = ()
+        self._on_change = on_change
+        self._doubted: Collection[str] = ()
+        self._has_new_doubt = asyncio.Event()
+        self._dead: set[str] = set()
         self._failures: dict[OverlayHost, int] = {}
         self._paths: dict[OverlayHost, _Path] = {}
         self._is_permitted = True
@@ -125,14 +136,53 @@ class Probes:
         """The largest packet that has last reached each peer, by its block."""
         return {peer.block: path.mtu for peer, path in self._paths.items()}
 
+    @property
+    def silent_peers(self) -> list[OverlayHost]:
+        """The live hosts to which the tunnel is blocked."""
+        return [peer for peer in self.peers if self._failures.get(peer, 0) >= FAILURES_MIN]
+
+    @property
+    def dead_peers(self) -> list[OverlayHost]:
+        """The doubted hosts that have not answered their last probe."""
+        return [peer for peer in self.peers if peer.name in self._dead and peer.name in self._doubted]
+
+    def doubt(self, names: Collection[str]) -> None:
+        """Name the hosts that the cluster misses. It can be wrong, so they are probed at once."""
+        if not set(names) <= set(self._doubted):
+            self._has_new_doubt.set()
+        self._doubted = names
+
+    async def verify_doubts(self) -> None:
+        """Probe the doubted hosts until canceled."""
+        while True:
+            self._has_new_doubt.clear()
+            peers = [peer for peer in self.peers if peer.name in self._doubted]
+            self._dead &= {peer.name for peer in peers}
+            await asyncio.gather(*map(self._verify, peers))
+            if self._doubted:
+                await wait_for_event(self._has_new_doubt, DOUBT_INTERVAL_S)
+            else:
+                self._dead.clear()
+                await self._has_new_doubt.wait()
+
+    async def _verify(self, peer: OverlayHost) -> None:
+        with contextlib.suppress(NotPermitted):
+            is_dead = not await responds(peer, COPIES_IN_DOUBT)
+            if is_dead != (peer.name in self._dead):
+                self._dead ^= {peer.name}
+                self._on_change()
+
     async def run(self) -> None:
-        """Probe until canceled."""
+        """Probe the live hosts until canceled."""
         while True:
             peers = [peer for peer in self.peers if peer.alive]
             self._paths = {peer: path for peer, path in self._paths.items() if peer in peers}
             results = await asyncio.gather(*map(self._probe, peers))
             silent = (peer for peer, has_responded in zip(peers, results, strict=True) if not has_responded)
+            silent_before = self.silent_peers
             self._failures = {peer: self._failures.get(peer, 0) + 1 for peer in silent}
+            if self.silent_peers != silent_before:
+                self._on_change()
             await asyncio.sleep(INTERVAL_S)
 
     async def _probe(self, peer: OverlayHost) -> bool:
@@ -154,7 +204,7 @@ class Probes:
         """Yield the condition of a blocked tunnel."""
         if not self._is_permitted:
             yield NO_CAPABILITY
-        silent = [peer for peer in self.peers if self._failures.get(peer, 0) >= FAILURES_MIN]
+        silent = self.silent_peers
         if not silent:
             return
         named = silent[:NAMES_MAX]

@@ -38,6 +38,8 @@ table ip discovery_overlay {
     set ports { type ipv4_addr . inet_proto . inet_service; $ports }
     set multihomed { type ipv4_addr; $multihomed }
     set unisolated { type ipv4_addr; $unisolated }
+    set service_blocks { type ipv4_addr; $service_blocks }
+    set inner_subnets { type ipv4_addr; flags interval; $inner_subnets }
     map by_bridge { type ifname . ipv4_addr : ipv4_addr; $by_bridge }
     map by_port { type ipv4_addr . inet_proto . inet_service : ipv4_addr; $by_port }
     map by_address { type ipv4_addr : ipv4_addr; $by_address }
@@ -52,6 +54,7 @@ table ip discovery_overlay {
         iifname $link ct direction reply return
         iifname $link ip saddr @peer_gateways return
         iifname "lo" return
+        ct direction reply ct original ip daddr & 255.255.255.0 @service_blocks return
         iifname @closed_bridges drop
         meta iifkind "bridge" return
         drop
@@ -82,6 +85,12 @@ table ip discovery_overlay {
         oifname $link snat to $gateway
         ct original ip daddr $block ip saddr != @peer_gateways ct status dnat masquerade
         ct original ip daddr @multihomed masquerade
+        ct original ip daddr & 255.255.255.0 @service_blocks goto translate_service_source
+    }
+    chain translate_service_source {
+        ip daddr @inner_subnets masquerade
+        # A machine outside the overlay has no route to the gateway. The engine translates the calls of containers.
+        ip saddr $gateway oifname != "lo" masquerade
     }
 
     # A container can forge a peer's address, so check the route back. Before Linux 5.19, only this hook can do that.
@@ -113,6 +122,7 @@ table ip discovery_overlay {
         ip daddr $gateway accept
         ip daddr & 255.255.255.0 @peer_blocks accept
         ct original ip daddr . ip daddr @translations meta mark set meta mark | $to_target accept
+        ct original ip daddr & 255.255.255.0 @service_blocks ip daddr != @inner_subnets accept
         goto refuse
     }
 
@@ -140,10 +150,13 @@ table ip discovery_overlay {
         ct direction reply goto allow
         ct state related goto allow
         iifname != $link ip daddr & 255.255.255.0 @peer_blocks goto allow
+        # The host's firewall decides about a call to a machine outside the overlay, as if it were made directly.
+        ct original ip daddr & 255.255.255.0 @service_blocks ip daddr != @inner_subnets accept
         # Each packet is checked, because a flow outlives its container.
         ct original ip daddr . ip daddr != @translations goto refuse
         meta mark set meta mark | $to_target
         ct original ip daddr . meta l4proto . th dport @ports goto allow
+        ct original ip daddr & 255.255.255.0 @service_blocks goto allow
         iifname . ct original ip daddr @neighbors goto allow
         # Without the mark, the engine's own rules decide.
         iifname != $link ct original ip daddr @unisolated accept
@@ -216,6 +229,12 @@ def _elements(plan: Plan) -> Iterator[tuple[str, str]]:
         yield "peer_blocks", str(IPv4Network(peer.block).network_address)
     for bridge in plan.closed_bridges:
         yield "closed_bridges", _quoted(bridge)
+    for block in plan.services.blocks:
+        yield "service_blocks", str(IPv4Network(block).network_address)
+    for subnet in plan.services.inner_subnets:
+        yield "inner_subnets", subnet
+    for service_address, bridge_address in plan.services.translations:
+        yield "translations", f"{service_address} . {bridge_address}"
     for address, target in plan.targets.items():
         default_address = target.attachments[0].address
         yield "by_address", f"{address} : {default_address}"

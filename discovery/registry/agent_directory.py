@@ -116,6 +116,10 @@ class AgentDirectory:
         """Return whether an agent is registered and has not failed."""
         return self._source.store.key(liveness_key(name)) is not None
 
+    def failed(self) -> list[str]:
+        """Return the sorted names of the registered agents that have failed."""
+        return sorted(name for name in self.hosts.names() if not self.is_alive(name))
+
     def addresses(self) -> dict[str, tuple[str, ...]]:
         """Return the addresses of each agent's host, beginning with the advertised one."""
         hosts = filter(None, map(self.hosts.named, self._entries))

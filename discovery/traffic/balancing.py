@@ -16,7 +16,7 @@ from fractions import Fraction
 from typing import Final, Literal, NamedTuple
 
 from discovery import limits
-from discovery.model import OWN_SERVICE, Instance, Policy, Service, host_name
+from discovery.model import DRILL_NAMESPACE, OWN_SERVICE, Instance, Policy, Service, host_name
 from discovery.traffic import reach, selection
 from discovery.traffic.selection import Position
 
@@ -57,7 +57,9 @@ class Share(NamedTuple):
 def setting_obstacle(namespace: str, settings: Service | None, is_default: bool) -> Reason | None:
     """Return why a service gets no address whatever its instances are. ``is_default`` is the cluster's setting."""
     choice = None if settings is None else settings.service_address
-    if not (is_default if choice is None else choice):
+    if choice is None:
+        choice = is_default and namespace != DRILL_NAMESPACE  # drills measure when instances leave the answers
+    if not choice:
         return "off"
     if namespace == OWN_SERVICE[0]:
         return "namespace"

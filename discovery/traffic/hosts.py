@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from ipaddress import IPv4Network, collapse_addresses
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from discovery import limits
 from discovery.model import Instance, InstanceRecord
 from discovery.naming import sites
-from discovery.traffic import reach
+from discovery.traffic import marks, reach
 from discovery.traffic.reach import Viewpoint
 
 OVERLAY_INTERFACE: Final = "discovery0"
@@ -26,6 +26,9 @@ FROM_HOST: Final = "host"
 UNDELIVERED: Final = ("discovery.undelivered", "true")
 """The metadata that marks an instance for the DNS workers as one that only the callers on their own host may get."""
 _CALLERS_MAX: Final = 4096  # source addresses whose host is remembered
+
+Balancer = Literal["", "here", "elsewhere"]
+"""The host whose kernel balances a caller's service addresses. It is empty for a caller that gets none."""
 
 
 class SubnetRoute(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -66,6 +69,20 @@ class HostNetwork(msgspec.Struct, frozen=True, omit_defaults=True):
         return bool(self.bridges) or self.has_overlay or self.tracks_containers
 
 
+class AddressState(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What a daemon knows about service addresses, besides their records.
+
+    Args:
+        is_default: the cluster's setting.
+        installed_revision: this host's kernel has the addresses up to this revision.
+        failed_hosts: the hosts with service addresses whose agents have failed.
+    """
+
+    is_default: bool = False
+    installed_revision: int = 0
+    failed_hosts: tuple[str, ...] = ()
+
+
 class Host(msgspec.Struct, frozen=True, omit_defaults=True):
     """An agent with the network of its host. That is empty for an agent of a release before 0.10.0.
 
@@ -74,6 +91,7 @@ class Host(msgspec.Struct, frozen=True, omit_defaults=True):
     Args:
         project_callers: for each name of a container on a user-defined network, the subnets of its callers.
         awaits_tracker: the daemon has restarted, and its containers may have other addresses by now.
+        service_addresses: decides which callers get them.
     """
 
     name: str
@@ -82,6 +100,7 @@ class Host(msgspec.Struct, frozen=True, omit_defaults=True):
     locality: str = ""
     project_callers: dict[str, list[str]] = {}
     awaits_tracker: bool = False
+    service_addresses: AddressState = AddressState()
 
 
 class _Span(NamedTuple):
@@ -170,6 +189,10 @@ class Hosts:
             ranges += [self.own.address, *self.own.network.addresses, *self.own.network.bridges]
         return ranges
 
+    def names(self) -> list[str]:
+        """Return the names of the registered agents."""
+        return list(self._by_name)
+
     def inner_subnets(self, overlay_range: str) -> tuple[str, ...]:
         """Return the range and the IPv4 container bridges of the hosts with the overlay, merged where they adjoin."""
         texts = {overlay_range}
@@ -201,6 +224,15 @@ class Hosts:
         if len(holders) > 1:  # an address that many hosts have identifies none, unless an agent advertises it
             holders = [host for host in holders if host.address == address]
         return max(holders, key=_knowledge, default=None)
+
+    def balancer(self, host: Host) -> Balancer:
+        """Return who balances the service addresses of the callers on one of these hosts."""
+        if not host.network.has_service_addresses or self.own is None:
+            return ""
+        if host is self.own:
+            return "here"
+        # Without its daemon, a host's kernel learns of no new instance.
+        return "" if host.name in self.own.service_addresses.failed_hosts else "elsewhere"
 
     def viewpoint_of_caller(self, address: str) -> Viewpoint | None:
         """Return the viewpoint of a source address, or ``None`` if its caller gets the registered addresses."""
@@ -271,6 +303,7 @@ def _alone(host: Host) -> Viewpoint:
         bridges=network.bridges,
         has_overlay=network.has_overlay,
         keeps_addresses=network.keeps_addresses,
+        silent_peers=network.silent_peers,
     )
 
 
@@ -305,7 +338,9 @@ def seen_from(viewpoint: Viewpoint | None, spec: Instance) -> Instance | None:
         return spec
 
     is_other_site = sites.is_mirror(spec.namespace)
-    addresses = reach.decide(viewpoint, spec.addresses, dict(spec.meta), host, is_other_site=is_other_site).addresses
+    addresses, reason = reach.decide(viewpoint, spec.addresses, dict(spec.meta), host, is_other_site=is_other_site)
+    if reason == "overlay" and viewpoint.silent_peers:
+        spec = marks.behind_tunnel(spec, viewpoint.silent_peers)
     if addresses == spec.addresses:
         return spec
     if not addresses:

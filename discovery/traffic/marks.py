@@ -6,9 +6,12 @@ compares a stored instance with a registration must compare its :func:`unmarked`
 
 from __future__ import annotations
 
+from collections.abc import Container
+
 from msgspec.structs import replace
 
 from discovery.model import OWN_SERVICE, Instance, Mark, Service
+from discovery.traffic.reach import CLUSTER_ADDRESS
 
 
 def host_of(spec: Instance) -> str:
@@ -44,6 +47,12 @@ def believed(spec: Instance, agent: str, *, is_stale: bool) -> Instance:
     if agent and host_of(spec) == agent:
         return with_mark(spec, "host", is_set=False)
     return unmarked(spec) if is_stale else spec
+
+
+def behind_tunnel(spec: Instance, silent_peers: Container[str]) -> Instance:
+    """Return an instance for a caller whose tunnel does not reach some hosts. Their containers are suspect for it."""
+    is_cut_off = host_of(spec) in silent_peers and CLUSTER_ADDRESS in dict(spec.meta)
+    return with_mark(spec, "host", is_set=True) if is_cut_off else spec
 
 
 def after_registration(spec: Instance, stored: Instance, *, is_rewrite: bool) -> Instance:

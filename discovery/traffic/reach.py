@@ -49,6 +49,7 @@ class Viewpoint(NamedTuple):
         shared_bridges: those of them that overlap a container bridge of another machine.
         keeps_addresses: the operator has turned withholding off.
         routed_bridges: the subnets of its routes that lead to other hosts' bridges without the overlay.
+        silent_peers: the hosts that its tunnel does not reach. Their containers are suspect at their cluster addresses.
     """
 
     agents: tuple[str, ...]
@@ -58,6 +59,7 @@ class Viewpoint(NamedTuple):
     has_overlay: bool = False
     keeps_addresses: bool = False
     routed_bridges: tuple[str, ...] = ()
+    silent_peers: tuple[str, ...] = ()
 
     def is_here(self, address: str) -> bool:
         """Return whether an address is that of this machine or of one of its containers."""
@@ -80,6 +82,7 @@ def from_header(text: str) -> Viewpoint | None:
             has_overlay=fields["has_overlay"],
             keeps_addresses=fields["keeps_addresses"],
             routed_bridges=tuple(fields["routed_bridges"]),
+            silent_peers=tuple(fields.get("silent_peers", ())),
         )
     except (ValueError, LookupError, TypeError):
         return None

@@ -44,7 +44,7 @@ from discovery.dns.protocol.sections import Response, RRSet
 from discovery.dns.server.cache import cache_key, common_form
 from discovery.dns.server.deferred import Send
 from discovery.dns.server.edns_options import packed_address
-from discovery.dns.server.responder import Responder
+from discovery.dns.server.responder import HeldQuery, Responder
 from discovery.dns.transport.loop import Loop
 from discovery.dns.transport.mmsg import SLOTS
 from discovery.dns.zone import reverse
@@ -228,6 +228,10 @@ class ForwardHandler:
 
         completed = replace(query, labels=labels)  # its question, which owns the records, keeps the short name
         response = self.responder.resolve_locally(completed)
+        if response.is_provisional and self.responder.may_hold:
+            self.responder.general_queries -= 1  # it is counted when it is repeated
+            self.responder.held.append(HeldQuery(packet, host, send, query.idle_s))
+            return b""
         if response.rcode == codes.NXDOMAIN:
             return None
         if (rcode := short_names.denial(zone.hosts, query.labels, host)) is not None:

@@ -50,7 +50,7 @@ def complete(zone: Zone, labels: Labels) -> Labels | None:
         return None
     if len(labels) == 1 or has_search_domain(labels):
         labels = _as_typed(labels) + _DEFAULT
-    if not zone.has_namespace(labels[-1]):
+    if not zone.has_namespace(labels[-1]) and not zone.service_addresses.has_namespace(labels[-1]):
         return None
     full = (*labels, b"svc", *zone.origin.labels)
     return full if len(name.to_wire(full)) <= name.NAME_BYTES_MAX else None

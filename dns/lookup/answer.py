@@ -2,6 +2,7 @@
 
 The *main zone* has Kubernetes-style names, and the optional *Consul zone* has Consul's. A *view* is one service,
 indexed for lookups. A service resolves to its instances (headless), to its own IPs (virtual) or to a CNAME (external).
+A caller whose host balances service addresses gets that of a headless service in place of its instances' addresses.
 A name whose instances all have host names as their addresses is a CNAME too. If tags or a selection policy choose
 among the instances, :mod:`discovery.dns.lookup.selected` builds the records. If there is no local candidate,
 :mod:`discovery.dns.lookup.failover` repeats the lookup in the views of other sites.
@@ -37,6 +38,7 @@ from discovery.dns.protocol.sections import Response, RRSet
 from discovery.dns.zone import reverse
 from discovery.dns.zone.build import IndexIncomplete
 from discovery.dns.zone.catalog import (
+    ADDRESS_TYPES,
     HINFO_RFC8482,
     NEGATIVE_TTL_S,
     SPEC_VERSION,
@@ -44,11 +46,13 @@ from discovery.dns.zone.catalog import (
     Catalog,
     Origin,
     has_failover_instances,
+    has_namespace,
     ptr_target,
 )
-from discovery.dns.zone.instance import rdata, srv_rdata
+from discovery.dns.zone.instance import address_rdata, rdata, srv_rdata
 from discovery.dns.zone.mirrors import SiteView, may_fail_over
 from discovery.dns.zone.service import DNSSD_PROTOCOLS, VIRTUAL_PRIORITY, VIRTUAL_WEIGHT, ServiceView
+from discovery.dns.zone.service_addresses import NO_OFFER
 
 _WITHOUT_RECORDS: Final = frozenset(
     {
@@ -206,12 +210,13 @@ def _build_response(
         fixed = free_names.fixed_authority(catalog.origin, origin) if origin.is_extra else None
         authority = [_soa(catalog, origin, origin.wire)] if fixed is None else fixed
         extra = result.additional if rrset is None else []
-        return Response(
-            rcode, chain, authority, extra, view=view, negative=fixed is None, is_free_name=result.is_free_name
-        )
-
-    rrset.owner = owner
-    return Response(answer=[*chain, rrset], additional=result.additional, is_free_name=result.is_free_name, view=view)
+        response = Response(rcode, chain, authority, extra, view=view, negative=fixed is None)
+    else:
+        rrset.owner = owner
+        response = Response(answer=[*chain, rrset], additional=result.additional, view=view)
+    response.is_free_name = result.is_free_name
+    response.is_provisional = result.is_provisional
+    return response
 
 
 def _soa(catalog: Catalog, origin: Origin, apex: bytes | None, ttl: int = NEGATIVE_TTL_S) -> RRSet:
@@ -253,7 +258,22 @@ def _nonexistent(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResu
 
 
 def _namespace(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult:
-    return NODATA if catalog.has_namespace(parsed.namespace) else NXDOMAIN
+    return NODATA if has_namespace(catalog, parsed.namespace) else NXDOMAIN
+
+
+def _with_service_address(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult:
+    """Look up the name of a service. With a service address, it exists even without instances."""
+    offer = NO_OFFER if catalog.offers is None else catalog.offers.find(parsed.namespace, parsed.service)
+    if offer.view is None or rtype not in ADDRESS_TYPES:
+        result = _with_failover(catalog, parsed, rtype)
+        if offer.view is not None and not result.exists:
+            result = LookupResult(view=offer.view)
+    elif rtype == codes.A:
+        ttl = offer.view.ttl_cap(catalog.origin.settings.ttl)
+        result = LookupResult(rrset=RRSet(codes.A, ttl, [address_rdata(offer.address)]), view=offer.view)
+    else:
+        result = LookupResult(view=offer.view)
+    return replace(result, view=None, is_provisional=True) if offer.is_provisional and rtype == codes.A else result
 
 
 def _with_failover(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult:
@@ -511,6 +531,7 @@ _LOOKUPS: Final[dict[Kind, Callable[[Catalog, ParsedName, int], LookupResult]]] 
     Kind.NAMESPACE: _namespace,
     Kind.HOST: _host,
     **dict.fromkeys(_VIEW_LOOKUPS, _with_failover),
+    Kind.SERVICE: _with_service_address,
     **dict.fromkeys((Kind.SITE_ROOT, Kind.SITE, Kind.SITE_HOST), _site),
     Kind.BROWSE_PROTOCOL: dnssd.find_protocol,
     Kind.BROWSE_TYPE: dnssd.find_type,

@@ -31,7 +31,7 @@ class LookupResult(msgspec.Struct):
         cname: the target as a wire name, if the name is an alias.
         instances: the instances whose host names the CNAME was chosen from. Only a loop needs them.
         refused: the worker lacks the data to answer.
-        is_free_name: see :class:`discovery.dns.protocol.sections.Response`.
+        is_free_name, is_provisional: see :class:`discovery.dns.protocol.sections.Response`.
         view: the indexed service, if the result depends on only one. Other results are not cached.
     """
 
@@ -44,6 +44,7 @@ class LookupResult(msgspec.Struct):
     refused: bool = False
     view: ServiceView | None = None
     is_free_name: bool = False
+    is_provisional: bool = False
 
 
 NXDOMAIN: Final = LookupResult(exists=False)

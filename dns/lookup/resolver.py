@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Container, Iterable, Iterator,
 from functools import reduce
 from itertools import islice
 from operator import attrgetter
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
@@ -30,6 +30,7 @@ from discovery.dns.zone.mirrors import AllSites, SiteView, may_fail_over, node_l
 from discovery.dns.zone.ptr_index import relative_name
 from discovery.dns.zone.reverse import Prefix, PtrNames
 from discovery.dns.zone.service import ServiceType, ServiceView, is_published
+from discovery.dns.zone.service_addresses import NO_OFFER, Offer, Offers, is_offered
 from discovery.dns.zone.settings import DnsSettings
 from discovery.errors import FieldError, InvalidInput
 from discovery.feed import consul_keys
@@ -46,9 +47,9 @@ from discovery.model import (
 from discovery.naming import sites, static_records
 from discovery.naming.static_records import StaticRecords
 from discovery.naming.zones import AliasIndex, is_within
-from discovery.reserved_keys import sync_keys
+from discovery.reserved_keys import service_addresses, sync_keys
 from discovery.traffic import marks
-from discovery.traffic.hosts import Hosts
+from discovery.traffic.hosts import AddressState, Balancer, Hosts
 from discovery.traffic.networks import Networks
 
 _UNSUPPORTED_TYPES: Final = frozenset({codes.OPT, codes.TSIG, codes.IXFR, codes.AXFR})
@@ -86,6 +87,9 @@ class Source(Protocol):
 
     def services(self, namespace: str) -> Sequence[str]:
         """Return the names of the namespace's services."""
+
+    def key(self, key: str) -> KeyRecord | None:
+        """Return the record of a key."""
 
     def keys(self, prefix: str) -> Sequence[tuple[str, KeyRecord]]:
         """Return the public keys that start with ``prefix``."""
@@ -155,6 +159,29 @@ class _StoreMirrors:
         return next((spec.mirror for spec in on_node if _is_published(self._source, spec)), None)
 
 
+class _StoreOffers(NamedTuple):
+    """The :class:`discovery.dns.zone.service_addresses.Offers` of a source. They never wait."""
+
+    source: Source
+    balancer: Balancer
+    state: AddressState
+    view: Callable[[str, str], ServiceView]
+
+    def find(self, namespace: bytes, service: bytes) -> Offer:
+        """Return the offer for a service."""
+        key = _decode_label(namespace), _decode_label(service)
+        record = service_addresses.find(self.source.key, *key)
+        if record is None or not is_offered(record, self.balancer, self.state):
+            return NO_OFFER
+        return Offer(record.address, self.view(*key))
+
+    def has_namespace(self, namespace: bytes) -> bool:
+        """Return whether a service in a namespace has an address."""
+        stored = self.source.keys(service_addresses.key(_decode_label(namespace), ""))
+        records = (service_addresses.read(each.value) for key, each in stored if service_addresses.service_of(key))
+        return any(record is not None and not record.obstacle for record in records)
+
+
 def _is_published(source: Source, spec: Instance) -> bool:
     settings = source.service(spec.namespace, spec.service)
     return is_published(spec, None if settings is None else settings.spec)
@@ -206,6 +233,10 @@ class StoreCatalog:
         self._client = client
         self._audience = Audience() if hosts is None else audience_of(client, network, hosts)
         self.origin = origin
+        self.offers: Offers | None = None
+        if self._audience.balancer and has_policies and hosts is not None and hosts.own is not None:
+            state = hosts.own.service_addresses
+            self.offers = _StoreOffers(source, self._audience.balancer, state, self._configured_view)
         self._network = network
         self._source = source
         self.aliases = _AllowedAliases(origin, source.aliases)

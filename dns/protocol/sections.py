@@ -35,6 +35,7 @@ class Response(msgspec.Struct):
         view: the zone's view of a service, if the response depends on only one. Other responses are not cached.
         negative: whether the authority section holds the SOA, so that the response depends on the zone's serial.
         is_free_name: whether the name is an alias or static. A wildcard has any number of those.
+        is_provisional: a service address is about to change the response, so the query should wait.
         truncated: whether to set TC regardless of size, because an upstream did or the client must retry over TCP.
     """
 
@@ -48,3 +49,4 @@ class Response(msgspec.Struct):
     negative: bool = False
     truncated: bool = False
     is_free_name: bool = False
+    is_provisional: bool = False

@@ -1,7 +1,7 @@
 """Deferred responses: those to messages that the responder cannot answer at once.
 
-The transports pass such a message along a chain of handlers: signed updates, queries that wait for an index, and
-forwarded queries.
+The transports pass such a message along a chain of handlers: signed updates, queries that wait for an index or
+for a service address, and forwarded queries.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from discovery.dns.protocol import codes
 from discovery.dns.server.feed_client import SLICE_S
-from discovery.dns.server.responder import Responder
+from discovery.dns.server.responder import HeldQuery, Responder
 from discovery.dns.transport.mmsg import Slots, decode_sender
 from discovery.dns.transport.tcp import ReplyChannel
 from discovery.dns.zone import build
@@ -22,6 +22,7 @@ from discovery.dns.zone import build
 Send = Callable[[bytes], None]
 WAITING_MAX: Final = 4096  # queries that wait for an index
 WAIT_S_MAX: Final = 10.0  # clients have given up by then
+HELD_RETRY_S: Final = 0.02
 
 
 class DeferredHandler(Protocol):
@@ -113,6 +114,8 @@ class _Waiting(NamedTuple):
 class IndexWaiter:
     """A deferred handler that builds indexes in time slices, and responds in order to the queries that need them.
 
+    It also repeats the queries that wait for a service address. The zone limits that wait.
+
     Args:
         responder: from now on it postpones a query instead of building a large index during it.
         fallback: handles the other messages to which the responder returns no response.
@@ -125,6 +128,7 @@ class IndexWaiter:
         self._clock = clock
         self._waiting: deque[_Waiting] = deque()
         self._build = build.DONE  # what the first query waits for
+        self._retry_at = 0.0  # for the held queries
         responder.may_postpone = True
 
     @property
@@ -136,6 +140,9 @@ class IndexWaiter:
         """See :meth:`DeferredHandler.handle`."""
         if packet[2:] not in self.responder.postponed:
             return None if self._fallback is None else self._fallback.handle(packet, host, send, idle_s)
+        if self.responder.postponed[packet[2:]] is build.SERVICE_ADDRESS:
+            self.responder.held.append(HeldQuery(packet, host, send, idle_s))
+            return b""
         if len(self._waiting) >= WAITING_MAX:  # a UDP client repeats a dropped query, but may give up after SERVFAIL
             return None if idle_s is None else self.responder.error_response(packet, codes.SERVFAIL, idle_s)
         self._waiting.append(_Waiting(packet, host, send, idle_s, self._clock() + WAIT_S_MAX))
@@ -143,6 +150,8 @@ class IndexWaiter:
 
     def work(self, slice_s: float = SLICE_S) -> None:
         """Build indexes and respond for about ``slice_s`` seconds. Call it in every iteration of the event loop."""
+        if self.responder.held and self._clock() >= self._retry_at:
+            self._repeat_held()
         self.responder.postponed.clear()
         if not self._waiting:
             return
@@ -153,6 +162,19 @@ class IndexWaiter:
                 self._repeat_first()
             if self._clock() >= end:
                 break
+
+    def _repeat_held(self) -> None:
+        responder = self.responder
+        held, responder.held = responder.held, []
+        for packet, host, send, idle_s in held:
+            responder.postponed.clear()
+            reply = responder.handle_message(packet, host, idle_s)
+            if reply is None:
+                responder.dropped -= 1  # the responder counted it as dropped when it returned no response
+                reply = self.handle(packet, host, send, idle_s)
+            if reply != b"":
+                send(reply or responder.error_response(packet, codes.SERVFAIL, idle_s))
+        self._retry_at = self._clock() + HELD_RETRY_S
 
     def _repeat_first(self) -> None:
         """Respond to the first query, or find the index that it needs next."""

@@ -25,11 +25,12 @@ from discovery.dns.protocol.message import Query
 from discovery.dns.protocol.name import LABEL_BYTES_MAX, NAME_BYTES_MAX, NS_LABELS, TAG_LABEL, Kind, parse
 from discovery.dns.server.cache import ROTATIONS_MAX, TAGGED, ResponseCache, cookie_reserve, set_size
 from discovery.dns.server.nxdomain_cache import NxdomainCache
-from discovery.dns.zone.catalog import ADDRESS_SIZES, NEGATIVE_TTL_S, Catalog, Origin
+from discovery.dns.zone.catalog import ADDRESS_SIZES, NEGATIVE_TTL_S, Catalog, Origin, has_namespace
 from discovery.dns.zone.instance import ENTIRE_SERVICE, Addresses, Dependency, PublishedInstance, srv_rdata
 from discovery.dns.zone.plan import Group, Plan
 from discovery.dns.zone.selector import Pool
 from discovery.dns.zone.service import ServiceView
+from discovery.dns.zone.service_addresses import NO_OFFER
 from discovery.dns.zone.settings import DnsSettings
 
 TEMPLATES_MAX: Final = 4096
@@ -193,6 +194,9 @@ class FastPath:
             is_absent = is_nxdomain(catalog, labels)
             if len(labels) == 3 and labels[2] == b"svc" and catalog.has_namespace(labels[1]):
                 self._remember_namespace(body[label_end:end], labels[1])
+        offers = catalog.offers
+        if offers is not None and len(labels) == 3 and offers.find(labels[1], labels[0]) is not NO_OFFER:
+            return None
         if is_absent:
             return self._nxdomain(catalog, labels, template, body, end)
         build = _BY_LABEL_COUNT.get(len(labels))
@@ -539,4 +543,4 @@ def _is_nxdomain_near_apex(catalog: Catalog, labels: Sequence[bytes]) -> bool:
         return bool(labels) and labels[0] not in _BELOW_ZONE
     if labels[1] != b"svc":
         return tuple(labels) != NS_LABELS
-    return not catalog.has_namespace(labels[0])
+    return not has_namespace(catalog, labels[0])

@@ -138,6 +138,8 @@ class FeedClient:
         now = self._clock()
         if self._sock is None and now >= self._connect_at:
             self._connect()
+        if self._zone is not None:
+            self._zone.service_addresses.tick(now)
         is_stale = self.stale()
         if is_stale or self._was_stale:  # this runs between any two queries
             self._responder.stale = is_stale

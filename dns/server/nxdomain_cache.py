@@ -12,7 +12,7 @@ an entry, and no pattern.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from itertools import islice
 from typing import Any, Final
 
@@ -69,7 +69,10 @@ class _Reply(msgspec.Struct):
     def next_reply(self) -> bytes:
         """Return the response with the current serial. Raise ``StopIteration`` if the service exists now."""
         try:
-            if self.namespace is not None and self.catalog.find(self.namespace, self.service) is not None:
+            namespace, addressed = self.namespace, self.cache.addressed
+            if namespace is not None and self.catalog.find(namespace, self.service) is not None:
+                raise StopIteration
+            if addressed and (namespace, self.service) in addressed:
                 raise StopIteration
         except IndexIncomplete:  # only a service that exists has an index
             raise StopIteration from None
@@ -90,6 +93,7 @@ class NxdomainCache:
     Attributes:
         hits: responses built from a pattern.
         ready_hits: responses served through ``responses``.
+        addressed: the services whose names exist for the clients that get service addresses.
         serial: the zone's serial in wire format. It must be set before queries are served.
     """
 
@@ -97,6 +101,7 @@ class NxdomainCache:
         self.hits = 0
         self.ready_hits = 0
         self.serial = bytes(4)
+        self.addressed: Collection[tuple[bytes, bytes]] = ()
         self._ready = responses.ready
         self._patterns: dict[bytes, _Pattern] = {}  # by the query without the text of its first label
         self._sampled: dict[bytes, None] = {}  # the keys added to ``_ready``, oldest first
@@ -114,7 +119,9 @@ class NxdomainCache:
     def watch(self, catalog: Catalog | None) -> None:
         """Remove all entries now, and whenever an alias changes."""
         self.clear()
+        self.addressed = ()
         if isinstance(catalog, Zone):
+            self.addressed = catalog.service_addresses.views
             catalog.aliases.on_change = self.clear
 
     def put(self, labels: Sequence[bytes], body: bytes, reply: bytes, opt_bytes: int) -> None:
@@ -166,6 +173,8 @@ class NxdomainCache:
         service = pattern.service or label.lower()
         namespace = pattern.namespace
         if namespace is not None and (_UNDERSCORE in service or catalog.find(namespace, service) is not None):
+            return None
+        if self.addressed and (namespace, service) in self.addressed:
             return None
         reply = b"".join((pattern.start, label, pattern.middle, self.serial, pattern.end))
         self.hits += 1

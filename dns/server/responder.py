@@ -24,7 +24,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Container, Iterable, Sequence
 from functools import partial
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from discovery import limits
 from discovery.dns.lookup.answer import resolve, try_resolve
@@ -38,7 +38,7 @@ from discovery.dns.server.cache import TAGGED, Key, ResponseCache, cache_key, co
 from discovery.dns.server.edns_options import EdnsOptions, packed_address
 from discovery.dns.server.fast_path import FastPath
 from discovery.dns.transport.mmsg import SLOT_BYTES, Slots
-from discovery.dns.zone.build import Build, IndexIncomplete
+from discovery.dns.zone.build import SERVICE_ADDRESS, Build, IndexIncomplete
 from discovery.dns.zone.catalog import Catalog
 from discovery.dns.zone.instance import ENTIRE_SERVICE, rdata
 from discovery.dns.zone.plan import Group
@@ -77,6 +77,15 @@ class ForwardedReplies(Protocol):
         """Discard the responses, because their names may now be local."""
 
 
+class HeldQuery(NamedTuple):
+    """A query that waits for a service address. The fields are the arguments of a deferred handler."""
+
+    packet: bytes
+    host: str
+    send: Callable[[bytes], None]
+    idle_s: float | None
+
+
 class Responder:
     """Responds to queries from a catalog.
 
@@ -97,6 +106,7 @@ class Responder:
         should_forward: if set, decides whether to leave a query to the forwarder instead of responding.
         may_postpone: whether a query that needs an incomplete index gets no response, instead of completing it.
         postponed: what each such query, without its ID, waits for. See :mod:`discovery.dns.server.deferred`.
+        held: the queries that wait for a service address. Deferred handlers add them while :attr:`may_hold`.
         ra_flag: ``RA`` if forwarding is enabled, else 0.
         on_rejected: returns the response to a message that the parser rejected with an RCODE.
     """
@@ -123,6 +133,7 @@ class Responder:
         self.should_forward: Callable[[Query, Response], bool] | None = None
         self.may_postpone = False
         self.postponed: Final[dict[bytes, Build]] = {}
+        self.held: list[HeldQuery] = []
         self.ra_flag = 0
         self.on_rejected: Callable[[bytes, int, float | None], bytes | None] = self.error_response
         self._forwarded: ForwardedReplies | None = None
@@ -167,6 +178,11 @@ class Responder:
         """Serve the forwarder's cached responses without parsing the query."""
         self._forwarded = replies
         self._forwarded_queries = replies.cached_queries
+
+    @property
+    def may_hold(self) -> bool:
+        """Whether a query with a provisional response can wait for the final one."""
+        return self.may_postpone and len(self.held) < limits.DNS_HELD_QUERIES_MAX
 
     @property
     def queries(self) -> int:
@@ -475,6 +491,8 @@ class Responder:
             return None
 
         response = self._resolve(self._annotate(query, idle_s), self.may_postpone)
+        if response.is_provisional and self.may_hold:
+            raise IndexIncomplete(SERVICE_ADDRESS)
         if self.should_forward is not None and self.should_forward(query, response):
             return None
         reply = self.encode(query, response)

@@ -55,6 +55,8 @@ class Build:
 
 
 DONE: Final = Build()
+SERVICE_ADDRESS: Final = Build()
+"""Stands for a service address among the things that a query can wait for."""
 
 
 class IndexIncomplete(Exception):

@@ -31,6 +31,7 @@ from discovery.dns.zone.ptr_index import PtrIndex
 from discovery.dns.zone.reverse import Prefix, PtrNames
 from discovery.dns.zone.rotation import RoundRobin
 from discovery.dns.zone.service import ServiceType, ServiceView, is_published, publishes_not_ready
+from discovery.dns.zone.service_addresses import AddressTable, Offers
 from discovery.dns.zone.settings import DnsSettings
 from discovery.dns.zone.undelivered import Undelivered
 from discovery.feed import consul_keys
@@ -39,9 +40,9 @@ from discovery.model import DEFAULTS_SERVICE, Instance, Service
 from discovery.naming import name_text, sites, static_records
 from discovery.naming.static_records import StaticRecords
 from discovery.naming.zones import CONSUL_ZONE, Zones, ancestors, forward_zones, is_reverse, is_within
-from discovery.reserved_keys import consul_names, core_keys, sync_keys
+from discovery.reserved_keys import consul_names, core_keys, service_addresses, sync_keys
 from discovery.traffic import marks
-from discovery.traffic.hosts import Hosts
+from discovery.traffic.hosts import AddressState, Hosts
 from discovery.traffic.networks import Networks
 from discovery.traffic.selection import Position
 
@@ -65,6 +66,7 @@ CONSUL_SWITCH: Final = tuple(part.encode() for part in consul_keys.DNS_LOCATIONS
 """The pseudo-service that exists while the cluster settings enable the Consul zone."""
 SITE_SYNCS: Final = tuple(part.encode() for part in consul_keys.DNS_LOCATIONS[sync_keys.SITE_ROOT])
 """The pseudo-service that has an instance for each replica of a site's sync, and for each stale site."""
+_ADDRESS_KEYS: Final = consul_keys.DNS_LOCATIONS[service_addresses.PREFIX]
 CONSUL_LABELS: Final = (b"service", b"node", b"addr", b"query", b"dc", *name.CONSUL_NS_LABELS)
 """The labels directly below the apex of the Consul zone, besides the datacenter and those of ``_SERVICE._TAG``."""
 
@@ -249,6 +251,8 @@ class Catalog(Protocol):
     """The data that DNS lookups read."""
 
     origin: Origin
+    offers: Offers | None
+    """The service addresses, if the catalog's clients get them."""
 
     @property
     def aliases(self) -> Aliases:
@@ -309,6 +313,8 @@ class Zone:
         self.serial = 0
         self.networks = Networks(origin.settings.networks, origin.settings.subnets_host)
         self.hosts: Final = Hosts()
+        self.offers: Offers | None = None  # a client without an audience is on no known host
+        self.service_addresses: Final = AddressTable()
         self.aliases: Final = AliasTable(origin.zones, origin.static_labels)
         self.budget: Final = IndexBudget(index_bytes_max)
         self.mirrors: Final = MirrorTable(self.budget)
@@ -439,7 +445,8 @@ class Zone:
             return marks.unmarked(spec)
         return marks.believed(spec, self.origin.position.agent, is_stale=self._is_stale)
 
-    def _set_min_healthy(self, view: ServiceView) -> None:
+    def set_min_healthy(self, view: ServiceView) -> None:
+        """Bring the ``min_healthy`` of a view up to date. That is needed only if some client sees suspects in it."""
         defaults = self._view(*DEFAULTS_SERVICE).settings
         view.set_min_healthy(marks.min_healthy_ppm(view.key, view.settings, defaults))
 
@@ -454,6 +461,9 @@ class Zone:
             self._reindex_site(local, site, mirror)
             return None
         if not spec.namespace:
+            if (spec.namespace, spec.service) == _ADDRESS_KEYS:
+                self._put_address(spec.id, spec.host)
+                return None
             self._note_host((spec.namespace, spec.service, spec.id), spec)
         view = self._view(spec.namespace, spec.service)
         types = view.types()
@@ -469,9 +479,20 @@ class Zone:
         """Update the hosts after a pseudo-instance has changed, or was removed if ``spec`` is ``None``."""
         _, _, store_key = key
         if key == consul_keys.OWN_HOST:
-            self.hosts.set_own(consul_keys.host_of(spec))
+            self.hosts.set_own(own := consul_keys.host_of(spec))
+            self.service_addresses.set_state(AddressState() if own is None else own.service_addresses)
         elif store_key.startswith(consul_names.NODES):
             self.hosts.put(store_key.removeprefix(consul_names.NODES), consul_keys.host_of(spec))
+
+    def _put_address(self, key: str, value: str) -> None:
+        """Take over the key of a service address. Its value is empty if it was deleted."""
+        service = service_addresses.service_of(key)
+        if service is None:
+            return
+        view = self._view(*service)
+        is_news = self.hosts.own is not None  # a full sync describes this host last
+        self.service_addresses.put(view, service_addresses.read(value.encode()), is_news=is_news)
+        self._reindex(view, view.types())
 
     def _put(self, view: ServiceView, spec: Instance) -> Instance | None:
         if spec.networks:
@@ -479,7 +500,7 @@ class Zone:
             view.add_network_views(spec, self.networks.names)
         old = view.put(spec)
         if spec.marks:
-            self._set_min_healthy(view)
+            self.set_min_healthy(view)
         if view.selects():
             view.keep_selected(self.origin)
         return old
@@ -521,6 +542,9 @@ class Zone:
             self._reindex_site(local, site, mirror)
             return None
         if not namespace:
+            if (namespace, service) == _ADDRESS_KEYS:
+                self._put_address(instance_id, "")
+                return None
             self._note_host((namespace, service, instance_id), None)
         view = self._view(namespace, service)
         types = view.types()
@@ -602,8 +626,9 @@ class Zone:
             self._configure(view, spec)
             affected_views = list(self.views()) if view.key == DEFAULTS_SERVICE else [view]
             for affected in affected_views:
+                affected.drop_audiences()  # they may see suspects of their own
                 if affected.suspects:
-                    self._set_min_healthy(affected)
+                    self.set_min_healthy(affected)
                     self._reindex(affected, affected.types())
 
     def republish(self) -> Iterator[None]:
@@ -688,6 +713,7 @@ class Zone:
         self._absent.pop((namespace, view.name), None)
         if exists:
             self._names.setdefault(namespace, {})[view.name] = view
+            self.service_addresses.note_new_name(view)
             return
         if services is not None and services.pop(view.name, None) is not None and not services:
             del self._names[namespace]
@@ -720,6 +746,11 @@ class Zone:
             types[key].add(view, None)
         if not types:
             del self._types[view.namespace]
+
+
+def has_namespace(catalog: Catalog, namespace: bytes) -> bool:
+    """Return whether any name exists below ``<namespace>.svc``, if only that of a service address."""
+    return catalog.has_namespace(namespace) or (catalog.offers is not None and catalog.offers.has_namespace(namespace))
 
 
 def find_at(catalog: Catalog, namespace: bytes, service: bytes, site: str) -> ServiceView | None:

@@ -12,6 +12,7 @@ from discovery.dns.zone.catalog import InstanceFilter, Origin, Zone, has_failove
 from discovery.dns.zone.ptr_index import relative_name
 from discovery.dns.zone.reverse import Prefix, PtrNames
 from discovery.dns.zone.service import ServiceType, ServiceView, is_published
+from discovery.dns.zone.service_addresses import Offers, TableOffers
 
 _VIEW_INSTANCES: Final = 2  # a view without instances takes about as much memory as this many
 
@@ -54,6 +55,9 @@ class NetworkCatalog:
         self.origin: Origin = zone.origin
         self.aliases = zone.aliases
         self.mirrors = zone.mirrors
+        self.offers: Offers | None = None
+        if audience.balancer:
+            self.offers = TableOffers(zone.service_addresses, audience.balancer)
         self._zone = zone
         self._audience = audience
         self._views = views
@@ -63,6 +67,8 @@ class NetworkCatalog:
         sees_all = self._audience.viewpoint is None and self._audience.hidden is None
         if sees_all or is_pseudo_service:
             return view.for_network(self._audience.network)
+        if self._audience.viewpoint is not None and self._audience.viewpoint.silent_peers:
+            self._zone.set_min_healthy(view)
         return self._views.get(view, self._audience)
 
     @property

@@ -39,6 +39,7 @@ from discovery.dns.zone.selector import Selector
 from discovery.dns.zone.settings import DnsSettings
 from discovery.dns.zone.tag_index import SUSPECT, Criteria, InstanceGroup, TagIndex
 from discovery.model import Instance, Policy, Port, Service, host_name, is_host_name
+from discovery.reserved_keys.service_addresses import AddressRecord
 from discovery.traffic import health
 from discovery.traffic.networks import routed_addresses, visible_addresses
 from discovery.traffic.selection import Position
@@ -123,6 +124,7 @@ class ServiceView:
         "_turns",
         "_types",
         "_unpublished",
+        "address_record",
         "name",
         "namespace",
         "network_views",
@@ -141,6 +143,7 @@ class ServiceView:
         self.name = service.encode()
         self.wire = b"%c%b%c%b\3svc%b" % (len(self.name), self.name, len(label), label, zone)
         self.settings: Service | None = None
+        self.address_record: AddressRecord | None = None  # of the service address with which DNS answers
         self.on_change: OnChange | None = None
         self.virtual = NO_ADDRESSES  # the service's virtual IPs
         self.network_views: Mapping[str, ServiceView] = _NO_NETWORK_VIEWS
@@ -337,8 +340,8 @@ class ServiceView:
         return self._count > 0
 
     def is_empty(self) -> bool:
-        """Return whether the view has no settings and no instances, and can be discarded."""
-        return self.settings is None and self.is_vacant()
+        """Return whether the view has no settings, no address and no instances, and can be discarded."""
+        return self.settings is None and self.address_record is None and self.is_vacant()
 
     def is_vacant(self) -> bool:
         """Return whether the view has no instances, published or not."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 
 import pytest
 
@@ -14,12 +15,13 @@ from harness.waiting import eventually
 pytestmark = pytest.mark.system
 
 
-def start(host, service):
-    """Start a container that answers with the name of its service."""
-    script = f"echo {service} >/www/index.html; exec httpd -f -p 80 -h /www"
+def start(host, service, name=""):
+    """Start a container that answers with its name, which by default is that of its service."""
+    name = name or service
+    script = f"echo {name} >/www/index.html; exec httpd -f -p 80 -h /www"
     settings = {"Dns": [host.machine.address], "DnsSearch": ["default.svc.cluster.local"]}
     labels = {"discovery.service": service}
-    return host.engine.run(service, "sh", "-c", script, labels=labels, host=settings, ExposedPorts={"80/tcp": {}})
+    return host.engine.run(name, "sh", "-c", script, labels=labels, host=settings, ExposedPorts={"80/tcp": {}})
 
 
 def call(container, name):
@@ -51,3 +53,36 @@ def test_call_by_name_reaches_the_container_on_the_other_host(tmp_path):
         assert heir.address() == billing.address()
         assert call_once_registered(worker, billing, "heir") == "heir"
         assert "Connection refused" in call(billing, cached)
+
+
+def resolve_on(host, container, name):
+    """Return the addresses that a container gets for a name."""
+    full_name = f"{name}.default.svc.cluster.local"
+    output = container.execute("sh", "-c", f"busybox nslookup -type=a {full_name} {host.machine.address} || true")
+    return re.findall(r"Name:.*\nAddress: (\S+)", output)
+
+
+def test_caller_that_resolved_once_follows_a_recreated_provider(tmp_path):
+    with hosts_with_engines(tmp_path, {"n1": docker_on(1), "worker": docker_on(1)}) as (n1, worker):
+        _, join_edge = join_commands(n1.set_up("discovery init --containers --overlay"))
+        worker.set_up(join_edge)
+        n1.run("discovery settings --service-addresses")
+        caller = start(worker, "caller")
+        first = start(n1, "web", "first")
+
+        [address] = eventually(lambda: resolve_on(worker, caller, "web"), TIMEOUT_S, "an address of web")
+        assert address == json.loads(n1.run("discovery service show web --json"))["address"]
+        assert call(caller, address) == "first"
+        eventually(lambda: resolve_on(n1, caller, "web") == [address], TIMEOUT_S, "the second name server")
+
+        first.remove()
+        start(n1, "billing")
+        eventually(lambda: not json.loads(n1.run("discovery instances web --json"))["instances"], TIMEOUT_S)
+        assert resolve_on(worker, caller, "web") == [address]
+        assert "Connection refused" in call(caller, address)
+
+        for host, name in ((n1, "second"), (worker, "third")):
+            provider = start(host, "web", name)
+            eventually(lambda: call(caller, address) == name, TIMEOUT_S, f"a call to {name}")  # noqa: B023
+            provider.remove()
+        assert n1.findings() == []

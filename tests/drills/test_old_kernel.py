@@ -16,7 +16,8 @@ TIMEOUT_S = 3600  # emulation is slow
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(TIMEOUT_S + 60)]
 
-PYTEST = [sys.executable, "-P", "-m", "pytest", "tests/drills/test_overlay_kernel.py"]
+FILES = ["tests/drills/test_service_address_kernel.py", "tests/drills/test_overlay_kernel.py"]
+PYTEST = [sys.executable, "-P", "-m", "pytest", *FILES]
 GUEST_SCRIPT = f"""
 uname --kernel-name --kernel-release
 nft --version

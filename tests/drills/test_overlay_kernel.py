@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import json
 import socket
-import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from ipaddress import IPv4Network
 
@@ -16,84 +13,18 @@ from msgspec.structs import replace
 from discovery.containers.tracker.tasks import wait_for_event
 from discovery.overlay import changes, kernel, probes, rules
 from discovery.overlay.host import Route
-from discovery.overlay.plan import PORT, VNI, Plan, Tunnel, gateway, mac
-from discovery.overlay.targets import Attachment, Target
-from discovery.reserved_keys.overlay_blocks import OverlayHost
-from harness.cluster.hosts import hosts
-from harness.containers.bridges import DROPPED, REFUSED, SILENCE_S, TIMEOUT_S, Namespace, exchange
+from discovery.overlay.plan import PORT, VNI, gateway, mac
+from discovery.overlay.targets import Attachment
+from harness.containers.bridges import DROPPED, REFUSED, SILENCE_S, TIMEOUT_S, exchange
 from harness.containers.glibc_caller import call_by_name
+from harness.containers.overlay_site import RANGE, WEB, overlay_site, target
 from harness.waiting import eventually
-
-RANGE = "10.210.0.0/16"
-WEB = "10.210.0.2"
-ENGINE_FIREWALL = """
-iptables -P FORWARD DROP
-iptables -A FORWARD -i br+ -o eth0 -j ACCEPT
-iptables -t nat -A POSTROUTING -s 172.16.0.0/12 -o eth0 -j MASQUERADE
-"""
-
-
-def target(address="172.17.0.2", **fields):
-    """Return a target on br0 with port 80 open."""
-    return replace(Target((Attachment("br0", address),), {(80, "tcp"): address, (80, "udp"): address}), **fields)
-
-
-class Host(Namespace):
-    def __init__(self, stack, network, number):
-        super().__init__(stack, network.names[number], f"host{number}")
-        self.member = OverlayHost(self.name, network.address(number), f"10.210.{number}.0/24")
-        self.plan = Plan(Tunnel(RANGE, self.member))
-        self.kernel = kernel.Kernel()
-        self.set_sysctl("ipv4/ip_forward", 1)
-        self.add_bridge("br0", "172.17.0")
-        self.add_bridge("br1", "172.18.0")
-        self.shell(ENGINE_FIREWALL)
-
-    def apply(self, **fields):
-        self.plan = replace(self.plan, **fields)
-        with self.inside():
-            self.kernel.apply(self.plan, kernel.observe())
-
-    def poll(self):
-        with self.inside():
-            return self.kernel.poll()
-
-    def set_peers(self, *peers, underlay="eth0"):
-        members = tuple(peer.member for peer in peers)
-        self.apply(tunnel=Tunnel(RANGE, self.member, members, underlay=underlay))
-
-    def output(self, command):
-        with self.inside():
-            return subprocess.check_output(command.split(), text=True)
-
-    def tunnel_packets(self):
-        return json.loads(self.output("ip -json -stats link show discovery0"))[0]["stats64"]["rx"]["packets"]
-
-
-class Site:
-    """`web` on the host `here` has the address WEB. `remote` on the host `there` has the same bridge address."""
-
-    def __init__(self, stack):
-        self.stack = stack
-        self.network = stack.enter_context(hosts(3))
-        self.here = Host(stack, self.network, 0)
-        self.there = Host(stack, self.network, 1)
-        self.web = self.here.start("web", "br0", "172.17.0.2")
-        self.remote = self.there.start("remote", "br0", "172.17.0.2")
-        self.here.plan = replace(self.here.plan, targets={WEB: target()})
-        self.here.set_peers(self.there)
-        self.there.set_peers(self.here)
-
-    def outsider(self):
-        return Host(self.stack, self.network, 2)
 
 
 @pytest.fixture
 def site(require_root, require_tool):
-    for tool, package in (("ip", "iproute2"), ("nft", "nftables"), ("iptables", "iptables")):
-        require_tool(tool, package)
-    with contextlib.ExitStack() as stack:
-        yield Site(stack)
+    with overlay_site(require_tool) as site:
+        yield site
 
 
 @pytest.mark.parametrize("br_netfilter", [0, 1])

@@ -1,7 +1,7 @@
-"""The two files through which the container tracker and the overlay process talk. No I/O.
+"""The files through which the daemon, with its container tracker, and the overlay process talk. No I/O.
 
-The tracker has a token and no privilege, and the overlay process has the reverse. Each works from the other's last file
-while the other is down. The two may be of different releases, so field names must not change.
+The daemon has the registry and no privilege, and the overlay process has the reverse. Each works from the other's last
+file while the other is down. The two may be of different releases, so fields must keep their names and their order.
 """
 
 from __future__ import annotations
@@ -10,12 +10,16 @@ from typing import Final
 
 import msgspec
 
+from discovery import limits
 from discovery.conditions import Condition
 from discovery.reserved_keys.overlay_blocks import OverlayHost, OverlayHosts
 
 DIRECTORY: Final = "overlay"  # in the data directory
 MEMBERSHIP: Final = "membership.json"
 REPORT: Final = "report.json"
+SERVICES: Final = "services.json"
+CONFIRMED_S_MAX: Final = limits.OVERLAY_QUARANTINE_S - 60
+"""How long a cluster address certainly has no new owner. The margin covers the time until a failure is noticed."""
 BLOCK_REFUSED: Final = "overlay_block"  # the name of a condition
 LOG_HINT: Final = "`journalctl -u discovery-overlay`"
 
@@ -31,6 +35,57 @@ class Membership(msgspec.Struct, frozen=True):
     own: OverlayHost | None = None
     cluster: OverlayHosts = OverlayHosts()
     is_refused: bool = False
+
+
+class Backend(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """An instance that gets calls to a port of a service address.
+
+    Args:
+        host: its agent, or empty.
+        unconfirmed_s: the Unix time at which it was last known to run, if the cluster has lost track of it.
+    """
+
+    address: str
+    slots: int
+    id: str
+    host: str = ""
+    unconfirmed_s: float | None = None
+
+
+class BalancedService(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """A service with an address, and the instances for each of its ports, such as ``80/tcp``."""
+
+    namespace: str
+    name: str
+    ports: dict[str, tuple[Backend, ...]] = {}
+
+
+class Services(msgspec.Struct, frozen=True):
+    """The service addresses, as the daemon wants them on this host.
+
+    Args:
+        version: differs from that of every earlier file.
+        revision: the highest of the addresses' revisions.
+        confirmed_s: the Unix time at which each cluster address in the file was known to belong to its instance.
+        failed_s: the Unix time at which each failed agent was last known to be alive.
+        suspect_hosts: the hosts that the cluster has marked.
+    """
+
+    version: int = 0
+    revision: int = 0
+    confirmed_s: float = 0
+    failed_s: dict[str, float] = {}
+    suspect_hosts: tuple[str, ...] = ()
+    by_address: dict[str, BalancedService] = {}
+
+    @property
+    def confirmed_until_s(self) -> float:
+        """The Unix time until which calls may go to the cluster addresses of other hosts."""
+        return self.confirmed_s + CONFIRMED_S_MAX
+
+    def is_confirmed(self, now_s: float) -> bool:
+        """Return whether they may at a time. A clock that was set far back says nothing about the file's age."""
+        return abs(now_s - self.confirmed_s) < CONFIRMED_S_MAX
 
 
 class ClusterAddress(msgspec.Struct, frozen=True):
@@ -54,8 +109,13 @@ class Report(msgspec.Struct, frozen=True):
     Args:
         block: empty while the host has no tunnel.
         containers: by full id.
+        services_version, services_revision: those of the installed :class:`Services`.
+        silent_peers: the names of the hosts from which the tunnel gets no response.
     """
 
     block: str = ""
     containers: dict[str, ClusterAddress] = {}
     conditions: tuple[Condition, ...] = ()
+    services_version: int = 0
+    services_revision: int = 0
+    silent_peers: tuple[str, ...] = ()

@@ -53,6 +53,10 @@ class Namespace:
         with self.inside():
             return self._stack.enter_context(socket.socket(socket.AF_INET, kind))
 
+    def keep(self, sock: socket.socket) -> socket.socket:
+        """Close a socket together with the namespace."""
+        return self._stack.enter_context(sock)
+
     def _listen(self, kind: socket.SocketKind, port: int) -> socket.socket:
         listener = self.open_socket(kind)
         listener.bind(("", port))

@@ -26,7 +26,8 @@ def attribute(kind, value):
 
 def flow_tuple(direction, source, destination, protocol):
     addresses = attribute(NESTED | 1, attribute(1, inet_aton(source)) + attribute(2, inet_aton(destination)))
-    return attribute(NESTED | direction, addresses + attribute(NESTED | 2, attribute(1, bytes([protocol]))))
+    transport = attribute(1, bytes([protocol])) + attribute(3, (80).to_bytes(2))
+    return attribute(NESTED | direction, addresses + attribute(NESTED | 2, transport))
 
 
 def message(body):

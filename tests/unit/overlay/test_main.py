@@ -41,6 +41,8 @@ class FakeKernel:
         self.plans = []
         self.observations = 0
         self.dropped_calls = 0
+        self.service_error = ""
+        self.slot_changes = []
         self.new_drops = []
         self.polls = 0
         self.needs_repair = False
@@ -67,6 +69,9 @@ class FakeKernel:
         self.plans.append(plan)
         self.has_tunnel = True
         self.needs_repair = False
+
+    def apply_balancing(self, plan):
+        self.slot_changes.append(plan.balancing)
 
     def poll(self):
         self.polls += 1
@@ -131,7 +136,7 @@ async def host(tmp_path, monkeypatch):
     monkeypatch.setattr(main, "time", SimpleNamespace(monotonic=lambda: host.now))
     monkeypatch.setattr(probes, "responds", responds)
     monkeypatch.setattr(changes, "followers", host.kernel.followers)
-    for name in ("CHECK_INTERVAL_S", "POLL_S", "RETRY_S"):
+    for name in ("CHECK_INTERVAL_S", "RETRY_S"):
         monkeypatch.setattr(main, name, 0.005)
     monkeypatch.setattr(engines, "RETRY_S", 0.005)
     monkeypatch.setattr(probes, "INTERVAL_S", 0.005)

@@ -1,0 +1,239 @@
+"""Give the overlay process this host's service addresses, and tell DNS which callers can use them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Final
+
+from msgspec.structs import replace
+
+from discovery import conditions, limits
+from discovery.agent.view import HostView
+from discovery.api.request.context import ServedRegistry
+from discovery.conditions import Condition
+from discovery.config.schema import Config
+from discovery.containers.model import overlay_files
+from discovery.containers.model.overlay_files import Report, Services
+from discovery.model import Group
+from discovery.node.address_plan import AddressPlan, Surroundings
+from discovery.registry.agent_directory import AgentDirectory
+from discovery.reserved_keys import core_keys, service_addresses
+from discovery.reserved_keys.agents import stored_settings
+from discovery.store.tables.agent_records import liveness_agent
+from discovery.system.state_file import StateFile, follow_directory
+from discovery.traffic.hosts import AddressState
+from discovery.traffic.selection import Position
+
+TICK_S: Final = 2.0
+PAUSE_S: Final = 0.02  # between two rounds, so that a burst of changes is written once
+CONFIRM_INTERVAL_S: Final = 100.0
+TROUBLE_S_MAX: Final = 15.0
+"""How long DNS answers with addresses that may not work. Callers that start with their host must get them too."""
+_FALLBACK: Final = "so its callers get the addresses of instances"
+NOT_INSTALLED: Final = Condition(
+    "service_addresses",
+    f"has an overlay process that does not install the service addresses, {_FALLBACK}",
+    f"correct the host's other problems, see {overlay_files.LOG_HINT}, and run `discovery overlay add` on it",
+)
+UNCONFIRMED: Final = Condition(
+    "service_addresses",
+    f"cannot confirm the instances behind its service addresses, {_FALLBACK}",
+    "restore its contact with a cluster that has a leader; until then, service addresses may refuse calls",
+)
+
+
+class AddressInstaller:
+    """The service addresses of a node or an edge. Run :meth:`run` as a task.
+
+    A host without the overlay installs nothing, but is the second name server of other hosts' containers.
+
+    Args:
+        on_change: called when one of the attributes has changed.
+
+    Attributes:
+        state: what the DNS workers must know.
+        is_balancing, silent_peers: for :class:`discovery.traffic.hosts.HostNetwork`.
+    """
+
+    def __init__(self, config: Config, registry: ServedRegistry, on_change: Callable[[], None]) -> None:
+        self._registry = registry
+        self._on_change = on_change
+        self._range = config.containers.overlay
+        self._position = Position(config.id, config.agent.locality)
+        self._agents = AgentDirectory.of(registry)
+        self._view = HostView.of(registry)
+        self._woken = asyncio.Event()
+
+        self._directory = Path(config.data_dir, overlay_files.DIRECTORY)
+        self._file = StateFile(self._directory / overlay_files.SERVICES, Services())
+        self._report = StateFile(self._directory / overlay_files.REPORT, Report())
+        self._plan = AddressPlan(self._file.value)
+        self._is_planning = False  # not before the store is current: it may be older than the file
+        self._has_unsaved_slots = False
+        self._error: OSError | None = None
+        self._editions = self._view.editions
+
+        self._agents_version = (-1, -1)
+        self._failed: tuple[str, ...] = ()
+        self._inner_subnets: tuple[str, ...] = ()
+        self._trouble: Condition | None = None
+        self._trouble_since_s = math.inf
+        self._ticked_s = -math.inf
+
+        self.state = AddressState(installed_revision=self._report.value.services_revision)
+        self.is_balancing = bool(self._range)
+        self.silent_peers: tuple[str, ...] = ()
+        registry.waiting.catalog_listeners.append(self)
+        self._view.listeners.append(self._on_new_edition)
+
+    def conditions(self) -> Iterator[Condition]:
+        """Yield why this host's callers do not get the service addresses."""
+        if self._error is not None:
+            yield conditions.unsaved("the service addresses", self._error)
+        elif self._trouble is not None and self._plan.by_address and not self.is_balancing:
+            yield self._trouble
+
+    # Change notifications
+
+    def applied(self, group: Group) -> None:
+        """Note the changes of one revision."""
+        keys = [change.name for change in group.changes if change.resource == "key"]
+        has_new_address = any(key.startswith(service_addresses.PREFIX) for key in keys)
+        if self._is_planning and (has_new_address or self._plan.by_address):
+            self._plan.applied(group.changes, time.time())
+        if self._plan.has_work or any(map(_concerns_all_services, keys)):
+            self._woken.set()
+
+    def replaced(self) -> None:
+        """Plan all services again."""
+        if self._is_planning:
+            self._plan.replaced(self._registry.store, time.time())
+        self._woken.set()
+
+    def _on_new_edition(self) -> None:
+        """Follow what this host knows better than the store, such as a deregistration during an outage."""
+        before, self._editions = self._editions, self._view.editions
+        if self._is_planning and self._plan.by_address:
+            self._plan.review(before)
+            self._plan.applied(self._view.changes(), time.time())
+            self._woken.set()
+
+    def _read_report(self) -> None:
+        version = self._report.value.services_version
+        if self._report.refresh():
+            has_progressed = self._report.value.services_version not in (version, 0)
+            if has_progressed and self._trouble is NOT_INSTALLED:  # it lags only because the changes keep coming
+                self._trouble_since_s = math.inf
+            self._woken.set()
+
+    # The loop
+
+    async def run(self) -> None:
+        """Follow the registry and the overlay process until canceled."""
+        async with asyncio.TaskGroup() as group:
+            if self._range:
+                group.create_task(follow_directory(self._directory, self._read_report))
+            while True:
+                self._woken.clear()
+                self._follow_agents()
+                if self._range:
+                    await self._update_file()
+                self._publish()
+                await asyncio.sleep(PAUSE_S)
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(TICK_S if self._range else None):
+                        await self._woken.wait()
+
+    def _follow_agents(self) -> None:
+        version = (self._agents.version, self._agents.hosts.version)
+        if version != self._agents_version:
+            self._agents_version = version
+            self._failed = tuple(name for name in self._agents.failed() if name != self._position.agent)
+            self._inner_subnets = self._agents.hosts.inner_subnets(self._range) if self._range else ()
+
+    def _is_current(self) -> bool:
+        return bool(self._registry.store.history) and self._registry.has_leader()
+
+    async def _update_file(self) -> None:
+        plan, store = self._plan, self._registry.store
+        if not self._is_planning:
+            if not self._is_current() or any("reads" in problem.areas for problem in self._registry.readiness()):
+                return
+            self._is_planning = True
+            plan.replaced(store, time.time())
+        plan.set_failed(store, self._failed, time.time())
+        plan.set_surroundings(store, Surroundings(self._position, self._inner_subnets, self.silent_peers))
+        if time.monotonic() - self._ticked_s >= TICK_S:
+            self._ticked_s = time.monotonic()
+            plan.tick(time.time())
+
+        while plan.has_work:
+            self._has_unsaved_slots |= plan.step(self._view.store, time.time())
+            if not plan.has_due_work:
+                break
+            await asyncio.sleep(0)
+        if plan.has_work:
+            self._woken.set()
+        if self._is_current():
+            plan.confirm(time.time())
+        await self._save()
+
+    async def _save(self) -> None:
+        plan, saved = self._plan, self._file.value
+        if not plan.by_address and not saved.by_address:
+            return
+        suspect_hosts = tuple(sorted(self._registry.store.suspect_hosts))
+        has_news = (plan.revision, plan.failed_s, suspect_hosts) != (
+            saved.revision,
+            saved.failed_s,
+            saved.suspect_hosts,
+        )
+        is_confirmation_due = not 0 <= plan.confirmed_s - saved.confirmed_s < CONFIRM_INTERVAL_S
+        if not (self._has_unsaved_slots or has_news or is_confirmation_due):
+            return
+        services = Services(time.time_ns(), plan.revision, plan.confirmed_s, plan.failed_s, suspect_hosts)
+        services = replace(services, by_address=plan.by_address.copy())
+        try:
+            await asyncio.to_thread(self._file.save, services, durable=False)
+        except OSError as error:
+            self._error = error.with_traceback(None)
+        else:
+            self._error = None
+            self._has_unsaved_slots = False
+
+    def _find_trouble(self) -> Condition | None:
+        report, saved = self._report.value, self._file.value
+        if not report.block or self._error is not None:
+            return NOT_INSTALLED
+        if not self._plan.by_address:
+            return None
+        if not self._is_planning or not saved.is_confirmed(time.time()):
+            return UNCONFIRMED
+        return None if report.services_version == saved.version else NOT_INSTALLED
+
+    def _publish(self) -> None:
+        before = (self.state, self.is_balancing, self.silent_peers)
+        report, hosts = self._report.value, self._agents.hosts
+        failed = (host for host in map(hosts.named, self._failed) if host and host.network.has_service_addresses)
+        self.state = AddressState(
+            is_default=stored_settings(self._registry.store.key).service_addresses,
+            installed_revision=report.services_revision,
+            failed_hosts=tuple(host.name for host in failed),
+        )
+        if self._range:
+            self._trouble = self._find_trouble()
+            self._trouble_since_s = min(self._trouble_since_s, time.monotonic()) if self._trouble else math.inf
+            self.is_balancing = time.monotonic() - self._trouble_since_s < TROUBLE_S_MAX
+            self.silent_peers = report.silent_peers[: limits.HOST_SILENT_PEERS_MAX]
+        if (self.state, self.is_balancing, self.silent_peers) != before:
+            self._woken.set()
+            self._on_change()
+
+
+def _concerns_all_services(key: str) -> bool:
+    return key == core_keys.SETTINGS or key.startswith(core_keys.SUSPECTS) or bool(liveness_agent(key))

@@ -1,0 +1,285 @@
+"""Decide which instances the service addresses lead to on this host. No I/O.
+
+A lease also expires when only the daemon of the instance's host has stopped. A port therefore keeps its last instances
+until something shows that they are gone. Such an instance is *unconfirmed*, and so is a container whose agent has
+failed. It is dropped before its cluster address can have a new owner.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from itertools import islice
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from discovery.containers.model.overlay_files import CONFIRMED_S_MAX, Backend, BalancedService, Services
+from discovery.model import DEFAULTS_SERVICE, Change, Instance, KeyRecord
+from discovery.naming import sites
+from discovery.reserved_keys import service_addresses, sync_keys
+from discovery.store import Store
+from discovery.traffic import balancing, health, marks, reach, selection
+from discovery.traffic.selection import Position
+
+GRACE_S: Final = 15.0
+"""The time in which a lease's expiry may turn out to be its agent's, and in which a returned agent restores it."""
+UNCONFIRMED_S_MAX: Final = CONFIRMED_S_MAX - 30  # one such instance must not make the whole file expire
+SERVICES_PER_STEP: Final = 100
+
+Service = tuple[str, str]
+
+
+class Surroundings(NamedTuple):
+    """What the slots of all services depend on. ``inner_subnets`` is as in :func:`balancing.endpoint`."""
+
+    position: Position
+    inner_subnets: tuple[str, ...] = ()
+    silent_peers: tuple[str, ...] = ()
+
+
+def candidates(store: Store, namespace: str, name: str) -> list[Instance]:
+    """Return the published instances of a service, or without any, the ready ones of its failover site."""
+    record = store.service(namespace, name)
+    settings = None if record is None else record.spec
+    publishes_not_ready = settings is not None and settings.publish_not_ready
+    specs = (each.spec for each in store.instances(namespace, name).values())
+    local = [spec for spec in specs if health.is_published(spec.status, publishes_not_ready)]
+    if local or settings is None:
+        return local
+
+    def ready_at(site: str) -> list[Instance]:
+        mirrored = store.instances(sites.mirror_namespace(namespace, site), name).values()
+        return [each.spec for each in mirrored if each.spec.status == "ready"]
+
+    order = selection.failover_order(settings.failover, store.service_sites(namespace, name), store.stale_sites)
+    return next(filter(None, map(ready_at, order)), [])
+
+
+def service_of(change: Change) -> Service | None:
+    """Return the local service that a change concerns, also through a mirror or through its address."""
+    if change.resource == "key":
+        return service_addresses.service_of(change.name)
+    return sites.split(change.namespace)[0], change.service
+
+
+class AddressPlan:
+    """The slots of all service addresses. Report the changes of the store, and call :meth:`step` while it has work.
+
+    Args:
+        saved: the file of the previous process.
+
+    Attributes:
+        by_address: it also has the addresses that a restore has forgotten, because callers may still use them.
+        revision: all addresses up to this revision are in ``by_address``.
+        failed_s: see :class:`Services`.
+    """
+
+    def __init__(self, saved: Services) -> None:
+        self.by_address: Final = dict(saved.by_address)
+        self.revision = saved.revision
+        self.failed_s = dict(saved.failed_s)
+        self._current_s = saved.confirmed_s  # when the plan last agreed with a current store
+        self._latest_revision = saved.revision
+        self._surroundings = Surroundings(Position())
+        self._addresses: Final[dict[Service, set[str]]] = {}
+        for address, entry in self.by_address.items():
+            self._addresses.setdefault((entry.namespace, entry.name), set()).add(address)
+        self._due: Final[set[Service]] = set()
+        self._backlog: Final[set[Service]] = set()  # these can wait for those that are due
+        self._unconfirmed_s: Final[dict[Service, float]] = {}  # of each service's oldest unconfirmed instance
+        self._ended: Final[dict[Service, set[str]]] = {}  # the IDs of instances that somebody has removed
+        self._grace_until_s: Final[dict[Service | str, float]] = {}  # by service, by host, or "" for all
+
+    @property
+    def has_due_work(self) -> bool:
+        """Whether a change of a service is not in the plan yet."""
+        return bool(self._due)
+
+    @property
+    def has_work(self) -> bool:
+        """Whether anything is left to do."""
+        return bool(self._due or self._backlog)
+
+    @property
+    def confirmed_s(self) -> float:
+        """See :class:`Services`."""
+        return min([self._current_s, *self._unconfirmed_s.values()])
+
+    # Input
+
+    def replaced(self, store: Store, now_s: float) -> None:
+        """Start again from a store whose earlier changes are unknown."""
+        self._latest_revision = 0
+        for key, record in store.keys(service_addresses.PREFIX):
+            self._take_record(key, record)
+        self._due.update(self._addresses)
+        self._grace_until_s[""] = now_s + GRACE_S
+
+    def applied(self, changes: Iterable[Change], now_s: float) -> None:
+        """Note the changes of one revision, or those between the store and this host's view."""
+        for change in changes:
+            if isinstance(change.record, KeyRecord) and change.name.startswith(service_addresses.PREFIX):
+                self._take_record(change.name, change.record)
+            service = service_of(change)
+            is_stale_mark = change.resource == "key" and bool(sync_keys.stale_site(change.name))
+            if is_stale_mark or service == DEFAULTS_SERVICE:
+                self._backlog.update(self._addresses)
+            if service is None or service not in self._addresses:
+                continue
+            self._due.add(service)
+            if change.resource != "instance" or change.kind != "delete":
+                continue
+            if change.reason == "expired":
+                self._grace_until_s[service] = now_s + GRACE_S
+            else:
+                self._ended.setdefault(service, set()).add(change.name)
+
+    def _take_record(self, key: str, stored: KeyRecord) -> None:
+        record = service_addresses.read(stored.value)
+        if record is None:
+            return
+        service = service_addresses.service_of(key)
+        entry = self.by_address.get(record.address)
+        if entry is not None and (entry.namespace, entry.name) != service:
+            self._release(record.address)
+        if service is not None:
+            self.by_address.setdefault(record.address, BalancedService(*service))
+            self._addresses.setdefault(service, set()).add(record.address)
+            self._latest_revision = max(self._latest_revision, record.revision)
+
+    def _release(self, address: str) -> None:
+        entry = self.by_address.pop(address)
+        service = (entry.namespace, entry.name)
+        self._addresses[service].remove(address)
+        if not self._addresses[service]:
+            del self._addresses[service]
+        self._due.add(service)
+
+    def set_surroundings(self, store: Store, surroundings: Surroundings) -> None:
+        """Note what all services depend on."""
+        before, self._surroundings = self._surroundings, surroundings
+        self._review_hosts(store, set(before.silent_peers) ^ set(surroundings.silent_peers))
+        if (before.position, before.inner_subnets) != (surroundings.position, surroundings.inner_subnets):
+            self._backlog.update(self._addresses)
+
+    def set_failed(self, store: Store, hosts: Collection[str], now_s: float) -> None:
+        """Note the agents whose leases have expired."""
+        before = self.failed_s
+        self.failed_s = {host: before.get(host, self._current_s) for host in hosts}
+        for host in before.keys() - hosts:
+            self._grace_until_s[host] = now_s + GRACE_S
+        self._review_hosts(store, before.keys() ^ set(hosts))
+
+    def _review_hosts(self, store: Store, hosts: Iterable[str]) -> None:
+        for host in hosts:
+            self.review((each.spec.namespace, each.spec.service) for each in store.host_instances(host))
+
+    def review(self, services: Iterable[Service]) -> None:
+        """Plan some services again."""
+        self._due.update(service for service in services if service in self._addresses)
+
+    def tick(self, now_s: float) -> None:
+        """Let time pass. Call this every few seconds."""
+        self._due.update(self._unconfirmed_s)
+        for subject in [subject for subject, until_s in self._grace_until_s.items() if until_s <= now_s]:
+            del self._grace_until_s[subject]
+
+    def confirm(self, now_s: float) -> None:
+        """Note that the store is current."""
+        if not self._due:
+            self._current_s = now_s
+
+    # Planning
+
+    def step(self, store: Store, now_s: float) -> bool:
+        """Plan some services, and return whether that has changed ``by_address``."""
+        queue = self._due or self._backlog
+        services = list(islice(queue, SERVICES_PER_STEP))
+        self._due.difference_update(services)
+        self._backlog.difference_update(services)
+        changes = [self._plan(store, service, now_s) for service in services]
+        if not self._due:
+            self.revision = self._latest_revision
+        return any(changes)
+
+    def _plan(self, store: Store, service: Service, now_s: float) -> bool:
+        self._unconfirmed_s.pop(service, None)
+        ended = self._ended.pop(service, set())
+        addresses = self._addresses.get(service)
+        if addresses is None:
+            return True  # its address was released
+
+        ports = self._selected(store, service)
+        previous = [self.by_address[address] for address in sorted(addresses)]
+        for entry in previous:
+            for port in entry.ports.keys() - ports.keys():
+                last = (backend for backend in entry.ports[port] if backend.id not in ended)
+                ports[port] = tuple(self._kept(store, service, port, last, now_s))
+        entry = BalancedService(*service, dict(_without_lapsed(ports, now_s)))
+
+        times = [each.unconfirmed_s for backends in entry.ports.values() for each in backends]
+        if any(each is not None for each in times):
+            self._unconfirmed_s[service] = min(each for each in times if each is not None)
+        self.by_address.update(dict.fromkeys(addresses, entry))
+        return any(each != entry for each in previous)
+
+    def _selected(self, store: Store, service: Service) -> dict[str, tuple[Backend, ...]]:
+        position, inner_subnets, silent_peers = self._surroundings
+        specs = candidates(store, *service)
+        if silent_peers:
+            specs = [marks.behind_tunnel(spec, silent_peers) for spec in specs]
+        record = store.service(*service)
+        policy = None if record is None else record.spec.policy
+        shares = balancing.shares_by_port(specs, policy, position, store.min_healthy_ppm(*service), inner_subnets)
+        return {port: tuple(map(self._backend, each)) for port, each in shares.items()}
+
+    def _backend(self, share: balancing.Share) -> Backend:
+        host = marks.host_of(share.instance)
+        may_lose_address = host in self.failed_s and reach.CLUSTER_ADDRESS in dict(share.instance.meta)
+        unconfirmed_s = self.failed_s[host] if may_lose_address else None
+        return Backend(share.address, share.slots, share.instance.id, host, unconfirmed_s)
+
+    def _kept(
+        self, store: Store, service: Service, port: str, last: Iterable[Backend], now_s: float
+    ) -> Iterator[Backend]:
+        """Yield those of a port's last instances that may have left only because their host's daemon is down."""
+        for backend in last:
+            has_failed = backend.host in self.failed_s
+            record = store.instance(*service, backend.id)
+            if record is None:
+                grace_until_s = max(self._grace_until_s.get(subject, 0) for subject in (service, backend.host, ""))
+                may_run = bool(backend.host) and (has_failed or now_s < grace_until_s)
+            else:
+                may_run = has_failed and record.spec.local and record.spec.status == "not_ready"
+            if not may_run or _is_held(store, service, backend) or _has_successor(store, service, port, backend):
+                continue
+            since_s = self.failed_s.get(backend.host, self._current_s)
+            yield backend if backend.unconfirmed_s is not None else replace(backend, unconfirmed_s=since_s)
+
+
+def _is_held(store: Store, service: Service, backend: Backend) -> bool:
+    """Return whether an operator has drained an instance or its host, which is possible while it is not registered."""
+    holds = set(store.intent(*service, backend.id).holds) - {"weight"}
+    return bool(holds) or backend.host.lower() in store.held_hosts
+
+
+def _has_successor(store: Store, service: Service, port: str, backend: Backend) -> bool:
+    """Return whether another instance has registered the address and the port of an unconfirmed one."""
+    for record in store.instances_at(backend.address):
+        spec = record.spec
+        is_other = (spec.namespace, spec.service, spec.id) != (*service, backend.id)
+        if is_other and any(f"{each.port}/{each.protocol}" == port for each in spec.ports):
+            return True
+    return False
+
+
+def _without_lapsed(
+    ports: Mapping[str, tuple[Backend, ...]], now_s: float
+) -> Iterator[tuple[str, tuple[Backend, ...]]]:
+    """Yield each port that has instances, without those that have been unconfirmed for too long."""
+    for port, backends in ports.items():
+        valid = [
+            each for each in backends if each.unconfirmed_s is None or now_s - each.unconfirmed_s < UNCONFIRMED_S_MAX
+        ]
+        if valid:
+            yield port, tuple(valid)

@@ -1,0 +1,108 @@
+"""Write the table that balances service addresses, and its changes, as input for ``nft``. No I/O.
+
+It is apart from the overlay's table, which is replaced and listed as a whole. All services share two maps, so that a
+change costs the same however many there are. What stays untranslated reaches the overlay's chain ``refuse``.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping
+from string import Template
+from typing import Final
+
+from discovery.overlay.plan import Slots
+
+TABLE: Final = "discovery_services"
+_IN: Final = f"ip {TABLE}"
+_SLOT_KEY: Final = "ip daddr . meta l4proto . th dport . numgen random mod"
+FIXED_RULES: Final = 4
+"""The number of rules, besides one for each number of slots."""
+
+_EMPTY_TABLE: Final = Template("""\
+add table ip $table
+delete table ip $table
+table ip $table {
+    set valid { type inet_proto; flags timeout; }
+    map sizes { type ipv4_addr . inet_proto . inet_service : verdict; }
+    map slots { typeof $slot_key 2 : ip daddr; }
+
+    # What arrives from the tunnel or the LAN is never translated.
+    chain translate_forwarded {
+        type nat hook prerouting priority -120
+        ip daddr $range meta iifkind "bridge" goto balance
+    }
+    chain translate_own {
+        type nat hook output priority -120
+        ip daddr $range goto balance
+    }
+    chain balance {
+        # Another instance would not know the connection that such a packet continues.
+        tcp flags & (syn | ack) != syn return
+        meta l4proto @valid ip daddr . meta l4proto . th dport vmap @sizes
+    }
+}
+""")
+
+
+def empty_table(cidr: str) -> str:
+    """Return the commands that replace the table with one without services."""
+    return _EMPTY_TABLE.substitute(table=TABLE, range=cidr, slot_key=_SLOT_KEY)
+
+
+def validity(remaining_s: float | None) -> str:
+    """Return the commands that keep the table in force for a time, or with ``None`` without a limit.
+
+    If the overlay process stops, the kernel thus ends the balancing before a cluster address can have a new owner.
+    """
+    timeout = "" if remaining_s is None else f" timeout {max(1, math.floor(remaining_s))}s"
+    elements = ", ".join(protocol + timeout for protocol in ("tcp", "udp", "sctp"))
+    return f"flush set {_IN} valid\nadd element {_IN} valid {{ {elements} }}\n"
+
+
+class Difference:
+    """The change from some slots to others.
+
+    Attributes:
+        sizes: the numbers of slots that it needs a chain for.
+        removes_destination: an instance no longer gets the calls to a port.
+    """
+
+    def __init__(self, before: Mapping[str, Slots], after: Mapping[str, Slots]) -> None:
+        self.sizes: set[int] = set()
+        self.removes_destination = False
+        self._deleted: dict[str, list[str]] = {"sizes": [], "slots": []}
+        self._added: dict[str, list[str]] = {"sizes": [], "slots": []}
+        changed = [address for address, slots in after.items() if before.get(address) is not slots]
+        for address in sorted([*changed, *(before.keys() - after.keys())]):
+            old, new = before.get(address, {}), after.get(address, {})
+            for port, protocol in sorted(old.keys() | new.keys()):
+                key = f"{address} . {protocol} . {port}"
+                self._compare(key, old.get((port, protocol), ()), new.get((port, protocol), ()))
+
+    def _compare(self, key: str, old: tuple[str, ...], new: tuple[str, ...]) -> None:
+        if not set(old) <= set(new):
+            self.removes_destination = True
+        if len(old) != len(new):
+            if old:
+                self._deleted["sizes"].append(key)
+            if new:
+                self.sizes.add(len(new))
+                self._added["sizes"].append(f"{key} : goto pick_{len(new)}")
+        for slot in range(max(len(old), len(new))):
+            if old[slot : slot + 1] == new[slot : slot + 1]:
+                continue
+            if slot < len(old):
+                self._deleted["slots"].append(f"{key} . {slot}")
+            if slot < len(new):
+                self._added["slots"].append(f"{key} . {slot} : {new[slot]}")
+
+    def commands(self, installed_sizes: set[int]) -> Iterator[str]:
+        """Yield the commands, given the numbers of slots that already have a chain."""
+        for size in sorted(self.sizes - installed_sizes):
+            yield f"add chain {_IN} pick_{size}\n"
+            yield f"add rule {_IN} pick_{size} dnat to {_SLOT_KEY} {size} map @slots\n"
+        for verb, elements_by_map in (("delete", self._deleted), ("add", self._added)):
+            for name, elements in elements_by_map.items():
+                if elements:
+                    yield f"{verb} element {_IN} {name} {{\n" + ",\n".join(elements) + "\n}\n"

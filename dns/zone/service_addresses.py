@@ -1,0 +1,161 @@
+"""Decide whether a caller gets the service address of a service, or has to wait for it. No I/O.
+
+Some callers never resolve a name again. While an address is about to be allocated or installed, any other answer is
+therefore *provisional*, and the server holds the query for a moment.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from typing import Final, NamedTuple, Protocol
+
+import msgspec
+
+from discovery.dns.zone.service import ServiceView
+from discovery.reserved_keys.service_addresses import AddressRecord
+from discovery.traffic import balancing
+from discovery.traffic.hosts import AddressState, Balancer
+
+WAIT_S_MAX: Final = 3.0  # Docker's resolver gives up after 4 s, and glibc after 5 s
+ELSEWHERE_WAIT_S: Final = 0.5  # the time that another host gets to install a new address
+
+Name = tuple[bytes, bytes]
+
+
+class Offer(NamedTuple):
+    """The address that a caller gets, or an empty string, and the view that reports when that changes."""
+
+    address: str = ""
+    view: ServiceView | None = None
+    is_provisional: bool = False
+
+
+class Offers(Protocol):
+    """The service addresses as the callers on one host get them."""
+
+    def find(self, namespace: bytes, service: bytes) -> Offer:
+        """Return the offer for a service."""
+
+    def has_namespace(self, namespace: bytes) -> bool:
+        """Return whether a service in a namespace has an address."""
+
+
+class _Arrival(msgspec.Struct):
+    """A service whose name or address is new. The next tick sets the time."""
+
+    view: ServiceView
+    at_s: float = math.inf
+
+
+NO_OFFER: Final = Offer()
+
+
+def is_offered(record: AddressRecord, balancer: Balancer, state: AddressState) -> bool:
+    """Return whether DNS answers with an address. Of another host, it only knows that it installs all addresses."""
+    if record.obstacle:
+        return False
+    return balancer == "elsewhere" or record.revision <= state.installed_revision
+
+
+class AddressTable:
+    """The service addresses of a zone.
+
+    Attributes:
+        views: the services whose address DNS answers with, whether or not they have instances.
+    """
+
+    def __init__(self) -> None:
+        self.views: Final[dict[Name, ServiceView]] = {}
+        self._state = AddressState()
+        self._namespaces: Final[Counter[bytes]] = Counter()
+        self._recent: Final[dict[Name, _Arrival]] = {}  # new names and new addresses, oldest first
+        self._unstamped: Final[list[_Arrival]] = []
+        self._now_s = 0.0
+
+    def put(self, view: ServiceView, record: AddressRecord | None, *, is_news: bool) -> None:
+        """Set or remove the address of a service. ``is_news`` is false for the addresses of a full sync."""
+        name = (view.namespace, view.name)
+        before = view.address_record
+        view.address_record = record = None if record is None or record.obstacle else record
+        view.report_change(None)
+        if before is not None:
+            self._namespaces[view.namespace] -= 1
+        if record is not None:
+            self._namespaces[view.namespace] += 1
+        if not self._namespaces[view.namespace]:
+            del self._namespaces[view.namespace]
+        if record is None:
+            self.views.pop(name, None)
+            return
+        self.views[name] = view
+        if is_news and (before is None or before.address != record.address):
+            self._recent.pop(name, None)
+            self._note_arrival(view)
+
+    def note_new_name(self, view: ServiceView) -> None:
+        """Note that a service has got its first published instance, so that it may be about to get an address."""
+        may_get_address = self._state.is_default or (view.settings is not None and view.settings.service_address)
+        if may_get_address and view.address_record is None and (view.namespace, view.name) not in self._recent:
+            self._note_arrival(view)
+
+    def _note_arrival(self, view: ServiceView) -> None:
+        arrival = self._recent[view.namespace, view.name] = _Arrival(view)
+        self._unstamped.append(arrival)
+
+    def set_state(self, state: AddressState) -> None:
+        """Take over what the daemon knows."""
+        low, high = sorted((self._state.installed_revision, state.installed_revision))
+        self._state = state
+        for view in self.views.values() if low != high else ():
+            if view.address_record is not None and low < view.address_record.revision <= high:
+                view.report_change(None)
+
+    def tick(self, now_s: float) -> None:
+        """Let time pass. Call this after each change, and often while queries wait."""
+        self._now_s = now_s
+        while self._unstamped:
+            self._unstamped.pop().at_s = now_s
+        while self._recent and self._age_s(oldest := next(iter(self._recent))) >= WAIT_S_MAX:
+            del self._recent[oldest]
+
+    def offer(self, name: Name, balancer: Balancer) -> Offer:
+        """Return the offer for the callers of a balancer."""
+        view = self.views.get(name)
+        record = None if view is None else view.address_record
+        if record is not None and is_offered(record, balancer, self._state):
+            is_too_new = balancer == "elsewhere" and self._age_s(name) < ELSEWHERE_WAIT_S
+            return Offer(record.address, view, is_provisional=is_too_new)
+        if name in self._recent and (record is not None or self._qualifies(self._recent[name].view)):
+            return Offer(is_provisional=True)
+        return NO_OFFER
+
+    def _age_s(self, name: Name) -> float:
+        if name not in self._recent:
+            return WAIT_S_MAX
+        return max(0.0, self._now_s - self._recent[name].at_s)
+
+    def _qualifies(self, view: ServiceView) -> bool:
+        """Return whether the leader is likely to give a service an address."""
+        if not view.exists() or balancing.setting_obstacle(view.key[0], view.settings, self._state.is_default):
+            return False
+        return not balancing.instance_obstacle((each.spec for each in view.published.values()), ())
+
+    def has_namespace(self, namespace: bytes) -> bool:
+        """Return whether a service in a namespace has an address."""
+        return namespace in self._namespaces
+
+
+class TableOffers(NamedTuple):
+    """The :class:`Offers` of a table."""
+
+    table: AddressTable
+    balancer: Balancer
+
+    def find(self, namespace: bytes, service: bytes) -> Offer:
+        """Return the offer for a service."""
+        return self.table.offer((namespace, service), self.balancer)
+
+    def has_namespace(self, namespace: bytes) -> bool:
+        """Return whether a service in a namespace has an address."""
+        return self.table.has_namespace(namespace)
