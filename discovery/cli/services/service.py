@@ -127,6 +127,7 @@ def show(name: str, namespace: str, consistency: str | None, as_json: bool, clie
             "--max-addresses",
             "--failover",
         ),
+        "Eviction brake": ("--min-healthy", "--brake-timeout"),
         "Write options": ("--if-revision", "--visible"),
         **CONNECTION_SECTION,
     },
