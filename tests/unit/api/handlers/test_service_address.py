@@ -100,11 +100,11 @@ async def test_service_with_only_an_address_is_shown_and_valid_for_a_put(client,
 async def test_allocation_and_release_reach_cached_and_blocking_reads(client, registry):
     await client.request("PUT", WEB, {})
     before = await client.request("GET", WEB)
-    blocked = asyncio.create_task(client.request("GET", f"{WEB}?index={before.headers['X-Registry-Index']}&wait=1m"))
+    blocked = asyncio.create_task(client.request("GET", f"{WEB}?index={before.headers['X-Registry-Index']}&wait=5m"))
     await until(lambda: client.server.app.waiting_count == 1)
 
     allocate(registry)
-    allocated = await blocked
+    allocated = await asyncio.wait_for(blocked, 20)
     assert allocated.json["address"] == ADDRESS
 
     await client.request("DELETE", f"{WEB}/address")
