@@ -53,6 +53,8 @@ def diagnose(facts: Facts) -> Iterator[Finding]:
 
     blocked = _unreachable(facts)
     reason = _obstacle(facts, facts.service)
+    if reason == "off" and facts.service["service_address"] is None:
+        return  # its namespace does not follow the cluster's setting
     if reason:
         yield _ruled_out(facts, reason, blocked.get(reason, []))
     elif not facts.service_address:
@@ -126,9 +128,13 @@ def _not_allocated(facts: Facts, view: Json) -> Iterator[Finding]:
         message = "The service has no service address, because no host has the overlay."
         yield Finding("warning", "service_address_no_overlay", message, _ADD_OVERLAY.format(host="each host"))
     elif view["instances"] or view["service_address"]:
-        message = "The service qualifies for a service address, but has none. Unless it is new, the range is full."
-        remedy = "Run discovery status. To free the address of an unused service, run: discovery service delete NAME"
-        yield Finding("warning", "service_address_unallocated", message, remedy)
+        conditions = (condition for raised in facts.conditions.values() for condition in raised)
+        if full := next((each for each in conditions if each["name"] == "service_addresses_full"), None):
+            message = "The service has no service address, because the range is full."
+            yield Finding("warning", "service_address_range_full", message, f"Remedy: {full['remedy']}.")
+        else:
+            message = "The service qualifies for a service address, but the leader has not allocated one yet."
+            yield Finding("warning", "service_address_unallocated", message, "If this lasts, run: discovery status")
 
 
 def _not_answered(facts: Facts) -> Finding:

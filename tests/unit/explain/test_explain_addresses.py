@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from discovery.api.schema import views
+from discovery.client.http import Client
 from discovery.client.instance import Instance
 from discovery.command import Put, Register
 from discovery.dns.lookup.resolver import Resolver
@@ -275,18 +276,22 @@ async def test_host_that_does_not_balance_gets_no_service_address(site, last, re
     assert remedy in finding["remedy"]
 
 
-@pytest.fixture
-def answers_with_vip(monkeypatch):
-    """Give the collector the answer that a balancing host gets."""
+async def test_full_range_is_the_reason_if_the_leader_reports_it(site):
+    await turn_on(site, BALANCING, MAPPED)
+    with Client([f"http://127.0.0.1:{site.client.port}"]) as client:
+        facts = await asyncio.to_thread(collect.Collector(client.get).collect, "web", "default")
+    facts.conditions = {"n1": [{"name": "service_addresses_full", "remedy": "free some"}]}
 
-    def resolve(collector):
-        record = {"name": collector._facts.target.name, "ttl": 5, "type": "A", "data": VIP}
-        collector._facts.responses["A"] = {"rcode": "NOERROR", "stale": False, "answers": [record]}
-
-    monkeypatch.setattr(collect.Collector, "_resolve", resolve)
+    assert [finding.code for finding in service_address.diagnose(facts)] == ["service_address_range_full"]
 
 
-async def test_service_address_is_shown_with_the_ready_instances_that_it_misses(site, answers_with_vip):
+async def test_drill_service_gets_no_finding_about_service_addresses(site):
+    await turn_on(site, BALANCING, msgspec.structs.replace(MAPPED, namespace="drill"))
+
+    assert codes(await site.explain("drill/web")) == []
+
+
+async def test_service_address_is_shown_with_the_ready_instances_that_it_misses(site):
     draining = msgspec.structs.replace(machine("10.0.5.2", ports=()), id="old", status="draining")
     await turn_on(site, BALANCING, MAPPED, machine("10.0.5.1", ports=()), draining)
     allocate(site)
@@ -298,7 +303,7 @@ async def test_service_address_is_shown_with_the_ready_instances_that_it_misses(
     assert "cannot reach vm: no open port" in explanation["findings"][1]["message"]
 
 
-async def test_address_of_an_empty_service_finds_it_and_says_that_calls_are_refused(site, answers_with_vip):
+async def test_address_of_an_empty_service_finds_it_and_says_that_calls_are_refused(site):
     await turn_on(site, BALANCING)
     allocate(site)
 
