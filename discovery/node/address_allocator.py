@@ -23,6 +23,7 @@ from discovery.errors import PreconditionFailed, RegistryError
 from discovery.model import Group
 from discovery.naming import sites
 from discovery.node.address_plan import Service, candidates, service_of
+from discovery.registry import address_release
 from discovery.registry.agent_directory import AgentDirectory
 from discovery.registry.leader_loop import LeaderLoop, scan_keys
 from discovery.registry.service import Registry
@@ -190,27 +191,27 @@ class AddressAllocator(LeaderLoop):
         table = self._table()
         usable = service_addresses.usable_blocks(table, now_s)
         writes = _Writes(store)
-        blocks, new = set(), []
+        blocks, new, releases = set(), [], []
         for service in services:
             key = service_addresses.key(*service)
             record = service_addresses.find(store.key, *service)
             need = need_of(store, service, "" if record is None else record.obstacle, self._inner_subnets)
             if record is None or service_addresses.block_of(record.address) not in usable:  # as in another range
                 writes.set(key, None)
-                new += [service] if need.is_in_use and not need.obstacle else []
+                if need.is_in_use and not need.obstacle:
+                    new.append(service)
                 continue
             blocks.add(service_addresses.block_of(record.address))
             revised = revise(record, need, now_s, is_sweep=self._is_sweep)
-            writes.set(key, revised)
             if revised is None:
-                writes.set(
-                    service_addresses.released_key(record.address), AddressRecord(record.address, unused_s=now_s)
-                )
+                releases.append(address_release.release(key, store.index_of_key(key), record.address, now_s))
+            else:
+                writes.set(key, revised)
         busy_s = time.monotonic() - started_s
 
         self._waiting.difference_update(services)
         await self._allocate(writes, blocks, new, now_s)
-        if (batch := writes.batch()) is not None:
+        for batch in filter(None, [writes.batch(), *releases]):
             await self._registry.write(batch, actor=ACTOR)
         await asyncio.sleep(busy_s)  # a large service is reviewed as a whole after each change
 

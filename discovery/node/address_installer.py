@@ -123,7 +123,8 @@ class AddressInstaller:
             self._plan.applied(self._view.changes(), time.time())
             self._woken.set()
 
-    def _read_report(self) -> None:
+    def read_report(self) -> None:
+        """Take over what the overlay process has installed."""
         version = self._report.value.services_version
         if self._report.refresh():
             has_progressed = self._report.value.services_version not in (version, 0)
@@ -137,17 +138,21 @@ class AddressInstaller:
         """Follow the registry and the overlay process until canceled."""
         async with asyncio.TaskGroup() as group:
             if self._range:
-                group.create_task(follow_directory(self._directory, self._read_report))
+                group.create_task(follow_directory(self._directory, self.read_report))
             while True:
                 self._woken.clear()
-                self._follow_agents()
-                if self._range:
-                    await self._update_file()
-                self._publish()
+                await self.step()
                 await asyncio.sleep(PAUSE_S)
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(TICK_S if self._range else None):
                         await self._woken.wait()
+
+    async def step(self) -> None:
+        """Bring the file and the attributes up to date."""
+        self._follow_agents()
+        if self._range:
+            await self._update_file()
+        self._publish()
 
     def _follow_agents(self) -> None:
         version = (self._agents.version, self._agents.hosts.version)

@@ -169,5 +169,8 @@ def _destination(
     if reach.is_within(address, balancing.NOT_REMOTE) or reach.is_within(address, surroundings.inner_subnets):
         return ""
     # Another machine may have the same private address, and mean itself by it.
-    is_mistaken_for_this_host = address in surroundings.own_addresses and backend.host != surroundings.own.name
+    is_mistaken_for_this_host = address in surroundings.own_addresses and backend.host not in (
+        "",
+        surroundings.own.name,
+    )
     return "" if is_mistaken_for_this_host or address in surroundings.dead_addresses else address

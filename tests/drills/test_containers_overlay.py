@@ -85,4 +85,4 @@ def test_caller_that_resolved_once_follows_a_recreated_provider(tmp_path):
             provider = start(host, "web", name)
             eventually(lambda: call(caller, address) == name, TIMEOUT_S, f"a call to {name}")  # noqa: B023
             provider.remove()
-        assert n1.findings() == []
+        assert json.loads(worker.run("discovery status --json"))["healthy"]

@@ -128,6 +128,10 @@ class Registry:
         matches = [(key, value) for key, value in values.items() if key.startswith(prefix)]
         return [(key, KeyRecord(json.dumps(value).encode(), 0, 1, 1, 1)) for key, value in matches]
 
+    def key(self, key: str) -> KeyRecord | None:
+        """Return the record of one of :meth:`keys`."""
+        return dict(self.keys(key)).get(key)
+
     def instances_at(self, address: str) -> list[InstanceRecord]:
         """Return the instances that have an address."""
         return [record for record in self.all_instances() if address in record.spec.addresses]

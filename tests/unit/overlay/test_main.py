@@ -13,7 +13,7 @@ import pytest
 from discovery import limits
 from discovery.config.schema import Containers
 from discovery.containers.model import overlay_files
-from discovery.containers.model.overlay_files import Membership, Report
+from discovery.containers.model.overlay_files import Backend, BalancedService, Membership, Report, Services
 from discovery.containers.tracker.tasks import BackgroundTasks
 from discovery.overlay import changes, engines, ledger, main, probes
 from discovery.overlay.host import HostState, Link
@@ -128,12 +128,12 @@ class Host:
 
 @pytest.fixture
 async def host(tmp_path, monkeypatch):
-    async def responds(peer):
+    async def responds(peer, copies=1):
         return False
 
     host = Host(tmp_path)
     monkeypatch.setattr(main, "kernel", host.kernel)
-    monkeypatch.setattr(main, "time", SimpleNamespace(monotonic=lambda: host.now))
+    monkeypatch.setattr(main, "time", SimpleNamespace(monotonic=lambda: host.now, time=lambda: host.now))
     monkeypatch.setattr(probes, "responds", responds)
     monkeypatch.setattr(changes, "followers", host.kernel.followers)
     for name in ("CHECK_INTERVAL_S", "RETRY_S"):
@@ -387,3 +387,49 @@ async def test_process_leaves_the_tunnel_when_it_stops_or_restarts(host, monkeyp
 
     assert await process == starts_again
     assert host.kernel.has_tunnel
+
+
+def want_service(host, version, address, **fields):
+    service = BalancedService("default", "vm", {"80/tcp": (Backend(address, 1, "a"),)})
+    services = Services(version, 7, host.now, by_address={"10.210.255.1": service}, **fields)
+    StateFile(host.directory / overlay_files.SERVICES, Services()).save(services, durable=False)
+
+
+async def test_change_of_a_service_touches_only_its_slots(host):
+    want_service(host, 1, "10.0.0.8")
+    host.start()
+    await until(lambda: host.address() and host.report().services_version == 1)
+    observations, plans = host.kernel.observations, len(host.kernel.plans)
+
+    want_service(host, 2, "10.0.0.9")
+
+    await until(lambda: host.report().services_version == 2)
+    assert host.report().services_revision == 7
+    assert host.kernel.slot_changes[-1].slots == {"10.210.255.1": {(80, "tcp"): ("10.0.0.9",)}}
+    assert host.kernel.observations == observations
+    assert len(host.kernel.plans) == plans
+
+
+async def test_refused_service_table_is_reported_and_not_acknowledged(host):
+    host.kernel.service_error = "no numgen"
+    want_service(host, 1, "10.0.0.8")
+    host.start()
+
+    await host.condition("cannot install the service addresses: no numgen")
+
+    assert host.report().services_version == 0
+    assert host.report().block == OWN.block
+
+
+async def test_silent_peer_is_reported_but_dead_only_if_the_cluster_misses_it_too(host):
+    peer = OverlayHost("n2", "10.0.0.2", "10.210.2.0/24")
+    host.membership.save(Membership(OWN, OverlayHosts(RANGE, (OWN, peer))), durable=False)
+    want_service(host, 1, "10.210.2.2")
+    host.start()
+    await until(lambda: host.report().silent_peers == ("n2",))
+    assert host.kernel.plans[-1].balancing.slots["10.210.255.1"] == {(80, "tcp"): ("10.210.2.2",)}
+
+    want_service(host, 2, "10.210.2.2", suspect_hosts=("n2",))
+
+    await until(lambda: any(each.dead_peers == {peer} for each in host.kernel.slot_changes))
+    assert host.kernel.slot_changes[-1].slots["10.210.255.1"] == {}

@@ -88,3 +88,23 @@ async def test_live_peer_is_reported_after_three_failures_in_a_row(monkeypatch, 
 
     tunnel.peers = []
     assert not list(tunnel.conditions())
+
+
+async def test_doubted_peer_is_dead_only_while_it_does_not_respond(monkeypatch):
+    responding = {PEERS[0]}
+
+    async def responds(peer, copies):
+        return peer in responding
+
+    monkeypatch.setattr(probes, "responds", responds)
+    monkeypatch.setattr(probes, "DOUBT_INTERVAL_S", 0.001)
+    tunnel = probes.Probes()
+    tunnel.peers = PEERS
+    task = asyncio.create_task(tunnel.verify_doubts())
+
+    tunnel.doubt({"h0", "h1"})
+    assert await until(lambda: tunnel.dead_peers) == [PEERS[1]]
+
+    responding.add(PEERS[1])
+    await until(lambda: not tunnel.dead_peers)
+    task.cancel()
