@@ -261,7 +261,7 @@ def build_web(host):
     """Build the guide's image my/web, which counts its visits in Redis."""
     engine = host.engine
     workloads.import_images(host, [REDIS])
-    script = "install -D /dev/stdin /www/cgi-bin/index.cgi"
+    script = "install -D /dev/stdin /www/cgi-bin/index.cgi && echo ok > /www/healthz"
     host.output(f"{engine} run --interactive --name build {REDIS} sh -c 'cat | {script}'", COUNT_VISITS)
     changes = "--change 'CMD httpd -f -p 8080 -h /www' --change 'EXPOSE 8080' --change 'ENV PATH=/usr/bin:/bin'"
     host.output(f"{engine} export build | {engine} import {changes} - my/web:latest")
