@@ -83,7 +83,11 @@ async def container_death(context: DrillContext) -> None:
     for _ in range(context.scale.rounds):
         service = CalledService(context)
         command = expand(container.provider, id=service.victim, service=service.name)
-        async with service.provided(), _victim(service, command, context.plan.timeout) as endpoint, service.calling():
+        async with (
+            service.provided(),
+            _victim(service, command, context.plan.timeout) as endpoint,
+            service.calling(endpoint),
+        ):
             service.seen.fault = time.monotonic()
             context.mark(f"kill the container {service.victim}")
             await injector.perform("kill", service.victim)
@@ -128,7 +132,7 @@ async def _lose_host(
         return serves_dns and resolves and name in await _live_agents(context)
 
     try:
-        async with contextlib.AsyncExitStack() as undo, service.calling():
+        async with contextlib.AsyncExitStack() as undo, service.calling(endpoint):
             undo.push_async_callback(start)
             service.seen.fault = time.monotonic()
             context.mark(f"silence the host {name}")

@@ -1,7 +1,8 @@
 """A temporary service with real providers, and a client that calls it by name.
 
 Two providers run in the drill's process and stay alive. A scenario can add a third, the *victim*, and let it die. The
-client caches no answer and repeats no call, so every stale record shows as failed calls.
+client caches no answer and repeats no call, so every stale record shows as failed calls. A second client resolves only
+once, as nginx does. It needs a service address to survive the victim.
 """
 
 from __future__ import annotations
@@ -12,20 +13,22 @@ import random
 import secrets
 import time
 from collections.abc import AsyncIterator, Collection, Mapping
-from typing import Final
+from typing import Any, Final
 
 from discovery.drill import provider
-from discovery.drill.cluster import ClusterError
+from discovery.drill.cluster import ClusterError, TargetCluster
 from discovery.drill.context import NAMESPACE, DrillContext
 from discovery.drill.dns_client import DnsClient, Endpoint, dns_client
-from discovery.drill.expiry_workload import SERVICE_PREFIX, exempt_from_brake
+from discovery.drill.expiry_workload import CALLED_PREFIX, exempt_from_brake
 from discovery.drill.report.observations import Call, CallObservations
 from discovery.drill.workload import Instances, at_rate, poll, running
 from discovery.syntax.inputs import join_host_port
+from discovery.system import netlink
 
 STEADY_PROVIDERS: Final = 2  # suspect marks hide at most half of a service
 LOOPBACK: Final = "127.0.0.1"
 CALLS_PER_SECOND: Final = 40.0
+ONCE_CALLS_PER_SECOND: Final = 10.0  # of the client that resolves once
 CALL_TIMEOUT_S: Final = 2.0
 RESPONSE_BYTES_MAX: Final = 4096
 IDENTITY_CHARS_MAX: Final = 80
@@ -49,39 +52,59 @@ async def call(endpoint: Endpoint) -> str:
     return lines[-1][:IDENTITY_CHARS_MAX]
 
 
+async def _balancing_host(target: TargetCluster) -> str:
+    """Return this host's address if its callers get service addresses by default, and otherwise ""."""
+    _, settings = await target.request("GET", "/api/v1/settings")
+    if not settings.get("service_addresses"):
+        return ""
+    _, body = await target.request("GET", "/api/v1/agents")
+    agents: Any = body.get("agents", ())
+    own = {address.ip for address in netlink.addresses()}
+    for agent in agents:
+        if agent["address"] in own and (agent.get("network") or {}).get("has_service_addresses"):
+            return str(agent["address"])
+    return ""
+
+
 class CalledService:
     """The service and its client. The client queries every DNS server in turn, except those named in ``down``."""
 
     def __init__(self, context: DrillContext, down: Collection[str] = ()) -> None:
         self._context = context
         self._down = down
-        self._prefix = f"{SERVICE_PREFIX}calls-{secrets.token_hex(3)}-"
+        self._prefix = f"{CALLED_PREFIX}{secrets.token_hex(3)}-"
         self.name = f"{self._prefix}0"
         self.victim = f"drill-{secrets.token_hex(4)}"
         self.seen = CallObservations()
         self._dns_name = f"{self.name}.{NAMESPACE}.svc.{context.target.zone}"
         self._steady: dict[Endpoint, str] = {}
         self._servers: list[DnsClient] = []
+        self._stack = contextlib.AsyncExitStack()
 
     @contextlib.asynccontextmanager
     async def provided(self) -> AsyncIterator[None]:
         """Run the steady providers for the duration of the block. Raises :class:`ClusterError`."""
         context = self._context
         await exempt_from_brake(context.target, NAMESPACE, [self.name])
-        async with contextlib.AsyncExitStack() as stack:
+        async with self._stack as stack:
             for name, probe in context.probes.items():
                 if name not in self._down:
                     self._servers.append(await stack.enter_async_context(dns_client(probe.host, probe.port)))
-            for number in range(STEADY_PROVIDERS):
-                identity = f"{self.name}-{number}"
-                server = await provider.start(identity, LOOPBACK, 0)
-                stack.callback(server.close)
-                endpoint = server.sockets[0].getsockname()
-                self._steady[endpoint] = identity
-                await stack.enter_async_context(self.registered(identity, endpoint, context.target.no_host))
+            for _ in range(STEADY_PROVIDERS):
+                await self._add_steady(LOOPBACK, 0)
             if not await poll(self.resolves_without_victim, context.scale.confirm_s):
                 raise ClusterError(f"{self._dns_name} did not resolve at every server; see `discovery status`")
             yield
+
+    async def _add_steady(self, address: str, port: int) -> Endpoint:
+        """Run a provider until the block of :meth:`provided` ends. Raises :class:`OSError`."""
+        identity = f"{self.name}-{len(self._steady)}"
+        server = await provider.start(identity, address, port)
+        self._stack.callback(server.close)
+        endpoint: Endpoint = server.sockets[0].getsockname()
+        await self._stack.enter_async_context(self.registered(identity, endpoint, self._context.target.no_host))
+        self._steady[endpoint] = identity
+        return endpoint
 
     @contextlib.asynccontextmanager
     async def registered(self, identity: str, endpoint: Endpoint, fields: Mapping[str, str]) -> AsyncIterator[None]:
@@ -104,13 +127,59 @@ class CalledService:
             await instance.deregister(target.http)
 
     @contextlib.asynccontextmanager
-    async def calling(self) -> AsyncIterator[None]:
+    async def calling(self, victim: Endpoint | None = None) -> AsyncIterator[None]:
         """Call the service during the block, and for a moment before and after it."""
+        kept = await self._resolve_once(victim)
         self._context.log.calls.append(self.seen)
-        async with running(at_rate(CALLS_PER_SECOND, self._call_by_name)):
+        async with running(
+            at_rate(CALLS_PER_SECOND, self._call_by_name),
+            at_rate(ONCE_CALLS_PER_SECOND, lambda _: self._call_kept(kept)),
+        ):
             await asyncio.sleep(self._context.scale.settle_s)
             yield
             await asyncio.sleep(self._context.scale.settle_s)
+
+    async def _resolve_once(self, victim: Endpoint | None) -> Endpoint:
+        """Return what a client keeps. Without a service address, it has the bad luck to get the victim."""
+        try:
+            if own_address := await _balancing_host(self._context.target):
+                endpoint = await self._service_endpoint(own_address, victim[1] if victim else 0)
+                self.seen.has_service_address = True
+                return endpoint
+        except (ClusterError, OSError) as error:  # the other measures do not depend on a service address
+            self.seen.address_failure = str(error)
+        return victim or next(iter(self._steady))
+
+    async def _service_endpoint(self, own_address: str, port: int) -> Endpoint:
+        """Give the service an address, and wait until DNS answers with it. Raises ClusterError or OSError."""
+        context = self._context
+        path = f"/api/v1/namespaces/{NAMESPACE}/services/{self.name}"
+        # A service address keeps the port and never leads to loopback, so the steady providers cannot take over.
+        _, port = await self._add_steady(own_address, port)
+        await context.target.write("PUT", path, {"service_address": True, "min_healthy": 0})
+        address = ""
+
+        async def is_answered() -> bool:
+            nonlocal address
+            _, service = await context.target.request("GET", path)
+            address = str(service.get("address"))
+            reply = await self._servers[0].query(self._dns_name)
+            return reply.addresses == {address}
+
+        if not await poll(is_answered, context.scale.confirm_s):
+            raise ClusterError("DNS did not answer with it; see `discovery status`")
+        return address, port
+
+    async def _call_kept(self, endpoint: Endpoint) -> None:
+        sent = time.monotonic()
+        address = join_host_port(*endpoint)
+        try:
+            identity = await call(endpoint)
+        except OSError as failure:
+            self.seen.once_calls.append(Call(sent, error=f"{address}: {type(failure).__name__}"))
+            return
+        is_provider = identity == self.victim or identity in self._steady.values()
+        self.seen.once_calls.append(Call(sent, stranger="" if is_provider else f"{address} answered {identity!r}"))
 
     async def resolves_without_victim(self) -> bool:
         """Return whether every server answers with exactly the steady providers."""

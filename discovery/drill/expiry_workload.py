@@ -30,6 +30,7 @@ FAST_POLL_S: Final = 0.005
 SLOW_POLL_S: Final = 0.25  # until shortly before expiry; frequent enough to detect early removals
 RETRY_S: Final = 0.05
 SERVICE_PREFIX: Final = "dead-"  # of the services whose instances stop heartbeating
+CALLED_PREFIX: Final = f"{SERVICE_PREFIX}calls-"
 _DEFAULTS_PATH: Final = "/api/v1/namespaces/{}/services/{}".format(*DEFAULTS_SERVICE)
 
 
@@ -225,7 +226,7 @@ async def exempt_from_brake(target: TargetCluster, namespace: str, services: Ite
 
 
 async def remove_brake_exemptions(target: TargetCluster, namespace: str) -> None:
-    """Delete the service settings that :func:`exempt_from_brake` created in this drill or an earlier one.
+    """Delete the service settings that this drill or an earlier one has created, and release the service addresses.
 
     Errors are ignored, because the next drill deletes any that remain.
     """
@@ -236,3 +237,5 @@ async def remove_brake_exemptions(target: TargetCluster, namespace: str) -> None
         for service in services if isinstance(services, list) else ():
             if service["name"].startswith(SERVICE_PREFIX) and not service["instances"]:
                 await target.request("DELETE", f"{path}/{service['name']}")
+                if service["name"].startswith(CALLED_PREFIX):
+                    await target.request("DELETE", f"{path}/{service['name']}/address")

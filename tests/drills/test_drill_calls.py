@@ -58,6 +58,7 @@ def test_host_loss_passes(site, name):
     result = lose_host(site, name)
     assert result["verdict"] == "passed"
     assert 0 < result["failed_calls"] < result["calls"]
+    assert 0 < result["failed_once_calls"] < result["once_calls"]
 
 
 def test_host_loss_fails_without_suspect_marks(site):
@@ -86,6 +87,8 @@ def test_quorum_loss_passes(site):
     assert result["verdict"] == "passed"
     assert result["calls"] > 0
     assert result["failed_calls"] == 0
+    assert result["once_calls"] > 0
+    assert result["failed_once_calls"] == 0
     assert result["minority_writes"] == 0
 
 

@@ -61,6 +61,10 @@ LOAD_DEPENDENT: Final = frozenset(
         "unexpected_failed_calls",
     }
 )
+_ADDRESS_ADVICE: Final = (
+    "this is expected without a service address; to get one, run `discovery settings --service-addresses`, "
+    "and run the drill on a host with the overlay"
+)
 SPAN_S_MIN: Final = 0.05  # a shorter span is too short to evaluate at 100 queries a second
 
 
@@ -295,12 +299,31 @@ def _call_measures(scenario: str, observations: Observations, limits: Limits) ->
         Measure("failed_calls", "Failed calls", len(errors), detail=_summarize(errors)),
         _must_be_zero("unexpected_failed_calls", "Failed calls to live providers", unexpected),
         _must_be_zero("misdirected_calls", "Misdirected calls", [call.stranger for call in calls if call.stranger]),
+        *_once_measures(rounds),
     ]
     if deaths := [seen for seen in rounds if seen.victim_left is not None]:
         measures.append(_failover(scenario, deaths, limits))
     if spans := [seen.no_quorum for seen in rounds if seen.no_quorum]:
         measures.append(_minority_writes(observations.attempts, spans))
     return measures
+
+
+def _once_measures(rounds: Sequence[CallObservations]) -> list[Measure]:
+    """Describe the client that resolves only once. It has no limit, because DNS alone cannot help it."""
+    calls = [call for seen in rounds for call in seen.once_calls]
+    failures = [call.error or call.stranger for call in calls if call.error or call.stranger]
+    if all(seen.has_service_address for seen in rounds):
+        detail = "it had a service address"
+    elif reasons := [seen.address_failure for seen in rounds if seen.address_failure]:
+        detail = f"the drill could not give it a service address: {_summarize(reasons)}"
+    elif failures:
+        detail = _ADDRESS_ADVICE
+    else:
+        detail = "it had no service address"
+    return [
+        Measure("once_calls", "Calls of a client that resolves once", len(calls)),
+        Measure("failed_once_calls", "Failed calls of a client that resolves once", len(failures), detail=detail),
+    ]
 
 
 def _failover(scenario: str, deaths: Sequence[CallObservations], limits: Limits) -> Measure:

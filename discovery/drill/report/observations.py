@@ -215,6 +215,9 @@ class CallObservations:
         victim_left: whether the victim left DNS at every server; ``None`` if its death was not confirmed.
         no_quorum: the time in which the cluster certainly had no quorum.
         write_outage: the longer time in which it may have had none.
+        once_calls: the calls of the client that has resolved only once.
+        has_service_address: that client has got a service address.
+        address_failure: why it has got none, although the cluster and the drill's host have them.
     """
 
     calls: list[Call] = field(default_factory=list)
@@ -222,6 +225,9 @@ class CallObservations:
     victim_left: bool | None = None
     no_quorum: Span | None = None
     write_outage: Span | None = None
+    once_calls: list[Call] = field(default_factory=list)
+    has_service_address: bool = False
+    address_failure: str = ""
 
     def failover_s(self) -> float:
         """Return for how long calls went to the dead victim. A slow kill command does not count."""

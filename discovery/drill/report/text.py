@@ -139,9 +139,17 @@ def _lines(report: Report) -> Iterator[str]:
         if result.failure:
             yield f"{INDENT}{printable(result.failure)}"
         yield from (f"{INDENT}{_format_violation(measure)}" for measure in result.measures if not measure.ok)
+        yield from (f"{INDENT}{line}" for line in _once_lines(result))
         if result.overload:
             yield f"{INDENT}{overload_note(result)}"
         yield from (f"{INDENT}{printable(line)}" for line in _shortened(list(impact_lines(result.impact)), LINES_MAX))
+
+
+def _once_lines(result: Result) -> Iterator[str]:
+    measures = {measure.key: measure for measure in result.measures}
+    if failed := measures.get("failed_once_calls"):
+        figure = f"{format_value(failed)} of {format_value(measures['once_calls'])} calls failed"
+        yield f"a client that resolves once: {figure} ({printable(failed.detail)})"
 
 
 def _format_violation(measure: Measure) -> str:

@@ -37,3 +37,21 @@ def test_only_a_write_within_the_lost_quorum_is_a_violation():
     found = measures("quorum-loss", CallObservations(no_quorum=Span(2, 8), write_outage=Span(1, 9)), attempts)
     assert found["minority_writes"].detail == "inside"
     assert found["write_gap"].value == 1
+
+
+@pytest.mark.parametrize(
+    ("fields", "detail"),
+    [
+        ({}, "discovery settings --service-addresses"),
+        ({"has_service_address": True}, "it had a service address"),
+        ({"address_failure": "port in use"}, "port in use"),
+    ],
+)
+def test_client_that_resolves_once_is_reported_separately_and_fails_no_scenario(fields, detail):
+    once_calls = [Call(1), Call(5, error="refused"), Call(6, stranger="db")]
+    found = measures("host-loss", CallObservations(FAILOVER, 2, True, once_calls=once_calls, **fields))
+    assert found["once_calls"].value == 3
+    assert found["failed_once_calls"].value == 2
+    assert detail in found["failed_once_calls"].detail
+    assert found["calls"].value == len(FAILOVER)
+    assert all(measure.ok for measure in found.values())
