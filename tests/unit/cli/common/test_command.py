@@ -200,4 +200,5 @@ def test_script_can_still_list_a_service_named_list(cli, server) -> None:
 
     cli("instances", "list", "--json")
 
-    assert [request.path for request in server.requests] == ["/api/v1/namespaces/default/services/list/instances"]
+    [request] = server.requests
+    assert request.path.startswith("/api/v1/namespaces/default/services/list/instances?")
