@@ -52,18 +52,18 @@ async def call(endpoint: Endpoint) -> str:
     return lines[-1][:IDENTITY_CHARS_MAX]
 
 
-async def _balancing_host(target: TargetCluster) -> str:
-    """Return this host's address if its callers get service addresses by default, and otherwise ""."""
+async def _balancing_host(target: TargetCluster) -> Mapping[str, str] | None:
+    """Return the agent of this host if its callers get service addresses by default."""
     _, settings = await target.request("GET", "/api/v1/settings")
     if not settings.get("service_addresses"):
-        return ""
+        return None
     _, body = await target.request("GET", "/api/v1/agents")
     agents: Any = body.get("agents", ())
     own = {address.ip for address in netlink.addresses()}
     for agent in agents:
         if agent["address"] in own and (agent.get("network") or {}).get("has_service_addresses"):
-            return str(agent["address"])
-    return ""
+            return {"name": agent["name"], "address": agent["address"]}
+    return None
 
 
 class CalledService:
@@ -91,18 +91,18 @@ class CalledService:
                 if name not in self._down:
                     self._servers.append(await stack.enter_async_context(dns_client(probe.host, probe.port)))
             for _ in range(STEADY_PROVIDERS):
-                await self._add_steady(LOOPBACK, 0)
+                await self._add_steady(LOOPBACK, 0, context.target.no_host)
             if not await poll(self.resolves_without_victim, context.scale.confirm_s):
                 raise ClusterError(f"{self._dns_name} did not resolve at every server; see `discovery status`")
             yield
 
-    async def _add_steady(self, address: str, port: int) -> Endpoint:
+    async def _add_steady(self, address: str, port: int, fields: Mapping[str, str]) -> Endpoint:
         """Run a provider until the block of :meth:`provided` ends. Raises :class:`OSError`."""
         identity = f"{self.name}-{len(self._steady)}"
         server = await provider.start(identity, address, port)
         self._stack.callback(server.close)
         endpoint: Endpoint = server.sockets[0].getsockname()
-        await self._stack.enter_async_context(self.registered(identity, endpoint, self._context.target.no_host))
+        await self._stack.enter_async_context(self.registered(identity, endpoint, fields))
         self._steady[endpoint] = identity
         return endpoint
 
@@ -142,20 +142,20 @@ class CalledService:
     async def _resolve_once(self, victim: Endpoint | None) -> Endpoint:
         """Return what a client keeps. Without a service address, it has the bad luck to get the victim."""
         try:
-            if own_address := await _balancing_host(self._context.target):
-                endpoint = await self._service_endpoint(own_address, victim[1] if victim else 0)
+            if agent := await _balancing_host(self._context.target):
+                endpoint = await self._service_endpoint(agent, victim[1] if victim else 0)
                 self.seen.has_service_address = True
                 return endpoint
         except (ClusterError, OSError) as error:  # the other measures do not depend on a service address
             self.seen.address_failure = str(error)
         return victim or next(iter(self._steady))
 
-    async def _service_endpoint(self, own_address: str, port: int) -> Endpoint:
+    async def _service_endpoint(self, agent: Mapping[str, str], port: int) -> Endpoint:
         """Give the service an address, and wait until DNS answers with it. Raises ClusterError or OSError."""
         context = self._context
         path = f"/api/v1/namespaces/{NAMESPACE}/services/{self.name}"
         # A service address keeps the port and never leads to loopback, so the steady providers cannot take over.
-        _, port = await self._add_steady(own_address, port)
+        _, port = await self._add_steady(agent["address"], port, {"host": agent["name"]})
         await context.target.write("PUT", path, {"service_address": True, "min_healthy": 0})
         address = ""
 
@@ -179,7 +179,8 @@ class CalledService:
             self.seen.once_calls.append(Call(sent, error=f"{address}: {type(failure).__name__}"))
             return
         is_provider = identity == self.victim or identity in self._steady.values()
-        self.seen.once_calls.append(Call(sent, stranger="" if is_provider else f"{address} answered {identity!r}"))
+        stranger = "" if is_provider else f"{address} answered {identity!r}"
+        self.seen.once_calls.append(Call(sent, to_victim=identity == self.victim, stranger=stranger))
 
     async def resolves_without_victim(self) -> bool:
         """Return whether every server answers with exactly the steady providers."""

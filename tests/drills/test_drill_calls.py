@@ -7,8 +7,10 @@ import tomllib
 
 import pytest
 
+from discovery.drill.expiry_workload import CALLED_PREFIX
 from harness.cluster import stand_ins
 from harness.cluster.engine_hosts import docker_on, hosts_with_engines
+from harness.cluster.hosts import in_namespace
 from harness.cluster.light_drill import drill_command
 from harness.cluster.setup_hosts import join_commands, machines
 from harness.cluster.walkthrough import EDGE, operating
@@ -21,8 +23,8 @@ DRILL = Page("drill.md")
 CREATE_TOKEN = DRILL.steps("Run a drill on your own cluster")[0].command
 
 
-def drill(node, scenario, section, commands):
-    """Run a scenario from the network's bridge with the manual's token. Return its result, with values by key."""
+def drill(node, scenario, section, commands, *, on_node=False):
+    """Run a scenario with the manual's token, by default from the bridge. Return its result, with values by key."""
     home = node.folder / "home"
     if not (home / "drill.token").exists():
         node.output(CREATE_TOKEN)
@@ -31,7 +33,7 @@ def drill(node, scenario, section, commands):
     command = [*drill_command(light=True), scenario, "--short", "--yes", "--config=drill.toml", "--json=-"]
     command += [f"--server=https://{node.address}:8500", "--token-file=drill.token"]
     command += [f"--ca-file={next((node.folder / 'etc/discovery').rglob('ca.pem'))}"]
-    with node.network.inside():
+    with in_namespace(node.network.names[node.number]) if on_node else node.network.inside():
         process = subprocess.run(command, cwd=home, env=node.environment, stdout=subprocess.PIPE, timeout=300)
     [result] = json.loads(process.stdout)["results"]
     return result | {measure["key"]: measure["value"] for measure in result["measures"]}
@@ -125,15 +127,42 @@ def test_quorum_loss_fails_if_dns_needs_a_quorum(tmp_path):
     assert result["unexpected_failed_calls"] > 0
 
 
-def test_container_death_passes_only_while_the_tracker_works(tmp_path):
+def container_scripts():
+    """Return the manual's commands as ssh would: the words after the host's name, joined for a shell."""
     [block] = DRILL.blocks("Kill a container", "toml")
+    lines = tomllib.loads(block.text)["container"]
+    return {name: " ".join(shlex.split(line)[2:]).replace("busybox", IMAGE) for name, line in lines.items()}
+
+
+def test_client_that_resolves_once_survives_a_container_only_with_a_service_address(tmp_path):
+    with hosts_with_engines(tmp_path, {"n1": docker_on(1), "worker": docker_on(1)}) as (host, worker):
+        _, join_edge = join_commands(host.set_up("discovery init --containers --overlay"))
+        worker.set_up(join_edge)
+        scripts = container_scripts()
+        scripts["provider"] = scripts["provider"].replace("-l discovery.address=published", "")
+        commands = {name: worker.machine.argv(script) for name, script in scripts.items()}
+
+        def failures():
+            result = drill(host.machine, "container-death", "container", commands, on_node=True)
+            assert result["verdict"] == "passed"
+            [measure] = [each for each in result["measures"] if each["key"] == "failed_once_calls"]
+            return measure
+
+        without = failures()
+        assert without["value"] > 0
+        assert "--service-addresses" in without["detail"]
+
+        host.run("discovery settings --service-addresses")
+        with_address = failures()
+        assert with_address["detail"].startswith("it had a service address")
+        assert with_address["value"] < without["value"]
+        assert CALLED_PREFIX not in host.run("discovery kv list consul/address/drill/ --json")
+
+
+def test_container_death_passes_only_while_the_tracker_works(tmp_path):
     with hosts_with_engines(tmp_path, {"worker": docker_on(1)}) as [host]:
         host.set_up("discovery init --containers")
-        # Like ssh, join the words after the host's name, and give them to a shell on that host.
-        scripts = {
-            name: " ".join(shlex.split(line)[2:]).replace("busybox", IMAGE)
-            for name, line in tomllib.loads(block.text)["container"].items()
-        }
+        scripts = container_scripts()
         commands = {name: host.machine.argv(script) for name, script in scripts.items()}
         working = drill(host.machine, "container-death", "container", commands)
         assert working["verdict"] == "passed"

@@ -312,8 +312,12 @@ def _once_measures(rounds: Sequence[CallObservations]) -> list[Measure]:
     """Describe the client that resolves only once. It has no limit, because DNS alone cannot help it."""
     calls = [call for seen in rounds for call in seen.once_calls]
     failures = [call.error or call.stranger for call in calls if call.error or call.stranger]
-    if all(seen.has_service_address for seen in rounds):
-        detail = "it had a service address"
+    has_address = all(seen.has_service_address for seen in rounds)
+    has_missed_victim = any(seen.fault is not None for seen in rounds) and not any(call.to_victim for call in calls)
+    if has_address and has_missed_victim and not failures:
+        detail = "its service address never led to the provider that died, so this shows nothing"
+    elif has_address:
+        detail = "it had a service address" + (f": {_summarize(failures)}" if failures else "")
     elif reasons := [seen.address_failure for seen in rounds if seen.address_failure]:
         detail = f"the drill could not give it a service address: {_summarize(reasons)}"
     elif failures:

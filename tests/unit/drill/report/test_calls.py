@@ -55,3 +55,8 @@ def test_client_that_resolves_once_is_reported_separately_and_fails_no_scenario(
     assert detail in found["failed_once_calls"].detail
     assert found["calls"].value == len(FAILOVER)
     assert all(measure.ok for measure in found.values())
+
+
+def test_service_address_that_missed_the_victim_is_not_reported_as_a_success():
+    seen = CallObservations(FAILOVER, 2, True, once_calls=[Call(1), Call(5)], has_service_address=True)
+    assert "shows nothing" in measures("host-loss", seen)["failed_once_calls"].detail
