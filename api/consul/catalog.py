@@ -168,7 +168,7 @@ async def list_service(
     lists = CatalogLists(request)
     revision = store.revision
     label = stored_label(store, name, request.namespace)
-    has_suspects = only_passing and suspects.exist(store, request.namespace, label)
+    has_suspects = only_passing and suspects.exist(store, request.namespace, label, lists.viewpoint)
     instances = await _instances(request, lists, label, format)
 
     selected = instances

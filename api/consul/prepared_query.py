@@ -384,7 +384,7 @@ def _results(
     entries = itertools.chain(servers, reader.entries_of(label, shuffled=bool(limit)))
     ordered = nearness.nearest_first(entries, origin, lambda entry: entry.position)
     candidates: Iterator[ServiceEntry | None] = map(candidate, ordered)
-    if suspects.exist(store, request.namespace, label):
+    if suspects.exist(store, request.namespace, label, viewpoint):
         candidates = _without_suspects(candidates, suspects.min_healthy_ppm(request.call, request.namespace, label))
     count = 0
     for entry in candidates:

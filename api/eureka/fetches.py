@@ -111,7 +111,7 @@ async def _readable(call: Call, listing: EurekaListing, services: Iterable[str])
     """Return the entries of these services as the client sees them. Omit the services that it may not read."""
     namespace = call.parameters["namespace"]
     viewpoint = call.viewpoint
-    with_suspects = {service for service, _ in listing.suspects}
+    with_suspects = {service for service, _ in listing.suspects_for(viewpoint)}
     found: list[Entry] = []
     async for service in in_slices(services):
         if not call.can_read(namespace, service):
@@ -163,16 +163,17 @@ async def everything(call: Call, listing: EurekaListing, is_xml: bool) -> bytes:
 async def delta(call: Call, listing: EurekaListing, is_xml: bool) -> bytes:
     """List the instances that changed recently, with the counts of all instances."""
     namespace = call.parameters["namespace"]
-    with_suspects = {service for service, _ in listing.suspects}
+    viewpoint = call.viewpoint
+    suspected = listing.suspects_for(viewpoint)
+    with_suspects = {service for service, _ in suspected}
     counts = await _counts(call, listing, excluded=with_suspects)
     recent = in_slices(listing.recent.values())
     entries = [entry async for _, entry in recent if call.can_read(namespace, entry.record.spec.service)]
-    viewpoint = call.viewpoint
-    if viewpoint is not None or listing.suspects:
+    if viewpoint is not None or suspected:
         offered = await _readable(call, listing, with_suspects)
         counts.update([entry.status for entry in offered])
-        entries = [entry for entry in entries if entry.action == DELETED or not entry.record.spec.is_suspect]
-        entries += _suspect_changes(call, listing, offered)
+        entries = [entry for entry in entries if entry.action == DELETED or _key(entry) not in suspected]
+        entries += _suspect_changes(call, suspected, offered)
         entries = [entry.seen_from(viewpoint) async for entry in in_slices(entries)]
     # The Java client adopts a new application with all its instances, and removes only those that it visits later.
     entries.sort(key=lambda entry: entry.action == DELETED)
@@ -203,12 +204,16 @@ async def _counts(call: Call, listing: EurekaListing, excluded: set[str]) -> Cou
     return counts
 
 
-def _suspect_changes(call: Call, listing: EurekaListing, offered: list[Entry]) -> list[Entry]:
+def _key(entry: Entry) -> tuple[str, str]:
+    return entry.record.spec.service, entry.record.spec.id
+
+
+def _suspect_changes(call: Call, suspected: dict[tuple[str, str], Entry], offered: list[Entry]) -> list[Entry]:
     """Return every suspect as present or deleted, because a change to another instance can hide it or bring it back."""
-    served = {(entry.record.spec.service, entry.record.spec.id) for entry in offered if entry.record.spec.is_suspect}
+    served = {_key(entry) for entry in offered if entry.record.spec.is_suspect}
     return [
         entry if (service, id) in served else entry.deleted()
-        for (service, id), entry in listing.suspects.items()
+        for (service, id), entry in suspected.items()
         if call.can_read(call.parameters["namespace"], service)
     ]
 

@@ -119,6 +119,21 @@ class EurekaListing:
         """Return the sorted services that have an instance with this plain or secure virtual address."""
         return sorted(self._services_by_vip.get(vip, ()))
 
+    def suspects_for(self, viewpoint: Viewpoint | None) -> dict[tuple[str, str], Entry]:
+        """Return :attr:`suspects` with the containers that a caller's tunnel does not reach. Do not modify it."""
+        if viewpoint is None or not viewpoint.silent_peers:
+            return self.suspects
+        found = dict(self.suspects)
+        for namespace, service, id in sorted(self._store.names_at(*viewpoint.silent_peers)):
+            entry = self.services.get(service, {}).get(id) if namespace == self._namespace else None
+            if entry is not None and entry.seen_from(viewpoint).record.spec.is_suspect:
+                found[service, id] = entry
+        return found
+
+    def _may_hide(self) -> bool:
+        """Return whether any caller has suspects."""
+        return bool(self.suspects) or any(each and each.silent_peers for each in self._viewpoints.values())
+
     async def withheld(self, viewpoint: Viewpoint) -> dict[str, Counter[str]]:
         """Count the entries that the callers of a host do not get, by service and status. Do not modify the result."""
         counted_s, counts = self._withheld.get(viewpoint) or (-math.inf, {})
@@ -153,7 +168,7 @@ class EurekaListing:
                     record = change.record if isinstance(change.record, InstanceRecord) else None
                     self._replace(change.service, change.name, record, now_s)
                     self.revision = max(self.revision, group.revision)
-                elif change.resource == "service" and self.suspects:  # min_healthy may have changed
+                elif change.resource == "service" and self._may_hide():  # min_healthy may have changed
                     self.stamp = object()
         self._source = source
         self._seen = revision

@@ -362,8 +362,10 @@ async def list_of_service(call: Call) -> web.StreamResponse:
         cached = cache.get(names)
     index = store.index_of_service(*names)
     state = store.history, index
-    unfiltered = PAGED_QUERY.isdisjoint(call.query)
-    if unfiltered and cached is not None and cached.state == state:
+    # The shared list may lack the settings that a client needs to avoid the containers behind a silent tunnel.
+    is_cut_off = call.app.agents.hosts.have_containers and _avoids_silent_peers(call)  # saves calls on a hot path
+    is_shared = PAGED_QUERY.isdisjoint(call.query) and not is_cut_off
+    if is_shared and cached is not None and cached.state == state:
         return await _cached_list_response(call, store, cached)
 
     page = page_of(call)
@@ -375,7 +377,7 @@ async def list_of_service(call: Call) -> web.StreamResponse:
     matches = filters.apply(map(by_id.get, names_after(ids, page.after)))
     records, next_after = await take_page(matches, page.limit, lambda record: record.spec.id, json_size)
 
-    is_cacheable = unfiltered and next_after is None and len(records) <= SLICE
+    is_cacheable = is_shared and next_after is None and len(records) <= SLICE
     if not is_cacheable:
         return await _page_response(call, records, next_after, index, revision, settings)
     entry = build_list(state, records, call.app.zone, settings)
@@ -383,11 +385,18 @@ async def list_of_service(call: Call) -> web.StreamResponse:
     return await _cached_list_response(call, call.store, entry)
 
 
+def _avoids_silent_peers(call: Call) -> bool:
+    """Return whether the client chooses instances itself, on a host whose tunnel does not reach all others."""
+    viewpoint = call.viewpoint if call.asks_for_viewpoint else None
+    return viewpoint is not None and bool(viewpoint.silent_peers)
+
+
 def _selection_settings(call: Call, namespace: str, name: str) -> views.SettingsView | None:
     """Return the settings of a service if a client needs them to choose among its instances."""
     record = call.store.service(namespace, name)
     service = Service(namespace, name) if record is None else record.spec
-    if service.policy is None and not suspects.exist(call.store, namespace, name):
+    has_suspects = suspects.exist(call.store, namespace, name) or _avoids_silent_peers(call)
+    if service.policy is None and not has_suspects:
         return None
     return views.settings(service)
 

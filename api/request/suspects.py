@@ -9,12 +9,17 @@ from discovery.api.request import local_reads
 from discovery.api.request.context import Call
 from discovery.model import Instance
 from discovery.store import Store
-from discovery.traffic import selection
+from discovery.traffic import marks, selection
+from discovery.traffic.reach import Viewpoint
 from discovery.traffic.selection import Position, Profile
 
 
-def exist(store: Store, namespace: str, service: str) -> bool:
-    """Return whether a service has a suspect instance. This takes constant time while the cluster has none."""
+def exist(store: Store, namespace: str, service: str, viewpoint: Viewpoint | None = None) -> bool:
+    """Return whether a service may have a suspect instance for a caller. This takes constant time while all is well."""
+    if viewpoint is not None and viewpoint.silent_peers:
+        hosts = (marks.host_of(record.spec) for record in store.instances(namespace, service).values())
+        if not set(viewpoint.silent_peers).isdisjoint(hosts):
+            return True
     if not store.suspects:
         return False
     instances = store.instances(namespace, service)

@@ -149,13 +149,16 @@ def reach_of(viewpoint: reach.Viewpoint, instance: Instance) -> reach.Reach:
 
 
 def seen_from(viewpoint: reach.Viewpoint | None, instances: list[Instance]) -> list[Instance]:
-    """Return the instances with the addresses that a caller gets, and without those that are withheld from it."""
+    """Return the instances with the addresses and marks that they have for a caller, except those withheld."""
     if viewpoint is None:
         return instances
     seen = []
     for instance in instances:
-        addresses = reach_of(viewpoint, instance).addresses
-        if addresses == instance.addresses:
+        addresses, reason = reach_of(viewpoint, instance)
+        is_on_silent_peer = instance.host in viewpoint.silent_peers and instance._runs_on_host and not instance.mirror
+        if reason == "overlay" and is_on_silent_peer:
+            seen.append(replace(instance, addresses=addresses, suspect="host"))
+        elif addresses == instance.addresses:
             seen.append(instance)
         elif addresses:
             seen.append(replace(instance, addresses=addresses))

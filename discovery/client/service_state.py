@@ -244,7 +244,8 @@ class ServiceState:
         """Return this state with its suspects cleared, because a stale copy would not learn that they have recovered.
 
         Args:
-            agent: that of the client's host, if any. It needs no leader to report a closed port, so those marks stay.
+            agent: that of the client's host, if any. It needs no leader to report a closed port or a silent tunnel,
+                so those marks stay.
         """
 
         def believed(instance: Instance) -> Instance:
@@ -252,9 +253,12 @@ class ServiceState:
             return replace(instance, suspect="") if instance.is_suspect and not is_watched else instance
 
         instances = tuple(map(believed, self.instances))
-        if instances == self.instances:
+        viewpoint = self._viewpoint
+        if viewpoint is not None and not agent:
+            viewpoint = viewpoint._replace(silent_peers=())
+        if instances == self.instances and viewpoint == self._viewpoint:
             return self
-        return ServiceState(self._name, instances, self.settings, self._position, self._sites, self._viewpoint)
+        return ServiceState(self._name, instances, self.settings, self._position, self._sites, viewpoint)
 
     def candidates(self, site: str = "") -> list[Instance]:
         """Return the instances of this site, or of another, whose status allows them to be picked."""

@@ -133,7 +133,7 @@ class PolicyLayout:
     def _role(self, record: InstanceRecord) -> Role | None:
         if not self._selector.is_published(record):
             return None
-        spec = record.spec
+        spec = self._selector.seen(record) or record.spec
         return Role(selection.profile(spec, self.policy, self._position), spec.priority, spec.weight)
 
     def add(

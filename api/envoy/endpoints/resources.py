@@ -159,9 +159,13 @@ class Selector:
             for addresses in dual_stack_groups(owned, self._resource.ipv6):
                 yield _endpoint(addresses, port, self._health[spec.status], spec.weight, spec.hostname)
 
-    def _addresses(self, record: InstanceRecord) -> tuple[str, ...]:
+    def seen(self, record: InstanceRecord) -> model.Instance | None:
+        """Return an instance with the addresses and marks that it has for the client, or ``None`` if it is withheld."""
         viewpoint = self._resource.viewpoint
-        spec = record.spec if viewpoint is None else seen_from(viewpoint, record.spec)
+        return record.spec if viewpoint is None else seen_from(viewpoint, record.spec)
+
+    def _addresses(self, record: InstanceRecord) -> tuple[str, ...]:
+        spec = self.seen(record)
         return () if spec is None else routed_addresses(spec)
 
     def _instance_port(self, record: InstanceRecord) -> Port | None:

@@ -384,7 +384,11 @@ class ResourceCache:
         return changed | {service: None for service in indirect if has_failover(self.store, service)}
 
     def _services_with_suspects(self) -> dict[Service, None]:
-        return {(namespace, service): None for namespace, service, _ in self.store.suspects}
+        services = [(namespace, service) for namespace, service, _ in self.store.suspects]
+        for (_, viewpoint), resource in self._resources.items():
+            if viewpoint is not None and viewpoint.silent_peers:
+                services.append((resource.query.namespace, resource.query.service))
+        return dict.fromkeys(services)
 
     def review_marks(self) -> None:
         """Ignore the marks while this node is stale, because it would not learn of their end."""

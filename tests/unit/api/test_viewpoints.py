@@ -10,19 +10,12 @@ from discovery.client import AsyncClient
 from discovery.command import Deregister, Register
 from discovery.registry.agent_directory import AgentDirectory
 from discovery.traffic.hosts import SubnetRoute
+from harness.api.reads import SERVICE, describe, eureka, get, prepared_query, selection
 from harness.fakes.container_hosts import DOCKER, container, host
 
-SERVICE = "/api/v1/namespaces/default/services/web"
-JSON = {"Accept": "application/json"}
 REGISTERED = ["172.17.0.2", "172.17.0.3", "172.17.0.4"]
 AT_H2 = ["10.0.0.1", "172.17.0.4"]
 WITH_OVERLAY = ["10.0.0.1", "10.210.1.2", "172.17.0.4"]
-
-
-async def describe(client, member):
-    body = msgspec.json.encode({"address": member.address, "network": member.network})
-    response = await client.request("PUT", f"/api/v1/agents/{member.name}", body)
-    assert response.status == 200, response.body
 
 
 @pytest.fixture(autouse=True)
@@ -37,33 +30,12 @@ async def containers(client, registry):
         await registry.write(Register(spec, True, None, True, 0, 0, 0))
 
 
-async def get(client, path):
-    response = await client.request("GET", path, headers=JSON)
-    assert response.status == 200, response.body
-    return response.json
-
-
 async def consul_health(client):
     return [entry["Service"]["Address"] for entry in await get(client, "/v1/health/service/web")]
 
 
 async def consul_catalog(client):
     return [entry["ServiceAddress"] for entry in await get(client, "/v1/catalog/service/web")]
-
-
-async def prepared_query(client):
-    created = await client.request("POST", "/v1/query", {"Service": {"Service": "web"}})
-    result = await get(client, f"/v1/query/{created.json['ID']}/execute")
-    return [entry["Service"]["Address"] for entry in result["Nodes"]]
-
-
-async def eureka(client):
-    return [each["ipAddr"] for each in (await get(client, "/eureka/apps/WEB"))["application"]["instance"]]
-
-
-async def selection(client):
-    [group] = (await get(client, f"{SERVICE}/selection"))["groups"]
-    return [each["addresses"][0] for each in group["instances"]]
 
 
 async def prometheus(client):

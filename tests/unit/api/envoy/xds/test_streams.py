@@ -13,7 +13,7 @@ from discovery.api.envoy.xds import server
 from discovery.api.envoy.xds.messages import CLUSTER, ENDPOINTS
 from discovery.api.envoy.xds.resource_cache import Resource
 from discovery.command import DropToken, PutToken, Register, SetService, StartHistory
-from discovery.model import Port, Service, Token
+from discovery.model import DEFAULTS_SERVICE, Port, Service, Token
 from discovery.security import tokens
 from discovery.store import Store
 from harness.fakes.container_hosts import DOCKER, container, host
@@ -529,3 +529,24 @@ async def test_endpoints_follow_the_network_of_the_clients_host(xds, registry):
     envoy.accept(first, "web.default")
     xds.server.agents.set_own(host(2, DOCKER, has_overlay=True))
     assert (await envoy.receive()).resources == {"web.default": [(0, "10.210.1.2", 80, HEALTHY)]}
+
+
+async def test_endpoints_follow_the_silent_peers_of_the_clients_host(xds, registry):
+    for number, id in enumerate("ab", 1):
+        spec = container(id, f"h{number}", "172.17.0.2", cluster_address=f"10.210.{number}.2")
+        await registry.write(Register(spec, True, None, True, 0, 0, 0))
+    xds.server.agents.set_own(host(3, DOCKER, has_overlay=True))
+    envoy = await xds.envoy()
+    envoy.send(ENDPOINTS, "web.default")
+
+    async def preferred():
+        response = await envoy.receive()
+        envoy.accept(response, "web.default")
+        endpoints = response.resources["web.default"]
+        return sorted(address for priority, address, _, health in endpoints if (priority, health) == (0, HEALTHY))
+
+    assert await preferred() == ["10.210.1.2", "10.210.2.2"]
+    xds.server.agents.set_own(host(3, DOCKER, has_overlay=True, silent_peers=("h1",)))
+    assert await preferred() == ["10.210.2.2"]
+    await registry.write(SetService(Service(*DEFAULTS_SERVICE, min_healthy_ppm=900_000)))
+    assert await preferred() == ["10.210.1.2", "10.210.2.2"]
