@@ -3,6 +3,7 @@
 The row ``connection`` compares three paths between containers of two hosts: the overlay, a published port and Swarm's
 overlay. The last two have a pair of hosts of their own, so that our rules cost them nothing. The rounds alternate
 between the paths. The row ``idle`` compares the CPU time and memory of an idle edge with those of an earlier release.
+The row ``service`` measures a service address beside a cluster address, and the cost of 10,000 services.
 
     bench_overlay.py                              print the tables
     bench_overlay.py idle                         run only this row
@@ -39,6 +40,52 @@ SETTLE_S, MINUTE_S, IDLE_MINUTES = 20, 60, 3
 ALL = "All"
 IDLE_TABLE = "An idle edge with the overlay and two containers"
 IDLE_COLUMNS = ("Process", "CPU time per minute", f"CPU time of {RELEASE}", "Memory", f"Memory of {RELEASE}")
+SERVICES, SERVICES_CPU_MAX, CHANGE_S_MAX, CHANGES = 10_000, 1.2, 0.2, 30
+SERVICE_TABLE = "A service address beside a cluster address"
+SERVICE_COLUMNS = ("Measurement", "Cluster address", "Service address", "Speed relative to the cluster address")
+API = """
+import http.client, json, socket, ssl, sys, time
+api = http.client.HTTPSConnection(sys.argv[1], 8500, context=ssl.create_default_context(cafile="/etc/discovery/ca.pem"))
+def send(method, path, body=None):
+    api.request(method, "/api/v1/" + path, body and json.dumps(body), {"Authorization": "Bearer " + sys.argv[2]})
+    return api.getresponse
+"""
+FILL = f"""{API}
+for first in range(0, {SERVICES}, 250):
+    names = [(number, id) for number in range(first, first + 250) for id in range(3)]
+    bodies = [dict(address=f"10.{{100 + id}}.{{n // 250}}.{{n % 250 + 1}}", port=80, ttl=None) for n, id in names]
+    items = [dict(namespace="many", service=f"s{{n}}", id=str(id), body=body) for (n, id), body in zip(names, bodies)]
+    assert not json.load(send("POST", "registrations", dict(instances=items))())["failed"]
+"""
+CHANGE = f"""{API}
+def connects():
+    with socket.socket() as sock:
+        return sock.connect_ex((address, 8500)) == 0
+address = socket.gethostbyname("changing.default.svc.cluster.local")
+path = "namespaces/default/services/changing/instances/a"
+for _ in range({CHANGES}):
+    assert not connects()
+    started = time.perf_counter()
+    response = send("PUT", path, dict(address=sys.argv[3], port=8500, ttl=None))
+    while not connects():
+        time.sleep(0.001)
+    print(time.perf_counter() - started)
+    response().read()
+    time.sleep(0.5)
+    send("DELETE", path)().read()
+    time.sleep(1)
+"""
+CONNECT = f"""
+import socket, statistics, sys, time
+times = []
+for _ in range(1000):
+    started = time.perf_counter()
+    with socket.create_connection((sys.argv[1], {ECHO_PORT})) as connection:
+        connection.send(b"x")
+        assert connection.recv(1) == b"x"
+    times.append(time.perf_counter() - started)
+print(statistics.median(times) * 1e6)
+"""
 ECHO = f"""
 import socket
 server = socket.create_server(("", {ECHO_PORT}))
@@ -74,6 +121,9 @@ class Route(NamedTuple):
     def round_trip_us(self) -> float:
         """Use the server's core, because the time to wake another one would hide that of the path."""
         return float(self.host.output(f"{self.enter} taskset -c 0 python3 -c {shlex.quote(EXCHANGE)} {self.address}"))
+
+    def new_connection_us(self) -> float:
+        return float(self.host.output(f"{self.enter} taskset -c 0 python3 -c {shlex.quote(CONNECT)} {self.address}"))
 
 
 def start(host: Host, name: str, options: str) -> str:
@@ -201,7 +251,77 @@ def compare_idle_edges(page: Path | None) -> None:
         measure_idle(IdleEdge(*current), IdleEdge(*released), report)
 
 
-ROWS = {"connection": compare_paths, "idle": compare_idle_edges}
+def call_api(host: Host, node: Host, program: str) -> str:
+    """Run a program on a host that calls its API with an operator's token."""
+    token = node.output("cat /etc/discovery/operator.token").strip()
+    return host.output(f"python3 -c {shlex.quote(program)} {host.address} {token} {node.address}")
+
+
+def measure_idle_services(balancing: IdleEdge, plain: IdleEdge, report: Report) -> None:
+    time.sleep(MINUTE_S)  # until the edges have saved their state
+    rounds = [idle_round([balancing, plain]) for _ in range(4)]  # a host confirms its instances every 100 s
+    with_addresses, without = (
+        [sum(used[side][ALL] for used in pair) for pair in (rounds[:2], rounds[2:])] for side in (0, 1)
+    )
+    ratio = Range.of_ratios(with_addresses, without)
+    title = "CPU time of an idle edge, relative to no service addresses"
+    report.check_goal(title, ratio, SERVICES_CPU_MAX)
+    report.headline({"Measurement": title, "Result": str(ratio), "Goal": f"at most {SERVICES_CPU_MAX}"})
+    memory = [sum(edge.pss_mib().values()) for edge in (balancing, plain)]
+    report.headline(
+        {"Measurement": "Its memory", "Result": "{:.0f} MiB, against {:.0f} MiB".format(*memory), "Goal": ""}
+    )
+
+
+def measure_change(node: Host, edge: Host, report: Report) -> None:
+    node.output("discovery service set changing --service-address")
+    eventually(lambda: edge.output("getent hosts changing.default.svc.cluster.local"), TIMEOUT_S, "its address")
+    seconds = Range.of([float(line) for line in call_api(edge, node, CHANGE).split()])
+    title = "Seconds until a change is in the kernel"
+    report.check_goal(title, seconds, CHANGE_S_MAX)
+    report.headline({"Measurement": title, "Result": str(seconds), "Goal": f"at most {CHANGE_S_MAX}"})
+
+
+def measure_service_path(node: Host, edge: Host, report: Report) -> None:
+    exposed = " ".join(f"--expose {port}" for port in PORTS)
+    by_service = connect(node, edge, "ours", f"--label discovery.service=ours {exposed}")
+    assert by_service.address == json.loads(node.output("discovery service show ours --json"))["address"]
+    [instance] = json.loads(node.output("discovery instances ours --json"))["instances"]
+    by_cluster = by_service._replace(address=instance["meta"]["container.cluster_address"])
+    report.table(SERVICE_TABLE, *SERVICE_COLUMNS)
+    for title, unit, method in (
+        ("Throughput", "Gbit/s", Route.gigabits_per_s),
+        ("Round trip", "µs", Route.round_trip_us),
+        ("New connection with one round trip", "µs", Route.new_connection_us),
+    ):
+        cluster, service = zip(*[(method(by_cluster), method(by_service)) for _ in range(ROUNDS)], strict=True)
+        speed = Range.of_ratios(cluster, service) if unit == "µs" else Range.of_ratios(service, cluster)
+        cells = (title, *(f"{statistics.median(values):.1f} {unit}" for values in (cluster, service)), str(speed))
+        report.row(SERVICE_TABLE, *cells)
+        report.headline(dict(zip(SERVICE_COLUMNS, cells, strict=True)))
+
+
+def compare_service_addresses(page: Path | None) -> None:
+    report = Report()
+    layers = dict.fromkeys(("n1", "worker"), (DOCKER_28, NETWORK_TOOLS))
+    with (
+        publishing("service addresses", report, page),
+        tempfile.TemporaryDirectory() as folder,
+        packaged_hosts(Path(folder, "balancing"), layers) as (node, edge),
+        packaged_hosts(Path(folder, "plain"), layers) as (plain_node, plain_edge),
+    ):
+        edges = IdleEdge(node, edge), IdleEdge(plain_node, plain_edge)
+        node.output("discovery settings --service-addresses")
+        for each in (node, plain_node):
+            call_api(each, each, FILL)
+        count_ports = "nft list map ip discovery_services sizes | grep -o goto | wc -l"
+        eventually(lambda: int(edge.output(count_ports)) >= SERVICES, TIMEOUT_S, "all service addresses", poll_s=5)
+        measure_idle_services(*edges, report)
+        measure_change(node, edge, report)
+        measure_service_path(node, edge, report)
+
+
+ROWS = {"connection": compare_paths, "idle": compare_idle_edges, "service": compare_service_addresses}
 
 
 def main() -> None:
