@@ -74,7 +74,7 @@ def revise(record: AddressRecord, need: Need, now_s: int, *, is_sweep: bool) -> 
         return replace(record, unused_s=0)
     if not record.unused_s:
         return replace(record, unused_s=now_s) if is_sweep else record
-    return None if now_s - record.unused_s >= limits.SERVICE_ADDRESS_UNUSED_S_MAX else record
+    return None if now_s - record.unused_s >= limits.SERVICE_ADDRESS_UNUSED_DAYS_MAX * _DAY_S else record
 
 
 class _Writes:
@@ -128,7 +128,7 @@ class AddressAllocator(LeaderLoop):
             what = f"has no service address left for {len(self._waiting)} of the services, {effect}"
             remedy = (
                 "release unused addresses with `discovery service delete NAME`, or choose a larger range; a service "
-                f"without instances keeps its address for {limits.SERVICE_ADDRESS_UNUSED_S_MAX // _DAY_S} days"
+                f"without instances keeps its address for {limits.SERVICE_ADDRESS_UNUSED_DAYS_MAX} days"
             )
             yield Condition("service_addresses_full", what, remedy)
         if self._refusal:

@@ -173,8 +173,10 @@ class Kernel:
 
     def apply_balancing(self, plan: Plan) -> None:
         """Like :meth:`apply`, for a plan that differs from the last one only in its slots. This is much faster."""
+        tables, self._tables = self._tables, ""  # if a step fails, the next call of apply repeats them all
         if self._balance(plan):
             conntrack.forget_stale_flows(plan)
+        self._tables = tables
 
     def _balance(self, plan: Plan) -> bool:
         """Install the slots, and return whether flows may be out of date now."""
@@ -216,6 +218,8 @@ class Kernel:
 
     def poll(self) -> bool:
         """Read what the kernel sends no event for. Return whether the plan must be applied again. Raises OSError."""
+        if self.service_error:  # its cause may have passed
+            return True
         counters = nftables.counters()
         new_drops = counters.get("offered", 0) - counters.get("passed", 0) - self._dropped_in_table
         has_drops = new_drops > 1  # one packet may be between the counters

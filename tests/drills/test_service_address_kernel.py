@@ -253,3 +253,8 @@ def test_cluster_addresses_work_if_the_kernel_refuses_the_service_table(site, mo
 
     assert site.here.call(REMOTE) == "remote"
     assert site.here.call(SERVICE) == REFUSED
+
+    monkeypatch.undo()
+    assert site.here.poll()
+    site.here.apply()
+    assert site.here.call(SERVICE) == "remote"

@@ -227,7 +227,7 @@ async def test_full_range_is_a_condition_until_an_address_is_free(cluster):
     freed = cluster.record("s0").address
     cluster.remove("a", "s0")
     for _ in range(4):
-        cluster.now += limits.SERVICE_ADDRESS_UNUSED_S_MAX
+        cluster.now += limits.SERVICE_ADDRESS_UNUSED_DAYS_MAX * DAY_S
         await cluster.allocator.step()
 
     assert cluster.record("late").address == freed

@@ -57,6 +57,7 @@ REQUESTS = [
     *SETUP,
     ("DELETE", SERVICE, None),
     ("DELETE", f"{SERVICE}/lost", None),
+    ("DELETE", f"{SERVICE}/address", None),
     ("POST", f"{SERVICE}/identity", {"csr": "not a request"}),
     ("DELETE", f"{INSTANCE}?lease=$lease", None),
     ("PUT", f"{INSTANCE}/heartbeat?lease=$lease", None),
