@@ -24,7 +24,7 @@ from discovery.node.address_plan import AddressPlan, Surroundings
 from discovery.registry.agent_directory import AgentDirectory
 from discovery.reserved_keys import core_keys, service_addresses
 from discovery.reserved_keys.agents import stored_settings
-from discovery.store.tables.agent_records import liveness_agent
+from discovery.reserved_keys.consul_names import ALIVE
 from discovery.system.state_file import StateFile, follow_directory
 from discovery.traffic.hosts import AddressState
 from discovery.traffic.selection import Position
@@ -34,6 +34,7 @@ PAUSE_S: Final = 0.02  # between two rounds, so that a burst of changes is writt
 CONFIRM_INTERVAL_S: Final = 100.0
 TROUBLE_S_MAX: Final = 15.0
 """How long DNS answers with addresses that may not work. Callers that start with their host must get them too."""
+_FOLLOWED_KEYS: Final = (service_addresses.PREFIX, core_keys.SETTINGS, core_keys.SUSPECTS, f"{ALIVE}/")
 _FALLBACK: Final = "so its callers get the addresses of instances"
 NOT_INSTALLED: Final = Condition(
     "service_addresses",
@@ -102,11 +103,13 @@ class AddressInstaller:
 
     def applied(self, group: Group) -> None:
         """Note the changes of one revision."""
-        keys = [change.name for change in group.changes if change.resource == "key"]
-        has_new_address = any(key.startswith(service_addresses.PREFIX) for key in keys)
-        if self._is_planning and (has_new_address or self._plan.by_address):
+        must_wake = False
+        for change in group.changes:  # every write pays for this loop, so it calls no function of ours
+            must_wake |= change.resource == "key" and change.name.startswith(_FOLLOWED_KEYS)
+        if self._is_planning and (must_wake or self._plan.by_address):
             self._plan.applied(group.changes, time.time())
-        if self._plan.has_work or any(map(_concerns_all_services, keys)):
+            must_wake |= self._plan.has_work
+        if must_wake:
             self._woken.set()
 
     def replaced(self) -> None:
@@ -238,7 +241,3 @@ class AddressInstaller:
         if (self.state, self.is_balancing, self.silent_peers) != before:
             self._woken.set()
             self._on_change()
-
-
-def _concerns_all_services(key: str) -> bool:
-    return key == core_keys.SETTINGS or key.startswith(core_keys.SUSPECTS) or bool(liveness_agent(key))

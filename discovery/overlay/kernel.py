@@ -214,7 +214,7 @@ class Kernel:
         """Return whether the table of services has the rules that were installed, if any were."""
         if self._balancing is None or not self._balancing.slots:
             return True
-        return nftables.count_service_rules() == service_table.FIXED_RULES + len(self._slot_counts)
+        return nftables.count_service_rules() == service_table.rule_count(self._slot_counts)
 
     def poll(self) -> bool:
         """Read what the kernel sends no event for. Return whether the plan must be applied again. Raises OSError."""

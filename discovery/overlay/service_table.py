@@ -1,12 +1,16 @@
 """Write the table that balances service addresses, and its changes, as input for ``nft``. No I/O.
 
-It is apart from the overlay's table, which is replaced and listed as a whole. All services share two maps, so that a
-change costs the same however many there are. What stays untranslated reaches the overlay's chain ``refuse``.
+It is apart from the overlay's table, which is replaced and listed as a whole. All services share its maps and chains,
+so that a change costs the same however many there are. What stays untranslated reaches the overlay's chain ``refuse``.
+
+The map ``sizes`` leads from a port with three slots to the chain ``pick_3``. That goes to one of ``slot_0`` to
+``slot_2`` at random, which each have a map. With the slot in the key, one map would do, but nftables 0.9.8 refuses that.
 """
 
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from string import Template
 from typing import Final
@@ -15,17 +19,16 @@ from discovery.overlay.plan import Slots
 
 TABLE: Final = "discovery_services"
 _IN: Final = f"ip {TABLE}"
-_SLOT_KEY: Final = "ip daddr . meta l4proto . th dport . numgen random mod"
-FIXED_RULES: Final = 4
-"""The number of rules, besides one for each number of slots."""
+_KEY: Final = "ip daddr . meta l4proto . th dport"
+_KEY_TYPE: Final = "ipv4_addr . inet_proto . inet_service"
+_FIXED_RULES: Final = 4
 
 _EMPTY_TABLE: Final = Template("""\
 add table ip $table
 delete table ip $table
 table ip $table {
     set valid { type inet_proto; flags timeout; }
-    map sizes { type ipv4_addr . inet_proto . inet_service : verdict; }
-    map slots { typeof $slot_key 2 : ip daddr; }
+    map sizes { type $key_type : verdict; }
 
     # What arrives from the tunnel or the LAN is never translated.
     chain translate_forwarded {
@@ -39,7 +42,7 @@ table ip $table {
     chain balance {
         # Another instance would not know the connection that such a packet continues.
         tcp flags & (syn | ack) != syn return
-        meta l4proto @valid ip daddr . meta l4proto . th dport vmap @sizes
+        meta l4proto @valid $key vmap @sizes
     }
 }
 """)
@@ -47,7 +50,12 @@ table ip $table {
 
 def empty_table(cidr: str) -> str:
     """Return the commands that replace the table with one without services."""
-    return _EMPTY_TABLE.substitute(table=TABLE, range=cidr, slot_key=_SLOT_KEY)
+    return _EMPTY_TABLE.substitute(table=TABLE, range=cidr, key=_KEY, key_type=_KEY_TYPE)
+
+
+def rule_count(sizes: set[int]) -> int:
+    """Return the number of rules in a table that has the chains for some numbers of slots."""
+    return _FIXED_RULES + len(sizes) + max(sizes, default=0)
 
 
 def validity(remaining_s: float | None) -> str:
@@ -71,8 +79,8 @@ class Difference:
     def __init__(self, before: Mapping[str, Slots], after: Mapping[str, Slots]) -> None:
         self.sizes: set[int] = set()
         self.removes_destination = False
-        self._deleted: dict[str, list[str]] = {"sizes": [], "slots": []}
-        self._added: dict[str, list[str]] = {"sizes": [], "slots": []}
+        self._deleted: dict[str, list[str]] = defaultdict(list)  # by the name of the map
+        self._added: dict[str, list[str]] = defaultdict(list)
         changed = [address for address, slots in after.items() if before.get(address) is not slots]
         for address in sorted([*changed, *(before.keys() - after.keys())]):
             old, new = before.get(address, {}), after.get(address, {})
@@ -93,16 +101,20 @@ class Difference:
             if old[slot : slot + 1] == new[slot : slot + 1]:
                 continue
             if slot < len(old):
-                self._deleted["slots"].append(f"{key} . {slot}")
+                self._deleted[f"slot_{slot}"].append(key)
             if slot < len(new):
-                self._added["slots"].append(f"{key} . {slot} : {new[slot]}")
+                self._added[f"slot_{slot}"].append(f"{key} : {new[slot]}")
 
     def commands(self, installed_sizes: set[int]) -> Iterator[str]:
         """Yield the commands, given the numbers of slots that already have a chain."""
+        for slot in range(max(installed_sizes, default=0), max(self.sizes, default=0)):
+            yield f"add map {_IN} slot_{slot} {{ type {_KEY_TYPE} : ipv4_addr; }}\n"
+            yield f"add chain {_IN} slot_{slot}\n"
+            yield f"add rule {_IN} slot_{slot} dnat to {_KEY} map @slot_{slot}\n"
         for size in sorted(self.sizes - installed_sizes):
+            choices = ", ".join(f"{slot} : goto slot_{slot}" for slot in range(size))
             yield f"add chain {_IN} pick_{size}\n"
-            yield f"add rule {_IN} pick_{size} dnat to {_SLOT_KEY} {size} map @slots\n"
+            yield f"add rule {_IN} pick_{size} numgen random mod {size} vmap {{ {choices} }}\n"
         for verb, elements_by_map in (("delete", self._deleted), ("add", self._added)):
             for name, elements in elements_by_map.items():
-                if elements:
-                    yield f"{verb} element {_IN} {name} {{\n" + ",\n".join(elements) + "\n}\n"
+                yield f"{verb} element {_IN} {name} {{\n" + ",\n".join(elements) + "\n}\n"

@@ -8,6 +8,7 @@ from collections import Counter
 
 import pytest
 
+from discovery import limits
 from discovery.containers.model.overlay_files import CONFIRMED_S_MAX, Backend, BalancedService, Services
 from discovery.overlay import service_table
 from discovery.overlay.services import Planner
@@ -83,6 +84,13 @@ def test_calls_follow_the_slots(site):
 
     assert counts["web"] + counts["remote"] == 400
     assert 10 < counts["remote"] < 90
+
+
+def test_port_can_have_the_most_slots(site):
+    half = limits.SERVICE_SLOTS_MAX // 2
+    balance(site.here, Backend(WEB, half, "a"), Backend(REMOTE, half, "b"), ports=["80/tcp"])
+
+    assert set(answers(site.here)) == {"web", "remote"}
 
 
 def test_empty_service_refuses_calls(site):
@@ -221,7 +229,7 @@ def test_unconfirmed_file_leads_only_to_local_instances(site):
 
 def test_kernel_stops_balancing_if_nobody_confirms_the_instances(site):
     balance(site.here, REMOTE_WEB, age_s=CONFIRMED_S_MAX - 5)
-    assert REMOTE in site.here.output(f"nft list map ip {service_table.TABLE} slots")
+    assert REMOTE in site.here.output(f"nft list map ip {service_table.TABLE} slot_0")
 
     eventually(lambda: site.here.call(SERVICE) == REFUSED, 120, "the end of the balancing", poll_s=1)
 
@@ -236,9 +244,20 @@ def test_removed_rules_are_restored(site, command):
     assert site.here.call(SERVICE) == "remote"
 
 
+def test_intact_table_is_left_alone(site):
+    balance(site.here, LOCAL_WEB, REMOTE_WEB)
+    balance(site.here, REMOTE_WEB)
+    listing = f"nft --handle list chain ip {service_table.TABLE} pick_2"
+    before = site.here.output(listing)
+
+    site.here.apply()
+
+    assert site.here.output(listing) == before
+
+
 def test_table_is_replaced_if_a_change_does_not_fit(site):
     balance(site.here, REMOTE_WEB)
-    site.here.shell(f"nft flush map ip {service_table.TABLE} slots")
+    site.here.shell(f"nft flush map ip {service_table.TABLE} slot_0")
 
     balance(site.here, LOCAL_WEB)
 

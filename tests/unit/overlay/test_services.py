@@ -58,15 +58,15 @@ def random_target(rng):
 
 
 def run(commands, maps):
-    """Apply the commands for elements to dictionaries, as strictly as the kernel does."""
+    """Apply the commands for elements to a dictionary, as strictly as the kernel does."""
     for verb, name, elements in re.findall(r"(add|delete) element ip \S+ (\w+) \{\n(.*?)\n\}", "".join(commands), re.S):
         for element in elements.split(",\n"):
             key, _, value = element.partition(" : ")
             if verb == "delete":
-                del maps[name][key]
+                del maps[name, key]
             else:
-                assert key not in maps[name]
-                maps[name][key] = value
+                assert (name, key) not in maps
+                maps[name, key] = value
     return maps
 
 
@@ -74,7 +74,7 @@ def run(commands, maps):
 def test_changes_lead_to_the_same_table_as_a_new_start(seed):
     rng = random.Random(seed)
     planner, services, targets, dead, now_s = Planner(), {}, {}, [], NOW_S
-    installed, maps = {}, {"sizes": {}, "slots": {}}
+    installed, maps = {}, {}
     for _ in range(30):
         match rng.randrange(8):
             case 0:
@@ -93,5 +93,5 @@ def test_changes_lead_to_the_same_table_as_a_new_start(seed):
 
         assert (rules, balancing) == Planner().plan(*arguments)
         run(Difference(installed, balancing.slots).commands(set()), maps)
-        assert maps == run(Difference({}, balancing.slots).commands(set()), {"sizes": {}, "slots": {}})
+        assert maps == run(Difference({}, balancing.slots).commands(set()), {})
         installed = balancing.slots
