@@ -42,7 +42,7 @@ PARTS ?= $(LONG_PARTS)
 BUILD ?= package
 # Empty means that of this machine.
 ARCHITECTURES ?=
-BENCHMARKS ?= consul http install xds overlay mesh dead_time calls slow_disk eureka dns scale agents sync
+BENCHMARKS ?= consul http install xds overlay callers mesh dead_time calls slow_disk eureka dns scale agents sync
 SOAK_MINUTES ?= 120
 PROCFILE ?= Procfile
 LOG_DIR ?= .run/logs
@@ -147,6 +147,7 @@ test-long: $(if $(findstring packages,$(or $(T),$(PARTS))),previous-package lint
 test-long: $(if $(findstring fresh,$(or $(T),$(PARTS))),$(CLIENTS)/pythons/done)
 test-long: $(if $(findstring oldest,$(or $(T),$(PARTS))),$(OLDEST_STAMP))
 test-long: $(if $(findstring container_calls,$(or $(T),$(PARTS))),dist)
+test-long: $(if $(findstring service_addresses,$(or $(T),$(PARTS))),dist)
 test-long: $(if $(findstring firewalls,$(or $(T),$(PARTS))),dist)
 test-long: $(if $(findstring old_kernel,$(or $(T),$(PARTS))),qemu-tools $(CLIENTS)/debian-11/done)
 test-long: $(STAMP) packages clients programs slow-programs layers wheels
@@ -186,6 +187,7 @@ PEERS := consul etcd-newest bench-client coredns-newest eureka-client.jar eureka
 bench: export TESTS_PROGRAM := $(if $(filter package,$(BUILD)),$(CURDIR)/$(CLIENTS)/package/bin/discovery)
 bench: $(if $(filter package,$(BUILD)),unpacked-package)
 bench: $(if $(filter overlay,$(BENCHMARKS)),dist layers)
+bench: $(if $(filter callers,$(BENCHMARKS)),dist layers $(CLIENTS)/bin/steady)
 bench: $(STAMP) clients $(addprefix $(CLIENTS)/bin/,$(PEERS))
 	@tests/install-packages bench
 	for name in $(BENCHMARKS); do $(BIN)/python tests/bench/bench_$$name.py $(if $(PAGE),--page $(PAGE)) || exit; done
@@ -327,7 +329,7 @@ $(CLIENTS_STAMP): | packages $(UV_STAMP)
 
 # Programs from conda-forge, programs that were written for Consul, and gRPC clients. Only the long tests use the slow builds.
 programs: $(CLIENTS)/bin/consul $(CLIENTS)/bin/helm $(CLIENTS)/bin/consul-go-client $(CLIENTS)/newest
-SLOW_PROGRAMS := envoy-oldest nomad consul-template orders.jar eureka-client.jar eureka-server.jar grpc-client.jar grpc-go-client grpc-node-client
+SLOW_PROGRAMS := envoy-oldest nomad consul-template orders.jar eureka-client.jar eureka-server.jar grpc-client.jar grpc-go-client grpc-node-client steady
 slow-programs: $(addprefix $(CLIENTS)/bin/,$(SLOW_PROGRAMS)) $(CLIENTS)/kubernetes-crds
 
 $(CLIENTS)/bin/consul: requirements/conda.txt
@@ -340,6 +342,7 @@ $(CLIENTS)/bin/eureka-client.jar: $(shell find tests/drills/programs/eureka/clie
 $(CLIENTS)/bin/eureka-server.jar: $(shell find tests/drills/programs/eureka/server -type f 2>/dev/null)
 $(CLIENTS)/bin/grpc-client.jar: $(shell find tests/drills/programs/grpc/java -type f 2>/dev/null)
 $(CLIENTS)/bin/grpc-go-client: $(wildcard tests/drills/programs/grpc/go/*)
+$(CLIENTS)/bin/steady: $(wildcard tests/drills/programs/grpc/go/go.* tests/drills/programs/grpc/go/steady/*)
 $(CLIENTS)/bin/grpc-node-client: $(wildcard tests/drills/programs/grpc/node/*)
 $(CLIENTS)/kubernetes-crds: $(wildcard requirements/kubernetes-crds/*)
 $(CLIENTS)/bin/etcd-newest: $(wildcard requirements/etcd/*)

@@ -1,6 +1,7 @@
 """Images for hosts that boot, and calls by name that show which container answers. Nothing is downloaded.
 
-The images are made from the files of the layer ``workloads``. Each has busybox and the program of ``identity.c``.
+The images are made from the files of the layers ``workloads`` and ``callers``. Each has busybox and the program of
+``identity.c``.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from pathlib import Path
 from typing import Final, Literal, NamedTuple
 
 from harness.cluster.debian_hosts import LAYERS, TIMEOUT_S, Host
-from harness.cluster.requirements import require
+from harness.cluster.requirements import CLIENTS, require
 from harness.waiting import eventually
 
 MUSL: Final = "identity-musl"
@@ -27,6 +28,10 @@ NGINX: Final = "nginx"
 """Debian's nginx, which exposes port 80 and reads /etc/nginx/conf.d/*.conf."""
 REDIS: Final = "redis"
 """Debian's redis-server and redis-cli. It exposes port 6379."""
+REPLICA: Final = "replica"
+"""Answers HTTP and UDP on port 80, and gRPC on port 9000, with ``$IDENTITY``. It stops gracefully."""
+CALLERS: Final = "callers"
+"""Debian's nginx, HAProxy and Java, and the programs that :mod:`harness.containers.callers` runs."""
 ERROR: Final = "error: "
 """The start of the result of each failed call."""
 NO_ADDRESS: Final = f"{ERROR}no address"
@@ -39,6 +44,8 @@ class _Recipe(NamedTuple):
     script: str
     exposed: str
     command: str
+    layers: tuple[str, ...] = ("workloads", "debian")
+    inputs: tuple[Path, ...] = ()  # the script finds them in /tmp
 
 
 _SERVE: Final = 'identity serve "${IDENTITY:-$(hostname)}" ${PORTS:-80}'
@@ -49,16 +56,35 @@ rm etc/nginx/sites-enabled/default
 mkdir -p var/lib/nginx var/log/nginx
 """
 _ADD_REDIS: Final = "add /usr/bin/redis-server; add /usr/bin/redis-cli"
+_ADD_STEADY: Final = "cp /tmp/steady bin/"
+_ADD_CALLERS: Final = f"""
+{_ADD_NGINX}
+{_ADD_STEADY}
+add /usr/sbin/haproxy
+jlink --add-modules java.net.http --output java
+for library in java/lib/server/libjvm.so java/lib/libzip.so; do
+    cp --parents --dereference $(ldd $library | grep -o ' /lib/[^ ]*') .
+done
+javac -d java /tmp/Steady.java
+"""
+_STEADY: Final = CLIENTS / "bin/steady"
+_STEADY_JAVA: Final = Path(__file__).with_name("Steady.java")
 _RECIPES: Final = {
     MUSL: _Recipe("musl-gcc -static", "", "80/tcp 80/udp", _SERVE),
     GLIBC: _Recipe("gcc", "add /usr/bin/getent", "80/tcp 80/udp", _SERVE),
     NGINX: _Recipe("gcc", _ADD_NGINX, "80/tcp", "nginx -g 'daemon off; error_log stderr;'"),
     REDIS: _Recipe("gcc", _ADD_REDIS, "6379/tcp", "redis-server --protected-mode no"),
+    REPLICA: _Recipe("musl-gcc -static", _ADD_STEADY, "80/tcp 80/udp 9000/tcp", "steady serve", inputs=(_STEADY,)),
+    CALLERS: _Recipe("gcc", _ADD_CALLERS, "", "sh", ("callers", "workloads", "debian"), (_STEADY, _STEADY_JAVA)),
 }
 _ENTER_LAYER: Final = """
-mount -t overlay overlay -o lowerdir=workloads:debian "$0"
+mount -t overlay overlay -o lowerdir="$1" "$0"
 mount -t tmpfs tmpfs "$0/tmp"
-exec chroot "$0" env -i PATH=/usr/sbin:/usr/bin sh -ec "$1"
+mount -t proc -o ro proc "$0/proc"
+script=$2
+shift 2
+for input; do cp "$input" "$0/tmp"; done
+exec chroot "$0" env -i PATH=/usr/sbin:/usr/bin sh -ec "$script"
 """
 _BUILD: Final = """
 add() {{ cp --parents --dereference "$1" $(ldd "$1" | grep -o '/[^ ]*') .; }}
@@ -80,12 +106,15 @@ tar -c .
 @functools.cache
 def _archive(image: str) -> bytes:
     """Return the root file system of an image as a tar archive."""
-    require((LAYERS / "workloads.done").exists(), "the layer workloads: make layers")
     recipe = _RECIPES[image]
+    require((LAYERS / f"{recipe.layers[0]}.done").exists(), f"the layer {recipe.layers[0]}: make layers")
+    for file in recipe.inputs:
+        require(file.exists(), f"{file.name}: make slow-programs")
     script = _BUILD.format(compiler=recipe.compiler, script=recipe.script, command=shlex.quote(recipe.command))
     source = Path(__file__).with_name("identity.c").read_bytes()
     with tempfile.TemporaryDirectory() as root:
-        command = ["unshare", "--mount", "sh", "-ec", _ENTER_LAYER, root, script]
+        command = ["unshare", "--mount", "sh", "-ec", _ENTER_LAYER, root, ":".join(recipe.layers), script]
+        command += map(str, recipe.inputs)
         return subprocess.check_output(command, input=source, cwd=LAYERS)  # noqa: S603
 
 
@@ -121,11 +150,19 @@ def call(
 
 @contextlib.contextmanager
 def steady_calls(
-    host: Host, name: str, options: str = "", *, port: int = 80, protocol: Protocol = "http", image: str = MUSL
+    host: Host,
+    name: str,
+    options: str = "",
+    *,
+    port: int = 80,
+    protocol: Protocol = "http",
+    image: str = MUSL,
+    pause_ms: int = 100,
 ) -> Iterator[Counter[str]]:
-    """Call a name ten times a second from a new container. After the block, the counter is like that of `call`."""
+    """Call a name again and again from a new container. After the block, the counter is like that of `call`."""
     engine = host.engine
-    caller = host.output(f"{engine} run --detach {options} {image} identity {protocol} {name} {port} 0 100").strip()
+    command = f"identity {protocol} {name} {port} 0 {pause_ms}"
+    caller = host.output(f"{engine} run --detach {options} {image} {command}").strip()
     results: Counter[str] = Counter()
 
     def finished_calls() -> list[str]:
