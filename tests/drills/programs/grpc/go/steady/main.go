@@ -70,12 +70,13 @@ func serve(identity string) {
 	rpc.GracefulStop()
 }
 
-// answerUDP repeats each request's number before the identity.
+// answerUDP sends the identity, and on a second line the request's first word, which numbers the call.
 func answerUDP(socket net.PacketConn, identity string) {
-	number := make([]byte, 64)
+	request := make([]byte, 64)
 	for {
-		if size, client, err := socket.ReadFrom(number); err == nil {
-			socket.WriteTo(fmt.Appendf(nil, "%s %s", number[:size], identity), client)
+		if size, client, err := socket.ReadFrom(request); err == nil {
+			number, _, _ := strings.Cut(string(request[:size]), " ")
+			socket.WriteTo([]byte(identity+"\n"+number), client)
 		}
 	}
 }
@@ -105,7 +106,7 @@ func udpCall(target string) call {
 		buffer := make([]byte, 256)
 		for {
 			size, _ := socket.Read(buffer) // after an ICMP error, the call times out
-			number, identity, _ := strings.Cut(string(buffer[:size]), " ")
+			identity, number, _ := strings.Cut(string(buffer[:size]), "\n")
 			if answer, found := waiting.LoadAndDelete(number); found {
 				answer.(chan string) <- identity
 			}
