@@ -127,8 +127,8 @@ def reach(facts: Facts, instance: Json) -> Reach:
 def _describe_reach(facts: Facts, instance: Json, seen: Reach) -> str:
     if not seen.addresses:
         return f"is withheld from callers on {facts.caller_host}"
-    kind = {"overlay": "its cluster address", "published": "its host's address"}.get(seen.reason, "only")
-    text = f"callers on {facts.caller_host} get {kind} {', '.join(seen.addresses)}"
+    place = {"overlay": "at its cluster address", "published": "at its host's address"}.get(seen.reason, "only at")
+    text = f"is called from {facts.caller_host} {place} {', '.join(seen.addresses)}"
     if seen.reason == "overlay":
         text += f" (ports open to other hosts: {instance['meta'].get(CLUSTER_PORTS, 'none')})"
     return text

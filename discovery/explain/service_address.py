@@ -143,7 +143,7 @@ def _not_answered(facts: Facts) -> Finding:
     host = facts.fleet.hosts.named(facts.caller_host)
     if host is not None and host.network.has_overlay and not host.network.has_service_addresses:
         message = f"{known}, but {host.name} does not balance service addresses, so its callers get the instances."
-        remedy = f"Upgrade {host.name} to 0.11.0 or later. If it has that version, run `discovery status` on it."
+        remedy = f"Run `discovery status` on {host.name}. If its release is older than 0.11.0, upgrade it."
         return Finding("warning", "service_address_host", message, remedy)
     if facts.viewpoint is None or not facts.viewpoint.has_overlay:
         message = f"{known}, but only callers on a host with the overlay get it."

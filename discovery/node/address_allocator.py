@@ -20,7 +20,7 @@ from discovery import feature_levels, limits
 from discovery.command import Batch, Guards, Put
 from discovery.conditions import Condition
 from discovery.errors import PreconditionFailed, RegistryError
-from discovery.model import Group
+from discovery.model import Group, KeyRecord
 from discovery.naming import sites
 from discovery.node.address_plan import Service, candidates, service_of
 from discovery.registry import address_release
@@ -78,26 +78,33 @@ def revise(record: AddressRecord, need: Need, now_s: int, *, is_sweep: bool) -> 
 
 
 class _Writes:
-    """Changes of keys, each on the condition that the key is as it was read."""
+    """Changes of keys, each on the condition that the key is as it was read. The store may change in between."""
 
-    def __init__(self, store: Store) -> None:
-        self._store = store
-        self._revisions: dict[str, int] = {}
+    def __init__(self) -> None:
+        self._read: dict[str, KeyRecord | None] = {}
         self._values: dict[str, bytes | None] = {}
 
+    def note(self, key: str, stored: KeyRecord | None) -> None:
+        """Note what a key held when the decision about it was made."""
+        self._read[key] = stored
+
     def set(self, key: str, record: msgspec.Struct | None) -> None:
-        """Write a key, or delete it with ``None``."""
-        stored = self._store.key(key)
-        value = None if record is None else msgspec.json.encode(record)
-        if value != (None if stored is None else stored.value):
-            self._revisions[key] = 0 if stored is None else stored.mod_revision
-            self._values[key] = value
+        """Write a key, or delete it with ``None``. A key that was not noted must not exist."""
+        self._values[key] = None if record is None else msgspec.json.encode(record)
 
     def batch(self) -> Batch | None:
         """Return the command, or ``None`` if nothing changes."""
-        puts = tuple(Put(key, value) for key, value in self._values.items() if value is not None)
-        deletes = tuple(key for key, value in self._values.items() if value is None)
-        return Batch(Guards(tuple(self._revisions.items())), puts=puts, deletes=deletes) if self._values else None
+        guards, puts, deletes = [], [], []
+        for key, value in self._values.items():
+            stored = self._read.get(key)
+            if value == (None if stored is None else stored.value):
+                continue
+            guards.append((key, 0 if stored is None else stored.mod_revision))
+            if value is None:
+                deletes.append(key)
+            else:
+                puts.append(Put(key, value))
+        return Batch(Guards(tuple(guards)), puts=tuple(puts), deletes=tuple(deletes)) if guards else None
 
 
 class AddressAllocator(LeaderLoop):
@@ -150,7 +157,7 @@ class AddressAllocator(LeaderLoop):
         self._queue_sweep()
         if time.monotonic() - self._full_at_s >= FULL_RETRY_S:
             self._due |= self._waiting
-        while self._due:
+        while self._due and self._lead.ready:
             services = list(islice(self._due, SERVICES_PER_WRITE))
             self._due.difference_update(services)
             try:
@@ -190,10 +197,12 @@ class AddressAllocator(LeaderLoop):
         store, now_s = self._registry.store, int(time.time())
         table = self._table()
         usable = service_addresses.usable_blocks(table, now_s)
-        writes = _Writes(store)
+        writes = _Writes()
+        writes.note(overlay_blocks.KEY, store.key(overlay_blocks.KEY))
         blocks, new, releases = set(), [], []
         for service in services:
             key = service_addresses.key(*service)
+            writes.note(key, store.key(key))
             record = service_addresses.find(store.key, *service)
             need = need_of(store, service, "" if record is None else record.obstacle, self._inner_subnets)
             if record is None or service_addresses.block_of(record.address) not in usable:  # as in another range
@@ -210,36 +219,39 @@ class AddressAllocator(LeaderLoop):
         busy_s = time.monotonic() - started_s
 
         self._waiting.difference_update(services)
-        await self._allocate(writes, blocks, new, now_s)
+        with_blocks = service_addresses.with_blocks(table, blocks)  # a table that was lost lacks them
+        updated = await self._allocate(writes, with_blocks, new, now_s)
+        if updated != table:
+            writes.set(overlay_blocks.KEY, updated)
         for batch in filter(None, [writes.batch(), *releases]):
             await self._registry.write(batch, actor=ACTOR)
         await asyncio.sleep(busy_s)  # a large service is reviewed as a whole after each change
 
-    async def _allocate(self, writes: _Writes, blocks: set[str], services: list[Service], now_s: int) -> None:
-        """Add the addresses of new services to the writes, and take the blocks that are in use from the hosts."""
-        known, released = set(), {}
+    async def _allocate(self, writes: _Writes, table: Table, services: list[Service], now_s: int) -> Table:
+        """Add the addresses of new services to the writes, and return the table in which they are taken."""
         is_full = time.monotonic() - self._full_at_s < FULL_RETRY_S
-        revision = self._registry.store.revision
-        if services and not is_full:
-            async for key, stored in scan_keys(lambda: self._registry.store, service_addresses.PREFIX):
-                if (record := service_addresses.read(stored.value)) is not None:
-                    known.add(record.address)
-                    if service_addresses.service_of(key) is None:
-                        released[record.address] = record.unused_s
+        if is_full or not services or not table.range:
+            self._waiting.update(services)
+            return table
 
-        store, before = self._registry.store, self._table()
-        table, addresses = service_addresses.with_blocks(before, blocks), list[str]()
-        if services and not is_full and before.range == self._range:
-            history = store.history if store.restored else ""
-            table, addresses = service_addresses.allocate(table, len(services), known, released, history, now_s)
-            if len(addresses) < len(services):
-                self._full_at_s = time.monotonic()
-        if table != before:
-            writes.set(overlay_blocks.KEY, table)
+        store = self._registry.store
+        revision, history = store.revision, store.history if store.restored else ""
+        known, released = set(), {}
+        async for key, stored in scan_keys(lambda: store, service_addresses.PREFIX):
+            if (record := service_addresses.read(stored.value)) is not None:
+                known.add(record.address)
+                if service_addresses.service_of(key) is None:
+                    released[record.address] = record.unused_s
+                    writes.note(key, stored)
+
+        table, addresses = service_addresses.allocate(table, len(services), known, released, history, now_s)
         for service, address in zip(services, addresses, strict=False):
             writes.set(service_addresses.key(*service), AddressRecord(address, revision))
             writes.set(service_addresses.released_key(address), None)
-        self._waiting.update(services[len(addresses) :])
+        if len(addresses) < len(services):
+            self._full_at_s = time.monotonic()
+            self._waiting.update(services[len(addresses) :])
+        return table
 
     # Change notifications
 

@@ -18,7 +18,7 @@ from discovery.api.request.context import ServedRegistry
 from discovery.conditions import Condition
 from discovery.config.schema import Config
 from discovery.containers.model import overlay_files
-from discovery.containers.model.overlay_files import Report, Services
+from discovery.containers.model.overlay_files import Report, Services, is_recent
 from discovery.model import Group
 from discovery.node.address_plan import AddressPlan, Surroundings
 from discovery.registry.agent_directory import AgentDirectory
@@ -73,7 +73,7 @@ class AddressInstaller:
         self._directory = Path(config.data_dir, overlay_files.DIRECTORY)
         self._file = StateFile(self._directory / overlay_files.SERVICES, Services())
         self._report = StateFile(self._directory / overlay_files.REPORT, Report())
-        self._plan = AddressPlan(self._file.value)
+        self._plan = AddressPlan(self._file.value, self._range)
         self._is_planning = False  # not before the store is current: it may be older than the file
         self._has_unsaved_slots = False
         self._error: OSError | None = None
@@ -195,17 +195,19 @@ class AddressInstaller:
         plan, saved = self._plan, self._file.value
         if not plan.by_address and not saved.by_address:
             return
-        suspect_hosts = tuple(sorted(self._registry.store.suspect_hosts))
-        has_news = (plan.revision, plan.failed_s, suspect_hosts) != (
-            saved.revision,
-            saved.failed_s,
-            saved.suspect_hosts,
+        wanted = replace(
+            saved,
+            revision=plan.revision,
+            failed_s=plan.failed_s,
+            suspect_hosts=tuple(sorted(self._registry.store.suspect_hosts)),
+            history=plan.history,
         )
         is_confirmation_due = not 0 <= plan.confirmed_s - saved.confirmed_s < CONFIRM_INTERVAL_S
-        if not (self._has_unsaved_slots or has_news or is_confirmation_due):
+        if not (self._has_unsaved_slots or wanted != saved or is_confirmation_due):
             return
-        services = Services(time.time_ns(), plan.revision, plan.confirmed_s, plan.failed_s, suspect_hosts)
-        services = replace(services, by_address=plan.by_address.copy())
+        services = replace(
+            wanted, version=time.time_ns(), confirmed_s=plan.confirmed_s, by_address=plan.by_address.copy()
+        )
         try:
             await asyncio.to_thread(self._file.save, services, durable=False)
         except OSError as error:
@@ -220,7 +222,7 @@ class AddressInstaller:
             return NOT_INSTALLED
         if not self._plan.by_address:
             return None
-        if not self._is_planning or not saved.is_confirmed(time.time()):
+        if not self._is_planning or not is_recent(saved.confirmed_s, time.time()):
             return UNCONFIRMED
         return None if report.services_version == saved.version else NOT_INSTALLED
 

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from discovery.containers.model.overlay_files import CONFIRMED_S_MAX, Backend, BalancedService, Services
+from discovery.containers.model.overlay_files import Backend, BalancedService, Services, is_recent
 from discovery.model import DEFAULTS_SERVICE, Change, Instance, KeyRecord
 from discovery.naming import sites
 from discovery.reserved_keys import service_addresses, sync_keys
@@ -23,7 +23,8 @@ from discovery.traffic.selection import Position
 
 GRACE_S: Final = 15.0
 """The time in which a lease's expiry may turn out to be its agent's, and in which a returned agent restores it."""
-UNCONFIRMED_S_MAX: Final = CONFIRMED_S_MAX - 30  # one such instance must not make the whole file expire
+RESTORE_S: Final = 30.0
+"""The time after a restore in which trackers or leases remove the containers that have stopped since the backup."""
 SERVICES_PER_STEP: Final = 100
 
 Service = tuple[str, str]
@@ -67,18 +68,22 @@ class AddressPlan:
 
     Args:
         saved: the file of the previous process.
+        cidr: the overlay's range.
 
     Attributes:
         by_address: it also has the addresses that a restore has forgotten, because callers may still use them.
         revision: all addresses up to this revision are in ``by_address``.
-        failed_s: see :class:`Services`.
+        confirmed_s, failed_s, history: see :class:`Services`.
     """
 
-    def __init__(self, saved: Services) -> None:
+    def __init__(self, saved: Services, cidr: str) -> None:
         self.by_address: Final = dict(saved.by_address)
         self.revision = saved.revision
         self.failed_s = dict(saved.failed_s)
-        self._current_s = saved.confirmed_s  # when the plan last agreed with a current store
+        self.confirmed_s = saved.confirmed_s
+        self.history = saved.history
+        self._range = cidr
+        self._restored_s: float | None = None  # during RESTORE_S
         self._latest_revision = saved.revision
         self._surroundings = Surroundings(Position())
         self._addresses: Final[dict[Service, set[str]]] = {}
@@ -86,7 +91,7 @@ class AddressPlan:
             self._addresses.setdefault((entry.namespace, entry.name), set()).add(address)
         self._due: Final[set[Service]] = set()
         self._backlog: Final[set[Service]] = set()  # these can wait for those that are due
-        self._unconfirmed_s: Final[dict[Service, float]] = {}  # of each service's oldest unconfirmed instance
+        self._in_doubt: Final[set[Service]] = set()  # those whose slots depend on the time
         self._ended: Final[dict[Service, set[str]]] = {}  # the IDs of instances that somebody has removed
         self._grace_until_s: Final[dict[Service | str, float]] = {}  # by service, by host, or "" for all
 
@@ -100,15 +105,13 @@ class AddressPlan:
         """Whether anything is left to do."""
         return bool(self._due or self._backlog)
 
-    @property
-    def confirmed_s(self) -> float:
-        """See :class:`Services`."""
-        return min([self._current_s, *self._unconfirmed_s.values()])
-
     # Input
 
     def replaced(self, store: Store, now_s: float) -> None:
         """Start again from a store whose earlier changes are unknown."""
+        if self.history and store.history != self.history:
+            self._restored_s = now_s
+        self.history = store.history
         self._latest_revision = 0
         for key, record in store.keys(service_addresses.PREFIX):
             self._take_record(key, record)
@@ -136,7 +139,7 @@ class AddressPlan:
 
     def _take_record(self, key: str, stored: KeyRecord) -> None:
         record = service_addresses.read(stored.value)
-        if record is None:
+        if record is None or not reach.is_within(record.address, (self._range,)):
             return
         service = service_addresses.service_of(key)
         entry = self.by_address.get(record.address)
@@ -165,7 +168,7 @@ class AddressPlan:
     def set_failed(self, store: Store, hosts: Collection[str], now_s: float) -> None:
         """Note the agents whose leases have expired."""
         before = self.failed_s
-        self.failed_s = {host: before.get(host, self._current_s) for host in hosts}
+        self.failed_s = {host: before.get(host, self.confirmed_s) for host in hosts}
         for host in before.keys() - hosts:
             self._grace_until_s[host] = now_s + GRACE_S
         self._review_hosts(store, before.keys() ^ set(hosts))
@@ -180,14 +183,16 @@ class AddressPlan:
 
     def tick(self, now_s: float) -> None:
         """Let time pass. Call this every few seconds."""
-        self._due.update(self._unconfirmed_s)
+        self._due.update(self._in_doubt)
+        if self._restored_s is not None and now_s - self._restored_s >= RESTORE_S:
+            self._restored_s = None
         for subject in [subject for subject, until_s in self._grace_until_s.items() if until_s <= now_s]:
             del self._grace_until_s[subject]
 
     def confirm(self, now_s: float) -> None:
         """Note that the store is current."""
         if not self._due:
-            self._current_s = now_s
+            self.confirmed_s = now_s
 
     # Planning
 
@@ -203,29 +208,47 @@ class AddressPlan:
         return any(changes)
 
     def _plan(self, store: Store, service: Service, now_s: float) -> bool:
-        self._unconfirmed_s.pop(service, None)
+        self._in_doubt.discard(service)
         ended = self._ended.pop(service, set())
         addresses = self._addresses.get(service)
         if addresses is None:
             return True  # its address was released
 
-        ports = self._selected(store, service)
         previous = [self.by_address[address] for address in sorted(addresses)]
+        specs = candidates(store, *service)
+        if self._restored_s is not None:
+            specs = self._without_revived(store, service, specs, previous)
+        ports = self._selected(store, service, specs)
         for entry in previous:
             for port in entry.ports.keys() - ports.keys():
                 last = (backend for backend in entry.ports[port] if backend.id not in ended)
                 ports[port] = tuple(self._kept(store, service, port, last, now_s))
         entry = BalancedService(*service, dict(_without_lapsed(ports, now_s)))
 
-        times = [each.unconfirmed_s for backends in entry.ports.values() for each in backends]
-        if any(each is not None for each in times):
-            self._unconfirmed_s[service] = min(each for each in times if each is not None)
+        if any(each.unconfirmed_s is not None for backends in entry.ports.values() for each in backends):
+            self._in_doubt.add(service)
         self.by_address.update(dict.fromkeys(addresses, entry))
         return any(each != entry for each in previous)
 
-    def _selected(self, store: Store, service: Service) -> dict[str, tuple[Backend, ...]]:
+    def _without_revived(
+        self, store: Store, service: Service, specs: list[Instance], previous: list[BalancedService]
+    ) -> list[Instance]:
+        """Leave out the containers that only a backup knows. Their cluster addresses may have new owners."""
+        known = {(each.id, each.address) for entry in previous for port in entry.ports.values() for each in port}
+
+        def is_revived(spec: Instance) -> bool:
+            record = store.instance(spec.namespace, spec.service, spec.id)
+            address = dict(spec.meta).get(reach.CLUSTER_ADDRESS)
+            is_from_backup = record is not None and record.mod_revision <= store.base
+            return is_from_backup and address is not None and (spec.id, address) not in known
+
+        remaining = [spec for spec in specs if not is_revived(spec)]
+        if len(remaining) < len(specs):
+            self._in_doubt.add(service)
+        return remaining
+
+    def _selected(self, store: Store, service: Service, specs: list[Instance]) -> dict[str, tuple[Backend, ...]]:
         position, inner_subnets, silent_peers = self._surroundings
-        specs = candidates(store, *service)
         if silent_peers:
             specs = [marks.behind_tunnel(spec, silent_peers) for spec in specs]
         record = store.service(*service)
@@ -253,7 +276,7 @@ class AddressPlan:
                 may_run = has_failed and record.spec.local and record.spec.status == "not_ready"
             if not may_run or _is_held(store, service, backend) or _has_successor(store, service, port, backend):
                 continue
-            since_s = self.failed_s.get(backend.host, self._current_s)
+            since_s = self.failed_s.get(backend.host, self.confirmed_s)
             yield backend if backend.unconfirmed_s is not None else replace(backend, unconfirmed_s=since_s)
 
 
@@ -265,10 +288,11 @@ def _is_held(store: Store, service: Service, backend: Backend) -> bool:
 
 def _has_successor(store: Store, service: Service, port: str, backend: Backend) -> bool:
     """Return whether another instance has registered the address and the port of an unconfirmed one."""
-    for record in store.instances_at(backend.address):
-        spec = record.spec
-        is_other = (spec.namespace, spec.service, spec.id) != (*service, backend.id)
-        if is_other and any(f"{each.port}/{each.protocol}" == port for each in spec.ports):
+    others = store.names_at(backend.address) | store.names_with_meta((reach.CLUSTER_ADDRESS, backend.address))
+    for names in others - {(*service, backend.id)}:
+        record = store.instance(*names)
+        endpoint = None if record is None else balancing.endpoint(record.spec, ())
+        if isinstance(endpoint, balancing.Endpoint) and port in endpoint.ports:
             return True
     return False
 
@@ -278,8 +302,6 @@ def _without_lapsed(
 ) -> Iterator[tuple[str, tuple[Backend, ...]]]:
     """Yield each port that has instances, without those that have been unconfirmed for too long."""
     for port, backends in ports.items():
-        valid = [
-            each for each in backends if each.unconfirmed_s is None or now_s - each.unconfirmed_s < UNCONFIRMED_S_MAX
-        ]
+        valid = [each for each in backends if is_recent(each.unconfirmed_s, now_s)]
         if valid:
             yield port, tuple(valid)

@@ -4,7 +4,7 @@ It is apart from the overlay's table, which is replaced and listed as a whole. A
 so that a change costs the same however many there are. What stays untranslated reaches the overlay's chain ``refuse``.
 
 The map ``sizes`` leads from a port with three slots to the chain ``pick_3``. That goes to one of ``slot_0`` to
-``slot_2`` at random, which each have a map. With the slot in the key, one map would do, but nftables 0.9.8 refuses that.
+``slot_2`` at random, which each have a map. nftables 0.9.8 would refuse one map with the slot in its key.
 """
 
 from __future__ import annotations

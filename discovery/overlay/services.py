@@ -11,7 +11,7 @@ from ipaddress import IPv4Network, collapse_addresses
 from typing import NamedTuple
 
 from discovery import limits
-from discovery.containers.model.overlay_files import Backend, BalancedService, Services
+from discovery.containers.model.overlay_files import CONFIRMED_S_MAX, Backend, BalancedService, Services, is_recent
 from discovery.overlay.host import HostState
 from discovery.overlay.plan import Balancing, ServiceRules, Slots, Tunnel
 from discovery.overlay.targets import Target
@@ -29,8 +29,6 @@ class _Surroundings(NamedTuple):
         dead_addresses: the addresses of the peers that are known to be dead.
     """
 
-    own: OverlayHost
-    own_addresses: frozenset[str]
     inner_subnets: tuple[str, ...]
     remote_blocks: frozenset[str]
     dead_addresses: frozenset[str]
@@ -47,6 +45,7 @@ class Planner:
         self._blocks: frozenset[str] = frozenset()
         self._addresses: dict[tuple[str, str], list[str]] = {}  # by namespace and name; a restore can leave two
         self._slots: dict[str, Slots] = {}
+        self._unconfirmed_s: dict[str, list[float]] = {}  # by service address, the times of its unconfirmed instances
 
     def plan(
         self,
@@ -68,24 +67,26 @@ class Planner:
             self._slots = {}
             return ServiceRules(), Balancing()
 
-        is_confirmed = wanted.is_confirmed(now_s)
+        is_confirmed = is_recent(wanted.confirmed_s, now_s)
         surroundings = self._survey(tunnel, state, dead_peers, is_confirmed)
         if surroundings != self._surroundings:
             changed.update(self._services)
         elif targets != self._targets:
             changed.update(address for address, _ in self._local_pairs(self._targets) | self._local_pairs(targets))
         self._surroundings, self._targets = surroundings, targets
+        changed.update(self._unconfirmed_s)
         if changed:
             self._slots = self._slots.copy()  # the previous plan must stay as it is
         for address in changed:
             self._slots.pop(address, None)
             if address in self._services and block_of(address) in surroundings.service_blocks:
-                self._slots[address] = _slots_of(self._services[address], surroundings, targets)
+                self._slots[address] = _slots_of(self._services[address], surroundings, targets, now_s)
 
         # A drained container keeps its pair, so that its open connections continue.
         translations = frozenset(pair for pair in self._local_pairs(targets) if pair[0] in self._slots)
         rules = ServiceRules(surroundings.service_blocks, surroundings.inner_subnets, translations)
-        valid_until_s = wanted.confirmed_until_s if is_confirmed else None
+        in_use_s = [each for times in self._unconfirmed_s.values() for each in times if is_recent(each, now_s)]
+        valid_until_s = min([wanted.confirmed_s, *in_use_s]) + CONFIRMED_S_MAX if is_confirmed else None
         return rules, Balancing(self._slots, valid_until_s, frozenset(dead_peers))
 
     def _follow(self, services: Mapping[str, BalancedService]) -> set[str]:
@@ -96,6 +97,10 @@ class Planner:
         changed = {address for address, service in services.items() if before.get(address) != service}
         changed.update(before.keys() - services.keys())
         self._services = services
+        for address in changed:
+            self._unconfirmed_s.pop(address, None)
+            if address in services and (times := _unconfirmed_times(services[address])):
+                self._unconfirmed_s[address] = times
         if any(_name(before.get(address)) != _name(services.get(address)) for address in changed):
             self._blocks = frozenset(map(block_of, filter(IPV4.fullmatch, services)))
             self._addresses = {}
@@ -111,8 +116,6 @@ class Planner:
         in_range = {block for block in self._blocks if IPv4Network(block).subnet_of(inner[0])}
         live_blocks = {peer.block for peer in tunnel.peers if peer not in dead_peers}
         return _Surroundings(
-            own=tunnel.own,
-            own_addresses=frozenset(address for link in state.links for address in link.subnets),
             inner_subnets=tuple(map(str, collapse_addresses(inner))),
             remote_blocks=frozenset(live_blocks if is_confirmed else ()),
             dead_addresses=frozenset(peer.address for peer in dead_peers),
@@ -134,7 +137,14 @@ def _name(service: BalancedService | None) -> tuple[str, str] | None:
     return None if service is None else (service.namespace, service.name)
 
 
-def _slots_of(service: BalancedService, surroundings: _Surroundings, targets: Mapping[str, Target]) -> Slots:
+def _unconfirmed_times(service: BalancedService) -> list[float]:
+    backends = (backend for port in service.ports.values() for backend in port)
+    return [backend.unconfirmed_s for backend in backends if backend.unconfirmed_s is not None]
+
+
+def _slots_of(
+    service: BalancedService, surroundings: _Surroundings, targets: Mapping[str, Target], now_s: float
+) -> Slots:
     slots = {}
     for text, backends in service.ports.items():
         if not reach.is_port(text):
@@ -143,6 +153,8 @@ def _slots_of(service: BalancedService, surroundings: _Surroundings, targets: Ma
         port = (int(number), protocol)
         destinations: list[str] = []
         for backend in backends:
+            if not is_recent(backend.unconfirmed_s, now_s):
+                continue
             if destination := _destination(service, port, backend, surroundings, targets):
                 destinations += [destination] * min(backend.slots, limits.SERVICE_SLOTS_MAX - len(destinations))
         if destinations:
@@ -168,9 +180,4 @@ def _destination(
         return targets[address].ports.get(port, "") if is_mapped_for_service else ""
     if reach.is_within(address, balancing.NOT_REMOTE) or reach.is_within(address, surroundings.inner_subnets):
         return ""
-    # Another machine may have the same private address, and mean itself by it.
-    is_mistaken_for_this_host = address in surroundings.own_addresses and backend.host not in (
-        "",
-        surroundings.own.name,
-    )
-    return "" if is_mistaken_for_this_host or address in surroundings.dead_addresses else address
+    return "" if address in surroundings.dead_addresses else address

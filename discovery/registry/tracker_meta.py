@@ -10,7 +10,7 @@ from typing import Final
 
 from discovery.access.acl import Access
 from discovery.errors import FieldError, Forbidden
-from discovery.model import Instance, InstanceRecord
+from discovery.model import CONTAINER_HOST, CONTAINER_ID, Instance, InstanceRecord
 from discovery.naming import sites
 from discovery.reserved_keys.agents import PERMISSION_TARGET
 from discovery.traffic import reach
@@ -19,14 +19,19 @@ _KEYS: Final = frozenset({reach.CLUSTER_ADDRESS, reach.CLUSTER_PORTS})
 _RULE: Final = "may be set only by the container tracker of the instance's host"
 
 
+def _is_same_container(spec: Instance, stored: Instance) -> bool:
+    """Return whether the tracker would still take an instance for its own, and remove it with its container."""
+    meta, stored_meta = dict(spec.meta), dict(stored.meta)
+    has_same_owner = all(meta.get(key) == stored_meta.get(key) for key in (CONTAINER_ID, CONTAINER_HOST))
+    return has_same_owner and spec.addresses == stored.addresses
+
+
 def authorize(access: Access, spec: Instance, stored: InstanceRecord | None) -> None:
     """Check the metadata of a registration that would replace ``stored``. Raises Forbidden."""
     for key, value in spec.meta:
         if key not in _KEYS:
             continue
-        is_repeated = (
-            stored is not None and (key, value) in stored.spec.meta and stored.spec.addresses == spec.addresses
-        )
+        is_repeated = stored is not None and (key, value) in stored.spec.meta and _is_same_container(spec, stored.spec)
         is_of_other_site = sites.is_mirror(spec.namespace)  # no caller gets the addresses of another overlay
         # An edge that did not join has a token that speaks for any host, as a node's does.
         may_be_tracker = access.owns(spec) or access.allows("register", PERMISSION_TARGET)

@@ -42,7 +42,7 @@ from discovery.naming.static_records import StaticRecords
 from discovery.naming.zones import CONSUL_ZONE, Zones, ancestors, forward_zones, is_reverse, is_within
 from discovery.reserved_keys import consul_names, core_keys, service_addresses, sync_keys
 from discovery.traffic import marks
-from discovery.traffic.hosts import AddressState, Hosts
+from discovery.traffic.hosts import Hosts
 from discovery.traffic.networks import Networks
 from discovery.traffic.selection import Position
 
@@ -479,8 +479,11 @@ class Zone:
         """Update the hosts after a pseudo-instance has changed, or was removed if ``spec`` is ``None``."""
         _, _, store_key = key
         if key == consul_keys.OWN_HOST:
-            self.hosts.set_own(own := consul_keys.host_of(spec))
-            self.service_addresses.set_state(AddressState() if own is None else own.service_addresses)
+            own, is_first = consul_keys.host_of(spec), self.hosts.own is None
+            self.hosts.set_own(own)
+            if own is not None:
+                ends_full_sync = is_first and own.network.has_service_addresses
+                self.service_addresses.set_state(own.service_addresses, ends_full_sync=ends_full_sync)
         elif store_key.startswith(consul_names.NODES):
             self.hosts.put(store_key.removeprefix(consul_names.NODES), consul_keys.host_of(spec))
 

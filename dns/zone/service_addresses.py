@@ -103,8 +103,15 @@ class AddressTable:
         arrival = self._recent[view.namespace, view.name] = _Arrival(view)
         self._unstamped.append(arrival)
 
-    def set_state(self, state: AddressState) -> None:
-        """Take over what the daemon knows."""
+    def set_state(self, state: AddressState, *, ends_full_sync: bool) -> None:
+        """Take over what the daemon knows.
+
+        Args:
+            ends_full_sync: this host balances addresses, and may be about to install some of those that were loaded.
+        """
+        for view in self.views.values() if ends_full_sync else ():
+            if view.address_record is not None and view.address_record.revision > state.installed_revision:
+                self._note_arrival(view)
         low, high = sorted((self._state.installed_revision, state.installed_revision))
         self._state = state
         for view in self.views.values() if low != high else ():

@@ -106,7 +106,7 @@ def test_explain_and_status_name_the_remedy_for_a_withheld_address(site: Site) -
     assert withheld.returncode == 1
     assert "error: Callers on worker cannot reach" in withheld.stdout
     assert "discovery overlay add" in withheld.stdout
-    assert f"get its host's address {site.node.address}" in published
+    assert f"at its host's address {site.node.address}" in published
     assert "cannot reach" not in published
     assert "has instances of default/plain that" in status
 

@@ -7,6 +7,7 @@ import time
 from collections import Counter
 
 import pytest
+from msgspec.structs import replace
 
 from discovery import limits
 from discovery.containers.model.overlay_files import CONFIRMED_S_MAX, Backend, BalancedService, Services
@@ -129,14 +130,11 @@ def test_firewall_that_blocks_a_machine_also_blocks_it_behind_a_service_address(
     assert site.web.call(SERVICE, timeout_s=SILENCE_S) == DROPPED
 
 
-def test_own_address_gets_calls_only_for_an_instance_of_this_host(site):
-    address = site.here.member.address
-    balance(site.here, Backend(address, 1, "process", "host0"))
+def test_instance_at_the_hosts_own_address_gets_calls(site):
+    balance(site.here, Backend(site.here.member.address, 1, "process"))
+
     assert site.web.call(SERVICE) == "host0"
     assert site.here.call(SERVICE) == "host0"
-
-    balance(site.here, Backend(address, 1, "process", "host7"))
-    assert site.web.call(SERVICE) == REFUSED
 
 
 @pytest.mark.parametrize("address", ["172.17.0.2", "172.17.0.1", WEB, "10.210.0.1", "127.0.0.1"])
@@ -228,8 +226,10 @@ def test_unconfirmed_file_leads_only_to_local_instances(site):
 
 
 def test_kernel_stops_balancing_if_nobody_confirms_the_instances(site):
-    balance(site.here, REMOTE_WEB, age_s=CONFIRMED_S_MAX - 5)
-    assert REMOTE in site.here.output(f"nft list map ip {service_table.TABLE} slot_0")
+    balance(site.here, REMOTE_WEB)
+    assert site.here.call(SERVICE) == "remote"
+
+    site.here.apply(balancing=replace(site.here.plan.balancing, valid_until_s=time.time() + 2))
 
     eventually(lambda: site.here.call(SERVICE) == REFUSED, 120, "the end of the balancing", poll_s=1)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 import sys
+import time
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from http import HTTPStatus
 from typing import Any, Final
@@ -24,6 +25,8 @@ from discovery.syntax import inputs
 from discovery.traffic import selection
 
 ATTEMPTS_MAX: Final = 10
+ADDRESS_POLLS_MAX: Final = 20
+ADDRESS_POLL_S: Final = 0.1
 SETTINGS: Final = (
     "type", "virtual_ips", "ports", "external_name", "dns_ttl", "default_ttl", "publish_not_ready", "min_healthy",
     "brake_timeout", "prefer", "prefer_min", "use_priority", "use_weight", "max_addresses", "split", "failover",
@@ -261,6 +264,8 @@ def set_(
         changes["allow_from"] = _parse_callers(values["allow_from"], target.namespace)
     changes |= {setting: empty for setting, empty in _CLEARED_BY.items() if setting in removed}
     before, view = _update(client, target, changes, removed, if_revision, visible)
+    if changes.get("service_address"):
+        view = _await_address(client, target, view)
     _print(view, as_json)
     output.print_notes(view)
     if values["allow_from"]:
@@ -278,6 +283,18 @@ def set_(
 def _clearing(view: View) -> View:
     """Return the values that clear those settings of a service that a write would otherwise keep."""
     return {setting: empty for setting, empty in _CLEARED_BY.items() if view.get(setting, empty) != empty}
+
+
+def _await_address(client: http.Client, target: Service, view: View) -> View:
+    """Wait briefly for the leader to allocate a service's address, because the next command may resolve the name."""
+    for _ in range(ADDRESS_POLLS_MAX):
+        if view.get("address") and view.get("address_obstacle") != "off":
+            return view
+        time.sleep(ADDRESS_POLL_S)
+        current = options.read(client, target.path())
+        view = view | {field: current.get(field) for field in ("address", "address_obstacle")}
+    output.note(f"{target} has no service address yet; `discovery explain {target}` says why")
+    return view
 
 
 def _note_lost_callers(target: Service, before: list[str], after: list[str]) -> None:

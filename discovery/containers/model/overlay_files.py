@@ -20,6 +20,8 @@ REPORT: Final = "report.json"
 SERVICES: Final = "services.json"
 CONFIRMED_S_MAX: Final = limits.OVERLAY_QUARANTINE_S - 60
 """How long a cluster address certainly has no new owner. The margin covers the time until a failure is noticed."""
+UNCONFIRMED_S_MAX: Final = CONFIRMED_S_MAX - 15
+"""When such an address is dropped. The kernel refuses all service addresses if that has not happened in time."""
 BLOCK_REFUSED: Final = "overlay_block"  # the name of a condition
 LOG_HINT: Final = "`journalctl -u discovery-overlay`"
 
@@ -66,9 +68,10 @@ class Services(msgspec.Struct, frozen=True):
     Args:
         version: differs from that of every earlier file.
         revision: the highest of the addresses' revisions.
-        confirmed_s: the Unix time at which each cluster address in the file was known to belong to its instance.
+        confirmed_s: the Unix time at which the file last agreed with a current registry.
         failed_s: the Unix time at which each failed agent was last known to be alive.
         suspect_hosts: the hosts that the cluster has marked.
+        history: that of the registry.
     """
 
     version: int = 0
@@ -76,16 +79,13 @@ class Services(msgspec.Struct, frozen=True):
     confirmed_s: float = 0
     failed_s: dict[str, float] = {}
     suspect_hosts: tuple[str, ...] = ()
+    history: str = ""
     by_address: dict[str, BalancedService] = {}
 
-    @property
-    def confirmed_until_s(self) -> float:
-        """The Unix time until which calls may go to the cluster addresses of other hosts."""
-        return self.confirmed_s + CONFIRMED_S_MAX
 
-    def is_confirmed(self, now_s: float) -> bool:
-        """Return whether they may at a time. A clock that was set far back says nothing about the file's age."""
-        return abs(now_s - self.confirmed_s) < CONFIRMED_S_MAX
+def is_recent(time_s: float | None, now_s: float) -> bool:
+    """Return whether a cluster address that was confirmed at a time may get calls. ``None`` means that it still is."""
+    return time_s is None or abs(now_s - time_s) < UNCONFIRMED_S_MAX  # the clock may have been set back
 
 
 class ClusterAddress(msgspec.Struct, frozen=True):

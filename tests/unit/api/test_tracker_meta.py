@@ -88,6 +88,14 @@ async def test_application_can_repeat_the_keys_but_not_change_them(cluster, requ
     assert cluster.stored_meta().items() >= ADDRESS.items()
 
 
+async def test_application_cannot_take_a_container_away_from_its_tracker(cluster):
+    await cluster.send("operate", *native(ADDRESS | {"container.host": "h1"}))
+
+    response = await cluster.send("register:default", *native(ADDRESS))
+
+    assert response.status == 403
+
+
 async def test_response_can_be_put_back_with_the_same_addresses(cluster):
     await cluster.send("operate", *native(ADDRESS | PORTS))
     view = (await cluster.send("register:default", "GET", WEB)).json

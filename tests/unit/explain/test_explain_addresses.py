@@ -264,7 +264,7 @@ async def test_former_service_address_is_not_mentioned_once_the_feature_is_off(s
     assert codes(await site.explain("web")) == []
 
 
-@pytest.mark.parametrize(("last", "remedy"), [(OVERLAY[1], "Upgrade h2"), (TWO[1], "overlay add")])
+@pytest.mark.parametrize(("last", "remedy"), [(OVERLAY[1], "`discovery status` on h2"), (TWO[1], "overlay add")])
 async def test_host_that_does_not_balance_gets_no_service_address(site, last, remedy):
     await turn_on(site, [OVERLAY[0], last], machine("10.0.5.1"))
     allocate(site)

@@ -11,17 +11,18 @@ from discovery import feature_levels, limits
 from discovery.command import Delete, Deregister, Evict, Put, SetHold, SetService
 from discovery.config.schema import Config, Containers
 from discovery.containers.model import overlay_files
-from discovery.containers.model.overlay_files import CONFIRMED_S_MAX, Report, Services
+from discovery.containers.model.overlay_files import CONFIRMED_S_MAX, UNCONFIRMED_S_MAX, Report, Services, is_recent
 from discovery.errors import Unavailable
 from discovery.model import Instance, Policy, Port, Service
 from discovery.node import address_allocator, address_installer
 from discovery.node.address_allocator import AddressAllocator
 from discovery.node.address_installer import TROUBLE_S_MAX, AddressInstaller
-from discovery.node.address_plan import GRACE_S, UNCONFIRMED_S_MAX
+from discovery.node.address_plan import GRACE_S, RESTORE_S
 from discovery.registry.readiness import ALL, Problem
 from discovery.reserved_keys import overlay_blocks, service_addresses
 from discovery.reserved_keys.agents import ClusterSettings, liveness_key
 from discovery.reserved_keys.consul_names import NODES
+from discovery.store import Store
 from discovery.system.state_file import StateFile
 from harness.api.registry import MemoryRegistry
 from harness.fakes.container_hosts import container
@@ -242,6 +243,17 @@ async def test_new_range_gives_new_addresses(web):
     assert web.record().address == "10.211.255.1"
 
 
+async def test_address_that_another_leader_allocates_meanwhile_is_kept(web):
+    rival = AddressAllocator(web.registry)
+    await rival.step()
+    web.register("billing")
+
+    await asyncio.gather(web.allocator.step(), rival.step())
+    await asyncio.gather(web.allocator.step(), rival.step())
+
+    assert web.record("billing").address == "10.210.255.2"
+
+
 async def test_refused_write_is_a_condition_and_is_repeated(cluster):
     cluster.registry.failure = Unavailable("the disk is full")
     cluster.register("web")
@@ -369,23 +381,50 @@ async def test_unconfirmed_instance_yields_its_port_to_another_service(cluster):
     assert cluster.backends() == []
 
 
+async def test_unconfirmed_container_yields_its_cluster_address_to_another_service(web):
+    web.fail("h2")
+    web.expire("a")
+    await web.settle(3)
+
+    web.start("b", "h2", A, service="billing")
+    await web.settle(3)
+
+    assert web.backends() == []
+
+
+async def test_container_that_only_a_backup_knows_waits_for_its_tracker(web):
+    web.start("b", "h3", B)
+    await web.settle()
+    backup = b"".join(web.registry.store.snapshot().chunks())
+    web.remove("b")
+    await web.settle()
+
+    restored = Store.load([backup])
+    restored._tables.history, restored._tables.base = "restored", restored.revision
+    web.registry.store = restored
+    web.registry.waiting.replaced()
+    await web.settle(RESTORE_S - 5)
+    assert web.backends() == [A]
+
+    await web.settle(20)
+    assert web.backends() == [A, B]
+
+
 @pytest.mark.parametrize("has_expired", [True, False])
 @pytest.mark.parametrize("restarts", [True, False])
 async def test_container_of_a_failed_host_is_dropped_before_its_address_can_be_reused(web, has_expired, restarts):
-    failed_s = web.now
     web.fail("h2")
     if has_expired:
         web.expire("a")
     await web.settle(UNCONFIRMED_S_MAX - 10)
     assert web.backends() == [A]
-    assert web.file().confirmed_until_s < failed_s + limits.OVERLAY_QUARANTINE_S
+    assert is_recent(web.file().confirmed_s, web.now + 400)
     if restarts:
         web.restart_daemon()
 
     await web.settle(20)
 
     assert web.backends() == []
-    assert web.file().is_confirmed(web.now + 120)
 
 
 async def test_restarted_daemon_keeps_the_instances_that_its_host_is_about_to_restore(web):
@@ -454,12 +493,12 @@ async def test_balancing_outlasts_a_short_loss_of_the_quorum_but_not_a_long_one(
     await web.settle(1000)
     web.registry.has_leader = lambda: False
     await web.settle(400)
-    assert web.file().is_confirmed(web.now)
+    assert is_recent(web.file().confirmed_s, web.now)
     assert web.installer.is_balancing
 
     await web.settle(CONFIRMED_S_MAX - 400 + 2 * TROUBLE_S_MAX)
 
-    assert not web.file().is_confirmed(web.now)
+    assert not is_recent(web.file().confirmed_s, web.now)
     assert not web.installer.is_balancing
     assert list(web.installer.conditions()) == [address_installer.UNCONFIRMED]
 

@@ -95,3 +95,17 @@ def test_changes_lead_to_the_same_table_as_a_new_start(seed):
         run(Difference(installed, balancing.slots).commands(set()), maps)
         assert maps == run(Difference({}, balancing.slots).commands(set()), {})
         installed = balancing.slots
+
+
+def test_unconfirmed_instance_is_dropped_on_time_without_the_daemon_and_shortens_nothing_else():
+    backends = (Backend("10.210.2.2", 1, "a", "n2", NOW_S - 500), Backend("10.210.2.3", 1, "b", "n2"))
+    wanted = Services(confirmed_s=NOW_S, by_address={"10.210.255.1": BalancedService("a", "b", {"80/tcp": backends})})
+    planner = Planner()
+
+    _, before = planner.plan(wanted, TUNNEL, STATE, {}, [], NOW_S)
+    _, after = planner.plan(wanted, TUNNEL, STATE, {}, [], before.valid_until_s - 10)
+
+    assert before.slots["10.210.255.1"] == {(80, "tcp"): ("10.210.2.2", "10.210.2.3")}
+    assert before.valid_until_s == NOW_S - 500 + CONFIRMED_S_MAX
+    assert after.slots["10.210.255.1"] == {(80, "tcp"): ("10.210.2.3",)}
+    assert after.valid_until_s == NOW_S + CONFIRMED_S_MAX

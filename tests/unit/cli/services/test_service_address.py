@@ -7,6 +7,7 @@ import json
 import pytest
 
 from discovery.api.schema import views
+from discovery.cli.services import service
 from discovery.model import Service, ServiceRecord
 
 RECORD = ServiceRecord(Service("default", "web", service_address=False), 1, 1, 1)
@@ -24,10 +25,21 @@ OPTED_OUT = json.loads(json.dumps(views.service("default", "web", RECORD, (0, 0)
     ],
 )
 def test_choice_is_replaced_kept_or_cleared(cli, server, option, choice):
-    server.respond_with((200, OPTED_OUT))
+    server.respond_with((200, OPTED_OUT | {"address": "10.210.255.1"}))
 
     assert cli("service", "set", "web", option).exit_code == 0
     assert server.requests[-1].json()["service_address"] is choice
+
+
+@pytest.mark.parametrize("address", ["10.210.255.1", None])
+def test_declaration_waits_for_the_address(cli, server, monkeypatch, address):
+    monkeypatch.setattr(service, "ADDRESS_POLL_S", 0)
+    server.respond_with(*[(200, OPTED_OUT)] * 3, (200, OPTED_OUT | {"address": address}))
+
+    result = cli("service", "set", "web", "--service-address", "--json")
+
+    assert json.loads(result.stdout)["address"] == address
+    assert ("has no service address yet" in result.stderr) == (address is None)
 
 
 @pytest.mark.parametrize(("hosts", "has_note"), [([], True), ([{"name": "a"}], False)])

@@ -191,6 +191,19 @@ def test_lookup_waits_until_the_address_of_a_new_service_is_installed(worker, na
     assert worker.run() == [[ADDRESS]]
 
 
+def test_lookup_waits_for_an_address_that_came_with_a_full_sync(worker):
+    worker.zone.end_override(consul_keys.OWN_HOST)
+    worker.zone.put_instance(web("a", "h2", A))
+    worker.allocate()
+    worker.run(WAIT_S_MAX)
+
+    worker.describe()
+    assert worker.ask() == WAITS
+
+    worker.describe(installed_revision=5)
+    assert worker.run() == [[ADDRESS]]
+
+
 def test_second_name_server_gives_the_callers_host_time_to_install(worker):
     worker.zone.put_instance(web("a", "h2", A))
     worker.allocate()
