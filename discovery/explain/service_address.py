@@ -31,7 +31,8 @@ _OF_INSTANCE: Final = {
     ),
     "no_cluster_address": (
         "a container has no cluster address",
-        "Run `discovery overlay add` on its host, and remove the label discovery.overlay=false or discovery.address.",
+        "Run it on a bridge network of a host with the overlay, without the labels discovery.overlay=false and "
+        "discovery.address. Otherwise opt the service out with `discovery service set NAME --no-service-address`.",
     ),
     "local_address": (
         "an instance has a loopback, link-local or multicast address, or one in a container bridge or the overlay",

@@ -41,6 +41,7 @@ ALL = "All"
 IDLE_TABLE = "An idle edge with the overlay and two containers"
 IDLE_COLUMNS = ("Process", "CPU time per minute", f"CPU time of {RELEASE}", "Memory", f"Memory of {RELEASE}")
 SERVICES, SERVICES_CPU_MAX, CHANGE_S_MAX, CHANGES = 10_000, 1.2, 0.2, 30
+CHANGE_PAUSE_S = 1  # so that each change meets an idle host
 SERVICE_TABLE = "A service address beside a cluster address"
 SERVICE_COLUMNS = ("Measurement", "Cluster address", "Service address", "Speed relative to the cluster address")
 API = """
@@ -71,9 +72,8 @@ for _ in range({CHANGES}):
         time.sleep(0.001)
     print(time.perf_counter() - started)
     response().read()
-    time.sleep(0.5)
     send("DELETE", path)().read()
-    time.sleep(1)
+    time.sleep({CHANGE_PAUSE_S})
 """
 CONNECT = f"""
 import socket, statistics, sys, time

@@ -16,7 +16,16 @@ TIMEOUT_S = 3600  # emulation is slow
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(TIMEOUT_S + 60)]
 
-FILES = ["tests/drills/test_service_address_kernel.py", "tests/drills/test_overlay_kernel.py"]
+# These load every rule of the service addresses. All their tests would take another half hour.
+SERVICE_TESTS = (
+    "test_every_caller_of_a_host_reaches_local_and_remote_instances[1]",
+    "test_udp_socket_follows_the_service",
+    "test_kernel_stops_balancing_if_nobody_confirms_the_instances",
+)
+FILES = [
+    *(f"tests/drills/test_service_address_kernel.py::{name}" for name in SERVICE_TESTS),
+    "tests/drills/test_overlay_kernel.py",
+]
 PYTEST = [sys.executable, "-P", "-m", "pytest", *FILES]
 GUEST_SCRIPT = f"""
 uname --kernel-name --kernel-release
