@@ -46,12 +46,13 @@ SERVICE_TABLE = "A service address beside a cluster address"
 SERVICE_COLUMNS = ("Measurement", "Cluster address", "Service address", "Speed relative to the cluster address")
 API = """
 import http.client, json, socket, ssl, sys, time
-api = http.client.HTTPSConnection(sys.argv[1], 8500, context=ssl.create_default_context(cafile="/etc/discovery/ca.pem"))
+token, node = sys.argv[1:]
 def send(method, path, body=None):
-    api.request(method, "/api/v1/" + path, body and json.dumps(body), {"Authorization": "Bearer " + sys.argv[2]})
+    api.request(method, "/api/v1/" + path, body and json.dumps(body), {"Authorization": "Bearer " + token})
     return api.getresponse
 """
 FILL = f"""{API}
+api = http.client.HTTPSConnection(node, 8500, context=ssl.create_default_context(cafile="/etc/discovery/ca.pem"))
 for first in range(0, {SERVICES}, 250):
     names = [(number, id) for number in range(first, first + 250) for id in range(3)]
     bodies = [dict(address=f"10.{{100 + id}}.{{n // 250}}.{{n % 250 + 1}}", port=80, ttl=None) for n, id in names]
@@ -59,6 +60,7 @@ for first in range(0, {SERVICES}, 250):
     assert not json.load(send("POST", "registrations", dict(instances=items))())["failed"]
 """
 CHANGE = f"""{API}
+api = http.client.HTTPConnection("127.0.0.1", 8500)
 def connects():
     with socket.socket() as sock:
         return sock.connect_ex((address, 8500)) == 0
@@ -67,7 +69,7 @@ path = "namespaces/default/services/changing/instances/a"
 for _ in range({CHANGES}):
     assert not connects()
     started = time.perf_counter()
-    response = send("PUT", path, dict(address=sys.argv[3], port=8500, ttl=None))
+    response = send("PUT", path, dict(address=node, port=8500, ttl=None))
     while not connects():
         time.sleep(0.001)
     print(time.perf_counter() - started)
@@ -254,16 +256,17 @@ def compare_idle_edges(page: Path | None) -> None:
 def call_api(host: Host, node: Host, program: str) -> str:
     """Run a program on a host that calls its API with an operator's token."""
     token = node.output("cat /etc/discovery/operator.token").strip()
-    return host.output(f"python3 -c {shlex.quote(program)} {host.address} {token} {node.address}")
+    return host.output(f"python3 -c {shlex.quote(program)} {token} {node.address}")
 
 
 def measure_idle_services(balancing: IdleEdge, plain: IdleEdge, report: Report) -> None:
-    time.sleep(MINUTE_S)  # until the edges have saved their state
+    time.sleep(SETTLE_S)
     rounds = [idle_round([balancing, plain]) for _ in range(4)]  # a host confirms its instances every 100 s
     with_addresses, without = (
         [sum(used[side][ALL] for used in pair) for pair in (rounds[:2], rounds[2:])] for side in (0, 1)
     )
     ratio = Range.of_ratios(with_addresses, without)
+    progress("idle edge", str(rounds))
     title = "CPU time of an idle edge, relative to no service addresses"
     report.check_goal(title, ratio, SERVICES_CPU_MAX)
     report.headline({"Measurement": title, "Result": str(ratio), "Goal": f"at most {SERVICES_CPU_MAX}"})
@@ -277,6 +280,7 @@ def measure_change(node: Host, edge: Host, report: Report) -> None:
     node.output("discovery service set changing --service-address")
     eventually(lambda: edge.output("getent hosts changing.default.svc.cluster.local"), TIMEOUT_S, "its address")
     seconds = Range.of([float(line) for line in call_api(edge, node, CHANGE).split()])
+    progress("change", f"{seconds} s")
     title = "Seconds until a change is in the kernel"
     report.check_goal(title, seconds, CHANGE_S_MAX)
     report.headline({"Measurement": title, "Result": str(seconds), "Goal": f"at most {CHANGE_S_MAX}"})
@@ -316,8 +320,9 @@ def compare_service_addresses(page: Path | None) -> None:
             call_api(each, each, FILL)
         count_ports = "nft list map ip discovery_services sizes | grep -o goto | wc -l"
         eventually(lambda: int(edge.output(count_ports)) >= SERVICES, TIMEOUT_S, "all service addresses", poll_s=5)
-        measure_idle_services(*edges, report)
+        time.sleep(SETTLE_S)
         measure_change(node, edge, report)
+        measure_idle_services(*edges, report)
         measure_service_path(node, edge, report)
 
 
