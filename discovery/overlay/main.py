@@ -25,7 +25,7 @@ from discovery.conditions import Condition
 from discovery.config.schema import Containers
 from discovery.containers.model import address, overlay_files
 from discovery.containers.model.desired import Options
-from discovery.containers.model.overlay_files import ClusterAddress, Membership, Report, Services
+from discovery.containers.model.overlay_files import ClusterAddress, Membership, Report, Services, ServicesDecoder
 from discovery.containers.model.selection import Sources
 from discovery.containers.tracker.tasks import BackgroundTasks, wait_for_event
 from discovery.overlay import changes, kernel, ledger, services
@@ -64,7 +64,7 @@ class Overlay:
         self._woken = asyncio.Event()
         self._must_observe = False
         self._engines = [LocalEngine(url, self._options, tasks, self._on_host_change) for url in settings.engines]
-        self._services = StateFile(directory / overlay_files.SERVICES, Services())
+        self._services = StateFile(directory / overlay_files.SERVICES, Services(), ServicesDecoder())
         self._planner = services.Planner()
         self._membership = StateFile(directory / overlay_files.MEMBERSHIP, Membership())
         self._report = StateFile(directory / overlay_files.REPORT, Report())

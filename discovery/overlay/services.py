@@ -94,7 +94,7 @@ class Planner:
         before = self._services
         if services is before:
             return set()
-        changed = {address for address, service in services.items() if before.get(address) != service}
+        changed = {address for address, service in services.items() if before.get(address) is not service}
         changed.update(before.keys() - services.keys())
         self._services = services
         for address in changed:

@@ -22,9 +22,14 @@ T = TypeVar("T", bound=msgspec.Struct)
 
 
 class StateFile(Generic[T]):
-    """The file at ``path``. While it is missing or damaged, ``value`` is the last good one, or else ``default``."""
+    """The file at ``path``. While it is missing or damaged, ``value`` is the last good one, or else ``default``.
 
-    def __init__(self, path: Path, default: T) -> None:
+    Args:
+        decode: replaces the plain JSON decoder.
+    """
+
+    def __init__(self, path: Path, default: T, decode: Callable[[bytes], T] | None = None) -> None:
+        self._decode = decode or msgspec.json.Decoder(type(default)).decode
         self.path = path
         self.value = default
         self._stamp = (0, 0)
@@ -36,7 +41,7 @@ class StateFile(Generic[T]):
             status = self.path.stat()
             stamp = (status.st_ino, status.st_mtime_ns)
             if stamp != self._stamp:
-                self.value = msgspec.json.decode(self.path.read_bytes(), type=type(self.value))
+                self.value = self._decode(self.path.read_bytes())
                 self._stamp = stamp
                 return True
         return False

@@ -62,8 +62,8 @@ class BalancedService(msgspec.Struct, frozen=True, gc=False, array_like=True):
     ports: dict[str, tuple[Backend, ...]] = {}
 
 
-class Services(msgspec.Struct, frozen=True):
-    """The service addresses, as the daemon wants them on this host.
+class _Header(msgspec.Struct, frozen=True):
+    """The fields of :class:`Services` that concern all of them.
 
     Args:
         version: differs from that of every earlier file.
@@ -80,7 +80,39 @@ class Services(msgspec.Struct, frozen=True):
     failed_s: dict[str, float] = {}
     suspect_hosts: tuple[str, ...] = ()
     history: str = ""
+
+
+class Services(_Header, frozen=True):
+    """The service addresses, as the daemon wants them on this host."""
+
     by_address: dict[str, BalancedService] = {}
+
+
+class _EncodedServices(_Header, frozen=True):
+    by_address: dict[str, msgspec.Raw] = {}
+
+
+class ServicesDecoder:
+    """A decoder of :class:`Services` that returns the same object for each service that has not changed.
+
+    Decoding and comparing 10,000 services would take most of the time that a change needs to reach the kernel.
+    """
+
+    def __init__(self) -> None:
+        self._encoded: dict[str, msgspec.Raw] = {}
+        self._decoded: dict[str, BalancedService] = {}
+
+    def __call__(self, data: bytes) -> Services:
+        """Decode a file. Raises MsgspecError."""
+        file = msgspec.json.decode(data, type=_EncodedServices)
+        decoded = self._decoded.copy()
+        for address in self._encoded.keys() - file.by_address.keys():
+            del decoded[address]
+        for address, encoded in file.by_address.items():
+            if self._encoded.get(address) != encoded:
+                decoded[address] = msgspec.json.decode(encoded, type=BalancedService)
+        self._encoded, self._decoded = file.by_address, decoded
+        return Services(**msgspec.structs.asdict(file) | {"by_address": decoded})
 
 
 def is_recent(time_s: float | None, now_s: float) -> bool:
