@@ -109,6 +109,8 @@ OWN_KEYS: Final = 15
 """A read or delete of a wider prefix leaves out the product's own keys (:mod:`discovery.reserved_keys.own_keys`)."""
 SERVICE_ADDRESSES: Final = 15
 """Services can have an address that hosts balance. Agents report whether theirs does, and its silent tunnels."""
+PRIVATE_PROJECTS: Final = 15
+"""Agents report their environment, the services of their containers, and the source addresses of their projects."""
 LEVEL: Final = 15
 """The highest level that this version supports."""
 

@@ -23,6 +23,7 @@ from discovery.api.schema.types import FLAG, TEXT, Body, Field, Kind, choice, in
 from discovery.conditions import Condition
 from discovery.consul import agent_membership
 from discovery.errors import Conflict, NotFound, TooManyRequests
+from discovery.naming import environments
 from discovery.registry import host_removal
 from discovery.registry.agent_contacts import AgentContacts, Lag
 from discovery.reserved_keys import consul_names
@@ -39,6 +40,7 @@ from discovery.reserved_keys.consul_records import NodeRecord
 from discovery.store import Store
 from discovery.traffic import placement
 from discovery.traffic.hosts import HostNetwork, SubnetRoute
+from discovery.traffic.projects import CallerGroup, ContainerService, GroupAddress
 
 TEXT_CHARS_MAX: Final = 512
 _UUID: Final = "^([0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12})?$"
@@ -273,12 +275,16 @@ def _ip(field: str, value: object) -> str:
         codec.reject(field, "must be an IP address", value)
 
 
-def _network(field: str, value: object) -> HostNetwork:
-    return HostNetwork(**_NETWORK.read_value(field, value))
+def _environment(field: str, value: object) -> str:
+    name = codec.text(field, value)
+    if name and not environments.NAME.fullmatch(name):
+        codec.reject(field, environments.NAME_RULE, name)
+    return name
 
 
-def _route(field: str, value: object) -> SubnetRoute:
-    return SubnetRoute(**_ROUTE.read_value(field, value))
+def _struct(kind: type[msgspec.Struct], body: Body) -> Kind:
+    """Return the type of an object with the fields of a struct."""
+    return Kind(lambda field, value: kind(**body.read_value(field, value)), body.schema)
 
 
 _LINE: Final = Kind(_line, {"type": "string", "maxLength": TEXT_CHARS_MAX})
@@ -288,11 +294,32 @@ _ROUTE: Final = Body(
         "next_hop": Field(Kind(_ip, TEXT.schema), "The gateway for the whole subnet"),
     }
 )
+_CONTAINER_SERVICE: Final = Body(
+    {
+        "namespace": Field(_LINE, "Its namespace, without the environment", required=True),
+        "name": Field(_LINE, "Its name", required=True),
+        "is_in_project": Field(FLAG, "Whether it is a service of a private Compose project"),
+        "aliases": Field(list_of(_LINE, limits.CONTAINER_ALIASES_MAX), "Its further names in the project"),
+        "has_volume": Field(FLAG, "Whether its container stores data in a volume"),
+    }
+)
+_GROUP: Final = Body(
+    {
+        "project": Field(_LINE, "The callers' Compose project", required=True),
+        "networks": Field(list_of(_LINE, limits.CONTAINER_NETWORKS_MAX), "The callers' networks"),
+    }
+)
+_GROUP_ADDRESS: Final = Body(
+    {
+        "address": Field(Kind(_ip, TEXT.schema), "The source of the calls", required=True),
+        "group": Field(_struct(CallerGroup, _GROUP), "The callers", required=True),
+    }
+)
 _NETWORK: Final = Body(
     {
         "addresses": Field(list_of(Kind(_ip, TEXT.schema), limits.HOST_ADDRESSES_MAX), "Except on container bridges"),
         "bridges": Field(list_of(Kind(_subnet, TEXT.schema), limits.HOST_BRIDGES_MAX), "Its container subnets"),
-        "routes": Field(list_of(Kind(_route, _ROUTE.schema), limits.HOST_ROUTES_MAX), "Its routes to other subnets"),
+        "routes": Field(list_of(_struct(SubnetRoute, _ROUTE), limits.HOST_ROUTES_MAX), "Its routes to other subnets"),
         "project_names": Field(list_of(_LINE, limits.HOST_PROJECT_NAMES_MAX), "Services that its projects hide"),
         "name_servers": Field(list_of(_LINE, limits.HOST_ADDRESSES_MAX), "Where it serves DNS, as IP:PORT"),
         "has_overlay": Field(FLAG, "Whether its callers reach cluster addresses"),
@@ -300,6 +327,16 @@ _NETWORK: Final = Body(
         "keeps_addresses": Field(FLAG, "Whether no address is withheld from its callers"),
         "has_service_addresses": Field(FLAG, "Whether its kernel balances the service addresses"),
         "silent_peers": Field(list_of(_LINE, limits.HOST_SILENT_PEERS_MAX), "Hosts that its tunnel does not reach"),
+        "has_private_projects": Field(FLAG, "Whether it keeps Compose projects private"),
+        "environment": Field(Kind(_environment, TEXT.schema), "Its environment"),
+        "container_services": Field(
+            list_of(_struct(ContainerService, _CONTAINER_SERVICE), limits.HOST_CONTAINER_SERVICES_MAX),
+            "The services of its containers, running or stopped",
+        ),
+        "group_addresses": Field(
+            list_of(_struct(GroupAddress, _GROUP_ADDRESS), limits.OVERLAY_CONTAINERS_MAX),
+            "The source addresses of its projects' calls",
+        ),
     }
 )
 AGENT: Final = Body(
@@ -316,7 +353,7 @@ AGENT: Final = Body(
         "boot": Field(_LINE, "The ID of its host's current boot"),
         "ca": Field(_LINE, "The digest of the CAs in its host's CA file, or unwritable"),
         "datacenter": Field(_LINE, "Must be the cluster's datacenter"),
-        "network": Field(Kind(_network, _NETWORK.kind.schema), "The network of its host"),
+        "network": Field(_struct(HostNetwork, _NETWORK), "The network of its host"),
     }
 )
 _CONDITION: Final = Body(

@@ -24,6 +24,7 @@ from discovery.registry import host_removal
 from discovery.reserved_keys import overlay_blocks
 from discovery.reserved_keys.consul_records import NodeRecord
 from discovery.reserved_keys.overlay_blocks import Holder, Overlap, OverlayHost, OverlayHosts, Table
+from discovery.traffic.hosts import HostNetwork
 
 ATTEMPTS_MAX: Final = 8
 QUERY: Final = frozenset({"range"})
@@ -50,7 +51,16 @@ def _hosts(call: Call, table: Table) -> Iterator[OverlayHost]:
             continue
         is_alive = agent_membership.is_alive(call.store, agent.name)
         if is_alive or not _was_removed(call, agent):
-            yield OverlayHost(agent.name, agent.address, block, is_alive)
+            network = agent.network or HostNetwork()
+            yield OverlayHost(
+                agent.name,
+                agent.address,
+                block,
+                is_alive,
+                network.has_private_projects,
+                network.environment,
+                network.group_addresses,
+            )
 
 
 def _was_removed(call: Call, agent: NodeRecord) -> bool:

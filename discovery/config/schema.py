@@ -211,6 +211,11 @@ OPTIONS: Final[tuple[Option, ...]] = (
     Option("containers.network", "text", CONTAINERS, "NAME", "Network to prefer if a container has several"),
     Option("containers.compose", "boolean", CONTAINERS, "",
            "Register each Compose service by its name, with the project as its namespace"),
+    Option("containers.private_projects", "boolean", CONTAINERS, "",
+           "Register Compose services, resolve each project's names on all hosts, and keep its ports private; "
+           "--container-network sets it"),
+    Option("containers.environment", "text", CONTAINERS, "NAME",
+           "Environment of this host, such as staging. Its containers share no name or access with other environments"),
     Option("containers.registrator", "boolean", CONTAINERS, "",
            "Register each published port as Registrator does, using SERVICE_* variables and labels"),
     Option("containers.registrator_internal", "boolean", CONTAINERS, "",
@@ -343,6 +348,8 @@ class Containers(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     registrator_strict: bool = False
     overlay: str = ""
     overlay_public: bool = False
+    private_projects: bool = False
+    environment: str = ""
 
 
 class Checks(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -37,6 +37,7 @@ from discovery.config.addresses import (
 )
 from discovery.config.schema import AUTO, OPTIONS, Config, RawConfig, value_of, with_value
 from discovery.errors import ConfigError
+from discovery.naming import environments
 from discovery.naming.zones import is_reverse, is_within
 from discovery.reserved_keys import overlay_blocks
 from discovery.reserved_keys.agents import LOCALITY_RULE, is_locality
@@ -585,6 +586,10 @@ def _check_containers(config: Config, raw: RawConfig) -> None:
             raw.reject("containers.engines", "must be unix:///PATH or tcp://HOST:PORT", url)
     if containers.overlay and not overlay_blocks.is_range(containers.overlay):
         raw.reject("containers.overlay", overlay_blocks.RANGE_RULE, containers.overlay)
+    if containers.environment and not environments.NAME.fullmatch(containers.environment):
+        raw.reject("containers.environment", environments.NAME_RULE, containers.environment)
+    elif containers.environment and not containers.private_projects:
+        raw.reject("containers.environment", "requires containers.private_projects", containers.environment)
     if containers.host_address and (parse_ip(containers.host_address) is None or containers.host_address in WILDCARDS):
         raw.reject(
             "containers.host_address", "must be an IP address that other hosts can reach", containers.host_address

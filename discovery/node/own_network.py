@@ -70,6 +70,8 @@ class NetworkWatch:
             keeps_addresses=self._config.agent.keep_addresses,
             routes=tuple(routes[: limits.HOST_ROUTES_MAX]),
             name_servers=servers[: limits.HOST_ADDRESSES_MAX],
+            has_private_projects=self._config.containers.private_projects,
+            environment=self._config.containers.environment,
         )
         return self._last
 

@@ -37,6 +37,16 @@ DUPLICATE_REMEDY: Final = (
     "stop the second one. If it is a copy of a disk, empty its configuration and data directories and run `discovery "
     "join` there (docs/deploy/hosts.md#vm-images). A host that has not joined only needs another --id"
 )
+_NETWORK_AT_LEVEL_14: Final = (
+    "addresses",
+    "bridges",
+    "has_overlay",
+    "tracks_containers",
+    "keeps_addresses",
+    "routes",
+    "project_names",
+    "name_servers",
+)
 
 Role = Literal["node", "edge"]
 ClientPlace = Literal["host", "container", "remote"]
@@ -97,7 +107,7 @@ class AgentInfo(msgspec.Struct, frozen=True, omit_defaults=True):
             return self
         if level < feature_levels.ROUTES:
             return msgspec.structs.replace(self, network=None)
-        network = msgspec.structs.replace(self.network, has_service_addresses=False, silent_peers=())
+        network = HostNetwork(**{name: getattr(self.network, name) for name in _NETWORK_AT_LEVEL_14})
         return msgspec.structs.replace(self, network=network)
 
     @property

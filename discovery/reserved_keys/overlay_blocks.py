@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from discovery import limits
 from discovery.errors import Conflict
+from discovery.traffic.projects import GroupAddress, Opening
 
 KEY: Final = "consul/overlay"
 DEFAULT_RANGE: Final = "10.210.0.0/16"
@@ -66,12 +67,15 @@ class Table(msgspec.Struct, frozen=True):
 
 
 class OverlayHost(msgspec.Struct, frozen=True):
-    """A member with the overlay. Its end of the tunnel is at ``address``."""
+    """A member with the overlay. Its end of the tunnel is at ``address``. The rest is from its ``HostNetwork``."""
 
     name: str
     address: str
     block: str
     alive: bool = True
+    has_private_projects: bool = False
+    environment: str = ""
+    group_addresses: tuple[GroupAddress, ...] = ()
 
 
 class Overlap(msgspec.Struct, frozen=True):
@@ -89,6 +93,7 @@ class OverlayHosts(msgspec.Struct, frozen=True):
     history: str = ""
     revision: int = 0
     overlaps: tuple[Overlap, ...] = ()
+    openings: tuple[Opening, ...] = ()
 
 
 _decode: Final = msgspec.json.Decoder(Table).decode

@@ -17,6 +17,7 @@ from discovery import limits
 from discovery.model import Instance, InstanceRecord
 from discovery.naming import sites
 from discovery.traffic import marks, reach
+from discovery.traffic.projects import ContainerService, GroupAddress
 from discovery.traffic.reach import Viewpoint
 
 OVERLAY_INTERFACE: Final = "discovery0"
@@ -48,8 +49,11 @@ class HostNetwork(msgspec.Struct, frozen=True, omit_defaults=True):
         routes: with the overlay, its routes to subnets that have none of its own addresses.
         project_names: the services in ``default`` whose names unrelated containers have on user-defined networks.
         name_servers: where its daemon serves DNS, as ``IP:PORT``.
-        has_service_addresses: its kernel balances the service addresses. This needs feature level 15.
-        silent_peers: the hosts from which its tunnel gets no response. This needs feature level 15.
+        has_service_addresses: its kernel balances the service addresses. This and the rest need feature level 15.
+        silent_peers: the hosts from which its tunnel gets no response.
+        has_private_projects, environment: the options ``containers.private_projects`` and ``containers.environment``.
+        container_services: those of its private projects, and in an environment also of its other containers.
+        group_addresses: the source addresses of its projects' calls.
     """
 
     addresses: tuple[str, ...] = ()
@@ -62,6 +66,10 @@ class HostNetwork(msgspec.Struct, frozen=True, omit_defaults=True):
     name_servers: tuple[str, ...] = ()
     has_service_addresses: bool = False
     silent_peers: tuple[str, ...] = ()
+    has_private_projects: bool = False
+    environment: str = ""
+    container_services: tuple[ContainerService, ...] = ()
+    group_addresses: tuple[GroupAddress, ...] = ()
 
     @property
     def has_containers(self) -> bool:
@@ -304,6 +312,7 @@ def _alone(host: Host) -> Viewpoint:
         has_overlay=network.has_overlay,
         keeps_addresses=network.keeps_addresses,
         silent_peers=network.silent_peers,
+        environment=network.environment,
     )
 
 

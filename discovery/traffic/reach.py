@@ -30,13 +30,15 @@ CLUSTER_PORTS: Final = "container.cluster_ports"
 """The key of the ports that other hosts reach at the cluster address, such as ``80/tcp,53/udp``."""
 CLUSTER_PORTS_MAX: Final = limits.META_VALUE_CHARS_MAX // len("65535/sctp,")
 """The number of ports that fit there."""
+ENVIRONMENT: Final = "container.environment"
+"""The key of the environment of a container's host, if that has one."""
 HEADER: Final = "X-Registry-Viewpoint"
 """A request with this header asks for the client's viewpoint. The response has it in the same header."""
 
 _LOOPBACK: Final = ("127.0.0.0/8", "::1/128")
 _PORT: Final = re.compile(r"([1-9][0-9]{0,4})/(?:tcp|udp|sctp)")
 
-Reason = Literal["registered", "overlay", "published", "bridge", "loopback"]
+Reason = Literal["registered", "overlay", "published", "bridge", "loopback", "environment"]
 
 
 class Viewpoint(NamedTuple):
@@ -50,6 +52,7 @@ class Viewpoint(NamedTuple):
         keeps_addresses: the operator has turned withholding off.
         routed_bridges: the subnets of its routes that lead to other hosts' bridges without the overlay.
         silent_peers: the hosts that its tunnel does not reach. Their containers are suspect at their cluster addresses.
+        environment: its callers get no containers of another one. Having none counts as an environment too.
     """
 
     agents: tuple[str, ...]
@@ -60,6 +63,7 @@ class Viewpoint(NamedTuple):
     keeps_addresses: bool = False
     routed_bridges: tuple[str, ...] = ()
     silent_peers: tuple[str, ...] = ()
+    environment: str = ""
 
     def is_here(self, address: str) -> bool:
         """Return whether an address is that of this machine or of one of its containers."""
@@ -83,6 +87,7 @@ def from_header(text: str) -> Viewpoint | None:
             keeps_addresses=fields["keeps_addresses"],
             routed_bridges=tuple(fields["routed_bridges"]),
             silent_peers=tuple(fields.get("silent_peers", ())),
+            environment=fields.get("environment", ""),
         )
     except (ValueError, LookupError, TypeError):
         return None
@@ -109,6 +114,9 @@ def decide(
         host: the agent on whose host the instance is known to run, or an empty string.
         is_other_site: the instance belongs to another cluster, which has its own overlay and its own agents.
     """
+    if CONTAINER_ID in meta and meta.get(ENVIRONMENT, "") != viewpoint.environment:
+        return Reach((), "environment")
+
     cluster_address = meta.get(CLUSTER_ADDRESS, "")
     if viewpoint.has_overlay and not is_other_site and is_canonical(cluster_address):
         # A route leads to every port, but a cluster address only to the declared ones.

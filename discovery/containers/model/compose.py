@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import hashlib
 import re
 from collections.abc import Mapping
 from typing import Final
 
 from discovery.model import OWN_SERVICE, is_name
+from discovery.naming import environments
 
 PROJECT: Final = "com.docker.compose.project"
 STACK: Final = "com.docker.stack.namespace"
@@ -15,8 +15,6 @@ SWARM_SERVICE: Final = "com.docker.swarm.service.name"
 _SERVICE: Final = "com.docker.compose.service"
 _NUMBER: Final = "com.docker.compose.container-number"
 _ONE_OFF: Final = "com.docker.compose.oneoff"
-_NAME_CHARS_MAX: Final = 63
-_DIGEST_CHARS: Final = 8
 
 
 def is_one_off(labels: Mapping[str, str]) -> bool:
@@ -45,7 +43,4 @@ def dns_name(text: str) -> str:
     A name that is too long is shortened and ends in a digest, so that it stays distinct.
     """
     name = re.sub(r"[^a-z0-9_-]", "-", text.lower()).lstrip("-_").rstrip("-")
-    if is_name(name):
-        return name
-    digest = hashlib.sha256(text.encode(errors="replace")).hexdigest()[:_DIGEST_CHARS]
-    return f"{name[: _NAME_CHARS_MAX - _DIGEST_CHARS - 1]}-{digest}".lstrip("-")
+    return name if is_name(name) else environments.shortened(name, text)

@@ -1,0 +1,152 @@
+"""Decide who may call the containers of a private Compose project. No I/O.
+
+The host of the called container decides, because only that host knows the container. The caller's host says who calls:
+it gives each :class:`CallerGroup` an address of its block, and uses that as the source of the group's calls.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Final, Literal
+
+import msgspec
+
+from discovery import limits
+
+EVERY: Final = "*"
+"""Stands for all projects, or for all callers."""
+PROJECT: Final = "container.project"
+"""The key of the metadata that marks a private container. Its value is ``SERVICE.PROJECT``."""
+_NETWORKS: Final = "container.project_networks"
+_SHARED_PORTS: Final = "container.shared_ports"
+_OPEN_TO: Final = "container.open_to"
+
+Verdict = Literal["member", "opened", "shared_port", "declared_port", "other_network", "undeclared_port", "private"]
+"""Why a call is allowed or refused.
+
+- ``member``: the caller is in the same project, and shares a network with the container.
+- ``opened``: a label or ``discovery overlay open`` has opened the container to the caller.
+- ``shared_port``: the port is labeled, or published beyond loopback.
+- ``declared_port``: the caller is a host with private projects, and the container declares the port.
+- ``other_network``: refused; the caller is in the same project, but shares no network with the container.
+- ``undeclared_port``: refused; the caller is such a host, and the container does not declare the port.
+- ``private``: refused; the caller is anything else, including a host that does not enforce these rules.
+"""
+ALLOWING: Final[frozenset[Verdict]] = frozenset({"member", "opened", "shared_port", "declared_port"})
+
+
+class CallerGroup(msgspec.Struct, frozen=True, order=True):
+    """The containers of a project that are on the same networks, and so have the same access.
+
+    Args:
+        networks: their names, sorted. Those whose containers may not call each other are left out.
+    """
+
+    project: str
+    networks: tuple[str, ...] = ()
+
+
+class GroupAddress(msgspec.Struct, frozen=True):
+    """The source address of the calls that a group makes from one host to others."""
+
+    address: str
+    group: CallerGroup
+
+
+class Opening(msgspec.Struct, frozen=True, order=True):
+    """A permission for a project to call every port of other containers.
+
+    Args:
+        target: ``PROJECT``, ``SERVICE.PROJECT`` or :data:`EVERY`.
+        caller: a project, or :data:`EVERY` for all containers and hosts.
+    """
+
+    target: str
+    caller: str
+
+
+class ContainerService(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A service of which a host has a container, running or stopped.
+
+    Args:
+        namespace: without the host's environment.
+        is_in_project: whether the namespace is a private project, and the name that of its Compose service.
+        aliases: the further names by which the project's containers call it.
+        has_volume: whether the container stores data in a volume.
+    """
+
+    namespace: str
+    name: str
+    is_in_project: bool = False
+    aliases: tuple[str, ...] = ()
+    has_volume: bool = False
+
+
+class PrivateContainer(msgspec.Struct, frozen=True):
+    """A container of a private project. A port is written like ``80/tcp``.
+
+    Args:
+        service: its Compose service.
+        declared_ports: those that it labels, exposes or publishes, except on loopback alone.
+        shared_ports: those that it labels, or publishes beyond loopback.
+        open_to: the callers in its label ``discovery.open_to``.
+    """
+
+    service: str
+    group: CallerGroup
+    declared_ports: tuple[str, ...] = ()
+    shared_ports: tuple[str, ...] = ()
+    open_to: tuple[str, ...] = ()
+
+    def is_open_to(self, project: str, openings: Iterable[Opening]) -> bool:
+        """Return whether a label or a command opens the container to a project. :data:`EVERY` asks about all."""
+        targets = (EVERY, self.group.project, f"{self.service}.{self.group.project}")
+        callers = {*self.open_to, *(opening.caller for opening in openings if opening.target in targets)}
+        return EVERY in callers or project in callers
+
+    def has_member(self, caller: CallerGroup) -> bool:
+        """Return whether a caller is in the container's project and on one of its networks."""
+        return caller.project == self.group.project and not set(caller.networks).isdisjoint(self.group.networks)
+
+    def to_meta(self) -> dict[str, str]:
+        """Return the metadata from which ``discovery explain`` tells who may call. Long lists are cut short."""
+        lists = {_NETWORKS: self.group.networks, _SHARED_PORTS: self.shared_ports, _OPEN_TO: self.open_to}
+        meta = {PROJECT: f"{self.service}.{self.group.project}"}
+        for key, items in lists.items():
+            if items:
+                meta[key] = ",".join(items)[: limits.META_VALUE_CHARS_MAX]
+        return meta
+
+
+def from_meta(meta: Mapping[str, str], declared_ports: tuple[str, ...]) -> PrivateContainer | None:
+    """Return the container that an instance's metadata describes, or ``None`` if it is not private."""
+    if PROJECT not in meta:
+        return None
+
+    def items(key: str) -> tuple[str, ...]:
+        return tuple(filter(None, meta.get(key, "").split(",")))
+
+    service, _, project = meta[PROJECT].partition(".")
+    group = CallerGroup(project, items(_NETWORKS))
+    return PrivateContainer(service, group, declared_ports, items(_SHARED_PORTS), items(_OPEN_TO))
+
+
+def decide(
+    caller: CallerGroup | Literal["host"] | None, target: PrivateContainer, port: str, openings: Iterable[Opening]
+) -> Verdict:
+    """Return whether a call is allowed, as the overlay's rules decide it. The container's own host reaches every port.
+
+    Args:
+        caller: ``None`` for a container outside the projects, and for any caller on a host without private projects.
+    """
+    group = caller if isinstance(caller, CallerGroup) else None
+    if group is not None and target.has_member(group):
+        return "member"
+    if target.is_open_to(EVERY if group is None else group.project, openings):
+        return "opened"
+    if port in target.shared_ports:
+        return "shared_port"
+    if caller == "host":
+        return "declared_port" if port in target.declared_ports else "undeclared_port"
+    is_in_project = group is not None and group.project == target.group.project
+    return "other_network" if is_in_project else "private"
