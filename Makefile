@@ -59,7 +59,7 @@ export PYTHONSAFEPATH := 1
 # The tests start hundreds of processes. Without cached bytecode, each would take twice as long to start.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run test test-slow test-all slow-list test-setup test-system test-long check lint types coverage mutate simulate bench soak docs fmt man manifests dist-chart protos pictures packages arm64-tools lintian-tools qemu-tools clients programs slow-programs layers wheels dist dist-python previous-package unpacked-package lock clean
+.PHONY: help run test test-slow test-slow-integration test-slow-unit test-all slow-list test-setup test-system test-long check lint types coverage mutate simulate bench soak docs fmt man manifests dist-chart protos pictures packages arm64-tools lintian-tools qemu-tools clients programs slow-programs layers wheels dist dist-python previous-package unpacked-package lock clean
 
 help:
 	@echo 'Everyday'
@@ -123,8 +123,12 @@ test-all: $(STAMP).compiled
 	@$(PYTEST) -q -m "$(PORTABLE)" -n $(PROCESS_WORKERS) $(BY_FILE) $(INTEGRATION) $(CPU_BOUND)
 endif
 
-test-slow: $(STAMP).compiled
-	@$(PYTEST) -q -m "$(PORTABLE) and slow" -n $(PROCESS_WORKERS) $(BY_FILE) $(or $(T),$(INTEGRATION) $(CPU_BOUND_SLOW))
+# .ci/run runs the two halves of `test-slow` side by side.
+test-slow: SLOW = $(INTEGRATION) $(CPU_BOUND_SLOW)
+test-slow-integration: SLOW = $(INTEGRATION)
+test-slow-unit: SLOW = $(CPU_BOUND_SLOW)
+test-slow test-slow-integration test-slow-unit: $(STAMP).compiled
+	@$(PYTEST) -q -m "$(PORTABLE) and slow" -n $(PROCESS_WORKERS) $(BY_FILE) $(or $(T),$(SLOW))
 
 slow-list: $(STAMP)
 	@$(PYTEST) -q -m "$(PORTABLE)" -n $(QUICK_WORKERS) $(BY_FILE) --update-slow-list $(or $(T),$(CPU_BOUND))

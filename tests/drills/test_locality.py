@@ -10,6 +10,8 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
 from discovery.client import Client
 from harness.cluster.edges import running_edge
 from harness.cluster.hosts import cluster_on, hosts
@@ -56,6 +58,7 @@ def wait_for_answers(agent: Node, expected: set[str]) -> None:
     eventually(lambda: answers(agent) == [expected] * 3, 90, f"{sorted(expected)} at {agent.id}")
 
 
+@pytest.mark.long
 def test_clients_stay_in_their_zone_fail_over_and_return(tmp_path: Path) -> None:
     require_root()
     with hosts(2) as network, network.inside(), contextlib.ExitStack() as stack:

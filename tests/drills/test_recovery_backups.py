@@ -61,6 +61,7 @@ def test_all_lost_bootstraps_from_a_scheduled_backup(tmp_path: Path, size: int) 
             assert_filled(node)
 
 
+@pytest.mark.long
 def test_forced_restore_rolls_back_a_running_cluster(tmp_path: Path) -> None:
     """The backup holds an earlier incarnation of the live client, with another lease and address."""
     file = str(tmp_path / "daily.snapshot")

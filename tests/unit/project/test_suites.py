@@ -56,15 +56,24 @@ def test_named_tests_run_even_if_they_are_slow():
     assert files == {"tests/integration/test_cluster.py"}
 
 
-def test_ci_runs_both_targets_once():
+def test_halves_divide_the_slow_tests():
+    marks, files = selection("test-slow")
+    unit_marks, unit = selection("test-slow-unit")
+    integration_marks, integration = selection("test-slow-integration")
+    assert unit_marks == integration_marks == marks
+    assert sorted([*unit, *integration]) == sorted(files)
+
+
+def test_ci_runs_each_suite_once():
     lines = (ROOT / ".ci/run").read_text().splitlines()
-    targets = [line.split()[1] for line in lines if line.startswith("make test")]
-    assert targets == ["test", "test-slow", "test-system"]
+    words = [word for line in lines if line.startswith("make ") for word in line.split()]
+    targets = sorted(word for word in words if word.startswith("test"))
+    assert targets == ["test", "test-setup", "test-slow-integration", "test-slow-unit", "test-system"]
 
 
 def test_update_of_the_list_judges_the_tests_that_ran_and_keeps_the_others():
     here = "tests/unit/project/test_suites.py::"
-    other, faster = f"{here}test_marks_divide_the_tests", f"{here}test_ci_runs_both_targets_once"
+    other, faster = f"{here}test_marks_divide_the_tests", f"{here}test_ci_runs_each_suite_once"
     listed = {other, faster, here + "renamed".upper(), "tests/unit/test_deleted.py::test_a"}
     durations_s = {faster: [0.01], "one slow case": [0.5], "many cases": [0.01] * 200, "few cases": [0.01] * 20}
     assert slow_tests.updated(listed, durations_s) == {other, "one slow case", "many cases"}
