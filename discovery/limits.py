@@ -78,6 +78,7 @@ AGENT_INSTANCES_MAX: Final = 10_000  # instances that fail with one agent
 AGENTS_MAX: Final = 10_000  # registered nodes and edges, alive or failed
 HOST_PROBES_MAX: Final = 2_048  # probes of other hosts for which one node waits
 OVERLAY_CONTAINERS_MAX: Final = 253  # cluster addresses of one host, including those in quarantine
+OVERLAY_OPENINGS_MAX: Final = 1_000  # of private projects; every host with the overlay reads all of them
 OVERLAY_QUARANTINE_S: Final = 600  # before a cluster address or a host's block gets a new owner
 SERVICE_SLOTS_MAX: Final = 500  # among which the kernel picks for one port of a service address
 SERVICE_ADDRESS_UNUSED_DAYS_MAX: Final = 30  # then a service without instances loses its address

@@ -1,4 +1,4 @@
-"""Handlers that list the hosts with the overlay, and give each its block of cluster addresses."""
+"""Handlers that list the hosts with the overlay, give each its block of addresses, and open private projects."""
 
 from __future__ import annotations
 
@@ -16,15 +16,16 @@ from discovery.api.request.context import ALREADY_VISIBLE, JSON, Call
 from discovery.api.request.token_access import require_agent
 from discovery.api.schema import codec, requests
 from discovery.api.schema.types import TEXT, Body, Field
-from discovery.command import Put
+from discovery.command import Delete, Put
 from discovery.consul import agent_membership
 from discovery.errors import Conflict, NotApplied, NotFound, PreconditionFailed
 from discovery.lease.leadership import require_level
 from discovery.registry import host_removal
-from discovery.reserved_keys import overlay_blocks
+from discovery.reserved_keys import openings, overlay_blocks
 from discovery.reserved_keys.consul_records import NodeRecord
 from discovery.reserved_keys.overlay_blocks import Holder, Overlap, OverlayHost, OverlayHosts, Table
 from discovery.traffic.hosts import HostNetwork
+from discovery.traffic.projects import Opening
 
 ATTEMPTS_MAX: Final = 8
 QUERY: Final = frozenset({"range"})
@@ -85,17 +86,21 @@ def _require_range(cidr: str) -> None:
         codec.reject("range", overlay_blocks.RANGE_RULE, cidr)
 
 
+def _openings(call: Call) -> tuple[Opening, ...]:
+    return tuple(filter(None, (openings.of_key(key) for key, _ in call.store.keys(openings.PREFIX))))
+
+
 def _view(call: Call, proposed: str | None = None) -> OverlayHosts:
     table, _ = _stored(call)
     hosts = tuple(sorted(_hosts(call, table), key=lambda host: host.name))
     in_use = table.range if hosts else ""
     cidr = proposed or in_use
     overlaps = tuple(_overlaps(call, cidr)) if overlay_blocks.is_range(cidr) else ()
-    return OverlayHosts(in_use, hosts, call.store.history, call.store.revision, overlaps)
+    return OverlayHosts(in_use, hosts, call.store.history, call.store.revision, overlaps, _openings(call))
 
 
 async def list_hosts(call: Call) -> web.StreamResponse:
-    """List the members that have the overlay, with their blocks, and the bridges that overlap its range."""
+    """List the members that have the overlay, the bridges that overlap its range, and the openings."""
     if proposed := call.option("range"):
         _require_range(proposed)
     return call.read_response(_view(call, proposed), call.store.revision, call.store.revision)
@@ -141,6 +146,39 @@ async def release(call: Call) -> web.StreamResponse:
     name = _own_name(call)
     await _update(call, lambda table, now_s: overlay_blocks.vacate(table, _held_by(table, name), now_s))
     return call.app.respond(204, None, JSON, ALREADY_VISIBLE)
+
+
+async def open_target(call: Call) -> web.StreamResponse:
+    """Let a project call every port of private containers. Also succeeds if it may already."""
+    opening = _opening_in_path(call)
+    await call.registry.barrier()
+    require_level(call.registry.status(), feature_levels.PRIVATE_PROJECTS)
+    existing = _openings(call)
+    if opening not in existing and len(existing) >= limits.OVERLAY_OPENINGS_MAX:
+        raise Conflict(
+            f"there are {len(existing):,} openings, which is the limit; close some, or use the label discovery.open_to"
+        )
+    return await call.write_response(await call.write(Put(openings.key(opening), b"")), 204)
+
+
+async def close_target(call: Call) -> web.StreamResponse:
+    """Remove an opening. 404 if it does not exist."""
+    opening = _opening_in_path(call)
+    result = await call.write(Delete(openings.key(opening)))
+    if not result.deleted:
+        raise NotFound(f"there is no opening of {opening.target} to {opening.caller}")
+    return await call.write_response(result, 204)
+
+
+def _opening_in_path(call: Call) -> Opening:
+    opening = Opening(codec.ascii_lower(call.parameters["target"]), codec.ascii_lower(call.parameters["caller"]))
+    if not openings.is_target(opening.target):
+        codec.reject("target", openings.TARGET_RULE, opening.target)
+    if not openings.is_caller(opening.caller):
+        codec.reject("caller", openings.CALLER_RULE, opening.caller)
+    if opening == openings.EVERYTHING:
+        codec.reject("caller", "must be a project if the target is *, or no project would stay private", opening.caller)
+    return opening
 
 
 def _own_name(call: Call) -> str:

@@ -136,6 +136,12 @@ ROUTES: Final = (
         ),
     ),
     Route.of(
+        "overlay_opening",
+        "/api/v1/overlay/openings/{target}/{caller}",
+        PUT=Endpoint(overlay.open_target, "write", responses={204: None}, permission="operate", scope="all"),
+        DELETE=Endpoint(overlay.close_target, "write", responses={204: None}, permission="operate", scope="all"),
+    ),
+    Route.of(
         "settings",
         "/api/v1/settings",
         GET=Endpoint(

@@ -108,6 +108,8 @@ PATH: Final[dict[str, tuple[Schema, str]]] = {
     "id": ({"type": "string", "pattern": f"^{INSTANCE_ID.pattern}$"}, "The ID of the instance or member"),
     "lease": ({"type": "string", "pattern": LEASE_PATTERN}, "A lease ID of 16 hexadecimal digits"),
     "name": (LABEL_SCHEMA, "The name of the token, agent or host"),
+    "target": (_TEXT, "PROJECT, SERVICE.PROJECT or *"),
+    "caller": (_TEXT, "The calling project, or *"),
     "kind": ({"type": "string", "enum": ["drain", "host_drain", "maintenance", "weight"]}, "The kind of hold"),
     "key": ({"type": "string", "minLength": 1}, "The rest of the path, percent-decoded once; may contain slashes"),
 }

@@ -15,6 +15,7 @@ import msgspec
 from discovery.client.instance import Instance, reach_of
 from discovery.traffic import reach
 from discovery.traffic.hosts import Host, HostNetwork, Hosts
+from discovery.traffic.projects import ContainerService
 from discovery.traffic.reach import Viewpoint
 
 Obstacle = Literal["withheld", "loopback_port", "default_range", "no_cluster_address", "no_cluster_ports", "no_overlay"]
@@ -105,6 +106,11 @@ class Fleet:
             return []
         lacking = [host.name for host in self.callers if host.network.has_containers and not host.network.has_overlay]
         return lacking + self._of_earlier_releases
+
+    def project_services(self) -> Iterator[tuple[Host, ContainerService]]:
+        """Yield the services of private projects, running or stopped, with each live host that has a container."""
+        for host in self.callers:
+            yield from ((host, service) for service in host.network.container_services if service.is_in_project)
 
     def obstacles(self, instance: Instance) -> dict[Obstacle, str]:
         """Return what keeps calls from an instance, each with one of the hosts that it affects."""

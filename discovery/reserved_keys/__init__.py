@@ -6,6 +6,6 @@
 - Agents and the cluster settings: :mod:`.agents`. :mod:`.edge_keys` says which keys stay off edges.
 - Syncs: :mod:`.sync_keys`. :mod:`.mirrored` describes their instances in Consul's terms.
   :mod:`.sync_tokens` has the access rules of a Kubernetes sync.
-- The overlay's blocks of addresses: :mod:`.overlay_blocks`.
+- The overlay's blocks of addresses: :mod:`.overlay_blocks`. The openings of private projects: :mod:`.openings`.
 - Issuers of JWTs: :mod:`.issuer_record`.
 """

@@ -22,6 +22,7 @@ from discovery.reserved_keys import (
     consul_records,
     core_keys,
     edge_keys,
+    openings,
     overlay_blocks,
     service_addresses,
     sync_keys,
@@ -127,6 +128,10 @@ def _is_key_of_address(key: str, record: service_addresses.AddressRecord) -> boo
     return (has_owner or is_released) and overlay_blocks.is_private(record.address) and "/" not in record.address
 
 
+def _is_opening(key: str, value: bytes) -> bool:
+    return openings.of_key(key) is not None and not value
+
+
 def _is_key_of_node(key: str, node: consul_records.NodeRecord) -> bool:
     return key == consul_names.key(consul_names.NODES, node.name)
 
@@ -183,6 +188,7 @@ TABLE: Final = (
     Entry(host_tokens.TOMBSTONES, "the time at which a host was removed", _is_number),
     Entry(edge_keys.MARKER, "the mark of an edge that gets no keys", _never),
     Entry(overlay_blocks.KEY, "the blocks of the overlay", _record(overlay_blocks.Table, _has_range), "overlay"),
+    Entry(openings.PREFIX, "an opening of a private project", _is_opening, "overlay open"),
     Entry(
         service_addresses.PREFIX,
         "a service address",

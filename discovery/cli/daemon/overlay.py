@@ -9,6 +9,7 @@ import click
 
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Group
+from discovery.cli.daemon import overlay_openings
 from discovery.cli.setup import commands
 from discovery.client import http
 
@@ -75,13 +76,28 @@ def remove(config_dir: Path | None, timeout_s: float) -> None:
 @overlay.command("list")
 @options.client
 def show(as_json: bool, client: http.Client) -> None:
-    """List the hosts that have the overlay, with their blocks."""
+    """List the hosts that have the overlay, and the openings."""
     body = options.read(client, http.path("overlay"))
     rows = [
-        (each["name"], each["address"], each["block"], "alive" if each["alive"] else "failed") for each in body["hosts"]
+        (
+            each["name"],
+            each["address"],
+            each["block"],
+            "alive" if each["alive"] else "failed",
+            "private" if each.get("has_private_projects") else "open",
+            each.get("environment") or None,
+        )
+        for each in body["hosts"]
     ]
-    text = output.table(("HOST", "ADDRESS", "BLOCK", "STATUS"), rows) if rows else "no host has the overlay"
+    headings = ("HOST", "ADDRESS", "BLOCK", "STATUS", "PROJECTS", "ENVIRONMENT")
+    text = output.table(headings, rows) if rows else "no host has the overlay"
+    if openings := [(each["target"], each["caller"]) for each in body.get("openings", ())]:
+        text += "\n\n" + output.table(("TARGET", "OPEN TO"), openings)
     output.show(body, text, as_json)
+
+
+overlay.add_command(overlay_openings.open_target)
+overlay.add_command(overlay_openings.close_target)
 
 
 @overlay.command()

@@ -13,11 +13,11 @@ from typing import Any, Final, NamedTuple
 import msgspec
 from msgspec.structs import asdict
 
-from discovery import limits
+from discovery import feature_levels, limits
 from discovery.access import token_lifecycle
 from discovery.command import AuditKind
 from discovery.model import Instance, KeyRecord, Policy, Port, Service, Token
-from discovery.reserved_keys import consul_names, core_keys, own_keys
+from discovery.reserved_keys import consul_names, core_keys, openings, own_keys
 from discovery.reserved_keys.agents import read_settings
 from discovery.traffic.health import hold_of
 
@@ -26,7 +26,13 @@ _INTERNAL: Final = (
     *(entry.prefix for entry in own_keys.TABLE if entry.folder != consul_names.ALL and not entry.is_audited),
 )
 _NODE_MAINTENANCE: Final = "/_node_maintenance"
-_DESCRIBED: Final = (core_keys.SETTINGS, consul_names.NODES, consul_names.QUERIES, consul_names.NODE_CHECKS)
+_DESCRIBED: Final = (
+    core_keys.SETTINGS,
+    consul_names.NODES,
+    consul_names.QUERIES,
+    consul_names.NODE_CHECKS,
+    openings.PREFIX,
+)
 _YEAR_9999_S: Final = 253_402_300_799
 
 
@@ -64,8 +70,8 @@ def _common_prefix(keys: Sequence[str]) -> str:
     return prefix
 
 
-def internal_key(key: str, old: KeyRecord | None, value: bytes | None) -> Entry | None:
-    """Describe the change of an internal key that holds a setting, an edge or a node's maintenance.
+def internal_key(key: str, old: KeyRecord | None, value: bytes | None, level: int) -> Entry | None:
+    """Describe the change of an internal key that holds a setting, an opening, an edge or a node's maintenance.
 
     Args:
         value: ``None`` if the key is deleted.
@@ -79,6 +85,11 @@ def internal_key(key: str, old: KeyRecord | None, value: bytes | None) -> Entry 
         return _edge(key.removeprefix(consul_names.NODES), _edge_address(before), _edge_address(value))
     if key.startswith(consul_names.QUERIES):
         return Entry("setting", _action(before, value), key, "prepared query")
+    if key.startswith(openings.PREFIX):
+        opening = openings.of_key(key)
+        if opening is None or level < feature_levels.PRIVATE_PROJECTS:
+            return None
+        return Entry("setting", "closed" if value is None else "opened", opening.target, f"to {opening.caller}")
     if key.endswith(_NODE_MAINTENANCE) and (before is None or value is None):
         node = key.removeprefix(consul_names.NODE_CHECKS).removesuffix(_NODE_MAINTENANCE)
         return Entry("status", "resumed" if value is None else "maintenance", node, "all services of the node")

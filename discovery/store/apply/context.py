@@ -418,7 +418,7 @@ class ApplyContext:
         elif key.startswith(_KEYS_THAT_END_MARKS):
             self._unmarking_keys.append(key)
         if not audit.is_client_key(key):
-            if entry := audit.internal_key(key, old, value):
+            if entry := audit.internal_key(key, old, value, self.level):
                 self.audit(*entry)
         elif old is None or old.value != value or old.lease != lease:
             self.audit("key", "created" if old is None else "changed", key)
@@ -436,7 +436,7 @@ class ApplyContext:
     def _drop_key(self, key: str, reason: str) -> None:
         if audit.is_client_key(key):
             self._deleted_keys.setdefault(reason, []).append(key)
-        elif entry := audit.internal_key(key, self.tables.keys.records[key], None):
+        elif entry := audit.internal_key(key, self.tables.keys.records[key], None, self.level):
             self.audit(*entry)
         self._ledger.remove(key_scope(key), key, self.tables.keys.size(key) or 0)
         self.tables.keys.remove(key, self.revision)

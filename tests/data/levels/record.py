@@ -23,7 +23,7 @@ from discovery.model import (
     Token,
     Verdict,
 )
-from discovery.reserved_keys import core_keys, own_keys
+from discovery.reserved_keys import core_keys, openings, own_keys
 from discovery.reserved_keys.agents import SETTINGS_KEY
 from discovery.store import Store
 from discovery.store.tables.agent_records import keys_of
@@ -422,6 +422,10 @@ def record(level, overrides):
             log.apply(c.encode(c.Note("member", "added", "n2", "learner at 10.0.0.2:8300"), None, "::1 a via e1"))
             log.apply(c.encode(c.Notes((("::1 a", c.Note("identity", "issued", "default/web")),)), None, "n1"))
         log.restore(source.store, "restored")
+        if level >= feature_levels.PRIVATE_PROJECTS:
+            key = f"{openings.PREFIX}web.shop/proxy"
+            for command in (c.Put(key, b""), c.Put(key, b""), c.Delete(key)):
+                log.apply(c.encode(command))
         log.run(STEPS)
         log.restore(source.store, "refused")
         if level >= feature_levels.RECOVERY:

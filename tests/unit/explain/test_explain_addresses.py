@@ -1,7 +1,6 @@
 """`explain` and `status` say where calls cannot arrive, and stay quiet about setups that work."""
 
 import asyncio
-import json
 from typing import get_args
 
 import msgspec
@@ -12,20 +11,14 @@ from hypothesis import strategies as st
 from discovery.api.schema import views
 from discovery.client.http import Client
 from discovery.client.instance import Instance
-from discovery.command import Put, Register
-from discovery.dns.lookup.resolver import Resolver
-from discovery.dns.zone.settings import DnsSettings
+from discovery.command import Put
 from discovery.explain import collect, service_address, target
 from discovery.explain.obstacles import Fleet
 from discovery.model import Instance as Spec
 from discovery.model import InstanceRecord, Port
-from discovery.registry.agent_directory import AgentDirectory
 from discovery.reserved_keys import service_addresses
 from discovery.traffic import balancing
 from discovery.traffic.hosts import Host, HostNetwork, SubnetRoute
-from harness.api.registry import MemoryRegistry
-from harness.api.server import serving
-from harness.cluster.cli import run_cli
 from harness.fakes.container_hosts import DOCKER, container, host
 
 PODMAN = "10.88.0.0/16"
@@ -54,42 +47,6 @@ BROKEN = [
     ("no_overlay", [OVERLAY[0], TWO[1]], MAPPED, 1, "that lacks it"),
     ("no_overlay", [TWO[0], OVERLAY[1]], PLAIN, 1, "that lacks it"),
 ]
-
-
-class Site:
-    """The real API, and commands that run on the last of its hosts."""
-
-    def __init__(self, registry, client):
-        self.registry, self.client = registry, client
-
-    async def add(self, hosts, *specs):
-        for member in hosts:
-            body = msgspec.json.encode({"address": member.address, "network": member.network})
-            assert (await self.client.request("PUT", f"/api/v1/agents/{member.name}", body)).status == 200
-        AgentDirectory.of(self.registry).hosts.set_own(hosts[-1])
-        for spec in specs:
-            await self.registry.write(Register(spec, True, None, True, 0, 0, 0))
-
-    async def run(self, *arguments, code=0):
-        server = f"http://127.0.0.1:{self.client.port}"
-        result = await asyncio.to_thread(run_cli, *arguments, "--json", "--server", server, code=code)
-        return json.loads(result.stdout)
-
-    async def explain(self, *arguments, code=0):
-        return await self.run("explain", *arguments, "--skip-resolver", code=code)
-
-    async def status(self):
-        return (await self.run("status", code=None))["findings"]
-
-
-@pytest.fixture
-async def site(monkeypatch):
-    registry = MemoryRegistry()
-    hosts = AgentDirectory.of(registry).hosts
-    resolver = Resolver("cluster.local", DnsSettings(), lambda: registry.store, lambda: False, hosts=hosts)
-    monkeypatch.setattr("harness.api.server.EchoResolver", lambda: resolver)
-    async with serving(registry) as client:
-        yield Site(registry, client)
 
 
 def codes(explanation):

@@ -109,6 +109,7 @@ REQUESTS = [
     ("POST", "/api/v1/agents/e1/vouchers", None),
     ("PUT", "/api/v1/agents/e1/overlay", {"range": "10.210.0.0/16"}),
     ("DELETE", "/api/v1/agents/e1/overlay", None),
+    *((method, "/api/v1/overlay/openings/shop/proxy", None) for method in ("PUT", "DELETE")),
     ("DELETE", "/api/v1/agents/e1", None),
     ("PUT", "/api/v1/settings", {"consul_ids": "cluster", "consul_zone": True}),
     ("POST", "/api/v1/renewals", {"leases": ["$lease"]}),

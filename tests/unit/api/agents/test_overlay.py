@@ -161,3 +161,48 @@ async def test_invalid_range_in_the_query_is_rejected(clients):
     response = await clients["w1"].send("GET", "/api/v1/overlay?range=x")
     assert response.status == 400
     assert "private IPv4 network" in response.error_text()
+
+
+OPENING = "/api/v1/overlay/openings/web.shop/proxy"
+
+
+async def openings(client):
+    return (await client.send("GET", "/api/v1/overlay")).value["openings"]
+
+
+async def test_opening_reaches_the_hosts_and_the_audit_trail_until_it_is_closed(clients):
+    send = clients["operator"].send
+    assert (await send("PUT", OPENING)).status == 204
+    assert (await send("PUT", OPENING)).status == 204
+    assert await openings(clients["w1"]) == [{"target": "web.shop", "caller": "proxy"}]
+
+    assert (await send("DELETE", OPENING)).status == 204
+    assert (await send("DELETE", OPENING)).status == 404
+    assert await openings(clients["w1"]) == []
+
+    records = (await send("GET", "/api/v1/audit?kind=setting&name=web")).value["records"]
+    described = [(each["action"], each["name"], each["detail"]) for each in records]
+    assert sorted(described) == [("closed", "web.shop", "to proxy"), ("opened", "web.shop", "to proxy")]
+
+
+@pytest.mark.parametrize("sender", ["w1", "app"])
+async def test_only_an_operator_opens_a_project(clients, sender):
+    send = clients[sender].send
+    assert (await send("PUT", OPENING)).status == 403
+    assert (await send("DELETE", OPENING)).status == 403
+    assert (await send("PUT", "/api/v1/kv/consul/opening/shop/proxy")).status == 403
+
+
+@pytest.mark.parametrize("names", ["*/*", "a.b.c/proxy", "*.shop/proxy", "shop/web.proxy"])
+@pytest.mark.parametrize("prefix", ["overlay/openings", "kv/consul/opening"])
+async def test_invalid_opening_is_rejected(clients, prefix, names):
+    assert (await clients["operator"].send("PUT", f"/api/v1/{prefix}/{names}")).status == 400
+
+
+async def test_openings_are_limited(clients, monkeypatch):
+    monkeypatch.setattr("discovery.limits.OVERLAY_OPENINGS_MAX", 1)
+    send = clients["operator"].send
+    await send("PUT", OPENING)
+
+    assert (await send("PUT", "/api/v1/overlay/openings/*/monitoring")).status == 409
+    assert (await send("PUT", OPENING)).status == 204

@@ -16,6 +16,7 @@ INSTANCE = "/api/v1/namespaces/default/services/db/instances/db-0"
 OWN = [
     "consul/hold/e1",
     "consul/issuer/ci",
+    "consul/opening/shop/proxy",
     "consul/overlay",
     "consul/rebuilt",
     "consul/revoked/joined-edge-a",

@@ -1,0 +1,103 @@
+"""``discovery overlay open`` and ``close``: let a project call the containers of a private one."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Iterator, Mapping, Sequence
+from http import HTTPStatus
+from typing import Any, Final
+
+import click
+
+from discovery.cli.common import options, output
+from discovery.cli.common.command import Command
+from discovery.client import http
+
+# The commands import most modules late, to keep --help and completion quick.
+
+_COMPOSE_NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]*(?<!\.)")
+
+
+def _parse_name(ctx: click.Context, param: click.Parameter, value: str) -> str:
+    """Convert a name from a Compose file to the one that the cluster uses. Only a target can name a service."""
+    from discovery.containers.model import compose
+    from discovery.reserved_keys import openings
+    from discovery.traffic.projects import EVERY
+
+    is_target = param.name == "target"
+    if value == EVERY:
+        return value
+    service, _, project = value.rpartition(".")  # the name of a service may have dots, but not that of a project
+    if not _COMPOSE_NAME.fullmatch(value) or (service and not is_target):
+        raise click.BadParameter(f"{value!r} {openings.TARGET_RULE if is_target else openings.CALLER_RULE}")
+    return ".".join(compose.dns_name(name) for name in (service, project) if name)
+
+
+_arguments: Final = options.combined(
+    click.argument("target", callback=_parse_name),
+    click.option(
+        "--to",
+        "caller",
+        required=True,
+        metavar="PROJECT",
+        callback=_parse_name,
+        help="The calling project, or '*' for all containers and hosts",
+    ),
+    options.client,
+)
+
+
+@click.command(
+    "open",
+    cls=Command,
+    epilog="""\b
+Examples:
+  discovery overlay open web.shop --to proxy
+  discovery overlay open '*' --to monitoring""",
+)
+@_arguments
+def open_target(target: str, caller: str, as_json: bool, client: http.Client) -> None:
+    """Let a project call every port of private containers.
+
+    TARGET is a project (shop), one of its services (web.shop), or '*' for all projects. The opening applies in each
+    environment, but never between two.
+    """
+    output.require_success(client.write("PUT", http.path("overlay", "openings", target, caller)))
+    agents = options.read_optional(client, http.path("agents"))
+    if agents is not None:
+        for warning in _about_unknown_names(agents["agents"], (target, caller)):
+            output.warn(warning)
+    output.show({"target": target, "caller": caller}, f"opened {target} to {caller}", as_json)
+
+
+@click.command("close", cls=Command)
+@_arguments
+def close_target(target: str, caller: str, as_json: bool, client: http.Client) -> None:
+    """Remove an opening that `discovery overlay open` has made.
+
+    Other openings and the label discovery.open_to still apply.
+    """
+    response = client.write("DELETE", http.path("overlay", "openings", target, caller))
+    is_missing = response.status == HTTPStatus.NOT_FOUND
+    output.require_success(response, "`discovery overlay list` shows the openings" if is_missing else "")
+    for each in (options.read_optional(client, http.path("overlay")) or {}).get("openings", ()):
+        if each["target"] in ("*", target.rpartition(".")[2], target) and each["caller"] in ("*", caller):
+            command = shlex.join(["discovery", "overlay", "close", each["target"], "--to", each["caller"]])
+            output.warn(f"a wider opening still applies; to remove it, run `{command}`")
+    output.show({"target": target, "caller": caller}, f"removed the opening of {target} to {caller}", as_json)
+
+
+def _about_unknown_names(agents: Sequence[Mapping[str, Any]], names: Sequence[str]) -> Iterator[str]:
+    """Yield a warning for each name that no private container has, whether it runs or not."""
+    from discovery.explain.obstacles import Fleet
+    from discovery.explain.target import similar
+
+    services = [service for _, service in Fleet(agents).project_services()]
+    known = {service.namespace for service in services}
+    known |= {f"{service.name}.{service.namespace}" for service in services}
+    for name in dict.fromkeys(names):
+        if name != "*" and name not in known:
+            guesses = similar(name, sorted(known))
+            guess = f" (did you mean {guesses[0]}?)" if guesses else ""
+            yield f"no host with private projects has a container of {name}{guess}; the opening applies once one does"
