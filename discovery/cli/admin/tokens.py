@@ -18,11 +18,12 @@ from discovery.access import acl, host_tokens, join_token, token_lifecycle
 from discovery.cli.admin import helm_command
 from discovery.cli.common import options, output, targets
 from discovery.cli.common.command import Command, Group
-from discovery.cli.setup import join_tokens
+from discovery.cli.setup import commands, join_tokens
 from discovery.cli.setup.layout import Layout, default_layout, rewrite
 from discovery.client import http, profile
 from discovery.client.http import API, Client, Response, Unreachable
 from discovery.errors import InvalidInput, RegistryError
+from discovery.naming.environments import namespace_in
 from discovery.reserved_keys import consul_names, sync_tokens
 from discovery.reserved_keys.agents import PERMISSION_TARGET
 from discovery.security import identity
@@ -217,7 +218,17 @@ def _hint_at_consul_names(allow: Sequence[str]) -> None:
 
 @tokens.command()
 @click.option("--edge", is_flag=True, help="Create a token for edges, which cannot add a node")
-@click.option("--containers", is_flag=True, help="Let the host register its containers")
+@click.option(
+    "--containers/--no-containers",
+    default=None,
+    help="Let the host register its containers  [default: only if the cluster has the container network]",
+)
+@click.option(
+    "--environment",
+    type=commands.Parsed(commands.environment_name),
+    metavar="NAME",
+    help="Put the host in this environment, to which --namespace then refers",
+)
 @click.option(
     "--namespace",
     "namespaces",
@@ -228,19 +239,30 @@ def _hint_at_consul_names(allow: Sequence[str]) -> None:
 @click.option("--ttl", type=options.Duration(), metavar="TIME", help="Lifetime of the token  [default: 24h]")
 @options.client
 def join(
-    edge: bool, containers: bool, namespaces: Sequence[str], ttl: float | None, as_json: bool, client: Client
+    edge: bool,
+    containers: bool | None,
+    environment: str | None,
+    namespaces: Sequence[str],
+    ttl: float | None,
+    as_json: bool,
+    client: Client,
 ) -> None:
     """Print the command that adds a host to the cluster.
 
     The join token in it works for any number of hosts until it expires or is revoked. A node's token gives full
     control of the cluster.
     """
+    in_use = [] if containers is False else join_tokens.environments(client)
+    has_network = bool(in_use)
+    containers = containers or has_network
+    if environment and not has_network:
+        raise click.UsageError("--environment needs a cluster with the container network, and excludes --no-containers")
     if namespaces and not (edge and containers):
         raise click.UsageError("--namespace limits the containers of an edge, so it needs --edge and --containers")
-    allowed = _container_namespaces(namespaces) if containers else []
+    allowed = _container_namespaces(namespaces, environment or "") if containers else []
     systemd = join_tokens.uses_systemd(client)
     ttl_s = join_tokens.DEFAULT_TTL_S if ttl is None else ttl
-    overlay = join_tokens.overlay_flags(client) if containers else []
+    overlay = join_tokens.overlay_flags(client, has_network, environment) if containers else []
     token = join_tokens.create(client, "edge" if edge else "node", ttl_s, containers=allowed)
     if token.is_for_kubernetes and token.external:  # no node has a unit, but the edge's host needs one
         systemd = True
@@ -256,16 +278,19 @@ def join(
     else:
         click.echo(command)
         click.echo(f"valid until {expires}; to end it sooner, run `discovery tokens revoke {token.name}`", err=True)
+    if any(in_use) and not environment:
+        names = ", ".join(filter(None, in_use))
+        output.hint(f"the host gets no environment. For one ({names}), run this command again with --environment NAME")
     output.warn_if_token_is_public()
 
 
-def _container_namespaces(values: Sequence[str]) -> list[str]:
+def _container_namespaces(values: Sequence[str], environment: str) -> list[str]:
     namespaces = [name.lower() for value in values for name in inputs.comma_list(value) or [""]]
     for name in namespaces:
         if name == PERMISSION_TARGET.namespace or acl.parse_rule(acl.CONTAINERS_PREFIX + name) is None:
             message = f"must be the name of a namespace other than system, and may end in * (got {name!r})"
             raise click.BadParameter(message, param_hint="--namespace")
-    return namespaces or ["*"]
+    return [namespace_in(environment, name) for name in namespaces] or ["*"]
 
 
 @tokens.command()

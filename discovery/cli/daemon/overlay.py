@@ -30,10 +30,23 @@ def overlay() -> None:
 
 @overlay.command()
 @click.argument("cidr", required=False, type=commands.Parsed(commands.overlay_range))
+@click.option(
+    "--container-network/--no-container-network",
+    default=None,
+    help="Let this host's Compose projects span hosts and stay private, or end that and keep the overlay",
+)
+@commands.environment_option
 @commands.overlay_public_option
 @commands.config_dir_option
 @commands.wait_option
-def add(cidr: str | None, overlay_public: bool, config_dir: Path | None, timeout_s: float) -> None:
+def add(
+    cidr: str | None,
+    container_network: bool | None,
+    environment: str | None,
+    overlay_public: bool,
+    config_dir: Path | None,
+    timeout_s: float,
+) -> None:
     """Add the overlay to this host.
 
     CIDR is the range of the cluster addresses. It defaults to that of the other hosts, or else to 10.210.0.0/16. DNS
@@ -42,6 +55,7 @@ def add(cidr: str | None, overlay_public: bool, config_dir: Path | None, timeout
     from discovery.cli.setup import containers, runners, steps
     from discovery.cli.setup import overlay as setup
 
+    network = commands.network_options(container_network, environment)
     layout = commands.layout_of(config_dir, timeout_s)
     with commands.running(layout) as progress:
         daemon = steps.local_daemon(layout, timeout_s)
@@ -49,7 +63,8 @@ def add(cidr: str | None, overlay_public: bool, config_dir: Path | None, timeout
             daemon.runner.start()
         progress.label = "waiting for the daemon to reach the cluster's leader"
         daemon.wait_until_ready()
-        daemon = setup.add(daemon, setup.OverlayOptions(cidr or "", overlay_public), progress)
+        daemon = setup.add(daemon, setup.OverlayOptions(cidr or "", overlay_public, network), progress)
+        containers.warn_of_conditions(daemon)
         paragraphs = [setup.summary(daemon), *commands.firewall_instructions(daemon)]
         paragraphs.append(containers.overlay_setting(daemon.config))
     click.echo("\n\n".join(filter(None, paragraphs)))

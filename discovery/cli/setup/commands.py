@@ -24,12 +24,14 @@ from discovery.cli.setup.layout import Layout, default_layout
 from discovery.client import profile
 from discovery.client.http import API, Client, Unreachable
 from discovery.errors import RegistryError
+from discovery.naming import environments
 from discovery.reserved_keys import overlay_blocks
 from discovery.reserved_keys.agents import LOCALITY_RULE, is_locality
 from discovery.syntax import inputs
 from discovery.system import own_address, user_files
 
 if TYPE_CHECKING:
+    from discovery.cli.setup.container_network import NetworkOptions
     from discovery.cli.setup.containers import FoundEngine
     from discovery.cli.setup.local import LocalDaemon
     from discovery.cli.setup.overlay import OverlayOptions
@@ -50,7 +52,9 @@ To rebuild a cluster that has lost all its nodes, on a host with the address of 
   discovery init --restore last.snapshot --ca cluster-ca.pem
 
 Running the command again is harmless. It starts the node if necessary and prints new join commands."""
-CONTAINER_SECTION: Final = {"Containers": ("--containers", "--overlay", "--overlay-public")}
+CONTAINER_SECTION: Final = {
+    "Containers": ("--container-network", "--environment", "--containers", "--overlay", "--overlay-public")
+}
 INIT_SECTIONS: Final = {
     **CONTAINER_SECTION,
     "The cluster": ("--zone", "--datacenter", "--external-url", "--cert-lifetime"),
@@ -136,6 +140,13 @@ def _peer(text: str) -> tuple[str, str]:
     return inputs.name(id), _address(address)
 
 
+def environment_name(text: str) -> str:
+    """Parse the name of an environment. Raises ValueError."""
+    if not environments.NAME.fullmatch(name := text.strip().lower()):
+        raise ValueError(environments.NAME_RULE)
+    return name
+
+
 def overlay_range(text: str) -> str:
     """Parse the range of the overlay, which may be empty. Raises ValueError."""
     if text and not overlay_blocks.is_range(text.strip()):
@@ -163,8 +174,21 @@ wait_option: Final = click.option(
 overlay_public_option: Final = click.option(
     "--overlay-public", is_flag=True, help="Allow the overlay's unencrypted tunnel between public addresses"
 )
+environment_option: Final = click.option(
+    "--environment",
+    type=Parsed(environment_name),
+    metavar="NAME",
+    help="Keep this host's containers apart from those of other environments; needs --container-network",
+)
 _host_options: Final = options.combined(
     click.option("--systemd", is_flag=True, help="Install and start discovery.service; needs root"),
+    click.option(
+        "--container-network",
+        is_flag=True,
+        help="Let Compose projects span hosts and stay private. Implies --containers and --overlay, and turns on "
+        "service addresses",
+    ),
+    environment_option,
     click.option(
         "--containers",
         is_flag=False,
@@ -263,13 +287,14 @@ def init(as_json: bool, **flags: Any) -> None:
     click.echo(summary + (RESTORED if settings.restore else ""), err=as_json)
 
     label = "restore" if settings.restore else ""
+    environment = daemon.config.containers.environment if settings.network else ""
     has_containers = bool(settings.engines or settings.overlay)
     namespaces = ["*"] if has_containers else []  # edges that join must be allowed to register theirs
     with running(settings.layout), daemon.client() as client:
         if settings.restore:
             output.warn_of_restored_tokens(_restored_tokens(client, daemon.config.id))
         systemd = settings.systemd or join_tokens.uses_systemd(client)
-        overlay = join_tokens.overlay_flags(client) if namespaces else []
+        overlay = join_tokens.overlay_flags(client, settings.network is not None, environment) if namespaces else []
         node = join_tokens.create(client, "node", join_tokens.DEFAULT_TTL_S, label, namespaces)
         edge = join_tokens.create(client, "edge", join_tokens.DEFAULT_TTL_S, label, namespaces)
 
@@ -288,6 +313,8 @@ def init(as_json: bool, **flags: Any) -> None:
         f"  {join_tokens.command(edge, systemd, overlay)}\n\n"
         "Keep both secret. They expire in 24 hours; `discovery tokens join` prints new ones."
     )
+    if environment:
+        click.echo(f"Both put the host in the environment {environment}. For another one, change --environment.")
 
 
 def _restored_tokens(client: Client, node: str) -> list[str]:
@@ -327,7 +354,7 @@ def join(token: str | None, edge: bool, token_file: str | None, as_json: bool, *
         output.fail("this join token is for a node, not for an edge", code=2, hint=hint)
     if edge and (flags["raft_port"] or flags["dns_names"]):
         raise click.UsageError("--raft-port and --dns-name do not apply to an edge")
-    if edge and flags["containers"] and not parsed.containers:
+    if edge and (flags["containers"] or flags["container_network"]) and not parsed.containers:
         hint = join_tokens.CONTAINERS_HINT
         output.fail("this join token does not let an edge register containers", code=2, hint=hint)
     settings = _settings(**flags)
@@ -417,15 +444,24 @@ def layout_of(config_dir: Path | None, timeout_s: float = 1) -> Layout:
     return _settings(config_dir, data_dir=None, systemd=False, timeout_s=timeout_s).layout
 
 
-def _overlay_options(cidr: str | None, allows_public: bool) -> OverlayOptions | None:
+def network_options(is_on: bool | None, environment: str | None) -> NetworkOptions | None:
+    """Return the values of ``--container-network`` and ``--environment``, or ``None`` if neither was given."""
+    from discovery.cli.setup.container_network import NetworkOptions
+
+    if environment is not None and not is_on:
+        raise click.UsageError("an environment is a part of the container network, so add --container-network")
+    return None if is_on is None else NetworkOptions(is_on, environment)
+
+
+def _overlay_options(cidr: str | None, allows_public: bool, network: NetworkOptions | None) -> OverlayOptions | None:
     from discovery.cli.setup.overlay import OverlayOptions
 
-    if cidr is None:
+    if cidr is None and network is None:
         if allows_public:
             raise click.UsageError("--overlay-public needs --overlay")
         return None
     try:
-        return OverlayOptions(overlay_range(cidr), allows_public)
+        return OverlayOptions(overlay_range(cidr or ""), allows_public, network)
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--overlay") from None
 
@@ -435,10 +471,23 @@ def _settings(config_dir: Path | None, containers: Sequence[str] = (), **flags: 
 
     if flags["timeout_s"] <= 0 or flags.get("cert_lifetime_s") == 0:
         raise click.UsageError("--wait and --cert-lifetime must be longer than 0")
-    flags["overlay"] = _overlay_options(flags.get("overlay"), flags.pop("overlay_public", False))
+    network = network_options(flags.pop("container_network", None) or None, flags.pop("environment", None))
+    flags["overlay"] = _overlay_options(flags.get("overlay"), flags.pop("overlay_public", False), network)
     default = default_layout(os.geteuid() == 0, os.environ)
     layout = Layout(config_dir or default.config_dir, flags["data_dir"] or default.data_dir)
+    if network and not containers:
+        containers = _configured_engines(layout) or [""]
     return Options(layout, engines=_engines(containers, layout, flags["systemd"]) if containers else (), **flags)
+
+
+def _configured_engines(layout: Layout) -> Sequence[str]:
+    from discovery.cli.setup import steps
+
+    if not layout.config.exists():
+        return ()
+    with running(layout):
+        _, config = steps.existing(layout)
+    return config.containers.engines
 
 
 def _engines(values: Sequence[str], layout: Layout, systemd: bool) -> Sequence[FoundEngine]:

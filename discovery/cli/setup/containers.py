@@ -154,22 +154,37 @@ def _can_serve_dns(address: str) -> bool:
     return True
 
 
+def has_tracker_started(daemon: LocalDaemon) -> bool:
+    """Return whether the daemon's tracker has listed the containers, or has failed to."""
+    raised = daemon.conditions()
+    return raised is not None and STARTING not in raised
+
+
 def wait_for_tracker(daemon: LocalDaemon) -> None:
-    """Wait until the daemon's tracker has listed the containers. Warn about those that it has not registered."""
-    daemon.wait(lambda: (raised := daemon.conditions()) is not None and STARTING not in raised)
-    # A tracker that was already running learns of a new permission at its next attempt.
-    daemon.wait(lambda: all(each.name != "registration" for each in daemon.conditions() or ()), RETRY_WAIT_S)
+    """Wait until the daemon's tracker has listed the containers. Raises SetupError if it cannot."""
+    daemon.wait(lambda: has_tracker_started(daemon))
     for condition in daemon.conditions() or ():
         if condition.name in ("engine", "tracker"):
             raise SetupError(f"{daemon.config.id} is running, but it {condition.what}", condition.remedy)
+
+
+def warn_of_conditions(daemon: LocalDaemon) -> None:
+    """Warn about the conditions that outlast a setup. Call this after its last step, which may end some of them."""
+    daemon.wait(lambda: has_tracker_started(daemon))
+    # The daemon clears a problem at its next attempt, such as the first one with a new permission.
+    daemon.wait(lambda: all(each.kind != "problem" for each in daemon.conditions() or ()), RETRY_WAIT_S)
+    for condition in daemon.conditions() or ():
         output.warn(f"{daemon.config.id} {condition.what}; {condition.remedy}")
 
 
 def summary(daemon: LocalDaemon, engines: Sequence[FoundEngine]) -> str:
     """Return what the user must know about the tracked engines, and the settings that only the user may apply."""
     urls = daemon.config.containers.engines
+    which = "Containers with the label discovery.service=NAME"
+    if daemon.config.containers.private_projects:
+        which = "Compose services, and containers with the label discovery.service=NAME,"
     tracked = (
-        f"Containers with the label discovery.service=NAME are registered from {', '.join(urls)}.\n"
+        f"{which} are registered from {', '.join(urls)}.\n"
         "Access to an engine's socket equals root access, and the daemon now has it."
     )
     return "\n\n".join([tracked, *engine_settings(daemon, engines)])

@@ -24,10 +24,12 @@ from discovery.reserved_keys import overlay_blocks
 from discovery.retry import server_list
 from discovery.system import user_files
 
+NETWORK_FLAG: Final = "--container-network"
 DEFAULT_TTL_S: Final = 24 * 3600.0
 CONTAINERS_HINT: Final = "run `discovery tokens join --edge --containers` on a node, and the printed command here"
 _COMMAND_WORDS: Final = re.compile(
-    r"^\W*(?:sudo\s+)?discovery\s+(?:join|login)\s|(?<!\S)--(?:edge|systemd|containers\S*|overlay\S*)(?!\S)"
+    r"^\W*(?:sudo\s+)?discovery\s+(?:join|login)\s"
+    r"|(?<!\S)--(?:edge|systemd|container\S*|overlay\S*|environment=\S*)(?!\S)"
 )
 
 
@@ -107,15 +109,25 @@ def overlay_range(node: Client) -> str:
     return str(_overlay(node).get("range", ""))
 
 
-def overlay_flags(node: Client) -> list[str]:
+def environments(node: Client) -> list[str]:
+    """Return those of the hosts with the container network, where "" is none. Raises Unreachable, or exits."""
+    hosts = _overlay(node).get("hosts", ())
+    return sorted({host["environment"] for host in hosts if host.get("has_private_projects")})
+
+
+def overlay_flags(node: Client, has_network: bool = False, environment: str | None = None) -> list[str]:
     """Return the options that give a new host the overlay of the others. Raises Unreachable, or exits."""
     overlay = _overlay(node)
     if not overlay.get("hosts"):
         return []
     is_public = not any(overlay_blocks.is_private(host["address"]) for host in overlay["hosts"])
-    flags = [f"--overlay={overlay['range']}"]
+    flags = [NETWORK_FLAG] if has_network else []
+    if not has_network or overlay["range"] != overlay_blocks.DEFAULT_RANGE:
+        flags.append(f"--overlay={overlay['range']}")
     if is_public:
         flags.append("--overlay-public")
+    if environment:
+        flags.append(f"--environment={environment}")
     return flags
 
 
@@ -133,7 +145,7 @@ def command(token: JoinToken, systemd: bool = False, overlay: Sequence[str] = ()
         flags.append("--edge")
     if systemd:
         flags.append("--systemd")
-    if token.containers:
+    if token.containers and NETWORK_FLAG not in overlay:
         flags.append("--containers")
     return " ".join(["discovery join", join_token.encode(token), *flags, *overlay])
 

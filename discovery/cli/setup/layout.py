@@ -47,6 +47,8 @@ class Layout:
         self.restart_marker = self.data_dir / "restart-pending"
         # Likewise for a change of the overlay's settings, which needs only new processes.
         self.overlay_marker = self.data_dir / "overlay-pending"
+        # This one exists from the adoption of the container network until the cluster has its settings.
+        self.adoption_marker = self.data_dir / "adoption-pending"
 
 
 def default_layout(is_root: bool, environ: Mapping[str, str]) -> Layout:

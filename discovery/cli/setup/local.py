@@ -134,19 +134,23 @@ class LocalDaemon:
             message += f": {cause}"
         return self.runner.failure(message)
 
+    def read(self, route: str) -> dict[str, Any]:
+        """Return the daemon's response to a GET, which is empty if the request fails."""
+        return dict(json.loads(self._get(f"{API}{route}") or "{}"))
+
     def votes(self) -> bool:
         """Return whether the node is a voter and knows a leader."""
-        cluster = json.loads(self._get(f"{API}cluster") or "{}")
+        cluster = self.read("cluster")
         roles = {member["id"]: member["role"] for member in cluster.get("members", ())}
         return bool(cluster.get("leader")) and roles.get(self.config.id, "learner") != "learner"
 
     def members(self) -> list[dict[str, Any]]:
         """Return the members that the daemon knows."""
-        return list(json.loads(self._get(f"{API}cluster") or "{}").get("members", ()))
+        return list(self.read("cluster").get("members", ()))
 
     def agents(self) -> list[dict[str, Any]]:
         """Return the nodes and edges that the daemon knows."""
-        return list(json.loads(self._get(f"{API}agents") or "{}").get("agents", ()))
+        return list(self.read("agents").get("agents", ()))
 
     def external_urls(self) -> list[str]:
         """Return the external URLs if this is an edge that follows no member. Otherwise return none."""
@@ -157,7 +161,7 @@ class LocalDaemon:
 
     def conditions(self) -> list[Condition] | None:
         """Return the conditions of this host, or ``None`` if the daemon does not report them."""
-        raised = json.loads(self._get(f"{API}cluster") or "{}").get("conditions")
+        raised = self.read("cluster").get("conditions")
         return None if raised is None else msgspec.convert(raised, list[Condition])
 
     def address(self) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Sequence
 from dataclasses import dataclass
 from http import HTTPStatus
 
@@ -10,7 +11,8 @@ import msgspec
 
 from discovery.cli.common import output
 from discovery.cli.common.progress import Progress
-from discovery.cli.setup import join_tokens, overlay_runner, runners, toml_edit
+from discovery.cli.setup import container_network, join_tokens, overlay_runner, runners, toml_edit
+from discovery.cli.setup.container_network import NetworkOptions
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import Layout, rewrite
 from discovery.cli.setup.local import LocalDaemon
@@ -27,10 +29,16 @@ from discovery.system.state_file import StateFile
 
 @dataclass(frozen=True)
 class OverlayOptions:
-    """The command line. An empty ``range`` stands for that of the cluster, or else the default."""
+    """The command line.
+
+    Args:
+        range: an empty one stands for that of the cluster, or else the default.
+        network: ``None`` leaves the container network as it is.
+    """
 
     range: str = ""
     allows_public: bool = False
+    network: NetworkOptions | None = None
 
 
 def require_root() -> None:
@@ -69,31 +77,65 @@ def check_bridges(client: Client, name: str, cidr: str) -> None:
 def configure(layout: Layout, wanted: OverlayOptions) -> None:
     """Write the options to the configuration. Here, an empty range turns the overlay off."""
     current = load(layout.config, {}, {}).containers
+    values: dict[str, str | bool] = {"overlay": wanted.range, "overlay_public": wanted.allows_public}
+    if wanted.network is not None:
+        values["private_projects"] = wanted.network.is_on
+        values["environment"] = wanted.network.environment_after(current)
+    changes = {key: value for key, value in values.items() if value != getattr(current, key)}
+
     text = user_files.read_text(layout.config)
     try:
-        if wanted.range != current.overlay:
-            text = toml_edit.put(text, "containers", "overlay", wanted.range)
-        if wanted.allows_public != current.overlay_public:
-            text = toml_edit.put(text, "containers", "overlay_public", wanted.allows_public)
+        for key, value in changes.items():
+            text = toml_edit.put(text, "containers", key, value)
     except ValueError as error:
         raise SetupError(f"{layout.config}: {error}", "add that line yourself, then run this command again") from error
+    if changes.get("private_projects"):
+        layout.adoption_marker.touch()
     rewrite(layout.config, text)
+
+
+def approve(
+    daemon: LocalDaemon, wanted: OverlayOptions, engines: Sequence[str] = (), rules: Sequence[str] | None = None
+) -> OverlayOptions:
+    """Check that a daemon that is ready can have these options, and return them with their defaults. Change nothing.
+
+    Args:
+        engines: the URLs of those that the daemon is about to track.
+        rules: those that an edge's token is about to get.
+    """
+    current = daemon.config.containers
+    cidr = _choose_range(daemon, wanted.range)
+    wanted = OverlayOptions(cidr, wanted.allows_public or current.overlay_public, wanted.network)
+    check(wanted, daemon.address(), bool(engines or current.engines))
+    with daemon.client() as client:
+        check_bridges(client, daemon.config.id, wanted.range)
+    if wanted.network is not None and wanted.network.is_on:
+        container_network.wait_for_level(daemon)
+        if rules is None:
+            rules = daemon.read("whoami").get("allow", ())
+        container_network.check_rules(rules, wanted.network.environment_after(current))
+    return wanted
+
+
+def stage(daemon: LocalDaemon, wanted: OverlayOptions) -> None:
+    """Write options that :func:`approve` has returned, and note whether the daemon must get new processes."""
+    layout = daemon.layout
+    was_pending = layout.overlay_marker.exists()
+    layout.overlay_marker.touch()
+    configure(layout, wanted)
+    is_in_effect = load(layout.config, {}, {}).containers == daemon.config.containers
+    if is_in_effect and not was_pending and overlay_runner.directory_of(layout).exists():
+        layout.overlay_marker.unlink()
 
 
 def add(daemon: LocalDaemon, wanted: OverlayOptions, progress: Progress) -> LocalDaemon:
     """Give the overlay to a daemon that is ready, wait until it works, and return the daemon."""
     layout = daemon.layout
-    current = daemon.config.containers
-    wanted = OverlayOptions(_choose_range(daemon, wanted.range), wanted.allows_public or current.overlay_public)
-    check(wanted, daemon.address(), bool(current.engines))
-    with daemon.client() as client:
-        check_bridges(client, daemon.config.id, wanted.range)
+    stage(daemon, approve(daemon, wanted))
+    if wanted.network is not None and wanted.network.is_on:
+        container_network.finish(daemon)
 
     runner = runners.installed(layout, daemon.is_edge)
-    if wanted.range != current.overlay or not overlay_runner.directory_of(layout).exists():
-        layout.overlay_marker.touch()
-    configure(layout, wanted)
-
     progress.label = "starting the overlay"
     overlay_runner.restart(layout, isinstance(runner, runners.Systemd))
     if layout.overlay_marker.exists():
@@ -136,10 +178,13 @@ def summary(daemon: LocalDaemon) -> str:
     saved = StateFile(overlay_runner.directory_of(daemon.layout) / overlay_files.MEMBERSHIP, Membership()).value
     if saved.own is None:
         return ""
-    paragraphs = [
-        f"Registered containers get cluster addresses in {saved.own.block}. All hosts with the overlay, and their\n"
-        f"containers, reach their labeled or exposed ports. The tunnel uses UDP port {plan.PORT}, and is not encrypted."
-    ]
+    addresses = f"Registered containers get cluster addresses in {saved.own.block}."
+    tunnel = f"The tunnel uses UDP port {plan.PORT}, and is not encrypted."
+    if daemon.config.containers.private_projects:
+        paragraphs = ["\n".join([f"{addresses} {tunnel}", *container_network.summary(daemon)])]
+    else:
+        access = "All hosts with the overlay, and their\ncontainers, reach their labeled or exposed ports."
+        paragraphs = [f"{addresses} {access} {tunnel}"]
     if not overlay_runner.DROP_IN.exists():
         paragraphs.append("After a reboot, start the daemon, and then the overlay with `discovery overlay add`.")
     return "\n\n".join(paragraphs)

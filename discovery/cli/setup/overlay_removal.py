@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from discovery.cli.common.progress import Progress
-from discovery.cli.setup import overlay, overlay_runner, runners, steps
+from discovery.cli.setup import containers, overlay, overlay_runner, runners, steps
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import Layout
 from discovery.cli.setup.local import LocalDaemon
@@ -23,7 +23,6 @@ from discovery.client.http import Unreachable, path
 from discovery.client.problem import format_problem
 from discovery.containers.model.overlay_files import REPORT, Report
 from discovery.errors import RegistryError
-from discovery.node.tracker_reports import STARTING
 from discovery.overlay import kernel
 from discovery.system import user_files
 from discovery.system.state_file import StateFile
@@ -66,15 +65,10 @@ def _withdraw_addresses(daemon: LocalDaemon, progress: Progress) -> LocalDaemon:
         progress.label = f"reconfiguring {daemon.config.id}"
         daemon = daemon.reconfigured(daemon.runner)
         progress.label = "waiting for cached answers to expire"
-        daemon.wait(lambda: _has_tracker_started(daemon), DRAIN_S_MAX)
+        daemon.wait(lambda: containers.has_tracker_started(daemon), DRAIN_S_MAX)
         time.sleep(min(daemon.config.dns.ttl + 1, DRAIN_S_MAX))
     layout.overlay_marker.unlink(missing_ok=True)
     return daemon
-
-
-def _has_tracker_started(daemon: LocalDaemon) -> bool:
-    raised = daemon.conditions()
-    return raised is not None and STARTING not in raised
 
 
 def _release_block(daemon: LocalDaemon) -> str:

@@ -11,7 +11,7 @@ import ssl
 import time
 from collections.abc import Mapping, Sequence
 from http import HTTPStatus
-from typing import Final
+from typing import Any, Final
 from urllib.parse import urlsplit
 
 import msgspec
@@ -181,6 +181,14 @@ class Remote:
             return trust.read_bundle({"trusted": self._ca, **published.json()}), members  # 0.7.0 lacks the field
         except (ValueError, KeyError, TypeError) as error:
             raise SetupError(f"cannot decode the response of {cluster.server}") from error
+
+    def read(self, route: str) -> dict[str, Any]:
+        """Return the response to a GET that needs a valid token, but no particular rule."""
+        response = self._send("GET", f"{API}{route}")
+        try:
+            return dict(response.json())
+        except (ValueError, TypeError) as error:
+            raise SetupError(f"cannot decode the response of {response.server}") from error
 
     def _post(self, route: str, body: Mapping[str, str]) -> Response:
         return self._send("POST", f"{API}join/{route}", json.dumps(body).encode())

@@ -60,6 +60,14 @@ def repair_edge(daemon: LocalDaemon, token: JoinToken, ca: str, progress: Progre
     return daemon.restarted(runners.installed(layout, is_edge=True))
 
 
+def rules_of(token: JoinToken, ca: str) -> list[str] | None:
+    """Return the rules of a join token, or ``None`` if the cluster no longer accepts it."""
+    try:
+        return list(remote.Remote(token, ca).read("whoami").get("allow", ()))
+    except Refused:
+        return None
+
+
 def permit_containers(daemon: LocalDaemon, token: JoinToken, ca: str) -> None:
     """Give the token of a working edge the rules for containers that a join token has."""
     own = user_files.read_token(daemon.token_file)

@@ -24,7 +24,17 @@ from discovery.access import join_token
 from discovery.access.join_token import JoinToken
 from discovery.cli.common import output
 from discovery.cli.common.progress import Progress
-from discovery.cli.setup import configuration, containers, overlay, preflight, remote, repair, runners, saved_ca
+from discovery.cli.setup import (
+    configuration,
+    container_network,
+    containers,
+    overlay,
+    preflight,
+    remote,
+    repair,
+    runners,
+    saved_ca,
+)
 from discovery.cli.setup.configuration import Cluster, Host
 from discovery.cli.setup.errors import Refused, SetupError
 from discovery.cli.setup.firewall import check, traffic
@@ -69,6 +79,11 @@ class Options:
     engines: Sequence[containers.FoundEngine] = ()
     overlay: OverlayOptions | None = None
 
+    @property
+    def network(self) -> container_network.NetworkOptions | None:
+        """The options of the container network, which is a part of the overlay's."""
+        return self.overlay.network if self.overlay else None
+
 
 def init(options: Options, progress: Progress) -> LocalDaemon:
     """Set up and start the first node of a cluster, which may be one that is rebuilt from a backup."""
@@ -100,8 +115,9 @@ def join(options: Options, token: JoinToken, progress: Progress) -> LocalDaemon:
     """Set up and start a node or an edge of the cluster that a token names."""
     is_edge = token.role == "edge"
     if options.layout.config.exists():
-        daemon = _add_containers(_resume_join(options, token, progress), options, progress)
-        return _finish(daemon, options, progress)
+        daemon, pinned = _resume_join(options, token, progress)
+        permit = (token, pinned) if is_edge and token.containers else None
+        return _finish(_add_containers(daemon, options, progress, permit), options, progress)
     progress.label = "verifying the cluster"
     pinned, server = remote.fetch_pinned_ca(token)
     url = urlsplit(server)
@@ -109,6 +125,9 @@ def join(options: Options, token: JoinToken, progress: Progress) -> LocalDaemon:
     host = _choose_host(options, address)
     _check_host(options, host, is_edge)
     nodes = remote.Remote(token, pinned, server)
+    if options.network:
+        container_network.check_level(nodes.read("cluster"))
+        container_network.check_rules(nodes.read("whoami").get("allow", ()), options.network.environment or "")
     if is_edge:
         cluster = nodes.enroll_edge(host.id)
     else:
@@ -149,7 +168,8 @@ def _try_to_add(host: Host, node: remote.Remote) -> None:
         return
 
 
-def _resume_join(options: Options, token: JoinToken, progress: Progress) -> LocalDaemon:
+def _resume_join(options: Options, token: JoinToken, progress: Progress) -> tuple[LocalDaemon, str]:
+    """Return the running daemon of an earlier run, and the CA that the token pins."""
     daemon = _resume(options, is_edge=token.role == "edge")
     ca_file = daemon.layout.client_ca if daemon.is_edge else daemon.config.tls.ca  # clients may trust other clusters
     trusted = join_token.certificates(user_files.read_pem(ca_file))
@@ -163,8 +183,6 @@ def _resume_join(options: Options, token: JoinToken, progress: Progress) -> Loca
     _start(daemon, progress)
     if daemon.is_edge:
         daemon = repair.repair_edge(daemon, token, pinned, progress)
-        if token.containers:
-            repair.permit_containers(daemon, token, pinned)
     elif not daemon.votes():
         nodes = remote.Remote(token, pinned)
         daemon = repair.repair_node(daemon, nodes)
@@ -174,11 +192,26 @@ def _resume_join(options: Options, token: JoinToken, progress: Progress) -> Loca
         except Refused:  # a voter that has just restarted needs no valid token
             if not daemon.wait(daemon.votes, min(daemon.timeout_s, ELECTION_WAIT_S)):
                 raise
-    return daemon
+    return daemon, pinned
 
 
-def _add_containers(daemon: LocalDaemon, options: Options, progress: Progress) -> LocalDaemon:
-    """Make a running daemon track the engines on the command line, and return it."""
+def _add_containers(
+    daemon: LocalDaemon, options: Options, progress: Progress, permit: tuple[JoinToken, str] | None = None
+) -> LocalDaemon:
+    """Make a running daemon track the engines on the command line, and return it.
+
+    Args:
+        permit: the join token whose rules for containers an edge gets, and the CA that it pins.
+    """
+    approved = None
+    if options.overlay and options.network:  # before any change, because the user may decline
+        daemon.wait_until_ready()
+        rules = repair.rules_of(*permit) if permit else None
+        approved = overlay.approve(daemon, options.overlay, [engine.url for engine in options.engines], rules)
+    if permit:
+        repair.permit_containers(daemon, *permit)
+    if approved:  # before the tracker starts, so that it registers nothing outside the environment
+        overlay.stage(daemon, approved)
     if not options.engines:
         return daemon
     layout = daemon.layout
@@ -242,6 +275,8 @@ def _first_setup(
             containers.configure(layout, options.engines, host.address, runner)
         if options.overlay:
             overlay.configure(layout, options.overlay)
+        if options.restore is not None:  # the backup has the cluster's settings
+            layout.adoption_marker.unlink(missing_ok=True)
         yield LocalDaemon(layout, load(layout.config, {}, {}), runner, options.timeout_s)
     except Exception:
         runner.undo()
@@ -391,6 +426,8 @@ def _finish(daemon: LocalDaemon, options: Options, progress: Progress) -> LocalD
         containers.wait_for_tracker(daemon)
     if options.overlay or daemon.config.containers.overlay:
         daemon = overlay.add(daemon, options.overlay or OverlayOptions(), progress)
+    if options.engines:
+        containers.warn_of_conditions(daemon)
     return daemon
 
 

@@ -1,0 +1,119 @@
+"""The options ``--container-network`` and ``--environment``: what they need of a cluster, and what they change."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from discovery import feature_levels
+from discovery.access import acl, host_tokens
+from discovery.cli.common import output
+from discovery.cli.setup.errors import SetupError
+from discovery.cli.setup.local import SETTLE_S, LocalDaemon
+from discovery.client.http import path
+from discovery.client.problem import format_problem
+from discovery.config.schema import Containers
+from discovery.naming import environments
+
+_ADDRESSES_OFF: Final = (
+    "Service addresses are off. To turn them on, run `discovery settings --service-addresses` on a node."
+)
+
+
+@dataclass(frozen=True)
+class NetworkOptions:
+    """The command line.
+
+    Args:
+        environment: ``None`` keeps that of the host, and an empty string clears it.
+        is_confirmed: do not ask before running containers lose access or names.
+    """
+
+    is_on: bool = True
+    environment: str | None = None
+    is_confirmed: bool = False
+
+    def environment_after(self, current: Containers) -> str:
+        """Return the environment of a host once these options are applied."""
+        if not self.is_on:
+            return ""
+        return current.environment if self.environment is None else self.environment
+
+
+def check_level(cluster: Mapping[str, Any]) -> None:
+    """Raise SetupError if the cluster, as ``GET /cluster`` describes it, cannot have the container network."""
+    if _has_level(cluster):
+        return
+    raise SetupError(
+        f"the container network needs feature level {feature_levels.PRIVATE_PROJECTS}, "
+        f"but the cluster is at level {cluster.get('level') or 0}",
+        "upgrade all nodes, and run this command again once `discovery status` shows that level",
+    )
+
+
+def _has_level(cluster: Mapping[str, Any]) -> bool:
+    return (cluster.get("level") or 0) >= feature_levels.PRIVATE_PROJECTS
+
+
+def wait_for_level(daemon: LocalDaemon) -> None:
+    """Like :func:`check_level`, but give a cluster that has just started the time to raise its level."""
+    daemon.wait(lambda: _has_level(daemon.read("cluster")), min(SETTLE_S, daemon.timeout_s))
+    check_level(daemon.read("cluster"))
+
+
+def check_rules(rules: Sequence[str], environment: str) -> None:
+    """Raise SetupError if an edge's token has rules for containers, but for none of the environment's namespaces."""
+    patterns = [rule.removeprefix(acl.CONTAINERS_PREFIX) for rule in host_tokens.container_rules(rules)]
+    if not environment or not patterns:
+        return
+    prefix = environments.namespace_in(environment, "")
+    for pattern in patterns:
+        covers_all = pattern.endswith("*") and prefix.startswith(pattern.removesuffix("*"))
+        if covers_all or pattern.startswith(prefix):
+            return
+    namespaces = ",".join(pattern.split(environments.SEPARATOR, 1)[-1] for pattern in patterns)
+    raise SetupError(
+        f"the token of this edge allows containers only in {', '.join(patterns)}, "
+        f"but the namespaces of the environment {environment} start with {prefix}",
+        f"run `discovery tokens join --edge --namespace '{namespaces}' --environment {environment}` on a node, "
+        "and the printed command here",
+    )
+
+
+def finish(daemon: LocalDaemon) -> None:
+    """Turn on service addresses if this host is the first to adopt the container network.
+
+    After that, the setting is the operator's. An edge may not change it, so :func:`summary` has the command.
+    """
+    marker = daemon.layout.adoption_marker
+    if not marker.exists():
+        return
+    if not daemon.is_edge and not _other_environments(daemon):
+        with daemon.client() as client:
+            response = client.write("PUT", path("settings"), {"service_addresses": True})
+        if not response.ok:
+            raise SetupError(f"cannot turn on service addresses: {format_problem(response)}", "run this command again")
+    marker.unlink()
+
+
+def _other_environments(daemon: LocalDaemon) -> set[str]:
+    """Return those of the other hosts with the container network. An empty one stands for hosts without any."""
+    networks = (agent.get("network") or {} for agent in daemon.agents() if agent["name"] != daemon.config.id)
+    return {network.get("environment", "") for network in networks if network.get("has_private_projects")}
+
+
+def summary(daemon: LocalDaemon) -> list[str]:
+    """Return the lines that describe the container network of a host that has it."""
+    lines = ["Compose projects are private: others reach only their labeled ports and those published beyond loopback."]
+    others = _other_environments(daemon)
+    if environment := daemon.config.containers.environment:
+        lines.append(f"This host is in the environment {environment}, and reaches no container outside it.")
+    elif others and "" not in others:
+        output.warn(
+            f"this host has no environment, so it reaches no container of {' or '.join(sorted(others))}; "
+            "to give it one, run `discovery overlay add --container-network --environment NAME`"
+        )
+    if not daemon.read("settings").get("service_addresses"):
+        lines.append(_ADDRESSES_OFF)
+    return lines
