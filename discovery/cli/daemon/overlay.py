@@ -52,7 +52,7 @@ def add(
     CIDR is the range of the cluster addresses. It defaults to that of the other hosts, or else to 10.210.0.0/16. DNS
     keeps answering, and containers keep running. Running the command again is harmless.
     """
-    from discovery.cli.setup import containers, runners, steps
+    from discovery.cli.setup import containers, engine_setting, runners, steps
     from discovery.cli.setup import overlay as setup
 
     network = commands.network_options(container_network, environment)
@@ -66,7 +66,8 @@ def add(
         daemon = setup.add(daemon, setup.OverlayOptions(cidr or "", overlay_public, network), progress)
         containers.warn_of_conditions(daemon)
         paragraphs = [setup.summary(daemon), *commands.firewall_instructions(daemon)]
-        paragraphs.append(containers.overlay_setting(daemon.config))
+        servers = engine_setting.choose_servers(daemon) if container_network else engine_setting.NameServers()
+        paragraphs += engine_setting.instructions(daemon, servers)
     click.echo("\n\n".join(filter(None, paragraphs)))
 
 

@@ -171,6 +171,7 @@ wait_option: Final = click.option(
     metavar="TIME",
     help="Time to wait for the daemon at each step",
 )
+yes_option: Final = click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation")
 overlay_public_option: Final = click.option(
     "--overlay-public", is_flag=True, help="Allow the overlay's unencrypted tunnel between public addresses"
 )
@@ -283,7 +284,8 @@ def init(as_json: bool, **flags: Any) -> None:
     with running(settings.layout) as progress:
         daemon = steps.init(settings, progress)
         profile_file = daemon.write_profile()
-        summary = _summary(daemon, profile_file) + _next_steps(daemon, settings)
+        notes, end = _closing_texts(daemon, settings)
+        summary = _summary(daemon, profile_file) + notes
     click.echo(summary + (RESTORED if settings.restore else ""), err=as_json)
 
     label = "restore" if settings.restore else ""
@@ -303,6 +305,7 @@ def init(as_json: bool, **flags: Any) -> None:
             token.role: {"token": join_token.encode(token), "command": join_tokens.command(token, systemd, overlay)}
             for token in (node, edge)
         }
+        click.echo(end, nl=False, err=True)
         output.print_json(_document(daemon, profile_file) | {"token_file": str(daemon.token_file), "join": invitations})
         return
     click.echo(
@@ -315,6 +318,7 @@ def init(as_json: bool, **flags: Any) -> None:
     )
     if environment:
         click.echo(f"Both put the host in the environment {environment}. For another one, change --environment.")
+    click.echo(end, nl=False)
 
 
 def _restored_tokens(client: Client, node: str) -> list[str]:
@@ -361,8 +365,9 @@ def join(token: str | None, edge: bool, token_file: str | None, as_json: bool, *
     with running(settings.layout) as progress:
         daemon = steps.join(settings, parsed, progress)
         profile_file = daemon.write_profile()
-        summary = _summary(daemon, profile_file) + _next_steps(daemon, settings)
-    click.echo(summary, err=as_json)
+        notes, end = _closing_texts(daemon, settings)
+        summary = _summary(daemon, profile_file) + notes
+    click.echo(f"{summary}\n{end}", nl=False, err=as_json)
     if as_json:
         output.print_json(_document(daemon, profile_file))
 
@@ -392,7 +397,11 @@ def set_address(
     or CIDR. Updates the configuration, the certificate, the membership and the client profile, and restarts the daemon.
     The old address may be gone.
     """
-    from discovery.cli.setup import address, containers  # imported late to keep --help and completion quick
+    from discovery.cli.setup import (  # imported late to keep --help and completion quick
+        address,
+        containers,
+        engine_setting,
+    )
 
     layout = layout_of(config_dir, timeout_s)
     ip = chosen.ip
@@ -400,7 +409,11 @@ def set_address(
         daemon, old = address.move(layout, chosen, dict(peers), timeout_s, progress)
         left = address.left_behind(daemon, old, ip)
         summary = _summary(daemon, daemon.write_profile())
-        settings = containers.engine_settings(daemon) if old not in ("", ip) else []
+        settings: list[str] = []
+        if old not in ("", ip) and daemon.config.containers.engines:
+            servers = engine_setting.choose_servers(daemon)
+            settings += filter(None, containers.resolver_notes(servers, daemon.config.zone))
+            settings += engine_setting.instructions(daemon, servers, must_replace=True)
         rules = firewall_instructions(daemon)
         is_alone = not daemon.is_edge and len(daemon.members()) == 1
     click.echo(f"{daemon.config.id} has the address {ip}\n{summary}")
@@ -420,6 +433,35 @@ def set_address(
             "\nEdges and remote clients cannot learn the address of a single node. Run `discovery join` on each edge "
             "with a new token (`discovery tokens join --edge`), and give clients the new URL."
         )
+
+
+@click.command("configure-engine", cls=Command)
+@click.option("--replace", is_flag=True, help="Replace the values that differ")
+@yes_option
+@config_dir_option
+def configure_engine(replace: bool, yes: bool, config_dir: Path | None) -> None:
+    """Make Docker or Podman resolve names through this host.
+
+    Adds the setting that `init` and `join` print to the engine's file, and keeps a backup of the file. Docker then
+    restarts; if containers are running, the command asks first. If Docker does not start, the previous file comes back.
+    Running the command again is harmless.
+    """
+    from discovery.cli.setup import engine_setting, steps  # imported late to keep --help and completion quick
+
+    layout = layout_of(config_dir)
+    with running(layout) as progress:
+        if os.geteuid() != 0:
+            raise SetupError("changing the engine's setting needs root", "run this with sudo")
+        daemon = steps.local_daemon(layout, timeout_s=1)
+        if not daemon.config.containers.engines:
+            hint = "repeat its `init` or `join` command with --container-network or --containers"
+            raise SetupError("this host does not register containers", hint)
+        if not daemon.address():  # containers would be left without a name server
+            raise SetupError(f"{daemon.config.id} does not respond", "start it, then run this command again")
+        progress.label = "configuring the engine"
+        for text in engine_setting.apply(daemon, may_replace=replace, is_confirmed=yes):
+            progress.stop()
+            click.echo(text)
 
 
 @click.command("save", cls=Command)
@@ -505,15 +547,22 @@ def _engines(values: Sequence[str], layout: Layout, systemd: bool) -> Sequence[F
         return containers.find(urls, systemd or isinstance(runners.installed(layout, False), runners.Systemd))
 
 
-def _next_steps(daemon: LocalDaemon, settings: Options) -> str:
-    from discovery.cli.setup import containers, host_resolver, overlay
+def _closing_texts(daemon: LocalDaemon, settings: Options) -> tuple[str, str]:
+    """Return the notes about a host that was set up, and the end of the output, which has the user's next step."""
+    from discovery.cli.setup import containers, engine_setting, host_resolver, overlay
     from discovery.supervisor.sockets import dialable
 
-    text = containers.summary(daemon, settings.engines) if settings.engines else containers.hint(daemon.config)
-    paragraphs = [*firewall_instructions(daemon), overlay.summary(daemon) if settings.overlay else "", text]
-    if settings.systemd and not daemon.config.containers.engines:  # the text about engines has these commands too
-        paragraphs.append(host_resolver.instructions([dialable(daemon.config.dns.listen[-1])], daemon.config.zone))
-    return "".join(f"\n\n{paragraph}" for paragraph in paragraphs if paragraph)
+    config = daemon.config
+    notes = firewall_instructions(daemon)
+    servers = engine_setting.NameServers()
+    if settings.engines:
+        servers = engine_setting.choose_servers(daemon)
+        notes += [containers.summary(daemon), *containers.resolver_notes(servers, config.zone)]
+    notes.append(containers.hint(config))
+    if settings.systemd and not config.containers.engines:  # the notes about engines have these commands too
+        notes.append(host_resolver.instructions([dialable(config.dns.listen[-1])], config.zone))
+    end = [overlay.summary(daemon) if settings.overlay else "", *engine_setting.instructions(daemon, servers)]
+    return "".join(f"\n\n{text}" for text in notes if text), "".join(f"\n{text}\n" for text in end if text)
 
 
 def firewall_instructions(daemon: LocalDaemon) -> list[str]:

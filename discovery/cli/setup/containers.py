@@ -10,10 +10,17 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
-from urllib.parse import urlsplit
 
 from discovery.cli.common import output
-from discovery.cli.setup import engine_survey, host_resolver, name_servers, preflight, runners, toml_edit
+from discovery.cli.setup import (
+    engine_setting,
+    engine_survey,
+    host_resolver,
+    name_servers,
+    preflight,
+    runners,
+    toml_edit,
+)
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.join_tokens import CONTAINERS_HINT
 from discovery.cli.setup.layout import Layout, rewrite
@@ -30,7 +37,6 @@ from discovery.node.tracker_reports import STARTING
 from discovery.syntax.inputs import join_host_port
 from discovery.system import host, user_files
 
-DOCKER_SOCKET: Final = Path("/run/docker.sock")
 PODMAN_ALIVE_FILE: Final = Path("/run/libpod/alive")  # the first command after a boot creates it
 RETRY_WAIT_S: Final = 10.0
 LOOKUPS_MAX: Final = 5
@@ -62,17 +68,15 @@ class FoundEngine:
 
 def _usual_sockets() -> list[Path]:
     """Return the sockets of this host's engines that exist, including those of the user's rootless engines."""
-    paths = [DOCKER_SOCKET, runners.PODMAN_SOCKET]
+    paths = [engine_setting.DOCKER_SOCKET, runners.PODMAN_SOCKET]
     if os.geteuid() != 0 and (runtime := os.environ.get("XDG_RUNTIME_DIR")):
         paths += [Path(runtime, path.relative_to("/run")) for path in paths]
     return list(dict.fromkeys(path.resolve() for path in paths if os.path.exists(path)))
 
 
 def hint(config: Config) -> str:
-    """Return what this host's containers still need after a command without ``--containers``, or an empty string."""
-    if config.containers.engines:
-        return overlay_setting(config)
-    if not (_usual_sockets() or shutil.which("podman")):
+    """Return how to register the containers of a host that has an engine and does not track it, or an empty string."""
+    if config.containers.engines or not (_usual_sockets() or shutil.which("podman")):
         return ""
     how = CONTAINERS_HINT if config.edge.follow else "repeat this command with --containers"
     return f"This host has a container engine. To register its containers, {how}."
@@ -177,65 +181,24 @@ def warn_of_conditions(daemon: LocalDaemon) -> None:
         output.warn(f"{daemon.config.id} {condition.what}; {condition.remedy}")
 
 
-def summary(daemon: LocalDaemon, engines: Sequence[FoundEngine]) -> str:
-    """Return what the user must know about the tracked engines, and the settings that only the user may apply."""
-    urls = daemon.config.containers.engines
+def summary(daemon: LocalDaemon) -> str:
+    """Return what the user must know about the tracked engines."""
+    containers = daemon.config.containers
     which = "Containers with the label discovery.service=NAME"
-    if daemon.config.containers.private_projects:
+    if containers.private_projects:
         which = "Compose services, and containers with the label discovery.service=NAME,"
-    tracked = (
-        f"{which} are registered from {', '.join(urls)}.\n"
+    return (
+        f"{which} are registered from {', '.join(containers.engines)}.\n"
         "Access to an engine's socket equals root access, and the daemon now has it."
     )
-    return "\n\n".join([tracked, *engine_settings(daemon, engines)])
 
 
-def engine_settings(daemon: LocalDaemon, engines: Sequence[FoundEngine] = ()) -> list[str]:
-    """Return the instructions that make the daemon the name server of these engines, or of the configured ones."""
-    config = daemon.config
-    server = name_servers.own(config, daemon.address())
-    if not server:
-        return list(filter(None, [overlay_setting(config)]))
-    releases = [engine.release for engine in engines] or _configured_releases(config)
-    kinds = [name_servers.engine_of(release, config) for release in dict.fromkeys(releases)]
-    if not kinds:
+def resolver_notes(servers: engine_setting.NameServers, zone: str) -> list[str]:
+    """Return the paragraphs about the name servers of this host's containers that need no action."""
+    if not servers.best:
         return []
-
-    others = [member for member in daemon.members() if member["id"] != config.id and member["http"]]
-    if daemon.external_urls():  # this host reaches no node's DNS port
-        others = []
-    nodes = {member["id"]: urlsplit(member["http"]).hostname for member in others}
-    second = name_servers.find_second(config.id, nodes)
-    servers = [server, second] if second else [server]
-
-    paragraphs = []
-    if nodes and not second:
-        paragraphs.append(_NO_SECOND_SERVER)
-    paragraphs.append(host_resolver.instructions(servers, config.zone))
-    paragraphs += [kind.setting(servers, config.zone) for kind in kinds]
-    return paragraphs
-
-
-def overlay_setting(config: Config) -> str:
-    """Return the instructions for what the configured engines still need for the overlay, or an empty string."""
-    if not config.containers.overlay:
-        return ""
-    for release in _configured_releases(config):
-        engine = name_servers.engine_of(release, config)
-        if isinstance(engine, name_servers.Docker) and (setting := engine.overlay_setting()):
-            return setting
-    return ""
-
-
-def _configured_releases(config: Config) -> list[Release]:
-    """Return the releases of the configured engines. Warn about those that do not respond."""
-    releases = []
-    for url in config.containers.engines:
-        try:
-            releases.append(engine_survey.identify(url))
-        except ConnectionError as error:
-            output.warn(f"{error}; to see its setting, start it and repeat `init` or `join` with --containers")
-    return releases
+    lacks_second = bool(servers.nodes) and len(servers.best) == 1
+    return [_NO_SECOND_SERVER if lacks_second else "", host_resolver.instructions(servers.best, zone)]
 
 
 def advice(
@@ -269,14 +232,13 @@ def _advice_about_engines(config: Config, address: str) -> Iterator[Condition]:
     server = name_servers.own(config, address)
     flaws: list[tuple[str, resolvers.Flaw]] = []
     for url in config.containers.engines:
-        socket = Path(url.removeprefix(_UNIX)).resolve()
         if not url.startswith(_UNIX):  # the files of a remote engine are on its own host
             continue
         try:
             found = engine_survey.survey(url)
         except ConnectionError:
             continue  # the tracker reports that
-        if socket in (DOCKER_SOCKET, runners.PODMAN_SOCKET):  # any other engine has its settings in an unknown place
+        if engine_setting.has_usual_files(url):
             yield from name_servers.advice(name_servers.engine_of(found.release, config), server, found.containers)
         if server:
             flaws += engine_survey.resolver_flaws(found, config, address)
@@ -289,7 +251,7 @@ def _labeled_containers() -> list[str]:
     if PODMAN_ALIVE_FILE.exists():  # otherwise no container runs, and the command would create Podman's storage
         commands.append(["podman"])
     if name_servers.DOCKER_PID_FILE.exists():  # a request would start a stopped Docker through its socket unit
-        commands.append(["docker", "--host", f"{_UNIX}{DOCKER_SOCKET}"])
+        commands.append(["docker", "--host", f"{_UNIX}{engine_setting.DOCKER_SOCKET}"])
     ids: list[str] = []
     for command in commands:
         arguments = [*command, "ps", "--quiet", "--filter", "label=discovery.service"]

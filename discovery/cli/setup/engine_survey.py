@@ -47,6 +47,11 @@ def survey(url: str) -> Survey:
     return _ask(url, collect)
 
 
+def running_names(url: str) -> list[str]:
+    """Return the names of all containers that the engine at a URL runs. Raises ConnectionError."""
+    return sorted(entry.name for entry in _ask(url, lambda engine: engine.list_containers()) if entry.active)
+
+
 def _ask(url: str, question: Callable[[Engine], Awaitable[_Result]], *, may_start: bool = False) -> _Result:
     from discovery.containers.tracker.engine import Engine, EngineUnavailable
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 import shlex
 import subprocess
@@ -22,8 +23,8 @@ _SEE_MANUAL: Final = f"{_PURPOSE}, see docs/deploy/hosts.md#hosts."
 def instructions(servers: Sequence[str], zone: str) -> str:
     """Return the commands for this host, or a pointer to the manual if no commands are known to be safe.
 
-    The usual links must claim all other names. Otherwise systemd-resolved would also send those to the daemon, which
-    forwards them back.
+    The result is empty if the user has already run them. The usual links must claim all other names. Otherwise
+    systemd-resolved would also send those to the daemon, which forwards them back.
     """
     current = _output("resolvectl", "dns")
     has_foreign_global_servers = re.search(r"(?m)^Global: +\S", current) and not DROP_IN.exists()
@@ -36,8 +37,12 @@ def instructions(servers: Sequence[str], zone: str) -> str:
 
     # After `podman network connect`, the queries of a container can go to the host's resolver.
     domains = f"default.svc.{zone} svc.{zone} ~{zone} ~{SHORT_NAMES_DOMAIN}"
+    lines = ["[Resolve]", f"DNS={' '.join(servers)}", f"Domains={domains}"]
+    with contextlib.suppress(OSError, ValueError):
+        if DROP_IN.read_text("utf-8").splitlines() == lines:
+            return ""
     commands = [command for claim in claims for command in claim]
-    commands += _write(DROP_IN, "[Resolve]", f"DNS={' '.join(servers)}", f"Domains={domains}")
+    commands += _write(DROP_IN, *lines)
     commands.append("systemctl restart systemd-resolved")
     return "\n  ".join([f"{_PURPOSE}, run:", *commands])
 

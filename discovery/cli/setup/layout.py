@@ -124,7 +124,19 @@ def set_aside(path: Path, replacement: str | None = None) -> Path | None:
         return None
     if path.read_text("utf-8", "surrogateescape") == replacement:
         return path
+    return path.rename(_backup_path(path))
+
+
+def keep_copy(path: Path) -> Path:
+    """Copy a file to ``NAME.old.N`` with its mode and its owner, and return the copy."""
+    status = path.stat()
+    backup = _backup_path(path)
+    atomic_file.write(backup, path.read_bytes(), status.st_mode & 0o777, owner=(status.st_uid, status.st_gid))
+    return backup
+
+
+def _backup_path(path: Path) -> Path:
     number = 1
     while (backup := path.with_name(f"{path.name}.old.{number}")).exists():
         number += 1
-    return path.rename(backup)
+    return backup

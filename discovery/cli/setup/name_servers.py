@@ -10,7 +10,6 @@ import json
 import shlex
 import socket
 import time
-import tomllib
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -20,6 +19,7 @@ from typing import Any, Final
 import dnslib
 
 from discovery import __version__
+from discovery.cli.setup import toml_edit
 from discovery.conditions import Condition
 from discovery.config.addresses import WILDCARDS, is_loopback, listen_address
 from discovery.config.schema import Config
@@ -30,6 +30,7 @@ from discovery.containers.model.releases import Feature, Release
 from discovery.naming.private_names import SHORT_NAMES_DOMAIN
 from discovery.overlay.rules import ALLOWED_MARK
 from discovery.system import user_files
+from discovery.system.user_files import InvalidFile
 
 DOCKER_FILE: Final = Path("/etc/docker/daemon.json")
 DOCKER_PID_FILE: Final = Path("/run/docker.pid")
@@ -39,15 +40,30 @@ SEARCH_S: Final = 3.0  # a node's DNS workers need a moment to learn of a host t
 SEARCH_INTERVAL_S: Final = 0.25
 _RESPONSE_BYTES_MAX: Final = 512
 # The queries of a restart wait for the next daemon. By default, musl gives up after 5 s.
-_OPTIONS_FOR_ONE_SERVER: Final = ("timeout:15", "attempts:4")
+OPTIONS_FOR_ONE_SERVER: Final = ["timeout:15", "attempts:4"]
+COMMAND: Final = "discovery configure-engine"
+_REMEDY: Final = f"run `{COMMAND}` as root on that host"
 _MARK_KEY: Final = "bridge-accept-fwmark"
 _MARK: Final = f"{ALLOWED_MARK}/{ALLOWED_MARK}"
+_NEXT_STEP: Final = """\
+NEXT STEP: to {purpose}, run:
+
+    {command}
+
+"""
+_DOCKER_COMMAND: Final = f"""{_NEXT_STEP}\
+It adds these keys to {{file}}, and restarts Docker. If containers are running, it asks first:
+  {{keys}}"""
 _DOCKER_SETTING: Final = """\
 To {purpose}, add these keys to {file}. Then run
 `systemctl restart docker`, which stops the running containers:
   {keys}"""
+_PODMAN_COMMAND: Final = f"""{_NEXT_STEP}\
+It puts this in {{file}}:
+  [containers]
+  {{keys}}"""
 _PODMAN_SETTING: Final = """\
-To make new containers resolve names through this host, put this in {file}:
+To {purpose}, put this in {file}:
   [containers]
   {keys}"""
 _PODMAN_OPTIONS: Final = """\
@@ -65,31 +81,63 @@ class Docker:
     has_overlay: bool = False
 
     name = "Docker"
+    servers_key = "dns"
+    options_key = "dns-opts"
+    has_setting = True
 
-    def setting(self, servers: Sequence[str], zone: str) -> str:
-        """Return the instructions for these name servers."""
-        keys: dict[str, Sequence[str]] = {"dns": servers, "dns-search": search_list(zone)}
+    @property
+    def file(self) -> Path:
+        """The file that gets the setting."""
+        return DOCKER_FILE
+
+    def file_of(self, key: str) -> Path:
+        """Return the file that sets a key."""
+        return DOCKER_FILE
+
+    def keys(self, servers: Sequence[str], zone: str) -> dict[str, Any]:
+        """Return the setting for these name servers. Without any, it has only what the overlay needs."""
+        keys: dict[str, Any] = {}
+        if servers:
+            keys = {self.servers_key: list(servers), "dns-search": search_list(zone)}
         if len(servers) == 1:
-            keys["dns-opts"] = _OPTIONS_FOR_ONE_SERVER
-        purpose = "make containers resolve names through this host"
-        if self._needs_mark:
+            keys[self.options_key] = OPTIONS_FOR_ONE_SERVER
+        if self._needs_mark and not _has_docker_flag(f"--{_MARK_KEY}"):
             keys[_MARK_KEY] = _MARK
-            purpose += " and accept the overlay's calls"
-        return _DOCKER_SETTING.format(purpose=purpose, file=DOCKER_FILE, keys=json.dumps(keys))
+        return keys
+
+    def setting(self, servers: Sequence[str], zone: str, command: str = "") -> str:
+        """Return the instructions for :meth:`keys`, with the command that applies them if there is one."""
+        keys = self.keys(servers, zone)
+        purposes = {self.servers_key: "resolve names through this host", _MARK_KEY: "accept the overlay's calls"}
+        purpose = "make containers " + " and ".join(text for key, text in purposes.items() if key in keys)
+        template = _DOCKER_COMMAND if command and not self.obstacle() else _DOCKER_SETTING
+        return (
+            template.format(purpose=purpose, command=command, file=DOCKER_FILE, keys=json.dumps(keys)) if keys else ""
+        )
+
+    def obstacle(self) -> str:
+        """Return why a command cannot apply the setting, or an empty string."""
+        if not DOCKER_PID_FILE.exists():
+            return f"it has not written {DOCKER_PID_FILE}, so its files may be in another place too"
+        return "its command line has --dns or --config-file" if _has_docker_flag("--dns") else ""
+
+    def current(self) -> dict[str, Any]:
+        """Return the keys that the engine has. Raises InvalidFile."""
+        return _read_docker_keys()
+
+    def edited(self, changes: Mapping[str, Any]) -> str:
+        """Return the text of :attr:`file` with other values, where ``None`` removes a key. Raises InvalidFile."""
+        keys = _read_docker_keys() | dict(changes)
+        removed = [key for key, value in changes.items() if value is None]
+        return json.dumps({key: value for key, value in keys.items() if key not in removed}, indent=2) + "\n"
+
+    def has_newer_file(self) -> bool:
+        """Return whether the file has changed since Docker started."""
+        return DOCKER_FILE.stat().st_mtime > DOCKER_PID_FILE.stat().st_mtime
 
     @property
     def _needs_mark(self) -> bool:
         return self.has_overlay and self.release.supports(Feature.NEEDS_ACCEPT_MARK)
-
-    def overlay_setting(self) -> str:
-        """Return the instructions for what only the overlay still needs, or an empty string."""
-        if not self._needs_mark:
-            return ""
-        with contextlib.suppress(OSError, ValueError):  # if the file cannot be read, the key may be missing
-            if not self._lacks_mark():
-                return ""
-        purpose = "make containers accept the overlay's calls"
-        return _DOCKER_SETTING.format(purpose=purpose, file=DOCKER_FILE, keys=json.dumps({_MARK_KEY: _MARK}))
 
     def _lacks_mark(self) -> bool:
         if not self._needs_mark or _has_docker_flag(f"--{_MARK_KEY}"):
@@ -101,7 +149,7 @@ class Docker:
         if not self._lacks_mark():
             return None
         what = f"runs {self.release}, which drops the overlay's calls to its containers without {_MARK_KEY}"
-        remedy = f'add "{_MARK_KEY}": "{_MARK}" to {DOCKER_FILE}, and run `systemctl restart docker`'
+        remedy = f'{_REMEDY}, which adds "{_MARK_KEY}": "{_MARK}" to {DOCKER_FILE} and restarts Docker'
         return Condition("overlay", what, remedy)
 
     def flaw(self, server: str) -> str:
@@ -122,22 +170,69 @@ class Podman:
 
     name = "Podman"
     own_domain = "dns.podman"  # of the containers on a network; `dns_searches` would replace it
+    servers_key = "dns_servers"
+    options_key = "dns_options"
 
-    def setting(self, servers: Sequence[str], zone: str) -> str:
-        """Return the instructions for these name servers."""
-        if not self.release.supports(Feature.DNS_SETTING):
-            return self._options_of_one_container(servers, zone)
-        keys = {"dns_servers": servers, "dns_searches": [self.own_domain, *search_list(zone)]}
+    @property
+    def has_setting(self) -> bool:
+        """Whether this version can give all its containers name servers."""
+        return self.release.supports(Feature.DNS_SETTING)
+
+    @property
+    def file(self) -> Path:
+        """The file that gets the setting."""
+        return PODMAN_FILE
+
+    def file_of(self, key: str) -> Path:
+        """Return the file that sets a key. Raises InvalidFile."""
+        return _podman_value(key)[0]
+
+    def keys(self, servers: Sequence[str], zone: str) -> dict[str, Any]:
+        """Return the setting for these name servers."""
+        if not servers:
+            return {}
+        keys = {self.servers_key: list(servers), "dns_searches": [self.own_domain, *search_list(zone)]}
         if len(servers) == 1:
-            keys["dns_options"] = _OPTIONS_FOR_ONE_SERVER
-        lines = [f"{key} = {json.dumps(value)}" for key, value in keys.items()]
-        return _PODMAN_SETTING.format(file=PODMAN_FILE, keys="\n  ".join(lines))
+            keys[self.options_key] = OPTIONS_FOR_ONE_SERVER
+        return keys
+
+    def setting(self, servers: Sequence[str], zone: str, command: str = "") -> str:
+        """Return the instructions for :meth:`keys`, with the command that applies them if there is one."""
+        if not servers:
+            return ""
+        if not self.has_setting:
+            return self._options_of_one_container(servers, zone)
+        lines = [f"{key} = {json.dumps(value)}" for key, value in self.keys(servers, zone).items()]
+        purpose = "make new containers resolve names through this host"
+        template = _PODMAN_COMMAND if command else _PODMAN_SETTING
+        return template.format(purpose=purpose, command=command, file=PODMAN_FILE, keys="\n  ".join(lines))
+
+    def obstacle(self) -> str:
+        """Return why a command cannot apply the setting, or an empty string."""
+        return "" if self.has_setting else "its version has no safe setting"
+
+    def current(self) -> dict[str, Any]:
+        """Return the keys that the engine has. Raises InvalidFile."""
+        return {key: _podman_value(key)[1] for key in (self.servers_key, "dns_searches", self.options_key)}
+
+    def edited(self, changes: Mapping[str, Any]) -> str:
+        """Return the text of :attr:`file` with other values, where ``None`` empties a list. Raises InvalidFile."""
+        text = _read(PODMAN_FILE)
+        for key, value in changes.items():
+            other = self.file_of(key)
+            if other.parent == PODMAN_FILE.parent and other.name > PODMAN_FILE.name:
+                raise InvalidFile(other, f"sets {key}, and would override {PODMAN_FILE.name}; remove that key")
+            try:
+                text = toml_edit.put(text, "containers", key, value or [])
+            except ValueError as error:
+                raise InvalidFile(PODMAN_FILE, str(error)) from error
+        return text.lstrip("\n")
 
     def _options_of_one_container(self, servers: Sequence[str], zone: str) -> str:
         options = [f"--dns={server}" for server in servers]
         options += [f"--dns-search={domain}" for domain in search_list(zone)]
         if len(servers) == 1:
-            options += [f"--dns-opt={option}" for option in _OPTIONS_FOR_ONE_SERVER]
+            options += [f"--dns-opt={option}" for option in OPTIONS_FOR_ONE_SERVER]
         requirement = releases.requirement("Podman", Feature.DNS_SETTING)
         return _PODMAN_OPTIONS.format(release=self.release, requirement=requirement, options=shlex.join(options))
 
@@ -193,8 +288,27 @@ def _has_docker_flag(prefix: str) -> bool:
 
 
 def _read_docker_keys() -> dict[str, Any]:
-    keys = json.loads(_read(DOCKER_FILE).strip() or "{}")
-    return keys if isinstance(keys, dict) else {}
+    """Return the keys of Docker's file. Raises InvalidFile, also if writing them again would lose something."""
+    text = _read(DOCKER_FILE)
+    try:
+        keys = json.loads(text, object_pairs_hook=_without_duplicates) if text.strip() else {}
+        json.dumps(keys, indent=2, allow_nan=False)
+    except json.JSONDecodeError as error:
+        raise InvalidFile(DOCKER_FILE, f"is not valid JSON: {error.msg}", error.lineno) from None
+    except (ValueError, RecursionError) as error:
+        raise InvalidFile(DOCKER_FILE, f"is not valid JSON: {error}") from None
+    if not isinstance(keys, dict):
+        raise InvalidFile(DOCKER_FILE, "must be a JSON object")
+    return keys
+
+
+def _without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    keys: dict[str, Any] = {}
+    for key, value in pairs:
+        if key in keys:
+            raise ValueError(f"the key {key!r} appears twice")
+        keys[key] = value
+    return keys
 
 
 def _podman_value(key: str) -> tuple[Path, list[Any]]:
@@ -202,13 +316,20 @@ def _podman_value(key: str) -> tuple[Path, list[Any]]:
     directory = PODMAN_FILE.parent
     files = [directory.with_suffix(""), *sorted(directory.glob("*.conf"))]
     for file in reversed(files):
-        if value := _list_at(tomllib.loads(_read(file)).get("containers"), key):
-            return file, value
+        table = user_files.parse_toml(_read(file), file).get("containers", {})
+        if not isinstance(table, dict) or not isinstance(table.get(key, []), list):
+            raise InvalidFile(file, f"must have [containers] as a table, and {key} as a list")
+        if key in table:
+            return file, table[key]
     return PODMAN_FILE, []
 
 
 def _read(file: Path) -> str:
-    return user_files.read_text(file, utf16=True) if file.exists() else ""
+    if not file.exists():
+        return ""
+    if not file.is_file():  # a pipe would block
+        raise InvalidFile(file, "must be a regular file")
+    return user_files.read_text(file, utf16=True)
 
 
 def _list_at(table: object, key: str) -> list[Any]:
@@ -297,5 +418,5 @@ def advice(engine: Engine, server: str, containers: Sequence[Container] = ()) ->
             yield harm
         if server and (flaw := engine.flaw(server)):
             what = f"lacks the name server setting for {engine.name}'s containers: {flaw}"
-            remedy = "repeat `init` or `join`, and apply the setting that it prints; see docs/guides/containers.md"
+            remedy = f"{_REMEDY}; see docs/guides/containers.md#set-up-a-host"
             yield Condition("container_dns", what, remedy, "advice")

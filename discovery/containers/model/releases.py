@@ -24,6 +24,8 @@ class Feature(enum.Enum):
     """The engine has several network backends, and reports the one in use."""
     NEEDS_ACCEPT_MARK = enum.auto()
     """The engine drops the overlay's calls in a table of its own, unless ``bridge-accept-fwmark`` lets them pass."""
+    VALIDATES_FILE = enum.auto()
+    """``dockerd --validate`` checks a configuration file."""
 
 
 class _Since(NamedTuple):
@@ -40,6 +42,7 @@ _FEATURES: Final[dict[Product, dict[Feature, _Since]]] = {
         Feature.SEARCH_OPTION_REPLACES: _ALWAYS,
         Feature.BACKEND_CHOICE: _Since((29, 0)),
         Feature.NEEDS_ACCEPT_MARK: _Since((29, 0), "nftables"),
+        Feature.VALIDATES_FILE: _Since((23, 0)),
     },
     "Podman": {
         # Otherwise `dns_servers` replaces a network's resolver, instead of being its upstream (podman PR 16297).

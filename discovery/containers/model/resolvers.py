@@ -22,8 +22,8 @@ CONDITION: Final = "container_dns"
 NAMES_SHOWN_MAX: Final = 5
 _DOCKER_UPSTREAMS: Final = re.compile(r"(?m)^# ExtServers: \[(.*)\]$")  # since Docker 26
 _APPLY: Final = (
-    "unless that is intended, repeat `init` or `join`, and create them again with the DNS settings that it prints and "
-    "no others (docs/guides/containers.md)"
+    "unless that is intended, run `discovery configure-engine` on that host, and create them again without other DNS "
+    "settings (docs/guides/containers.md)"
 )
 _TEXTS: Final[dict[Flaw, tuple[str, str]]] = {
     "servers": ("do not use its name server, so they may not resolve services", _APPLY),

@@ -42,6 +42,9 @@ class Site:
         open_firewall(host, printed)
         for commands in re.findall(r"(?m)^To resolve .*:\n((?:  .+\n)+)", printed):
             host.output(commands)
+        if command := re.search(r"(?m)^    discovery configure-engine.*", printed):
+            host.output(f"{command[0]} --yes")
+            return
         match = re.search(rf"(/etc/(?:{self.engine}|containers)/\S+\w)\b.*?:\n((?:  [^\n]+\n)+)", printed, re.S)
         assert match, printed
         host.write(match[1], textwrap.dedent(match[2]))

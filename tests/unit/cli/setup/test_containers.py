@@ -11,7 +11,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from discovery.access.join_token import JoinToken
-from discovery.cli.setup import containers, join_tokens, name_servers, preflight, runners, toml_edit
+from discovery.cli.setup import containers, engine_setting, join_tokens, name_servers, preflight, runners, toml_edit
 from discovery.cli.setup.containers import FoundEngine
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import Layout
@@ -82,7 +82,7 @@ def test_engine_that_does_not_respond_is_an_error(tmp_path):
 
 
 def test_host_without_an_engine_is_an_error(tmp_path, monkeypatch):
-    monkeypatch.setattr(containers, "DOCKER_SOCKET", tmp_path / "docker.sock")
+    monkeypatch.setattr(engine_setting, "DOCKER_SOCKET", tmp_path / "docker.sock")
     monkeypatch.setattr(runners, "PODMAN_SOCKET", tmp_path / "podman.sock")
     monkeypatch.delenv("XDG_RUNTIME_DIR", raising=False)
 
@@ -122,7 +122,7 @@ def test_pasted_command_with_all_its_options_is_a_join_token():
 @pytest.fixture
 def empty_host(tmp_path, monkeypatch):
     """Move the host's files into an empty directory."""
-    monkeypatch.setattr(containers, "DOCKER_SOCKET", tmp_path / "docker.sock")
+    monkeypatch.setattr(engine_setting, "DOCKER_SOCKET", tmp_path / "docker.sock")
     monkeypatch.setattr(containers, "PODMAN_ALIVE_FILE", tmp_path / "alive")
     monkeypatch.setattr(name_servers, "DOCKER_FILE", tmp_path / "daemon.json")
     monkeypatch.setattr(name_servers, "DOCKER_PID_FILE", tmp_path / "docker.pid")
@@ -131,7 +131,7 @@ def empty_host(tmp_path, monkeypatch):
 @pytest.fixture
 async def engine(tmp_path, layout, empty_host):
     """A running Docker with the right setting, which the configuration names."""
-    async with FakeEngine(containers.DOCKER_SOCKET) as engine:
+    async with FakeEngine(engine_setting.DOCKER_SOCKET) as engine:
         containers.configure(layout, [FoundEngine(engine.url, DOCKER.release)], OWN, DETACHED)
         name_servers.DOCKER_PID_FILE.touch()
         name_servers.DOCKER_FILE.write_text(f'{{"dns": ["{OWN}"]}}')
@@ -201,10 +201,15 @@ def test_status_runs_podman_only_to_list_and_only_after_its_first_use(layout, em
 
 async def test_overlay_that_is_added_later_asks_for_dockers_mark(layout, engine):
     engine.pose_as(Release("Docker", "29.1.0", "nftables"))
-    assert await asyncio.to_thread(containers.hint, load(layout.config, {}, {})) == ""
+
+    async def printed():
+        daemon = SimpleNamespace(layout=layout, config=load(layout.config, {}, {}))
+        return "".join(await asyncio.to_thread(engine_setting.instructions, daemon, engine_setting.NameServers()))
+
+    assert await printed() == ""
 
     layout.config.write_text(toml_edit.put(layout.config.read_text(), "containers", "overlay", "10.210.0.0/16"))
 
-    assert "bridge-accept-fwmark" in await asyncio.to_thread(containers.hint, load(layout.config, {}, {}))
+    assert "bridge-accept-fwmark" in await printed()
     [what] = await asyncio.to_thread(advice, layout)
     assert what.startswith("runs Docker 29.1.0 with nftables, which drops the overlay's calls")

@@ -134,16 +134,14 @@ def test_nftables_backend_gets_the_mark_with_its_setting(files):
     [condition] = name_servers.advice(engine, OWN)
     assert condition.kind == "problem"
     assert '"bridge-accept-fwmark": "0x1000/0x1000"' in condition.remedy
-    assert engine.overlay_setting().endswith('  {"bridge-accept-fwmark": "0x1000/0x1000"}')
+    assert engine.setting([], "").endswith('  {"bridge-accept-fwmark": "0x1000/0x1000"}')
 
     files["Docker"].write_text(printed(engine, OWN))
     assert advice(engine) == ""
-    assert engine.overlay_setting() == ""
 
 
 @pytest.mark.parametrize("engine", [Docker(NFTABLES), Docker(Release("Docker", "29.1.0", "iptables"), True)])
 def test_mark_needs_both_the_overlay_and_the_nftables_backend(files, engine):
     assert printed(engine, OWN) == printed(DOCKER, OWN)
     assert "fwmark" not in advice(engine)
-    files["Docker"].write_text("{ = ")
-    assert engine.overlay_setting() == ""
+    assert engine.setting([], "") == ""
