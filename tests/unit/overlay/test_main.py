@@ -43,6 +43,7 @@ class FakeKernel:
         self.dropped_calls = 0
         self.service_error = ""
         self.slot_changes = []
+        self.balancing = None  # the latest, whether a plan or a change of slots has brought it
         self.new_drops = []
         self.polls = 0
         self.needs_repair = False
@@ -67,11 +68,13 @@ class FakeKernel:
         if self.is_failing:
             raise OSError("no VXLAN")
         self.plans.append(plan)
+        self.balancing = plan.balancing
         self.has_tunnel = True
         self.needs_repair = False
 
     def apply_balancing(self, plan):
         self.slot_changes.append(plan.balancing)
+        self.balancing = plan.balancing
 
     def poll(self):
         self.polls += 1
@@ -431,5 +434,5 @@ async def test_silent_peer_is_reported_but_dead_only_if_the_cluster_misses_it_to
 
     want_service(host, 2, "10.210.2.2", suspect_hosts=("n2",))
 
-    await until(lambda: any(each.dead_peers == {peer} for each in host.kernel.slot_changes))
-    assert host.kernel.slot_changes[-1].slots["10.210.255.1"] == {}
+    await until(lambda: host.kernel.balancing.dead_peers == {peer})
+    assert host.kernel.balancing.slots["10.210.255.1"] == {}
