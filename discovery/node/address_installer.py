@@ -89,6 +89,7 @@ class AddressInstaller:
         self.state = AddressState(installed_revision=self._report.value.services_revision)
         self.is_balancing = bool(self._range)
         self.silent_peers: tuple[str, ...] = ()
+        self.group_addresses = self._report.value.group_addresses if self._range else ()
         registry.waiting.catalog_listeners.append(self)
         self._view.listeners.append(self._on_new_edition)
 
@@ -227,7 +228,7 @@ class AddressInstaller:
         return None if report.services_version == saved.version else NOT_INSTALLED
 
     def _publish(self) -> None:
-        before = (self.state, self.is_balancing, self.silent_peers)
+        before = (self.state, self.is_balancing, self.silent_peers, self.group_addresses)
         report, hosts = self._report.value, self._agents.hosts
         failed = (host for host in map(hosts.named, self._failed) if host and host.network.has_service_addresses)
         self.state = AddressState(
@@ -240,6 +241,7 @@ class AddressInstaller:
             self._trouble_since_s = min(self._trouble_since_s, time.monotonic()) if self._trouble else math.inf
             self.is_balancing = time.monotonic() - self._trouble_since_s < TROUBLE_S_MAX
             self.silent_peers = report.silent_peers[: limits.HOST_SILENT_PEERS_MAX]
-        if (self.state, self.is_balancing, self.silent_peers) != before:
+            self.group_addresses = report.group_addresses
+        if (self.state, self.is_balancing, self.silent_peers, self.group_addresses) != before:
             self._woken.set()
             self._on_change()

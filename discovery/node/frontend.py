@@ -28,13 +28,14 @@ from discovery.api.request.context import ServedRegistry
 from discovery.checks.allowlist import Allowlist
 from discovery.config.addresses import WILDCARDS, advertised_host, external_host, is_wildcard, split_address
 from discovery.config.schema import Config
-from discovery.containers.model import project_names_file
+from discovery.containers.model import private_projects, project_names_file
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.zone import static_file
 from discovery.dns.zone.settings import DnsSettings
 from discovery.feed.server import FeedHub
 from discovery.lease.leadership import BackgroundTasks
 from discovery.model import Token
+from discovery.naming.environments import namespace_in
 from discovery.node import external_urls
 from discovery.node.address_installer import AddressInstaller
 from discovery.node.control import Control
@@ -52,7 +53,9 @@ from discovery.security.server_tls import TlsFiles, load_https
 from discovery.store import Store
 from discovery.supervisor.launch import NodeSettings
 from discovery.system import host, liveness, log, resources
+from discovery.system.state_file import StateFile
 from discovery.traffic.hosts import Host
+from discovery.traffic.projects import ContainerService
 from discovery.validation import canonical_host, host_rule
 
 if TYPE_CHECKING:
@@ -105,6 +108,9 @@ class Frontend:
         self.local_token = _create_local_token(settings.config)
         self._tracker_reports = TrackerReports(settings.tracker_socket)
         self._project_callers = _read_project_callers(settings.config)
+        self._projects = StateFile(
+            Path(settings.config.data_dir, private_projects.FILE), private_projects.HostProjects()
+        )
         self._has_tracker_report = False
         self.has_current_addresses = asyncio.Event()
         self.has_current_addresses.set()
@@ -116,6 +122,12 @@ class Frontend:
     def _conditions(self) -> Iterator[conditions.Condition]:
         yield from resources.conditions()
         yield from self._network.conditions()
+        if len(self._container_services()) > limits.HOST_CONTAINER_SERVICES_MAX:
+            what = (
+                f"has containers of more than {limits.HOST_CONTAINER_SERVICES_MAX} services, "
+                "so DNS does not know the names of all"
+            )
+            yield conditions.Condition("project_names", what, "remove stopped containers, or move some to other hosts")
         if self.cert_reloader is not None and self.cert_reloader.load_error:
             yield conditions.CERTIFICATE_FILES
         external = external_host(self._settings.config)
@@ -158,20 +170,35 @@ class Frontend:
             self._refresh_network()
 
     def _on_tracker_report(self) -> None:
+        has_new_projects = self._projects.refresh() or not self._has_tracker_report
         self._has_tracker_report = True
         previous = self._project_callers
         self._project_callers = _read_project_callers(self._settings.config)
         reported = self.agent.network.project_names if self.agent.network else ()
-        if self._project_callers != previous or self._contested_names() != reported:
+        if has_new_projects or self._project_callers != previous or self._contested_names() != reported:
             self._refresh_network()
         self._release_dns()
+
+    def _container_services(self) -> tuple[ContainerService, ...]:
+        containers = self._settings.config.containers
+        return self._projects.value.services(containers.engines) if containers.private_projects else ()
+
+    def _caller_projects(self) -> dict[str, str]:
+        containers = self._settings.config.containers
+        is_current = containers.private_projects and self._has_tracker_report  # an earlier tracker wrote the file
+        return self._projects.value.callers(containers.engines) if is_current else {}
 
     def _contested_names(self) -> tuple[str, ...]:
         """Return the project names that services have too. Registering all would cost a write for each container."""
         names = list(self._project_callers)
         if self._has_tracker_report:  # until then, the store may still be loading
             store = self._registry.store
-            names = [name for name in names if store.instances("default", name) or store.service("default", name)]
+            namespaces = {"default", namespace_in(self._settings.config.containers.environment, "default")}
+            names = [
+                name
+                for name in names
+                if any(store.instances(each, name) or store.service(each, name) for each in namespaces)
+            ]
         return tuple(sorted(names)[: limits.HOST_PROJECT_NAMES_MAX])
 
     async def start(
@@ -222,6 +249,8 @@ class Frontend:
             project_names=self._contested_names(),
             has_service_addresses=self._installer.is_balancing,
             silent_peers=self._installer.silent_peers,
+            container_services=self._container_services()[: limits.HOST_CONTAINER_SERVICES_MAX],
+            group_addresses=self._installer.group_addresses,
         )
         agent = msgspec.structs.replace(agent, network=network)
         self.agent = agent
@@ -230,7 +259,12 @@ class Frontend:
         AgentDirectory.of(self._registry).set_own(own)
         if self._hub is not None:
             awaits_tracker = not self.has_current_addresses.is_set()
-            own = msgspec.structs.replace(own, project_callers=self._project_callers, awaits_tracker=awaits_tracker)
+            own = msgspec.structs.replace(
+                own,
+                project_callers=self._project_callers,
+                caller_projects=self._caller_projects(),
+                awaits_tracker=awaits_tracker,
+            )
             self._hub.set_own_host(own)
         self.addresses.note(agent.address)
         if self._server is not None:

@@ -14,8 +14,9 @@ from functools import cache
 from ipaddress import IPv4Network
 from typing import Final, NamedTuple
 
+from discovery.overlay import access
 from discovery.overlay.nftables import NETLINK_NETFILTER
-from discovery.overlay.plan import Plan, gateway
+from discovery.overlay.plan import ANY_PORT, Plan, gateway
 from discovery.reserved_keys.service_addresses import block_of
 from discovery.system import netlink
 from discovery.traffic import reach
@@ -64,17 +65,21 @@ def staleness(plan: Plan) -> Callable[[Flow], bool]:
     peer_blocks = {peer.block for peer in tunnel.peers}
     dead_places = {place for peer in plan.balancing.dead_peers for place in (peer.block, peer.address)}
     own_address = gateway(tunnel.own)
+    unidentified = access.source(tunnel.own, access.UNIDENTIFIED)
 
     def is_stale_to_container(flow: Flow) -> bool:
         if block_of(flow.reached) in peer_blocks:
-            return flow.seen_as != own_address  # it began while a firewall reload had removed the rules
+            began_without_rules = block_of(flow.seen_as) != tunnel.own.block  # as during a firewall reload
+            may_be_identified_now = flow.seen_as == unidentified and flow.movable_port is not None
+            return began_without_rules or may_be_identified_now
         return (flow.called, flow.reached) not in translations
 
     def is_stale_to_service(flow: Flow) -> bool:
         if flow.reached in dead_places or block_of(flow.reached) in dead_places:
             return True
         slots = plan.balancing.slots.get(flow.called, {})
-        if flow.movable_port is not None and flow.reached not in slots.get(flow.movable_port, ()):
+        other_ports = slots.get(ANY_PORT, ())
+        if flow.movable_port is not None and flow.reached not in slots.get(flow.movable_port, other_ports):
             return True
         return reach.is_within(flow.reached, plan.services.inner_subnets) and is_stale_to_container(flow)
 

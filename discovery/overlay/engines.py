@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
+import socket
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from ipaddress import IPv4Address
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -20,6 +23,7 @@ from discovery.overlay.targets import Inspected
 from discovery.reserved_keys.agents import is_loopback
 
 RETRY_S: Final = 1.0
+_ANY_DESTINATION: Final = "00000000"
 
 
 class LocalEngine:
@@ -37,6 +41,8 @@ class LocalEngine:
         self._telemetry = Telemetry()
         self._watcher = EngineWatcher(url, self, options, self._telemetry, tasks, self.refresh, runs_checks=False)
         self._listed_runs: set[tuple[str, str]] = set()
+        self._needs_gateways = options.sources.private_projects
+        self._gateways: dict[str, str] = {}  # by container
         self._is_podman = False
         self._is_foreign = False
         self._error = ""
@@ -45,9 +51,9 @@ class LocalEngine:
 
     def set_claims(self, container: str, claims: Sequence[Claim], cause: Cause) -> None:
         """Take the watcher's news of a container. One that has started may be on a new network."""
-        if claims:
+        if container in self._watcher.running:
             self.refresh()
-        else:
+        if not claims:
             self._on_change()  # a death must not wait for the engine
 
     async def report_stop(self, container: str) -> None:
@@ -62,7 +68,7 @@ class LocalEngine:
         for container in self._watcher.running.values():
             is_listed = (container.id, container.started_at) in self._listed_runs
             if is_listed and not self._watcher.has_exited(container):
-                yield Inspected(container, self.networks, self._is_podman)
+                yield Inspected(container, self.networks, self._is_podman, self._gateways.get(container.id, ""))
 
     def conditions(self) -> Iterator[Condition]:
         """Yield why the engine's containers get no cluster addresses."""
@@ -97,7 +103,19 @@ class LocalEngine:
         self.networks = {} if self._is_foreign else await engine.list_networks()
         self._is_podman = "podman" in self._watcher.engine_name.lower()
         self._listed_runs = runs
+        if self._needs_gateways:
+            multihomed = (each for each in self._watcher.running.values() if len(each.networks) > 1)
+            self._gateways = {each.id: _default_gateway(each.pid) for each in multihomed}
         self.is_known = True
+
+
+def _default_gateway(pid: int) -> str:
+    """Return the gateway of a process's default route, or an empty string. No engine reports which network has it."""
+    with contextlib.suppress(OSError, ValueError), open(f"/proc/{pid}/net/route", encoding="latin-1") as table:
+        for _, destination, gateway, *_ in map(str.split, table):  # in the order of their preference
+            if destination == _ANY_DESTINATION:
+                return str(IPv4Address(socket.ntohl(int(gateway, 16))))
+    return ""
 
 
 def _is_foreign(engine: Engine) -> bool:

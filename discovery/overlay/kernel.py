@@ -160,8 +160,11 @@ class Kernel:
         else:
             self.apply_balancing(plan)
 
+        port_commands = list(rules.port_commands(plan, state))
         with contextlib.suppress(CommandFailed):  # a port goes away with its container
-            _batch("ip -force", rules.port_commands(plan, state))
+            _batch("ip -force", port_commands)
+        if port_commands and plan.access is not None:  # the callers behind these ports are identified only now
+            conntrack.forget_stale_flows(plan)
 
         if self._link != _describe_link(plan.tunnel, state):
             _batch("ip", rules.link_commands(plan.tunnel, state))

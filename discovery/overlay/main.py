@@ -14,7 +14,7 @@ import logging
 import math
 import signal
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -28,15 +28,16 @@ from discovery.containers.model.desired import Options
 from discovery.containers.model.overlay_files import ClusterAddress, Membership, Report, Services, ServicesDecoder
 from discovery.containers.model.selection import Sources
 from discovery.containers.tracker.tasks import BackgroundTasks, wait_for_event
-from discovery.overlay import changes, kernel, ledger, services
+from discovery.overlay import access, changes, kernel, ledger, services
 from discovery.overlay.engines import LocalEngine
 from discovery.overlay.host import HostState
 from discovery.overlay.plan import Plan, Tunnel, closed_bridges, plan_tunnel
 from discovery.overlay.probes import Probes
 from discovery.overlay.rules import ALLOWED_MARK
 from discovery.overlay.settings import SettingsFile
-from discovery.overlay.targets import Inspected, Target, target_of
+from discovery.overlay.targets import Caller, Inspected, Target, callers_of, target_of
 from discovery.system.state_file import StateFile, follow_directory
+from discovery.traffic.projects import CallerGroup, GroupAddress
 
 logger: Final = logging.getLogger(__name__)
 
@@ -136,7 +137,9 @@ class Overlay:
 
         state, settings = self._state, self._settings
         membership, path_mtus = self._membership.value, self._probes.path_mtus
-        tunnel, raised = plan_tunnel(membership, state, settings.overlay, settings.overlay_public, path_mtus)
+        tunnel, raised = plan_tunnel(
+            membership, state, settings.overlay, settings.overlay_public, path_mtus, settings.environment
+        )
         if tunnel is not None:
             return await self._install(tunnel, state, raised)
         if state.tunnel is not None:
@@ -166,11 +169,15 @@ class Overlay:
         containers = self._containers()
         bridges = state.container_bridges(tunnel.own.address)
         targets = {}
+        callers: dict[Caller, CallerGroup | None] = {}
         for id, inspected in containers.items():
             if target := target_of(inspected, self._options, bridges):
                 targets[id] = target
-        raised += self._assign(targets, tunnel.own.block)
+            if self._settings.private_projects:
+                callers.update(callers_of(inspected, bridges))
+        raised += self._assign(targets, filter(None, callers.values()), tunnel.own.block)
         assigned = self._ledger.value
+        groups = tuple(access.group_addresses(assigned, tunnel.own.block)) if self._settings.private_projects else ()
         addresses = {id: assigned.address(tunnel.own.block, id) for id in targets if id in assigned.slots}
 
         networks = (network for engine in self._engines for network in engine.networks.values())
@@ -179,13 +186,16 @@ class Overlay:
         targets_by_address = {addresses[id]: targets[id] for id in addresses}
         wanted, dead_peers = self._services.value, self._probes.dead_peers
         rules, balancing = self._planner.plan(wanted, tunnel, state, targets_by_address, dead_peers, time.time())
-        await self._apply(Plan(tunnel, targets_by_address, closed, rules, balancing), state)
+        allowed = self._plan_access(tunnel, groups, targets_by_address.values(), callers)
+        await self._apply(Plan(tunnel, targets_by_address, closed, rules, balancing, allowed), state)
         self._probes.doubt({*wanted.suspect_hosts, *wanted.failed_s})
 
         entries = {id: ClusterAddress(each.container.started_at) for id, each in containers.items()}
         for id, cluster_address in addresses.items():
-            ports = tuple(f"{port}/{protocol}" for port, protocol in sorted(targets[id].ports))
-            entries[id] = ClusterAddress(entries[id].started_at, cluster_address, ports, targets[id].instances)
+            target = targets[id]
+            ports = tuple(f"{port}/{protocol}" for port, protocol in sorted(target.ports))
+            started_at = entries[id].started_at
+            entries[id] = ClusterAddress(started_at, cluster_address, ports, target.instances, target.private)
         installed = Services() if self._kernel.service_error else wanted
         return Report(
             block=tunnel.own.block,
@@ -194,17 +204,34 @@ class Overlay:
             services_version=installed.version,
             services_revision=installed.revision,
             silent_peers=tuple(peer.name for peer in self._probes.silent_peers),
+            group_addresses=groups,
         )
 
-    def _assign(self, targets: Mapping[str, Target], block: str) -> list[Condition]:
+    def _plan_access(
+        self,
+        tunnel: Tunnel,
+        groups: tuple[GroupAddress, ...],
+        targets: Collection[Target],
+        callers: Mapping[Caller, CallerGroup | None],
+    ) -> access.Access | None:
+        if not self._settings.private_projects:
+            return None
+        cluster = self._membership.value.cluster
+        blocks = {peer.block for peer in tunnel.peers}
+        peers = [host for host in cluster.hosts if host.block in blocks]
+        own = replace(tunnel.own, group_addresses=groups)
+        return access.plan_access(own, peers, targets, callers, cluster.openings)
+
+    def _assign(self, targets: Mapping[str, Target], groups: Iterable[CallerGroup], block: str) -> list[Condition]:
         """Update the ledger, and return why some containers are not in it."""
-        running = {id: target.declares_port for id, target in targets.items()}
+        running = dict.fromkeys(map(access.ledger_id, groups), True)
+        running |= {id: target.declares_port for id, target in targets.items()}
         updated, self._stopped_s = ledger.assign(self._ledger.value, self._stopped_s, running, time.monotonic())
         try:
             self._ledger.save(updated)
         except OSError as error:
             return [conditions.unsaved("new cluster addresses", error)]
-        if left_out := len(targets.keys() - updated.slots.keys()):
+        if left_out := len(running.keys() - updated.slots.keys()):
             what = f"has no cluster address for {left_out} of its containers, because its block {block} is full"
             remedy = (
                 "label the containers that no other host calls with discovery.overlay=false, or move some elsewhere; "
@@ -260,9 +287,7 @@ class Overlay:
 
 def _options(settings: Containers) -> Options:
     """Return the options with which the tracker selects services and their networks. No host name is needed."""
-    uses_registrator = settings.registrator or settings.registrator_internal or settings.registrator_strict
-    sources = Sources(settings.compose, uses_registrator, settings.registrator_internal, settings.registrator_strict)
-    return Options("local", address.Options(network=settings.network, host="local"), sources=sources)
+    return Options("local", address.Options(network=settings.network, host="local"), sources=Sources.of(settings))
 
 
 async def run(settings: SettingsFile) -> bool:

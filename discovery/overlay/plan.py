@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from discovery.conditions import Condition
 from discovery.containers.model.overlay_files import Membership
+from discovery.overlay.access import Access
 from discovery.overlay.host import INTERFACE, HostState
 from discovery.overlay.targets import Target
 from discovery.reserved_keys import overlay_blocks
@@ -52,6 +53,8 @@ class Tunnel(msgspec.Struct, frozen=True):
 
 Slots = Mapping[tuple[int, str], tuple[str, ...]]
 """For each port number and protocol of a service address, the addresses among which the kernel picks."""
+ANY_PORT: Final = (0, "any")
+"""The key of the slots for all other ports."""
 
 
 class ServiceRules(msgspec.Struct, frozen=True):
@@ -87,6 +90,7 @@ class Plan(msgspec.Struct, frozen=True):
     Args:
         targets: by cluster address.
         closed_bridges: those from which no cluster address can be called.
+        access: ``None`` on a host without private projects.
     """
 
     tunnel: Tunnel
@@ -94,6 +98,7 @@ class Plan(msgspec.Struct, frozen=True):
     closed_bridges: tuple[str, ...] = ()
     services: ServiceRules = ServiceRules()
     balancing: Balancing = Balancing()
+    access: Access | None = None
 
     def translations(self) -> set[tuple[str, str]]:
         """Return each cluster address with each bridge address that it may lead to."""
@@ -164,12 +169,18 @@ def _wider_route_conditions(state: HostState, cidr: str) -> Iterator[Condition]:
 
 
 def plan_tunnel(
-    membership: Membership, state: HostState, cidr: str, allows_public: bool, measured_mtus: Mapping[str, int] = {}
+    membership: Membership,
+    state: HostState,
+    cidr: str,
+    allows_public: bool,
+    measured_mtus: Mapping[str, int] = {},
+    environment: str = "",
 ) -> tuple[Tunnel | None, list[Condition]]:
     """Return the tunnel if the host may have one, and what is wrong. The tracker reports a missing block.
 
     Args:
         measured_mtus: the largest packet that has reached a peer, by its block.
+        environment: that of this host. It has no tunnel to the hosts of another one.
     """
     own = membership.own
     blocks = set(overlay_blocks.blocks_of(cidr))
@@ -184,8 +195,10 @@ def plan_tunnel(
     for host in others:
         if host.block not in blocks or not _is_routable(host.address):
             continue  # that host reports it
+        if host.environment != environment:
+            continue
         if allows_public or overlay_blocks.is_private(host.address):
-            peers.append(host)
+            peers.append(_as_end(host))
         else:
             what = f"has no tunnel to {host.name}, which has the public address {host.address}"
             raised.append(Condition("overlay_tunnel", what, _PUBLIC_REMEDY))
@@ -194,7 +207,7 @@ def plan_tunnel(
     installed_mtus = {str(route.network): route.mtu for route in state.routes if route.link == INTERFACE and route.mtu}
     known_mtus = {**installed_mtus, **measured_mtus}
     path_mtus = {peer.block: known_mtus.get(peer.block, MTU) for peer in peers}
-    tunnel = Tunnel(cidr, own, tuple(peers), path_mtus=path_mtus)
+    tunnel = Tunnel(cidr, _as_end(own), tuple(peers), path_mtus=path_mtus)
 
     underlay = state.link_with(own.address)
     if underlay is None:
@@ -203,6 +216,11 @@ def plan_tunnel(
         return tunnel, raised
     mtu = min(underlay.mtu, MTU)  # a peer may lack jumbo frames
     return replace(tunnel, mss=mtu - HEADER_BYTES, underlay=underlay.name), raised
+
+
+def _as_end(host: OverlayHost) -> OverlayHost:
+    """Return a host without what changes with its containers. That must not reset its route or its probes."""
+    return replace(host, group_addresses=())
 
 
 def closed_bridges(state: HostState, own_address: str, internal_subnets: Collection[str]) -> tuple[str, ...]:

@@ -5,6 +5,7 @@ so that a change costs the same however many there are. What stays untranslated 
 
 The map ``sizes`` leads from a port with three slots to the chain ``pick_3``. That goes to one of ``slot_0`` to
 ``slot_2`` at random, which each have a map. nftables 0.9.8 would refuse one map with the slot in its key.
+The maps whose names begin with ``any_`` do the same for the other ports of private containers.
 """
 
 from __future__ import annotations
@@ -15,13 +16,14 @@ from collections.abc import Iterator, Mapping
 from string import Template
 from typing import Final
 
-from discovery.overlay.plan import Slots
+from discovery.overlay.plan import ANY_PORT, Slots
 
 TABLE: Final = "discovery_services"
 _IN: Final = f"ip {TABLE}"
 _KEY: Final = "ip daddr . meta l4proto . th dport"
 _KEY_TYPE: Final = "ipv4_addr . inet_proto . inet_service"
-_FIXED_RULES: Final = 4
+_FIXED_RULES: Final = 5
+_RULES_PER_SLOT: Final = 2
 
 _EMPTY_TABLE: Final = Template("""\
 add table ip $table
@@ -29,6 +31,7 @@ delete table ip $table
 table ip $table {
     set valid { type inet_proto; flags timeout; }
     map sizes { type $key_type : verdict; }
+    map any_sizes { type ipv4_addr : verdict; }
 
     # What arrives from the tunnel or the LAN is never translated.
     chain translate_forwarded {
@@ -43,6 +46,7 @@ table ip $table {
         # Another instance would not know the connection that such a packet continues.
         tcp flags & (syn | ack) != syn return
         meta l4proto @valid $key vmap @sizes
+        meta l4proto @valid ip daddr vmap @any_sizes
     }
 }
 """)
@@ -55,7 +59,7 @@ def empty_table(cidr: str) -> str:
 
 def rule_count(sizes: set[int]) -> int:
     """Return the number of rules in a table that has the chains for some numbers of slots."""
-    return _FIXED_RULES + len(sizes) + max(sizes, default=0)
+    return _FIXED_RULES + len(sizes) + _RULES_PER_SLOT * max(sizes, default=0)
 
 
 def validity(remaining_s: float | None) -> str:
@@ -84,33 +88,37 @@ class Difference:
         changed = [address for address, slots in after.items() if before.get(address) is not slots]
         for address in sorted([*changed, *(before.keys() - after.keys())]):
             old, new = before.get(address, {}), after.get(address, {})
-            for port, protocol in sorted(old.keys() | new.keys()):
-                key = f"{address} . {protocol} . {port}"
-                self._compare(key, old.get((port, protocol), ()), new.get((port, protocol), ()))
+            for port in sorted(old.keys() | new.keys()):
+                number, protocol = port
+                maps, key = ("any_", address) if port == ANY_PORT else ("", f"{address} . {protocol} . {number}")
+                self._compare(maps, key, old.get(port, ()), new.get(port, ()))
 
-    def _compare(self, key: str, old: tuple[str, ...], new: tuple[str, ...]) -> None:
+    def _compare(self, maps: str, key: str, old: tuple[str, ...], new: tuple[str, ...]) -> None:
+        """Note the changes of one key, in the maps whose names begin with ``maps``."""
         if not set(old) <= set(new):
             self.removes_destination = True
         if len(old) != len(new):
             if old:
-                self._deleted["sizes"].append(key)
+                self._deleted[f"{maps}sizes"].append(key)
             if new:
                 self.sizes.add(len(new))
-                self._added["sizes"].append(f"{key} : goto pick_{len(new)}")
+                self._added[f"{maps}sizes"].append(f"{key} : goto pick_{len(new)}")
         for slot in range(max(len(old), len(new))):
             if old[slot : slot + 1] == new[slot : slot + 1]:
                 continue
             if slot < len(old):
-                self._deleted[f"slot_{slot}"].append(key)
+                self._deleted[f"{maps}slot_{slot}"].append(key)
             if slot < len(new):
-                self._added[f"slot_{slot}"].append(f"{key} : {new[slot]}")
+                self._added[f"{maps}slot_{slot}"].append(f"{key} : {new[slot]}")
 
     def commands(self, installed_sizes: set[int]) -> Iterator[str]:
         """Yield the commands, given the numbers of slots that already have a chain."""
         for slot in range(max(installed_sizes, default=0), max(self.sizes, default=0)):
             yield f"add map {_IN} slot_{slot} {{ type {_KEY_TYPE} : ipv4_addr; }}\n"
+            yield f"add map {_IN} any_slot_{slot} {{ type ipv4_addr : ipv4_addr; }}\n"
             yield f"add chain {_IN} slot_{slot}\n"
             yield f"add rule {_IN} slot_{slot} dnat to {_KEY} map @slot_{slot}\n"
+            yield f"add rule {_IN} slot_{slot} dnat to ip daddr map @any_slot_{slot}\n"
         for size in sorted(self.sizes - installed_sizes):
             choices = ", ".join(f"{slot} : goto slot_{slot}" for slot in range(size))
             yield f"add chain {_IN} pick_{size}\n"

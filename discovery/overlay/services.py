@@ -13,7 +13,7 @@ from typing import NamedTuple
 from discovery import limits
 from discovery.containers.model.overlay_files import CONFIRMED_S_MAX, Backend, BalancedService, Services, is_recent
 from discovery.overlay.host import HostState
-from discovery.overlay.plan import Balancing, ServiceRules, Slots, Tunnel
+from discovery.overlay.plan import ANY_PORT, Balancing, ServiceRules, Slots, Tunnel
 from discovery.overlay.targets import Target
 from discovery.reserved_keys.overlay_blocks import OverlayHost
 from discovery.reserved_keys.service_addresses import block_of
@@ -147,10 +147,13 @@ def _slots_of(
 ) -> Slots:
     slots = {}
     for text, backends in service.ports.items():
-        if not reach.is_port(text):
+        if reach.is_port(text):
+            number, _, protocol = text.partition("/")
+            port: tuple[int, str] = (int(number), protocol)
+        elif text == balancing.ANY_PORT:
+            port = ANY_PORT
+        else:
             continue
-        number, _, protocol = text.partition("/")
-        port = (int(number), protocol)
         destinations: list[str] = []
         for backend in backends:
             if not is_recent(backend.unconfirmed_s, now_s):
@@ -176,8 +179,11 @@ def _destination(
     if block_of(address) in surroundings.remote_blocks:
         return address
     if address in targets:
-        is_mapped_for_service = (service.namespace, service.name, backend.id) in targets[address].instances
-        return targets[address].ports.get(port, "") if is_mapped_for_service else ""
+        target = targets[address]
+        if (service.namespace, service.name, backend.id) not in target.instances:
+            return ""
+        serves_any_port = port == ANY_PORT and target.private is not None
+        return target.attachments[0].address if serves_any_port else target.ports.get(port, "")
     if reach.is_within(address, balancing.NOT_REMOTE) or reach.is_within(address, surroundings.inner_subnets):
         return ""
     return "" if address in surroundings.dead_addresses else address

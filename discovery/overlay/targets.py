@@ -2,26 +2,38 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final, NamedTuple
 
 import msgspec
 
+from discovery import limits
+from discovery.containers.model import compose
 from discovery.containers.model.address import Endpoint, resolve_endpoint
-from discovery.containers.model.container import Container, EngineNetwork
+from discovery.containers.model.container import Binding, Container, EngineNetwork
 from discovery.containers.model.desired import Key, Options
 from discovery.containers.model.labels import ServiceSpec
 from discovery.containers.model.selection import select_services
 from discovery.model import Port
+from discovery.naming import environments
 from discovery.overlay.host import Link, bridge_to
 from discovery.reserved_keys.agents import is_loopback
+from discovery.traffic.projects import CallerGroup, PrivateContainer
+
+_NETWORK_CHARS_MAX: Final = 128
 
 
 class Inspected(msgspec.Struct, frozen=True):
-    """A running container, with the networks of its engine by name."""
+    """A running container, with the networks of its engine by name.
+
+    Args:
+        default_gateway: that of its default route, if it has several networks and that matters.
+    """
 
     container: Container
     networks: Mapping[str, EngineNetwork]
     is_podman: bool = False
+    default_gateway: str = ""
 
     def network(self, name: str) -> EngineNetwork | None:
         """Return one of the container's networks. Podman lists its default network under Docker's name for that."""
@@ -38,15 +50,23 @@ class Attachment(msgspec.Struct, frozen=True):
     is_open: bool = True
 
 
+class Caller(NamedTuple):
+    """The source of a container's calls. A container could send with another's address, but not on another's bridge."""
+
+    bridge: str
+    address: str
+
+
 class Target(msgspec.Struct, frozen=True):
     """What a cluster address is translated to.
 
     Args:
         attachments: a caller on one of these bridges reaches the container there, and the host at the first.
-        ports: the bridge address for each port number and protocol that all callers reach.
+        ports: the bridge address for each port number and protocol that other hosts reach.
         is_multihomed: the container's default route may lead through another network.
         is_unisolated: its engine may let other bridges of the host reach every port, as Podman does by default.
         declares_port: the container labels, exposes or publishes a port, even if only for its own host.
+        private: who may call it, if it is in a private project. Other containers then reach only some of ``ports``.
     """
 
     attachments: tuple[Attachment, ...]
@@ -55,6 +75,7 @@ class Target(msgspec.Struct, frozen=True):
     is_multihomed: bool = False
     is_unisolated: bool = False
     declares_port: bool = True
+    private: PrivateContainer | None = None
 
 
 def target_of(inspected: Inspected, options: Options, bridges: list[Link]) -> Target | None:
@@ -74,6 +95,10 @@ def target_of(inspected: Inspected, options: Options, bridges: list[Link]) -> Ta
             instances.append((spec.namespace, spec.service, spec.id or container.short_id))
     if not instances:
         return None
+    private = private_container(inspected, specs) if options.sources.private_projects else None
+    if private is not None:
+        first = next(iter(attachments.values())).address
+        ports = {(port.port, port.protocol): first for port in _published_ports(container)} | ports
     return Target(
         attachments=tuple(attachments.values()),
         ports=ports,
@@ -81,7 +106,54 @@ def target_of(inspected: Inspected, options: Options, bridges: list[Link]) -> Ta
         is_multihomed=len(container.networks) > 1,
         is_unisolated=inspected.is_podman,
         declares_port=bool(container.exposed) or any(spec.ports for spec in specs),
+        private=private,
     )
+
+
+def private_container(inspected: Inspected, specs: Sequence[ServiceSpec]) -> PrivateContainer | None:
+    """Return who may call a container with these services if its project is private, or ``None`` if it is in none."""
+    container = inspected.container
+    member = compose.service_of(container.labels)
+    if member is None:
+        return None
+    labeled = [port for spec in specs if spec.has_labeled_ports for port in spec.ports]
+    shared = [*labeled, *_published_ports(container)]
+    declared = [*shared, *(port for spec in specs for port in _open_ports(container, spec))]
+    open_to = sorted({project for spec in specs for project in spec.open_to})
+    return PrivateContainer(member[1], _group(inspected, member[0]), _texts(declared), _texts(shared), tuple(open_to))
+
+
+def callers_of(inspected: Inspected, bridges: list[Link]) -> Iterator[tuple[Caller, CallerGroup | None]]:
+    """Yield each source of a container's calls, with its group if it is in a project."""
+    container = inspected.container
+    if container.network_owner:  # its calls are those of the owner
+        return
+    member = compose.service_of(container.labels)
+    group = None if member is None else _group(inspected, member[0])
+    for attached in container.networks:
+        network = inspected.network(attached.name)
+        is_routed_bridge = network is not None and network.driver == "bridge" and not network.is_internal
+        if is_routed_bridge and (bridge := bridge_to(bridges, attached.ipv4)):
+            yield Caller(bridge, attached.ipv4), group
+
+
+def _group(inspected: Inspected, project: str) -> CallerGroup:
+    names = []
+    for attached in inspected.container.networks:
+        network = inspected.network(attached.name)
+        if network is not None and network.has_icc:
+            names.append(_plain(attached.name))
+    return CallerGroup(project, tuple(sorted(names)[: limits.CONTAINER_NETWORKS_MAX]))
+
+
+def _plain(network: str) -> str:
+    """Return a name that the registry accepts in a list. Docker allows a network almost any."""
+    is_plain = network.isprintable() and "," not in network and len(network) <= _NETWORK_CHARS_MAX
+    return network if is_plain else environments.shortened("network", network)
+
+
+def _texts(ports: Sequence[Port]) -> tuple[str, ...]:
+    return tuple(f"{number}/{protocol}" for number, protocol in sorted({(each.port, each.protocol) for each in ports}))
 
 
 def _attachments(inspected: Inspected, spec: ServiceSpec, options: Options, bridges: list[Link]) -> list[Attachment]:
@@ -101,16 +173,28 @@ def _attachments(inspected: Inspected, spec: ServiceSpec, options: Options, brid
         if network.driver != "bridge" or not bridge:
             return []  # the network spans hosts, and a cluster address would take ports from the callers there
         attachments.append(Attachment(bridge, address, network.has_icc))
-    return attachments
+    # A call that keeps a source outside the container's subnets should arrive where the replies leave.
+    default_bridge = bridge_to(bridges, inspected.default_gateway)
+    return sorted(attachments, key=lambda each: each.bridge != default_bridge)
 
 
 def _open_ports(container: Container, spec: ServiceSpec) -> tuple[Port, ...]:
-    """Return the ports that all callers reach. Publishing a port only on loopback says that it is private."""
+    """Return the ports that other hosts reach. Publishing a port only on loopback says that it is private."""
     if spec.has_labeled_ports:
         return spec.ports
     return tuple(port for port in container.exposed if not _is_only_on_loopback(container, port))
 
 
+def _published_ports(container: Container) -> list[Port]:
+    """Return the ports that are published beyond loopback."""
+    published = [port for port in container.exposed if _bindings(container, port)]
+    return [port for port in published if not _is_only_on_loopback(container, port)]
+
+
 def _is_only_on_loopback(container: Container, port: Port) -> bool:
-    bindings = container.bindings(port) or container.published_by_owner.get(f"{port.port}/{port.protocol}", ())
+    bindings = _bindings(container, port)
     return bool(bindings) and all(is_loopback(binding.host_ip) for binding in bindings)
+
+
+def _bindings(container: Container, port: Port) -> tuple[Binding, ...]:
+    return container.bindings(port) or container.published_by_owner.get(f"{port.port}/{port.protocol}", ())

@@ -315,6 +315,8 @@ class Launcher:
             report_socket=str(self.directory / TRACKER_SOCKET),
             dns_listen=self.config.dns.listen,
             overlay=containers.overlay,
+            private_projects=containers.private_projects,
+            environment=containers.environment,
             agent=self.config.id,
             data_dir=self.config.data_dir,
         )

@@ -17,7 +17,7 @@ from typing import Final, Literal, NamedTuple
 
 from discovery import limits
 from discovery.model import DRILL_NAMESPACE, OWN_SERVICE, Instance, Policy, Service, host_name
-from discovery.traffic import reach, selection
+from discovery.traffic import projects, reach, selection
 from discovery.traffic.selection import Position
 
 Reason = Literal[
@@ -37,6 +37,8 @@ Reason = Literal[
 _OF_WHOLE_SERVICE: Final[tuple[Reason, ...]] = ("host_name", "ipv6", "networks")
 NOT_REMOTE: Final = ("0.0.0.0/8", "127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/3")
 """The addresses to which no call is ever translated."""
+ANY_PORT: Final = "any"
+"""Stands for the ports that no instance declares. A private container serves those too, for its project."""
 
 
 class Endpoint(NamedTuple):
@@ -116,6 +118,8 @@ def _container_endpoint(meta: dict[str, str], registered: tuple[str, ...]) -> En
         ports = registered
     else:
         ports = tuple([port for port in dict.fromkeys(listed) if not registered or port in registered])
+    if projects.PROJECT in meta:
+        ports += (ANY_PORT,)
     return Endpoint(address, ports) if ports else "no_ports"
 
 

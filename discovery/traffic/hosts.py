@@ -6,8 +6,9 @@ host carry the address of its own host, because the engines translate them. The 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from ipaddress import IPv4Network, collapse_addresses
+from itertools import chain
 from typing import Final, Literal, NamedTuple
 
 import msgspec
@@ -17,6 +18,7 @@ from discovery import limits
 from discovery.model import Instance, InstanceRecord
 from discovery.naming import sites
 from discovery.traffic import marks, reach
+from discovery.traffic.container_names import ContainerNames
 from discovery.traffic.projects import ContainerService, GroupAddress
 from discovery.traffic.reach import Viewpoint
 
@@ -98,6 +100,7 @@ class Host(msgspec.Struct, frozen=True, omit_defaults=True):
 
     Args:
         project_callers: for each name of a container on a user-defined network, the subnets of its callers.
+        caller_projects: the private project of each address or subnet from which its containers send queries.
         awaits_tracker: the daemon has restarted, and its containers may have other addresses by now.
         service_addresses: decides which callers get them.
     """
@@ -109,6 +112,7 @@ class Host(msgspec.Struct, frozen=True, omit_defaults=True):
     project_callers: dict[str, list[str]] = {}
     awaits_tracker: bool = False
     service_addresses: AddressState = AddressState()
+    caller_projects: dict[str, str] = {}
 
 
 class _Span(NamedTuple):
@@ -126,6 +130,8 @@ class Hosts:
         version: increases whenever a lookup may return another result.
         have_containers: whether any host is set up to run containers. If none is, all callers get the same addresses.
         have_undelivered: whether any instance has the mark :data:`UNDELIVERED`.
+        private_environments: those of the hosts with private projects. An empty name stands for hosts without one.
+        own_container_names: those on this daemon's host.
         own: this daemon's host. It replaces the registered description, which is out of date during a cut.
     """
 
@@ -133,7 +139,11 @@ class Hosts:
         self.version = 0
         self.have_containers = False
         self.have_undelivered = False
+        self.private_environments: Collection[str] = ()
+        self.own_container_names = ContainerNames("", ())
         self.own: Host | None = None
+        self._with_private_projects: Final[dict[str, str]] = {}  # the environment of each such host
+        self._container_names: Final[dict[str, ContainerNames]] = {}  # by environment; filled on first use
         self._by_name: Final[dict[str, Host]] = {}
         self._by_address: Final[dict[str, set[str]]] = {}
         self._by_bridge: Final[dict[str, set[str]]] = {}
@@ -150,6 +160,7 @@ class Hosts:
         """Describe this daemon's host."""
         if host != self.own:
             self.own = host
+            self.own_container_names = ContainerNames("", () if host is None else host.network.container_services)
             self._changed()
 
     def set_undelivered(self, have_undelivered: bool) -> None:
@@ -167,12 +178,15 @@ class Hosts:
             _unindex(self._by_address, {old.address, *old.network.addresses}, name)
             _unindex(self._by_bridge, set(old.network.bridges), name)
             self._with_containers.discard(name)
+            self._with_private_projects.pop(name, None)
         if host is not None:
             self._by_name[name] = host
             _index(self._by_address, {host.address, *host.network.addresses}, name)
             _index(self._by_bridge, set(host.network.bridges), name)
             if host.network.has_containers:
                 self._with_containers.add(name)
+            if host.network.has_private_projects:
+                self._with_private_projects[name] = host.network.environment
         self._changed()
 
     def clear(self) -> None:
@@ -184,6 +198,11 @@ class Hosts:
         self.version += 1
         has_own_containers = self.own is not None and self.own.network.has_containers
         self.have_containers = has_own_containers or bool(self._with_containers)
+        environments = set(self._with_private_projects.values())
+        if self.own is not None and self.own.network.has_private_projects:
+            environments.add(self.own.network.environment)
+        self.private_environments = environments
+        self._container_names.clear()
         self._callers.clear()
         self._viewpoints.clear()
         self._spans.clear()
@@ -209,6 +228,15 @@ class Hosts:
                 texts.update(host.network.bridges)
         subnets = (subnet for text in texts for subnet in reach.parse_subnets((text,)))
         return tuple(map(str, collapse_addresses(each for each in subnets if isinstance(each, IPv4Network))))
+
+    def container_names(self, environment: str) -> ContainerNames:
+        """Return the names of the containers in an environment."""
+        if environment not in self._container_names:
+            own = [] if self.own is None else [self.own.name]
+            networks = [host.network for host in map(self.named, {*self._with_private_projects, *own}) if host]
+            listed = (each.container_services for each in networks if each.environment == environment)
+            self._container_names[environment] = ContainerNames(environment, chain.from_iterable(listed))
+        return self._container_names[environment]
 
     def named(self, name: str) -> Host | None:
         """Return the host of an agent."""

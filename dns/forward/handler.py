@@ -30,7 +30,7 @@ from discovery.config.upstreams import (
     resolv_conf,
     split,
 )
-from discovery.dns.forward import policy, short_names
+from discovery.dns.forward import policy, project_names, short_names
 from discovery.dns.forward.cache import CacheKey, ForwardCache
 from discovery.dns.forward.forwarder import Forwarder
 from discovery.dns.forward.message import PATH_ID_BYTES, read_path
@@ -89,6 +89,8 @@ class ForwardHandler:
         self.refused = 0
         self._clock = clock
         self._zone = zone
+        self._hosts_version = 0
+        self._newcomers = project_names.Newcomers()
         random = secrets.SystemRandom().getrandbits
         self._listen = listen
         self._chains: deque[tuple[tuple[Labels, int], Response]] = deque(maxlen=SLOTS)  # of the current batch
@@ -199,11 +201,34 @@ class ForwardHandler:
         if target is None:
             return None
         has_forward_zone = self._routes.zone(target) not in (None, (), SITE)
-        if not response.answer and not has_forward_zone and short_names.precedes_upstreams(target):
-            reply = self._answer_short_name(query, packet, host, send)
+        if not response.answer and not has_forward_zone:
+            reply = self._answer_project_name(query, packet, host, send)
+            if reply is None and short_names.precedes_upstreams(target):
+                reply = self._answer_short_name(query, packet, host, send)
             if reply is not None:
                 return reply
         return self._forward(query, packet, response, target, host, send)
+
+    def _answer_project_name(self, query: Query, packet: bytes, host: str, send: Send) -> bytes | None:
+        """Respond to a name that a private project decides, or else return ``None``."""
+        zone = self._zone()
+        if zone is None or not zone.hosts.private_environments or self.responder.catalog is None:
+            return None
+        if self._newcomers.must_wait(zone.hosts, query.labels, host, self._clock()) and self.responder.may_hold:
+            return self._hold(query, packet, host, send)
+        meaning = project_names.meaning(zone, query.labels, query.rtype, host)
+        if meaning is None:
+            return None
+        if meaning.labels is not None:
+            reply = self._answer_as(meaning.labels, query, packet, host, send)
+            if reply is not None:
+                return reply
+        return self.responder.encode(query, Response(rcode=meaning.rcode, authoritative=False))
+
+    def _hold(self, query: Query, packet: bytes, host: str, send: Send) -> bytes:
+        self.responder.general_queries -= 1  # it is counted when it is repeated
+        self.responder.held.append(HeldQuery(packet, host, send, query.idle_s))
+        return b""
 
     def _answer_short_name(self, query: Query, packet: bytes, host: str, send: Send) -> bytes | None:
         """Respond as to the full name, or return ``None`` if that does not exist or the name is not completed.
@@ -225,17 +250,20 @@ class ForwardHandler:
             return None
         if may_be_outside_name and zone.hosts.of_caller(host) is None:
             return None
+        return self._answer_as(labels, query, packet, host, send, short_names.denial(zone.hosts, query.labels, host))
 
+    def _answer_as(
+        self, labels: Labels, query: Query, packet: bytes, host: str, send: Send, denial: int | None = None
+    ) -> bytes | None:
+        """Respond as to a full name, or with the RCODE ``denial``. Return ``None`` if that name does not exist."""
         completed = replace(query, labels=labels)  # its question, which owns the records, keeps the short name
         response = self.responder.resolve_locally(completed)
         if response.is_provisional and self.responder.may_hold:
-            self.responder.general_queries -= 1  # it is counted when it is repeated
-            self.responder.held.append(HeldQuery(packet, host, send, query.idle_s))
-            return b""
+            return self._hold(query, packet, host, send)
         if response.rcode == codes.NXDOMAIN:
             return None
-        if (rcode := short_names.denial(zone.hosts, query.labels, host)) is not None:
-            return self.responder.encode(query, Response(rcode=rcode, authoritative=False, ede=codes.EDE_BLOCKED))
+        if denial is not None:
+            return self.responder.encode(query, Response(rcode=denial, authoritative=False, ede=codes.EDE_BLOCKED))
         target = self._target(completed, response)
         if target is None:
             return self.responder.encode(completed, response)
@@ -279,9 +307,17 @@ class ForwardHandler:
         if immediate is None:
             return b""
         needs_registry = local.answer or reverse.is_reverse(target) or short_names.precedes_upstreams(target)
-        if not needs_registry and not policy.has_cname_loop(target, immediate.answer):
+        if (
+            not needs_registry
+            and not self._may_be_of_project(target)
+            and not policy.has_cname_loop(target, immediate.answer)
+        ):
             self._cache_encoded(query, key, now)
         return finish(immediate)
+
+    def _may_be_of_project(self, labels: Labels) -> bool:
+        zone = self._zone()
+        return zone is not None and project_names.may_be_of_project(zone.hosts, labels)
 
     def _cache_encoded(self, query: Query, key: CacheKey, now: float) -> None:
         """Encode the cached response for later queries with the same bytes. Those also have the RD bit."""
@@ -297,6 +333,11 @@ class ForwardHandler:
 
     def tick(self) -> float:
         """Run the timers that are due. Return the seconds until the next one."""
+        zone = self._zone()
+        if zone is not None and zone.hosts.private_environments and zone.hosts.version != self._hosts_version:
+            self._hosts_version = zone.hosts.version
+            self._newcomers.forget_identified(zone.hosts)
+            self.clear_replies()  # a project may have taken a name
         return self.forwarder.tick(self._clock())
 
     def reload(self) -> None:

@@ -33,7 +33,8 @@ def has_search_domain(labels: Labels) -> bool:
     return len(labels) > len(_SEARCH_DOMAIN) and labels[-len(_SEARCH_DOMAIN) :] == _SEARCH_DOMAIN
 
 
-def _as_typed(labels: Labels) -> Labels:
+def as_typed(labels: Labels) -> Labels:
+    """Return a name without the search domain."""
     return labels[: -len(_SEARCH_DOMAIN)] if has_search_domain(labels) else labels
 
 
@@ -49,16 +50,25 @@ def complete(zone: Zone, labels: Labels) -> Labels | None:
     if not labels or not (zone.hosts.have_containers or has_search_domain(labels)):
         return None
     if len(labels) == 1 or has_search_domain(labels):
-        labels = _as_typed(labels) + _DEFAULT
-    if not zone.has_namespace(labels[-1]) and not zone.service_addresses.has_namespace(labels[-1]):
-        return None
+        labels = as_typed(labels) + _DEFAULT
+    return full_name(zone, labels) if _is_namespace(zone, labels[-1]) else None
+
+
+def _is_namespace(zone: Zone, label: bytes) -> bool:
+    if zone.has_namespace(label) or zone.service_addresses.has_namespace(label):
+        return True
+    return any(label in zone.hosts.container_names(name).namespaces for name in zone.hosts.private_environments)
+
+
+def full_name(zone: Zone, labels: Labels) -> Labels | None:
+    """Return the name in the zone for one that ends with a namespace, or ``None`` if it would be too long."""
     full = (*labels, b"svc", *zone.origin.labels)
     return full if len(name.to_wire(full)) <= name.NAME_BYTES_MAX else None
 
 
 def denial(hosts: Hosts, labels: Labels, client: str) -> int | None:
     """Return the RCODE for a client that may mean its project's own container by a name, or else ``None``."""
-    typed = b".".join(_as_typed(labels)).decode("latin-1")
+    typed = b".".join(as_typed(labels)).decode("latin-1")
     host = hosts.of_caller(client)
     if host is not None and host is not hosts.own:
         # Only the caller's own daemon sees its network. After SERVFAIL, musl waits for the response of that one.

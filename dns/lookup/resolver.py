@@ -25,6 +25,7 @@ from discovery.dns.protocol.name import BadName, Labels, from_text, from_wire, t
 from discovery.dns.protocol.sections import Response, RRSet
 from discovery.dns.zone.audience import Audience, audience_of
 from discovery.dns.zone.catalog import CONSUL_SWITCH, InstanceFilter, Origin, key_of
+from discovery.dns.zone.environment import seen_in
 from discovery.dns.zone.instance import packed
 from discovery.dns.zone.mirrors import AllSites, SiteView, may_fail_over, node_label
 from discovery.dns.zone.ptr_index import relative_name
@@ -258,14 +259,14 @@ class StoreCatalog:
         Without mirrored instances, it takes a scan to tell whether the cluster set is served. That is done only if the
         name or its CNAME leads there.
         """
-        response = resolve(self, labels, rtype)
+        response = resolve(seen_in(self._audience.environment, self), labels, rtype)
         last = response.answer[-1] if response.answer else None
         target = from_wire(last.data[0][2:]) if last is not None and last.rtype == codes.CNAME else labels
         may_be_served = not self.mirrors.all_sites and is_within(key_of(target), sites.CLUSTERSET_ZONE)
         if not may_be_served or not _has_site_sync_or_failover(self._source):
             return response
         self._choose_origin(has_sites=True)
-        return resolve(self, labels, rtype)
+        return resolve(seen_in(self._audience.environment, self), labels, rtype)
 
     @property
     def serial(self) -> int:

@@ -20,6 +20,7 @@ from discovery.dns.server.responder import Responder
 from discovery.dns.transport.mmsg import Slots
 from discovery.dns.zone.audience import Audience, audience_of
 from discovery.dns.zone.catalog import Catalog, Zone
+from discovery.dns.zone.environment import seen_in
 from discovery.dns.zone.networks import AudienceViews, CommittedCatalog, NetworkCatalog
 from discovery.dns.zone.settings import DnsSettings
 
@@ -94,10 +95,12 @@ class NetworkResponder(Responder):
             self._by_audience[audience] = tag
             if audience == Audience():
                 self._by_tag[tag] = zone
-            elif audience.hidden is None:
-                self._by_tag[tag] = NetworkCatalog(zone, audience, self._views)
             else:
-                self._by_tag[tag] = CommittedCatalog(zone, audience, self._views)
+                kind = NetworkCatalog if audience.hidden is None else CommittedCatalog
+                catalog = kind(zone, audience._replace(environment=None), self._views)
+                self._by_tag[tag] = seen_in(audience.environment, catalog)
+            if audience.environment is not None:
+                self._nxdomain_cache.exempt_tags.add(tag)
             self._has_many_audiences = len(self._by_tag) > limits.DNS_AUDIENCES_MAX
 
         tag = self._by_audience[audience]

@@ -94,6 +94,7 @@ class NxdomainCache:
         hits: responses built from a pattern.
         ready_hits: responses served through ``responses``.
         addressed: the services whose names exist for the clients that get service addresses.
+        exempt_tags: those of the clients for which a name may exist although the zone lacks it.
         serial: the zone's serial in wire format. It must be set before queries are served.
     """
 
@@ -102,6 +103,7 @@ class NxdomainCache:
         self.ready_hits = 0
         self.serial = bytes(4)
         self.addressed: Collection[tuple[bytes, bytes]] = ()
+        self.exempt_tags: set[bytes] = set()
         self._ready = responses.ready
         self._patterns: dict[bytes, _Pattern] = {}  # by the query without the text of its first label
         self._sampled: dict[bytes, None] = {}  # the keys added to ``_ready``, oldest first
@@ -120,6 +122,7 @@ class NxdomainCache:
         """Remove all entries now, and whenever an alias changes."""
         self.clear()
         self.addressed = ()
+        self.exempt_tags.clear()
         if isinstance(catalog, Zone):
             self.addressed = catalog.service_addresses.views
             catalog.aliases.on_change = self.clear
@@ -167,7 +170,7 @@ class NxdomainCache:
         except IndexError:
             return None
         pattern = self._patterns.get(body[:_LABEL_AT] + body[label_end:])
-        if pattern is None or catalog is None:
+        if pattern is None or catalog is None or tag in self.exempt_tags:
             return None
         label = body[_LABEL_AT:label_end]
         service = pattern.service or label.lower()

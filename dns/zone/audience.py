@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from discovery.dns.protocol import name
 from discovery.dns.zone.undelivered import Undelivered
 from discovery.model import Instance
+from discovery.traffic.container_names import Environment
 from discovery.traffic.hosts import Balancer, Hosts, seen_from
 from discovery.traffic.reach import Viewpoint
 from discovery.traffic.selection import Position
@@ -24,6 +25,7 @@ class Audience(NamedTuple):
         position: where a policy places them, or ``None`` for the position of this agent.
         hidden: the instances of which they get the committed version, because they are on another host.
         balancer: who balances their service addresses, if they get those.
+        environment: that of their host, if it has one.
     """
 
     network: str | None = None
@@ -31,6 +33,7 @@ class Audience(NamedTuple):
     position: Position | None = None
     hidden: Undelivered | None = None
     balancer: Balancer = ""
+    environment: Environment | None = None
 
     def sees(self, spec: Instance) -> Instance | None:
         """Like :func:`discovery.traffic.hosts.seen_from`. The instance keeps its name, even if an address gave it."""
@@ -53,7 +56,8 @@ def audience_of(client: bytes, network: str | None, hosts: Hosts, undelivered: U
     # Containers have a second name server, and musl takes whichever answer comes first. So both must agree.
     is_second_server = host is not hosts.own and host.network.tracks_containers
     position = Position(host.name, host.locality) if is_second_server else None
-    return Audience(network, hosts.viewpoint(host), position, hidden, hosts.balancer(host))
+    environment = hosts.container_names(host.network.environment).environment if host.network.environment else None
+    return Audience(network, hosts.viewpoint(host), position, hidden, hosts.balancer(host), environment)
 
 
 def _address_text(client: bytes) -> str:

@@ -22,8 +22,15 @@ SERVICE_TESTS = (
     "test_udp_socket_follows_the_service",
     "test_kernel_stops_balancing_if_nobody_confirms_the_instances",
 )
+PROJECT_TESTS = (
+    "test_kernel_agrees_with_the_rule_and_refuses_at_once[1]",
+    "test_call_of_a_new_container_waits_until_its_host_has_identified_it[there]",
+    "test_next_owner_of_a_bridge_address_does_not_inherit_access[here]",
+    "test_no_caller_appears_in_the_servers_own_subnet[True]",
+)
 FILES = [
     *(f"tests/drills/test_service_address_kernel.py::{name}" for name in SERVICE_TESTS),
+    *(f"tests/drills/test_private_projects_kernel.py::{name}" for name in PROJECT_TESTS),
     "tests/drills/test_overlay_kernel.py",
 ]
 PYTEST = [sys.executable, "-P", "-m", "pytest", *FILES]

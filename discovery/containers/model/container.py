@@ -93,6 +93,7 @@ class Container(msgspec.Struct, frozen=True):
         search_domains: its ``--dns-search`` options, likewise.
         resolv_conf_path: where its ``resolv.conf`` is on the engine's host.
         gateways: those of its networks.
+        has_volume: whether it can write to a volume, or to a mount where its image declares one.
     """
 
     engine: str
@@ -123,6 +124,7 @@ class Container(msgspec.Struct, frozen=True):
     search_domains: tuple[str, ...] = ()
     resolv_conf_path: str = ""
     gateways: tuple[str, ...] = ()
+    has_volume: bool = False
 
     @property
     def short_id(self) -> str:
@@ -247,6 +249,7 @@ def parse_inspection(engine: str, response: Any, *, variables: bool = False) -> 
         search_domains=tuple(_words(host.get("DnsSearch"))),
         resolv_conf_path=_as_str(payload.get("ResolvConfPath")),
         gateways=_gateways(network),
+        has_volume=_has_volume(payload.get("Mounts"), _as_dict(config.get("Volumes"))),
     )
 
 
@@ -350,6 +353,14 @@ def _gateways(settings: dict[str, Any]) -> tuple[str, ...]:
             if gateway := _as_str(_as_dict(entry).get(key)):
                 gateways.append(gateway)
     return tuple(gateways)
+
+
+def _has_volume(mounts: Any, declared: Mapping[str, Any]) -> bool:
+    for mount in map(_as_dict, mounts if isinstance(mounts, list) else ()):
+        is_declared_bind = mount.get("Type") == "bind" and _as_str(mount.get("Destination")) in declared
+        if mount.get("RW") is True and (mount.get("Type") == "volume" or is_declared_bind):
+            return True
+    return False
 
 
 def _published(value: Any) -> dict[str, tuple[Binding, ...]]:

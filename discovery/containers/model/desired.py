@@ -136,6 +136,8 @@ def _build_claim(
     checks: tuple[Check, ...],
 ) -> Claim:
     tracker_meta = {META_ID: container.short_id, META_HOST: options.host, META_ENGINE: container.engine}
+    if options.sources.environment:
+        tracker_meta[reach.ENVIRONMENT] = options.sources.environment
     if container.name:
         tracker_meta[META_NAME] = container.name
     room = max(0, limits.META_PAIRS_MAX - len(spec.meta) - len(tracker_meta))

@@ -20,6 +20,7 @@
     discovery.health=ignore          the engine's health check does not affect readiness  [require]
     discovery.check.http=/healthz    a check that the tracker runs; see :mod:`.check_labels`
     discovery.overlay=false          keep the container out of the overlay  [true]
+    discovery.open_to=proxy          other projects that may call every port of a private container; * for all
 
 :mod:`discovery.containers.model.services` splits the labels of a container with several services.
 
@@ -37,8 +38,9 @@ from typing import Any, Final, cast
 from discovery import validation
 from discovery.containers.model import check_labels
 from discovery.errors import FieldError
-from discovery.model import Check, Instance, Port, Protocol
+from discovery.model import Check, Instance, Port, Protocol, is_name
 from discovery.syntax import inputs
+from discovery.traffic.projects import EVERY
 
 PREFIX: Final = "discovery."
 SERVICE: Final = f"{PREFIX}service"
@@ -72,6 +74,7 @@ class ServiceSpec:
         require_healthy: whether the instance is ready only while the health check passes.
         checks: the container ports that the container tracker probes, each with a check that has no target yet.
         overlay: whether the container may get a cluster address.
+        open_to: the other projects that may call the container, if its own is private.
         has_labeled_ports: whether ``ports`` comes from port labels, rather than from exposed or published ports.
     """
 
@@ -95,6 +98,7 @@ class ServiceSpec:
     checks: tuple[tuple[Port, Check], ...] = ()
     overlay: bool = True
     has_labeled_ports: bool = False
+    open_to: tuple[str, ...] = ()
 
     @property
     def overrides_address(self) -> bool:
@@ -201,6 +205,13 @@ def _optional_name(text: str) -> str | None:
     return text.lower() or None
 
 
+def _projects(text: str) -> tuple[str, ...]:
+    names = tuple(name.lower() for name in _list(text))
+    if not all(name == EVERY or is_name(name) for name in names):
+        raise inputs.InvalidValue(f"must be the names of Compose projects, separated by commas, or {EVERY} for all")
+    return names
+
+
 def _health(text: str) -> bool:
     return inputs.choice(text, ("require", "ignore")) == "require"
 
@@ -221,6 +232,7 @@ _PARSERS: Final[Mapping[str, tuple[str, Callable[[str], Any]]]] = {  # label suf
     "address": ("addresses", _addresses),
     "health": ("require_healthy", _health),
     "overlay": ("overlay", inputs.boolean),
+    "open_to": ("open_to", _projects),
 }
 
 

@@ -13,6 +13,7 @@ import msgspec
 from discovery import limits
 from discovery.conditions import Condition
 from discovery.reserved_keys.overlay_blocks import OverlayHost, OverlayHosts
+from discovery.traffic.projects import GroupAddress, PrivateContainer
 
 DIRECTORY: Final = "overlay"  # in the data directory
 MEMBERSHIP: Final = "membership.json"
@@ -125,14 +126,16 @@ class ClusterAddress(msgspec.Struct, frozen=True):
 
     Args:
         address: empty if the container gets none.
-        ports: those that all callers reach, such as ``80/tcp``.
+        ports: those that other hosts reach, such as ``80/tcp``.
         instances: the namespace, service and id of each instance that the address is for.
+        private: who else may call it, if it is in a private project.
     """
 
     started_at: str
     address: str = ""
     ports: tuple[str, ...] = ()
     instances: tuple[tuple[str, str, str], ...] = ()
+    private: PrivateContainer | None = None
 
 
 class Report(msgspec.Struct, frozen=True):
@@ -143,6 +146,7 @@ class Report(msgspec.Struct, frozen=True):
         containers: by full id.
         services_version, services_revision: those of the installed :class:`Services`.
         silent_peers: the names of the hosts from which the tunnel gets no response.
+        group_addresses: the source addresses of its projects' calls.
     """
 
     block: str = ""
@@ -151,3 +155,4 @@ class Report(msgspec.Struct, frozen=True):
     services_version: int = 0
     services_revision: int = 0
     silent_peers: tuple[str, ...] = ()
+    group_addresses: tuple[GroupAddress, ...] = ()

@@ -16,6 +16,7 @@ from discovery.containers.model.container import Container, Network
 from discovery.containers.model.desired import Options
 from discovery.containers.model.selection import select_services
 from discovery.model import is_label
+from discovery.naming import environments
 from discovery.traffic.hosts import FROM_HOST
 
 _WITHOUT_NAMES: Final = frozenset({"bridge", "podman", "host", "none", "pasta", "slirp4netns"})
@@ -58,7 +59,8 @@ def is_on_network_with_names(container: Container) -> bool:
 def _names(container: Container, network: Network, options: Options) -> set[str]:
     """Return a container's names, except those of its own services, whose other replicas may stand in for it."""
     specs = select_services(container, options.sources, options.namespace).specs
-    services = {spec.service for spec in specs if spec.namespace == "default"}
+    default = environments.namespace_in(options.sources.environment, "default")
+    services = {spec.service for spec in specs if spec.namespace == default}
     names = {name.lower() for name in (container.name, *network.aliases)}
     return set(filter(is_label, names - services - {container.short_id}))
 

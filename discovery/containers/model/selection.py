@@ -2,14 +2,15 @@
 
 A container with a ``discovery.service`` label provides exactly the services that its labels declare. For any other,
 the tracker can derive services from Compose's labels and from Registrator's variables. Its remaining ``discovery.``
-labels then override the derived settings.
+labels then override the derived settings. A container of a private project always provides its Compose service too,
+because the project's bare names lead there.
 """
 
 from __future__ import annotations
 
 import dataclasses
 from collections.abc import Mapping
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -20,7 +21,12 @@ from discovery.containers.model.labels import PREFIX, PUBLISHED, SERVICE, Invali
 from discovery.containers.model.services import Declared, has_discovery_labels, names_a_service, parse_services
 from discovery.errors import FieldError
 from discovery.model import Port
+from discovery.naming import environments
 from discovery.syntax import inputs
+
+if TYPE_CHECKING:
+    from discovery.config.schema import Containers
+    from discovery.containers.model.settings import TrackerSettings
 
 ENABLE: Final = f"{PREFIX}enable"
 
@@ -33,18 +39,35 @@ class Sources(msgspec.Struct, frozen=True):
         registrator: whether each port is registered according to Registrator's rules.
         registrator_internal: whether those rules use exposed ports and container addresses instead of published ones.
         registrator_strict: whether a service is refused rather than registered without its Registrator check.
+        private_projects: whether Compose projects are private. It implies ``compose``.
+        environment: that of the host, which changes the namespace of every service.
     """
 
     compose: bool = False
     registrator: bool = False
     registrator_internal: bool = False
     registrator_strict: bool = False
+    private_projects: bool = False
+    environment: str = ""
+
+    @classmethod
+    def of(cls, settings: Containers | TrackerSettings) -> Sources:
+        """Return the sources that a daemon's or a tracker's settings turn on."""
+        return cls(
+            compose=settings.compose or settings.private_projects,
+            registrator=settings.registrator or settings.registrator_internal or settings.registrator_strict,
+            registrator_internal=settings.registrator_internal,
+            registrator_strict=settings.registrator_strict,
+            private_projects=settings.private_projects,
+            environment=settings.environment,
+        )
 
 
 def is_candidate(labels: Mapping[str, str], sources: Sources) -> bool:
     """Return whether a container with these labels may provide a service, and therefore needs an inspection."""
     in_project = sources.compose and compose.service_of(labels) is not None
-    return sources.registrator or in_project or has_discovery_labels(labels)
+    needs_all = sources.registrator or sources.private_projects  # the overlay must know every caller
+    return needs_all or in_project or has_discovery_labels(labels)
 
 
 def unlabeled_reason(labels: Mapping[str, str]) -> str:
@@ -60,6 +83,21 @@ def select_services(container: Container, sources: Sources, namespace: str) -> D
     Args:
         namespace: the default for containers without a namespace label.
     """
+    declared = _declared(container, sources, namespace)
+    specs = declared.specs
+    member = compose.service_of(container.labels) if sources.private_projects else None
+    if member and specs and all((spec.namespace, spec.service) != member for spec in specs):
+        specs += (dataclasses.replace(specs[0], namespace=member[0], service=member[1]),)
+    if sources.environment:
+        specs = tuple(_in_environment(spec, sources.environment) for spec in specs)
+    return declared._replace(specs=specs)
+
+
+def _in_environment(spec: ServiceSpec, environment: str) -> ServiceSpec:
+    return dataclasses.replace(spec, namespace=environments.namespace_in(environment, spec.namespace))
+
+
+def _declared(container: Container, sources: Sources, namespace: str) -> Declared:
     if container.infra:
         return Declared(skipped="it is the infra container of a pod")
     if compose.is_one_off(container.labels):

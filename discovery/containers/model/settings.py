@@ -30,6 +30,7 @@ class TrackerSettings(msgspec.Struct, frozen=True, omit_defaults=True):
         overlay: the range of the overlay; empty without one.
         agent, data_dir: the name and the data directory of the daemon, for the overlay.
         dns_listen: the DNS addresses of the daemon, which containers should use.
+        private_projects, environment: the daemon's options of these names.
     """
 
     engines: tuple[str, ...]
@@ -56,3 +57,5 @@ class TrackerSettings(msgspec.Struct, frozen=True, omit_defaults=True):
     agent: str = ""
     data_dir: str = ""
     dns_listen: tuple[str, ...] = ()
+    private_projects: bool = False
+    environment: str = ""

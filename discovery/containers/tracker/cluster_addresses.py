@@ -133,6 +133,8 @@ def _with_address(claim: Claim, entry: ClusterAddress) -> Claim:
         return claim
     meta = dict(cast(dict[str, str], claim.body["meta"]))
     added = {CLUSTER_ADDRESS: entry.address, CLUSTER_PORTS: ",".join(entry.ports[:CLUSTER_PORTS_MAX])}
+    if entry.private is not None:
+        added |= entry.private.to_meta()
     for key, value in added.items():
         if value and len(meta) < limits.META_PAIRS_MAX:  # the registry would refuse the whole instance
             meta[key] = value

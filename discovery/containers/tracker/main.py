@@ -27,7 +27,7 @@ from discovery.containers.model import address, desired, overlay_files, resolver
 from discovery.containers.model.selection import Sources
 from discovery.containers.model.settings import TrackerSettings
 from discovery.containers.tracker.cluster_addresses import ClusterAddresses, conditions_without_overlay
-from discovery.containers.tracker.name_watcher import NameWatcher
+from discovery.containers.tracker.name_watcher import NameWatcher, ProjectsFile
 from discovery.containers.tracker.overlay_membership import OverlayMembership
 from discovery.containers.tracker.reconciler import Reconciler, backoff_s, describe_error
 from discovery.containers.tracker.registrar import REGISTRY_ERRORS
@@ -73,12 +73,7 @@ class Tracker:
             address.Options(settings.host_address, settings.network, settings.host),
             settings.namespace,
             None if settings.ttl_s is None else round(settings.ttl_s * 1000),
-            Sources(
-                settings.compose,
-                settings.registrator or settings.registrator_internal or settings.registrator_strict,
-                settings.registrator_internal,
-                settings.registrator_strict,
-            ),
+            Sources.of(settings),
         )
         self.listen_address: tuple[str, int] | None = None
         self._resynced = asyncio.Event()
@@ -93,12 +88,13 @@ class Tracker:
         self._report_due = asyncio.Event()
         self._watchers: list[EngineWatcher] = []
         self._resolvers: list[ResolverWatcher] = []
+        projects = ProjectsFile(settings.data_dir) if settings.private_projects else None
         for url in settings.engines:
             resolver = ResolverWatcher(settings.dns_listen, settings.host_address)
             self._resolvers.append(resolver)
             observers: list[NameWatcher | ResolverWatcher] = [resolver]
             if settings.data_dir:
-                observers.append(NameWatcher(settings.data_dir, options, self._report_due.set))
+                observers.append(NameWatcher(settings.data_dir, options, self._report_due.set, projects))
             watcher = EngineWatcher(
                 url, sink, options, self._telemetry, self._tasks, self._on_resync, observers=observers
             )

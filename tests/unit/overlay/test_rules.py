@@ -40,7 +40,6 @@ def elements(target, closed_bridges=()):
 def test_tables_have_the_peers_and_the_open_ports():
     assert elements(WEB) == {
         "peers": ["10.0.0.2"],
-        "peer_gateways": ["10.210.2.1"],
         "peer_blocks": ["10.210.2.0"],
         "targets": ["172.17.0.2"],
         "translations": ["10.210.1.2 . 172.17.0.2"],

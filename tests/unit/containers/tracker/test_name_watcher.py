@@ -2,9 +2,12 @@
 
 import asyncio
 
-from discovery.containers.model import address, project_names_file
+from discovery.containers.model import address, private_projects, project_names_file
 from discovery.containers.model.desired import Options
+from discovery.containers.model.private_projects import EngineProjects, HostProjects
 from discovery.containers.tracker import name_watcher
+from discovery.system.state_file import StateFile
+from discovery.traffic.projects import ContainerService
 
 SAVED = {"redis": ["172.19.0.0/16"]}
 
@@ -38,3 +41,13 @@ async def test_name_of_a_removed_container_outlasts_a_restart_but_not_forever(tm
     await changed.wait()
     assert project_names_file.read(tmp_path)[engine.url] == {}
     task.cancel()
+
+
+def test_restarted_tracker_keeps_the_services_but_not_the_callers(tmp_path):
+    services = (ContainerService("shop", "db", True),)
+    name_watcher.ProjectsFile(tmp_path).update(EmptyEngine.url, EngineProjects(services, {"172.18.0.2": "shop"}))
+
+    name_watcher.ProjectsFile(tmp_path)
+
+    saved = StateFile(tmp_path / private_projects.FILE, HostProjects()).value
+    assert saved.by_engine == {EmptyEngine.url: EngineProjects(services)}

@@ -1,0 +1,112 @@
+"""Describe the containers of private Compose projects: their names, and whose queries are theirs. No I/O."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from discovery import limits
+from discovery.containers.model import compose
+from discovery.containers.model.container import Container
+from discovery.containers.model.desired import Options
+from discovery.containers.model.selection import select_services
+from discovery.traffic.container_names import UNKNOWN_PROJECT
+from discovery.traffic.hosts import FROM_HOST
+from discovery.traffic.projects import ContainerService
+
+FILE: Final = "projects.json"  # in the data directory
+DEFAULT_NETWORK: Final = "bridge"
+"""The name under which both engines list their default network. Its containers have no names."""
+_DNS_NAME: Final = re.compile(r"(?=.{1,253}$)[a-z0-9_-]{1,63}(?:\.[a-z0-9_-]{1,63})*")
+_TEMPORARY_NAME: Final = re.compile(r"[0-9a-f]{12}_.+")
+"""Compose gives a container such a name while it replaces another."""
+
+
+class EngineProjects(msgspec.Struct, frozen=True):
+    """What one engine adds to its host's ``container_services`` and ``caller_projects``."""
+
+    services: tuple[ContainerService, ...] = ()
+    callers: dict[str, str] = {}
+
+
+class HostProjects(msgspec.Struct, frozen=True):
+    """The content of :data:`FILE`, which the tracker writes for its daemon."""
+
+    by_engine: dict[str, EngineProjects] = {}
+
+    def services(self, engines: Iterable[str]) -> tuple[ContainerService, ...]:
+        """Return the services of some engines."""
+        return merged(service for engine in self._of(engines) for service in engine.services)
+
+    def callers(self, engines: Iterable[str]) -> dict[str, str]:
+        """Return the project of each source of queries. Where engines disagree, it is unknown."""
+        callers: dict[str, str] = {}
+        for engine in self._of(engines):
+            for source, project in engine.callers.items():
+                if callers.setdefault(source, project) != project:
+                    callers[source] = UNKNOWN_PROJECT
+        return callers
+
+    def _of(self, engines: Iterable[str]) -> list[EngineProjects]:
+        return [self.by_engine[url] for url in engines if url in self.by_engine]
+
+
+def services_of(container: Container, options: Options) -> Iterator[ContainerService]:
+    """Yield the services of a running or stopped container that the DNS of other hosts must know."""
+    member = compose.service_of(container.labels)
+    if member is not None and not compose.is_one_off(container.labels):
+        aliases = _names(container) - {member[1]}
+        yield ContainerService(*member, True, tuple(sorted(aliases)), container.has_volume)
+    if options.sources.environment:
+        sources = replace(options.sources, environment="")
+        for spec in select_services(container, sources, options.namespace).specs:
+            yield ContainerService(spec.namespace, spec.service)
+
+
+def _names(container: Container) -> set[str]:
+    """Return the names that the engine resolves to a container, except those that change with each deployment."""
+    aliases = [alias for network in container.networks for alias in network.aliases]
+    names = {name.lower() for name in (container.name, container.hostname, *aliases)}
+    lasting = (name for name in names if name != container.short_id and not _TEMPORARY_NAME.fullmatch(name))
+    return set(filter(_DNS_NAME.fullmatch, lasting))
+
+
+def merged(services: Iterable[ContainerService]) -> tuple[ContainerService, ...]:
+    """Return one entry for each service, in order."""
+    by_name: dict[tuple[str, str], ContainerService] = {}
+    for service in services:
+        first = by_name.get((service.namespace, service.name), service)
+        # The numbered names of replicas come last, because they can be many.
+        aliases = sorted({*first.aliases, *service.aliases}, key=lambda name: (name[-1].isdigit(), name))
+        by_name[service.namespace, service.name] = replace(
+            first,
+            is_in_project=first.is_in_project or service.is_in_project,
+            aliases=tuple(aliases[: limits.CONTAINER_ALIASES_MAX]),
+            has_volume=first.has_volume or service.has_volume,
+        )
+    return tuple(by_name[name] for name in sorted(by_name))
+
+
+def callers_of(
+    running: Collection[Container], subnets: Mapping[str, Iterable[str]], *, is_podman: bool
+) -> dict[str, str]:
+    """Return the project of each source of queries, or an empty string for a source that is in none.
+
+    Args:
+        subnets: those of each existing network.
+    """
+    callers = dict.fromkeys(subnets.get(DEFAULT_NETWORK, ()), "")
+    callers[FROM_HOST] = UNKNOWN_PROJECT if is_podman else ""  # Podman forwards queries from the host's address
+    for container in sorted(running, key=lambda each: each.started_at):  # the last owner of an address has it
+        if container.network_owner:
+            continue
+        member = compose.service_of(container.labels)
+        for network in container.networks:
+            if network.name != DEFAULT_NETWORK:
+                addresses = filter(None, (network.ipv4, network.ipv6))
+                callers.update(dict.fromkeys(addresses, member[0] if member else ""))
+    return callers

@@ -1,0 +1,138 @@
+"""Decide what a name means on a host with private projects. No I/O.
+
+In a project, a bare name means that project's service and nothing else. Only the daemon of the caller's own host can
+tell the project, from the source address of the query. If it cannot, the caller gets no address that could be wrong.
+No name of a project's service goes to an upstream. All other names are left to :mod:`.short_names`.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from discovery.dns.forward import policy, short_names
+from discovery.dns.protocol import codes
+from discovery.dns.protocol.name import Labels
+from discovery.dns.zone.catalog import Zone
+from discovery.traffic import reach
+from discovery.traffic.container_names import UNKNOWN_PROJECT, ContainerNames
+from discovery.traffic.hosts import FROM_HOST, Host, Hosts
+
+WAIT_S_MAX: Final = 3.0  # Docker's resolver gives up after 4 s
+WAIT_AGAIN_S: Final = 60.0
+_WAITING_MAX: Final = 4096
+_DELEGATION_TYPES: Final = frozenset({codes.NS, codes.SOA, 43, 48})  # 43 is DS, and 48 DNSKEY (RFC 4034)
+"""A service named ``app`` must not hide that domain from a resolver in a container."""
+
+
+class Meaning(NamedTuple):
+    """The final result for a name: the full name that it stands for, or else an RCODE."""
+
+    labels: Labels | None = None
+    rcode: int = codes.NXDOMAIN
+
+
+def meaning(zone: Zone, labels: Labels, rtype: int, client: str) -> Meaning | None:
+    """Return what a name means to a client, or ``None`` if no project affects that."""
+    hosts = zone.hosts
+    host = hosts.of_caller(client)
+    if host is None or not host.network.has_private_projects or rtype in _DELEGATION_TYPES:
+        return None
+    names = hosts.container_names(host.network.environment)
+    project = _project_of(hosts, host, client)
+    typed = short_names.as_typed(labels)
+    text = b".".join(typed)
+
+    if project and project != UNKNOWN_PROJECT:
+        own = project.encode()
+        if text in names.by_project.get(own, ()):
+            typed = (text,)  # an alias can have dots
+        elif not _is_bare(labels):
+            return _qualified(zone, names, labels)
+        # The engine has answered if this host's container runs. Another host's must not stand in for a stopped one.
+        is_on_this_host = typed[-1] in hosts.own_container_names.by_project.get(own, ())
+        return Meaning() if is_on_this_host else _in_project(zone, names, own, typed)
+
+    is_bare_name_of_project = _is_bare(labels) and typed[-1] in names.bare
+    if host is not hosts.own and (is_bare_name_of_project or text in names.bare):
+        return Meaning(rcode=codes.SERVFAIL)  # musl then waits for the response of the caller's own daemon
+    if not is_bare_name_of_project:
+        return _qualified(zone, names, labels)
+    is_outside_projects = project == ""
+    if is_outside_projects and short_names.denial(hosts, labels, client) is None:
+        return Meaning(short_names.complete(zone, labels))
+    return Meaning()
+
+
+def _is_bare(labels: Labels) -> bool:
+    """Return whether a name lacks a namespace."""
+    is_single_label = len(labels) == 1 and labels != policy.LOCALHOST
+    return is_single_label or short_names.has_search_domain(labels)
+
+
+def _project_of(hosts: Hosts, host: Host, client: str) -> str | None:
+    """Return a client's project, which may be empty or unknown, or ``None`` if the tracker has not reported it."""
+    if host is not hosts.own:
+        return UNKNOWN_PROJECT
+    client = client.removeprefix("::ffff:")
+    callers = host.caller_projects
+    if client in callers:
+        return callers[client]
+    if not reach.is_within(client, host.network.bridges):
+        return callers.get(FROM_HOST, UNKNOWN_PROJECT)
+    subnets = tuple([source for source in callers if "/" in source])
+    return "" if reach.is_within(client, subnets) else None
+
+
+def _qualified(zone: Zone, names: ContainerNames, labels: Labels) -> Meaning | None:
+    """Return the meaning of a name such as ``db.shop``, if that project has it."""
+    if len(labels) < 2 or labels[-2] not in names.by_project.get(labels[-1], ()):
+        return None
+    return _in_project(zone, names, labels[-1], labels[:-1])
+
+
+def _in_project(zone: Zone, names: ContainerNames, project: bytes, labels: Labels) -> Meaning:
+    """Return the meaning of a project's name, which is the last label."""
+    name = labels[-1]
+    services = names.by_project.get(project, {}).get(name, {name})
+    namespace = project if names.environment is None else names.environment.own_namespace(project)
+    # Several services can share an alias.
+    service = min(services, key=lambda each: (each != name, zone.find(namespace, each) is None, each))
+    return Meaning(short_names.full_name(zone, (*labels[:-1], service, namespace)))
+
+
+def may_be_of_project(hosts: Hosts, labels: Labels) -> bool:
+    """Return whether the meaning of a name with several labels depends on the client."""
+    text = b".".join(labels)
+    every = map(hosts.container_names, hosts.private_environments)
+    return bool(labels) and any(text in names.bare or labels[-1] in names.by_project for names in every)
+
+
+class Newcomers:
+    """The clients whose queries wait until the tracker has reported their project. A container asks as it starts."""
+
+    def __init__(self) -> None:
+        self._since_s: dict[str, float] = {}
+
+    def must_wait(self, hosts: Hosts, labels: Labels, client: str, now_s: float) -> bool:
+        """Return whether to hold a query. A machine that is no container waits only once in a while."""
+        own = hosts.own
+        if own is None or not own.network.has_private_projects:
+            return False
+        host = hosts.of_caller(client)
+        is_of_project = b".".join(short_names.as_typed(labels)) in hosts.container_names(own.network.environment).bare
+        if host is None:  # its network may be new too
+            is_undecided = is_of_project and _is_bare(labels)
+        else:
+            is_undecided = (is_of_project or _is_bare(labels)) and _project_of(hosts, host, client) is None
+        if not is_undecided:
+            return False
+        if len(self._since_s) >= _WAITING_MAX:
+            self._since_s.clear()
+        if client not in self._since_s or now_s - self._since_s[client] >= WAIT_AGAIN_S:
+            self._since_s[client] = now_s
+        return now_s - self._since_s[client] < WAIT_S_MAX
+
+    def forget_identified(self, hosts: Hosts) -> None:
+        """Let the next owner of each known address wait again."""
+        for client in hosts.own.caller_projects if hosts.own is not None else ():
+            self._since_s.pop(client, None)

@@ -1,0 +1,194 @@
+"""Who reaches a container of a private project, with the real rules. The hosts have a firewall like Docker's."""
+
+from __future__ import annotations
+
+import socket
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from msgspec.structs import replace
+
+from discovery.containers.model.overlay_files import Backend, BalancedService, Services
+from discovery.overlay.access import plan_access
+from discovery.overlay.services import Planner
+from discovery.overlay.targets import Attachment, Caller
+from discovery.traffic import projects
+from discovery.traffic.balancing import ANY_PORT
+from discovery.traffic.projects import CallerGroup, GroupAddress, Opening, PrivateContainer
+from harness.containers.bridges import DROPPED, REFUSED, SILENCE_S, TIMEOUT_S
+from harness.containers.overlay_site import WEB, overlay_site, target
+
+SERVICE = "10.210.255.1"
+BACK = CallerGroup("shop", ("shop_back",))
+FRONT = CallerGroup("shop", ("shop_front",))
+BLOG = CallerGroup("blog", ("shop_back",))  # it has joined a network of shop
+DECLARED, UNDECLARED = 80, 81
+PRIVATE = PrivateContainer("web", BACK, declared_ports=("80/tcp", "80/udp"))
+
+
+class Projects:
+    """The container `web` of the site is in the project shop. Both hosts have private projects."""
+
+    def __init__(self, site):
+        self.site = site
+        self.hosts = (site.here, site.there)
+        self.callers = {site.here: {Caller("br0", "172.17.0.2"): BACK}, site.there: {}}
+        self.target = target(instances=(("shop", "web", "a"),), private=PRIVATE)
+        self.openings = ()
+        for number, host in enumerate(self.hosts):
+            groups = [GroupAddress(f"10.210.{number}.{100 + n}", each) for n, each in enumerate((BACK, FRONT, BLOG))]
+            host.member = replace(host.member, has_private_projects=True, group_addresses=tuple(groups))
+
+    def start(self, host, group, bridge="br1"):
+        """Start a container, which its host identifies at the next `apply`."""
+        subnet = "172.17.0" if bridge == "br0" else "172.18.0"
+        address = f"{subnet}.{10 + len(self.callers[host])}"
+        self.callers[host][Caller(bridge, address)] = group
+        return host.start(f"{group} on {host.name} {bridge}", bridge, address)
+
+    def apply(self, *hosts):
+        for host in hosts or self.hosts:
+            peers = tuple(other.member for other in self.hosts if other is not host)
+            tunnel = replace(host.plan.tunnel, peers=peers)
+            targets = {WEB: self.target} if host is self.site.here else {}
+            service = BalancedService("shop", "web", {ANY_PORT: (Backend(WEB, 1, "a"),)})
+            wanted = Services(confirmed_s=time.time(), by_address={SERVICE: service})
+            rules, balancing = Planner().plan(wanted, tunnel, host.observe(), targets, (), time.time())
+            access = None
+            if host.member.has_private_projects:
+                access = plan_access(host.member, peers, targets.values(), self.callers[host], self.openings)
+            host.apply(tunnel=tunnel, targets=targets, services=rules, balancing=balancing, access=access)
+            assert host.kernel.service_error == ""
+
+
+@pytest.fixture
+def shop(require_root, require_tool):
+    with overlay_site(require_tool) as site:
+        yield Projects(site)
+
+
+def source_seen(caller, server, address):
+    listener = server.open_socket(socket.SOCK_STREAM)
+    with listener, caller.open_socket(socket.SOCK_STREAM) as client:
+        listener.bind(("", 0))
+        listener.listen()
+        client.settimeout(TIMEOUT_S)
+        client.connect((address, listener.getsockname()[1]))
+        accepted, (source, _) = listener.accept()
+        accepted.close()
+        return source
+
+
+@pytest.mark.parametrize("br_netfilter", [0, 1])
+def test_kernel_agrees_with_the_rule_and_refuses_at_once(shop, br_netfilter):
+    site = shop.site
+    callers = {site.there: "host"}
+    for host, bridge in ((site.here, "br0"), (site.here, "br1"), (site.there, "br1")):
+        host.set_sysctl("bridge/bridge-nf-call-iptables", br_netfilter)
+        for group in (BACK, FRONT, BLOG, None):
+            callers[shop.start(host, group, bridge)] = group
+    variants = [
+        (PRIVATE, ()),
+        (replace(PRIVATE, shared_ports=("80/tcp",)), ()),
+        (replace(PRIVATE, open_to=("blog",)), ()),
+        (PRIVATE, (Opening("web.shop", "*"),)),
+        (PRIVATE, (Opening("db.shop", "*"), Opening("*", "shop"))),
+    ]
+
+    for private, shop.openings in variants:
+        shop.target = replace(shop.target, private=private)
+        shop.apply()
+        for caller, group in callers.items():
+            for address in (WEB, SERVICE):
+                for port in (DECLARED, UNDECLARED):
+                    verdict = projects.decide(group, private, f"{port}/tcp", shop.openings)
+                    expected = "web" if verdict in projects.ALLOWING else REFUSED
+                    assert caller.call(address, port) == expected, (caller.name, address, port, verdict)
+
+
+def test_udp_follows_the_same_rule(shop):
+    members = [shop.start(host, BACK) for host in shop.hosts]
+    strangers = [shop.start(host, BLOG) for host in shop.hosts]
+    shop.apply()
+
+    for member in members:
+        assert member.send(SERVICE, UNDECLARED) == "web", member.name
+    for stranger in strangers:
+        assert stranger.send(SERVICE, DECLARED) == REFUSED, stranger.name
+
+
+def test_own_host_and_the_container_itself_reach_every_port(shop):
+    shop.apply()
+
+    for address in (WEB, SERVICE):
+        assert shop.site.here.call(address, UNDECLARED) == "web"
+        assert shop.site.web.call(address, UNDECLARED) == "web"
+
+
+def test_host_without_private_projects_reaches_only_shared_ports(shop):
+    there = shop.site.there
+    there.member = replace(there.member, has_private_projects=False, group_addresses=())
+    member = shop.start(there, BACK)
+    shop.target = replace(shop.target, private=replace(PRIVATE, shared_ports=("80/udp",)))
+    shop.apply()
+
+    for caller in (there, member):
+        assert caller.call(WEB, DECLARED) == REFUSED, caller.name
+        assert caller.send(WEB, DECLARED) == "web", caller.name
+
+
+@pytest.mark.parametrize("host", ["here", "there"])
+def test_call_of_a_new_container_waits_until_its_host_has_identified_it(shop, host):
+    shop.apply()
+    member = shop.start(getattr(shop.site, host), BACK)
+    assert member.call(SERVICE, UNDECLARED, SILENCE_S) == DROPPED
+
+    with ThreadPoolExecutor() as pool:
+        call = pool.submit(member.call, SERVICE, UNDECLARED)
+        time.sleep(SILENCE_S)  # its first packet is lost
+        shop.apply()
+
+        assert call.result() == "web"
+
+
+@pytest.mark.parametrize("host", ["here", "there"])
+def test_next_owner_of_a_bridge_address_does_not_inherit_access(shop, host):
+    host = getattr(shop.site, host)
+    shop.callers[host][Caller("br1", "172.18.0.50")] = BACK  # a member that has died unnoticed
+    shop.apply()
+
+    successor = host.start("successor", "br1", "172.18.0.50")
+
+    assert successor.call(WEB, UNDECLARED, SILENCE_S) == DROPPED
+
+
+def test_members_address_on_another_bridge_gives_no_access(shop):
+    here = shop.site.here
+    here.shell("sysctl -qw net.ipv4.conf.all.rp_filter=0 net.ipv4.conf.br1.rp_filter=0")
+    stranger = shop.start(here, BLOG)
+    stranger.shell("ip address add 172.17.0.77/32 dev br1")
+    shop.callers[here][Caller("br0", "172.17.0.77")] = BACK
+    shop.apply()
+
+    with stranger.open_socket(socket.SOCK_DGRAM) as sock:
+        sock.bind(("172.17.0.77", 0))
+        sock.sendto(b"forged", (WEB, UNDECLARED))
+    assert here.send(WEB, UNDECLARED) == "web"  # the server has read all earlier datagrams
+
+    assert b"forged" not in shop.site.web.datagrams
+
+
+@pytest.mark.parametrize("is_multihomed", [False, True])
+def test_no_caller_appears_in_the_servers_own_subnet(shop, is_multihomed):
+    site = shop.site
+    if is_multihomed:
+        site.here.connect(site.web, "br1", "172.18.0.2")
+        attachments = (Attachment("br0", "172.17.0.2"), Attachment("br1", "172.18.0.2"))
+        shop.target = replace(shop.target, attachments=attachments, is_multihomed=True)
+    local, remote = (shop.start(host, BACK) for host in shop.hosts)
+    shop.apply()
+
+    for address in (WEB, SERVICE):
+        assert source_seen(local, site.web, address) == "10.210.0.1"
+        assert source_seen(remote, site.web, address) == "10.210.1.100"

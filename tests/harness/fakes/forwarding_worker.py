@@ -1,0 +1,85 @@
+"""A DNS worker with its responder and its forwarder, without sockets, and with a scripted upstream."""
+
+from __future__ import annotations
+
+from typing import Any, cast
+
+import dnslib
+import pytest
+
+from discovery.dns.forward import handler
+from discovery.dns.server.deferred import DeferringServer
+from discovery.dns.server.network_responder import NetworkResponder
+from discovery.dns.zone.settings import DnsSettings
+from discovery.traffic.hosts import Host, HostNetwork
+from harness.fakes.dns_case import Registry, instance, query_packet
+
+CONTAINER, MEMBER, STRANGER = "172.17.0.5", "10.0.0.2", "10.0.0.99"
+NETWORK = HostNetwork(bridges=("172.17.0.0/16",), tracks_containers=True)
+OUTSIDE = {"real.shop.": "192.0.2.1", "nas.": "192.0.2.2", "corp.": "192.0.2.3", "db.example.net.": "192.0.2.4"}
+
+
+class Server:
+    """A worker without sockets. It is also its forwarder's transport, and the socket of its deferred responses."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.now_s = 0.0
+        monkeypatch.setattr(handler, "SocketTransport", lambda *_: self)
+        settings = DnsSettings(forward=("192.0.2.53", "corp=192.0.2.54"), subnets_host="n1")
+        registry = Registry().put(instance("web", "a", "10.1.0.1"), instance("cart", "a", "10.1.0.2", namespace="shop"))
+        self.zone = registry.zone(settings)
+        self.zone.hosts.set_own(Host("n1", "10.0.0.1", NETWORK))
+        self.zone.hosts.put("n1", self.zone.hosts.own)
+        self.zone.hosts.put("n2", Host("n2", MEMBER, NETWORK))
+        self.responder = NetworkResponder(settings, "")
+        self.responder.install(self.zone)
+        self.handler = handler.ForwardHandler(
+            cast(Any, None), self.responder, self.zone.origin, [], lambda: self.now_s, lambda: self.zone
+        )
+        self.attempts: list[Any] = []
+        self.forwarded: list[str] = []
+        self.replies: list[tuple[bytes, Any]] = []
+        self.has_upstream = True
+
+    def start(self, attempt: Any) -> bool:
+        if self.has_upstream:
+            self.attempts.append(attempt)
+        return self.has_upstream
+
+    def stop(self, attempt: Any) -> None:
+        pass
+
+    def fileno(self) -> int:
+        return 0
+
+    def sendto(self, reply: bytes, sender: Any) -> None:
+        self.replies.append((reply, sender))
+
+    def ask(self, name: str, client: str = CONTAINER, rtype: str = "A") -> str:
+        """Return the data of the last record, or else the RCODE, or ``held`` if the query waits."""
+        self.handler.tick()
+        server = DeferringServer(self.handler)
+        server.sock = cast(Any, self)
+        self.replies = server.serve([(query_packet(name, rtype, rd=True), (client, 5353))])
+        while self.attempts:
+            self._answer_as_upstream(self.attempts.pop())
+        if self.responder.held:
+            self.responder.held.clear()
+            return "held"
+        [(reply, _)] = self.replies
+        message = dnslib.DNSRecord.parse(reply)
+        if not message.rr:
+            return str(dnslib.RCODE[message.header.rcode])
+        assert message.rr[0].rname == name
+        return str(message.rr[-1].rdata)
+
+    def _answer_as_upstream(self, attempt: Any) -> None:
+        response = dnslib.DNSRecord.parse(attempt.query.packet).reply()
+        name = str(response.q.qname).lower()
+        self.forwarded.append(name)
+        if name in OUTSIDE:
+            response.add_answer(*dnslib.RR.fromZone(f"{name} 60 A {OUTSIDE[name]}"))
+        else:
+            response.header.rcode = dnslib.RCODE.NXDOMAIN
+            response.add_auth(*dnslib.RR.fromZone(". 60 SOA ns. mail. 1 60 60 60 60"))
+        self.handler.forwarder.received(attempt, bytes(response.pack()), 0.0)

@@ -1,0 +1,130 @@
+"""The services, names and callers of private projects."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from discovery import limits
+from discovery.containers.model import address
+from discovery.containers.model.container import Container, Network, parse_inspection
+from discovery.containers.model.desired import Options, desired_state
+from discovery.containers.model.private_projects import EngineProjects, HostProjects, callers_of, merged, services_of
+from discovery.containers.model.selection import Sources
+from discovery.model import is_name
+from discovery.traffic.container_names import UNKNOWN_PROJECT
+from discovery.traffic.hosts import FROM_HOST
+from discovery.traffic.projects import ContainerService
+
+PRIVATE = Options("h1", address.Options(), sources=Sources(compose=True, private_projects=True))
+STAGING = replace(PRIVATE, sources=replace(PRIVATE.sources, environment="staging"))
+COMPOSE = "com.docker.compose."
+
+
+def container(project="shop", name="shop-db-1", aliases=("db",), ip="172.18.0.2", labels=None, **fields):
+    member = {f"{COMPOSE}project": project, f"{COMPOSE}service": "db", f"{COMPOSE}container-number": "1"}
+    return Container(
+        engine="/run/docker.sock",
+        id="a" * 64,
+        name=name,
+        labels=(member if project else {}) | (labels or {}),
+        status="running",
+        pid=7,
+        **{"started_at": "2026-01-01T00:00:00Z", "hostname": "a" * 12} | fields,
+        networks=(Network("shop_default", ip, prefix_length=16, aliases=aliases),),
+    )
+
+
+def registered(found, options):
+    return [claim.key[:2] for claim in desired_state(found, options).claims]
+
+
+def test_labeled_container_of_a_project_is_its_compose_service_too():
+    labeled = container(labels={"discovery.service": "postgres"})
+
+    assert registered(labeled, PRIVATE) == [("default", "postgres"), ("shop", "db")]
+    assert registered(labeled, replace(PRIVATE, sources=Sources(compose=True))) == [("default", "postgres")]
+
+
+def test_environment_has_its_own_namespaces():
+    labeled = container(labels={"discovery.service": "postgres"})
+
+    claims = desired_state(labeled, STAGING).claims
+
+    assert [claim.key[0] for claim in claims] == ["staging--default", "staging--shop"]
+    assert claims[0].body["meta"]["container.environment"] == "staging"
+
+
+def test_long_projects_keep_distinct_namespaces_in_an_environment():
+    [(first, _)], [(second, _)] = (registered(container("p" * 62 + end), STAGING) for end in "ab")
+
+    assert first != second
+    assert is_name(first)
+
+
+def test_invalid_opening_is_refused():
+    [error] = desired_state(container(labels={"discovery.open_to": "proxy, web.blog"}), PRIVATE).errors
+
+    assert error.field == "discovery.open_to"
+
+
+def test_project_has_the_lasting_names_of_a_container():
+    found = container(name="0123456789ab_shop-db-1", aliases=("db", "a" * 12, "DB.Example.net", "a b"), hostname="pg")
+
+    assert list(services_of(found, PRIVATE)) == [ContainerService("shop", "db", True, ("db.example.net", "pg"))]
+
+
+def test_one_off_container_has_no_name_but_calls_as_its_project():
+    one_off = container(labels={f"{COMPOSE}oneoff": "True"})
+
+    assert list(services_of(one_off, PRIVATE)) == []
+    assert callers_of([one_off], {}, is_podman=False)["172.18.0.2"] == "shop"
+
+
+def test_labeled_service_is_listed_only_in_an_environment():
+    labeled = container("", labels={"discovery.service": "api"})
+
+    assert list(services_of(labeled, PRIVATE)) == []
+    assert list(services_of(labeled, STAGING)) == [ContainerService("default", "api")]
+
+
+def test_names_of_many_replicas_do_not_displace_an_alias():
+    replicas = [container(name=f"shop-db-{n}", aliases=("store",)) for n in range(2 * limits.CONTAINER_ALIASES_MAX)]
+
+    [service] = merged(service for replica in replicas for service in services_of(replica, PRIVATE))
+
+    assert "store" in service.aliases
+    assert len(service.aliases) == limits.CONTAINER_ALIASES_MAX
+
+
+def test_latest_owner_of_an_address_is_its_caller():
+    stranger = container("", started_at="2026-01-02T00:00:00Z")
+    guest = container("blog", started_at="2026-01-03T00:00:00Z", network_mode="container:vpn")
+
+    callers = callers_of([guest, stranger, container()], {"bridge": ["172.17.0.0/16"]}, is_podman=False)
+
+    assert callers == {"172.18.0.2": "", "172.17.0.0/16": "", FROM_HOST: ""}
+
+
+def test_query_from_a_host_with_podman_has_no_known_project():
+    docker, podman = (EngineProjects(callers=callers_of([], {}, is_podman=each)) for each in (False, True))
+    projects = HostProjects({"podman": podman, "docker": docker})
+
+    assert projects.callers(["podman", "docker"]) == {FROM_HOST: UNKNOWN_PROJECT}
+    assert projects.callers(["docker"]) == {FROM_HOST: ""}
+
+
+@pytest.mark.parametrize(
+    ("mount", "has_volume"),
+    [
+        ({"Type": "volume", "Destination": "/data", "RW": True}, True),
+        ({"Type": "volume", "Destination": "/data", "RW": False}, False),
+        ({"Type": "bind", "Destination": "/var/lib/postgresql/data", "RW": True}, True),
+        ({"Type": "bind", "Destination": "/etc/nginx/nginx.conf", "RW": True}, False),
+        ("malformed", False),
+    ],
+)
+def test_only_mounts_for_data_count_as_volumes(mount, has_volume):
+    response = {"Id": "a", "Mounts": [mount], "Config": {"Volumes": {"/var/lib/postgresql/data": {}}}}
+
+    assert parse_inspection("engine", response).has_volume == has_volume

@@ -1,0 +1,203 @@
+"""What a name means on hosts with private projects, and in environments."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from discovery.dns.forward.project_names import WAIT_AGAIN_S, WAIT_S_MAX
+from discovery.traffic.container_names import UNKNOWN_PROJECT
+from discovery.traffic.hosts import FROM_HOST, Host, HostNetwork
+from discovery.traffic.projects import ContainerService
+from harness.fakes.dns_case import instance
+from harness.fakes.forwarding_worker import MEMBER, STRANGER, Server
+
+SHOP, BLOG, LONER, NEWCOMER, ON_DEFAULT_BRIDGE = "172.18.0.2", "172.18.0.3", "172.18.0.4", "172.18.0.5", "172.17.0.5"
+OWN_HOST, THIRD_HOST = "10.0.0.1", "10.0.0.3"
+SHOP_DB, DEFAULT_DB, STAGING_DB = "10.1.1.1", "10.1.1.2", "10.1.1.3"
+PRIVATE = HostNetwork(bridges=("172.17.0.0/16", "172.18.0.0/16"), tracks_containers=True, has_private_projects=True)
+CALLERS = {SHOP: "shop", BLOG: "blog", LONER: "", "172.17.0.0/16": "", FROM_HOST: ""}
+DB = ContainerService("shop", "db", True, ("postgres", "db.example.net"))
+WEB = ContainerService("shop", "web", True)
+
+
+def set_own(server, *services, callers=CALLERS, environment=""):
+    network = replace(PRIVATE, container_services=services, environment=environment)
+    server.zone.hosts.set_own(Host("n1", OWN_HOST, network, caller_projects=callers))
+
+
+def put_other(server, *services, name="n2", address=MEMBER, environment=""):
+    network = replace(PRIVATE, container_services=services, environment=environment)
+    server.zone.hosts.put(name, Host(name, address, network))
+
+
+@pytest.fixture
+def server(monkeypatch):
+    """The callers' host has `web` of the project shop, and another host has its `db`."""
+    server = Server(monkeypatch)
+    server.responder.may_postpone = True
+    set_own(server, WEB)
+    put_other(server, DB)
+    server.zone.put_instance(instance("db", "a", SHOP_DB, namespace="shop"))
+    server.zone.put_instance(instance("db", "a", DEFAULT_DB))
+    return server
+
+
+@pytest.mark.parametrize("name", ["db", "DB", "postgres", "db.example.net", "db.dns.discovery", "a.db.dns.discovery"])
+def test_project_reaches_its_service_on_another_host_by_each_name(server, name):
+    assert server.ask(name, SHOP) == SHOP_DB
+    assert server.ask(name, SHOP, "AAAA") == "NOERROR"
+    assert server.forwarded == []
+
+
+@pytest.mark.parametrize("name", ["db", "db.dns.discovery", "nas"])
+def test_bare_name_that_the_project_lacks_means_nothing_else(server, name):
+    assert server.ask(name, BLOG) == "NXDOMAIN"
+    assert server.ask("db.default", BLOG) == DEFAULT_DB
+    assert server.forwarded == []
+
+
+@pytest.mark.parametrize("client", [LONER, ON_DEFAULT_BRIDGE, OWN_HOST])
+def test_caller_outside_the_projects_gets_the_default_namespace(server, client):
+    assert server.ask("db", client) == DEFAULT_DB
+    assert server.ask("postgres", client) == "NXDOMAIN"
+    assert server.forwarded == []
+    assert server.ask("nas", client) == "192.0.2.2"
+
+
+def test_name_that_the_callers_host_has_stays_there(server):
+    set_own(server, WEB, DB)
+
+    assert server.ask("db", SHOP) == "NXDOMAIN"
+    assert server.ask("postgres.dns.discovery", SHOP) == "NXDOMAIN"
+    assert server.ask("db.shop", SHOP) == SHOP_DB
+
+
+@pytest.mark.parametrize("client", [SHOP, BLOG, LONER, MEMBER])
+@pytest.mark.parametrize("rtype", ["A", "TXT"])
+def test_name_of_a_stopped_service_goes_to_no_upstream(server, client, rtype):
+    put_other(server, ContainerService("shop", "real", True))
+
+    assert server.ask("real.shop", client, rtype) == "NXDOMAIN"
+    assert server.ask("real", client, rtype) in ("NXDOMAIN", "SERVFAIL")
+    assert server.forwarded == []
+
+
+def test_upstreams_answer_for_a_stranger_is_not_served_to_the_project(server):
+    for _ in range(3):
+        assert server.ask("db.example.net", STRANGER) == "192.0.2.4"
+    assert server.ask("db.example.net", SHOP) == SHOP_DB
+
+
+def test_new_service_replaces_a_cached_outside_name(server):
+    put_other(server)
+    set_own(server)
+    for _ in range(3):
+        assert server.ask("real.shop", BLOG) == "192.0.2.1"
+
+    put_other(server, ContainerService("shop", "real", True))
+    server.zone.put_instance(instance("real", "a", "10.1.1.9", namespace="shop"))
+
+    assert server.ask("real.shop", BLOG) == "10.1.1.9"
+
+
+def test_shared_alias_leads_to_the_service_that_runs(server):
+    put_other(
+        server, ContainerService("shop", "blue", True, ("app",)), ContainerService("shop", "green", True, ("app",))
+    )
+    server.zone.put_instance(instance("green", "a", "10.1.1.9", namespace="shop"))
+
+    assert server.ask("app", SHOP) == "10.1.1.9"
+
+
+@pytest.mark.parametrize("name", ["db", "db.dns.discovery", "db.example.net"])
+def test_second_name_server_gives_no_address_that_could_be_wrong(server, name):
+    assert server.ask(name, MEMBER) == "SERVFAIL"
+    assert server.ask("db.shop", MEMBER) == SHOP_DB
+    assert server.ask("db.default", MEMBER) == DEFAULT_DB
+
+
+def test_podman_gets_only_qualified_names(server):
+    set_own(server, WEB, callers=CALLERS | {FROM_HOST: UNKNOWN_PROJECT})
+
+    assert server.ask("db", OWN_HOST) == "NXDOMAIN"
+    assert server.ask("db.shop", OWN_HOST) == SHOP_DB
+
+
+def test_host_without_private_projects_keeps_its_answers(server):
+    server.zone.hosts.put("n3", Host("n3", THIRD_HOST, HostNetwork(tracks_containers=True)))
+
+    assert server.ask("db", THIRD_HOST) == DEFAULT_DB
+
+
+def test_first_query_of_a_container_waits_for_the_tracker(server):
+    assert server.ask("db", NEWCOMER) == "held"
+
+    set_own(server, WEB, callers=CALLERS | {NEWCOMER: "shop"})
+
+    assert server.ask("db", NEWCOMER) == SHOP_DB
+
+
+def test_caller_that_stays_unknown_waits_once_and_gets_no_name_of_a_project(server):
+    server.zone.put_instance(instance("mail", "a", "10.1.1.9"))
+    assert server.ask("db", NEWCOMER) == "held"
+
+    server.now_s += WAIT_S_MAX
+    assert server.ask("db", NEWCOMER) == "NXDOMAIN"
+    assert server.ask("mail", NEWCOMER) == "10.1.1.9"
+
+    server.now_s += WAIT_AGAIN_S
+    assert server.ask("db", NEWCOMER) == "held"
+
+
+def test_service_does_not_hide_the_delegation_of_a_domain(server):
+    server.ask("db", SHOP, "DS")
+
+    assert server.forwarded == ["db."]
+
+
+def test_outside_name_never_waits(server):
+    assert server.ask("real.shop", NEWCOMER) == "192.0.2.1"
+
+
+def container(service, address, namespace, environment=None):
+    meta = {"container.id": "a"} | ({"container.environment": environment} if environment else {})
+    return instance(service, "a", address, namespace=namespace, meta=tuple(meta.items()))
+
+
+@pytest.fixture
+def staging(server):
+    """The callers' host and a third one are in staging. The second host has no environment."""
+    set_own(server, WEB, environment="staging")
+    put_other(server, DB, ContainerService("default", "api"), name="n3", address=THIRD_HOST, environment="staging")
+    server.zone.put_instance(container("db", STAGING_DB, "staging--shop", "staging"))
+    server.zone.put_instance(container("api", "10.1.1.4", "staging--default", "staging"))
+    server.zone.put_instance(container("cache", "10.1.1.5", "default"))
+    return server
+
+
+@pytest.mark.parametrize("name", ["db.shop", "db.shop.svc.cluster.local", "a.db.shop.svc.cluster.local"])
+def test_each_environment_gets_its_own_service(staging, name):
+    for _ in range(3):
+        assert staging.ask(name, SHOP) == STAGING_DB
+        assert staging.ask(name, THIRD_HOST) == STAGING_DB
+        assert staging.ask(name, MEMBER) == SHOP_DB
+    assert staging.ask("db", SHOP) == STAGING_DB
+
+
+def test_missing_service_of_a_project_does_not_lead_out_of_the_environment(staging):
+    assert staging.ask("cart.shop.svc.cluster.local", MEMBER) == "10.1.0.2"
+    assert staging.ask("cart.shop.svc.cluster.local", SHOP) == "NXDOMAIN"
+
+
+@pytest.mark.parametrize("name", ["api", "api.default", "api.default.svc.cluster.local"])
+def test_labeled_container_has_its_name_only_in_its_environment(staging, name):
+    for _ in range(3):  # the cached denials must not apply to the environment
+        assert staging.ask(name, MEMBER) == "NXDOMAIN"
+        assert staging.ask(name, LONER) == "10.1.1.4"
+
+
+def test_environment_gets_other_services_but_no_other_containers(staging):
+    assert staging.ask("web.default", SHOP) == "10.1.0.1"
+    assert staging.ask("cache.default", SHOP) == "NOERROR"
+    assert staging.ask("db.staging--shop.svc.cluster.local", MEMBER) == "NOERROR"
