@@ -4,9 +4,9 @@ It runs as its own process, and no packet passes through it. The daemon does not
 through :mod:`discovery.containers.model.overlay_files`.
 
 Without I/O: ``host`` (the host's links and routes), ``targets`` (who may reach what in a container), ``ledger``
-(which container has which address), ``plan`` (the tunnel), ``rules`` (the input for ``ip`` and ``nft``) and
-``iptables`` (the place of one rule). For service addresses, ``services`` decides where each slot leads, and
-``service_table`` writes that for ``nft``.
+(which container has which address), ``access`` (who reaches private projects), ``plan`` (the tunnel), ``rules`` (the
+input for ``ip`` and ``nft``) and ``iptables`` (the place of one rule). For service addresses, ``services`` decides
+where each slot leads, and ``service_table`` writes that for ``nft``.
 Through netlink: ``routing``, ``nftables``, ``conntrack``, and ``changes``, which follows their events.
 With other I/O: ``engines``, ``kernel`` (the programs), ``probes``, and ``main``, which connects them.
 """

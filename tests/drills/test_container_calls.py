@@ -196,7 +196,7 @@ class TestWithOverlay(Faults):
     @classmethod
     def cluster(cls, tmp_path_factory):
         with packaged_hosts(tmp_path_factory.mktemp("overlay"), LAYERS) as hosts:
-            set_up(code_blocks(PAGE, "Example")[0], hosts)
+            set_up(code_blocks(PAGE, "Containers with labels")[0], hosts)
             yield hosts
 
     def test_all_containers_and_hosts_reach_all_containers(self, hosts):
@@ -225,14 +225,14 @@ class TestWithOverlay(Faults):
 
     def test_application_of_the_guide(self, hosts):
         n1, n2, n3 = hosts
-        _, redis, web, front = code_blocks(PAGE, "Example")
+        _, redis, web, front = code_blocks(PAGE, "Containers with labels")
         workloads.import_images(n1, [NGINX])
         for host in (n2, n3):
             build_web(host)
         n2.output(redis)
         n2.output(web)
         n3.output(web.replace("docker", "podman"))
-        n1.write("/root/front.conf", code_blocks(PAGE, "Example", "nginx")[0])
+        n1.write("/root/front.conf", code_blocks(PAGE, "Containers with labels", "nginx")[0])
         start_nginx, visit = front.splitlines()
         n1.output(start_nginx)
 

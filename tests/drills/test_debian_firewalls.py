@@ -1,4 +1,4 @@
-"""The README's example on hosts with firewalld or nftables, from the package and with only the printed commands.
+"""The README's setup on hosts with firewalld or nftables, from the package and with only the printed commands.
 
 test_debian_names.py and test_debian_overlay.py cover ufw.
 """
@@ -19,8 +19,8 @@ from harness.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
-INIT, CONTAINERS = code_blocks("../README.md", "Containers on two hosts")
-SERVE, REQUEST = CONTAINERS.splitlines()
+INIT, _ = code_blocks("../README.md", "A Compose project on two hosts")
+_, SERVE, REQUEST = code_blocks("guides/overlay.md", "Example")
 RULESET = """\
 #!/usr/sbin/nft -f
 flush ruleset

@@ -441,8 +441,8 @@ def test_removed_member_loses_access_until_it_joins_again(hosts):
 
 
 def test_example_of_the_readme(tmp_path):
-    init, containers = code_blocks("../README.md", "Containers on two hosts")
-    serve, request = containers.splitlines()
+    init, _ = code_blocks("../README.md", "A Compose project on two hosts")
+    _, serve, request = code_blocks("guides/overlay.md", "Example")
     with debian_hosts(tmp_path, ["first", "second"], [ENGINES]) as hosts:
         first, second = hosts
         site = Site("docker", hosts)
