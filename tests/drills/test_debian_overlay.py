@@ -74,6 +74,10 @@ def address_of(host, service):
     return address
 
 
+def on_terminal(command):
+    return f"script --quiet --return --command '{command}' /dev/null"
+
+
 def blocks(host):
     return {each["name"]: each["block"] for each in json.loads(host.output("discovery overlay list --json"))["hosts"]}
 
@@ -437,6 +441,71 @@ def test_removed_member_loses_access_until_it_joins_again(hosts):
     eventually(lambda: answer(edge, address).startswith(ERROR), TIMEOUT_S, "a failed call")
 
     edge.output(node.output("discovery tokens join --edge --containers"))
+    wait_for_calls(hosts)
+
+
+def test_docker_gets_its_setting_only_with_consent_and_if_it_starts(hosts):
+    node, _ = hosts
+    file = "/etc/docker/daemon.json"
+    own = '{"debug": false, "dns": ["192.0.2.1"]}'
+    fault = "/etc/systemd/system/docker.service.d/fault.conf"
+    show_pid = "systemctl show --value --property=MainPID docker"
+    pid = node.output(show_pid)
+    assert "already has the setting" in node.output("discovery configure-engine")
+    node.write(file, own, 0o600)
+
+    assert "already has other values" in node.shell("discovery configure-engine --yes").stderr
+    assert "refusing to restart Docker" in node.shell("discovery configure-engine --replace").stderr
+    assert "nothing has changed" in node.shell(on_terminal("discovery configure-engine --replace"), "n\n").stdout
+    assert node.output(show_pid) == pid
+
+    node.write(fault, f"[Service]\nExecStartPre=sh -c '! grep -q dns.discovery {file}'\n")
+    failed = node.shell("systemctl daemon-reload; discovery configure-engine --replace --yes")
+    node.output(f"rm {fault}; systemctl daemon-reload; docker start on-n1")
+    assert "Docker runs again" in failed.stderr
+    assert node.output(f"cat {file}") == own
+
+    node.output(on_terminal("discovery configure-engine --replace"), "y\n")
+    node.output("docker start on-n1")
+    assert json.loads(node.output(f"cat {file}"))["debug"] is False
+    assert node.output(f"stat --format %a {file}") == "600\n"
+    assert node.output(f"cat {file}.old.1") == own
+    wait_for_calls(hosts)
+
+
+def test_podman_and_its_api_get_the_setting_while_containers_run(hosts):
+    _, edge = hosts
+    show_resolver = f"podman --remote run --rm {MUSL} cat /etc/resolv.conf"
+    edge.output("rm /etc/containers/containers.conf.d/discovery.conf; systemctl restart podman")
+    assert "dns.discovery" not in edge.output(show_resolver)
+    assert "discovery configure-engine" in edge.shell("discovery status").stdout
+
+    edge.output("discovery configure-engine")
+
+    assert "dns.discovery" in edge.output(show_resolver)
+    wait_for_calls(hosts)
+
+
+def test_host_adopts_the_container_network_and_goes_back(hosts):
+    node, _ = hosts
+    labels = ("project=shop", "service=db", "container-number=1")
+    start(node, "shop-db", " ".join(f"--label com.docker.compose.{label}" for label in labels))
+    before = node.output(f"cat {CONFIG}; discovery settings")
+    adopt = "discovery overlay add --container-network --environment staging"
+
+    for command in (adopt, adopt.replace("overlay add", "init --systemd")):
+        declined = node.shell(on_terminal(command), "n\n")
+        assert re.search(r"db\.shop +80/tcp", declined.stdout)
+        assert "on-n1.staging--default" in declined.stdout
+        assert node.output(f"cat {CONFIG}; discovery settings") == before
+
+    assert "Compose projects are private" in node.output(f"{adopt} --yes")
+    assert json.loads(node.output("discovery settings --json"))["service_addresses"]
+    eventually(lambda: "db" in node.output("discovery services --namespace staging--shop"), TIMEOUT_S, "the new name")
+    node.output("discovery settings --no-service-addresses")
+    assert "Service addresses are off" in node.output(adopt)
+
+    node.output("discovery overlay add --no-container-network --yes; docker rm --force shop-db")
     wait_for_calls(hosts)
 
 

@@ -21,6 +21,7 @@ from discovery.client import http
     epilog="""\b
 Examples:
   discovery overlay add       # on each host of a cluster that was set up with --containers
+  discovery overlay add --container-network --environment staging
   discovery overlay list
   discovery overlay remove""",
 )
@@ -35,14 +36,17 @@ def overlay() -> None:
     default=None,
     help="Let this host's Compose projects span hosts and stay private, or end that and keep the overlay",
 )
-@commands.environment_option
+@commands.environment_options
 @commands.overlay_public_option
+@commands.yes_option
 @commands.config_dir_option
 @commands.wait_option
 def add(
     cidr: str | None,
     container_network: bool | None,
     environment: str | None,
+    no_environment: bool,
+    yes: bool,
     overlay_public: bool,
     config_dir: Path | None,
     timeout_s: float,
@@ -51,11 +55,13 @@ def add(
 
     CIDR is the range of the cluster addresses. It defaults to that of the other hosts, or else to 10.210.0.0/16. DNS
     keeps answering, and containers keep running. Running the command again is harmless.
+
+    Before it changes the container network or the environment, it lists the effect on the running containers, and asks.
     """
     from discovery.cli.setup import containers, engine_setting, runners, steps
     from discovery.cli.setup import overlay as setup
 
-    network = commands.network_options(container_network, environment)
+    network = commands.network_options(container_network, environment, no_environment, yes)
     layout = commands.layout_of(config_dir, timeout_s)
     with commands.running(layout) as progress:
         daemon = steps.local_daemon(layout, timeout_s)
@@ -85,8 +91,10 @@ def remove(config_dir: Path | None, timeout_s: float) -> None:
 
     layout = commands.layout_of(config_dir, timeout_s)
     with commands.running(layout) as progress:
-        name = overlay_removal.remove(layout, timeout_s, progress)
-    click.echo(f"{name} does not have the overlay now")
+        config = overlay_removal.remove(layout, timeout_s, progress)
+    click.echo(f"{config.id} does not have the overlay now")
+    if config.containers.private_projects:  # otherwise `remove` and `add`, a usual repair, would open its databases
+        output.note("note: it keeps containers.private_projects and any environment, so `overlay add` brings both back")
 
 
 @overlay.command("list")

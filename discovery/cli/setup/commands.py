@@ -53,7 +53,14 @@ To rebuild a cluster that has lost all its nodes, on a host with the address of 
 
 Running the command again is harmless. It starts the node if necessary and prints new join commands."""
 CONTAINER_SECTION: Final = {
-    "Containers": ("--container-network", "--environment", "--containers", "--overlay", "--overlay-public")
+    "Containers": (
+        "--container-network",
+        "--environment",
+        "--no-environment",
+        "--containers",
+        "--overlay",
+        "--overlay-public",
+    )
 }
 INIT_SECTIONS: Final = {
     **CONTAINER_SECTION,
@@ -175,11 +182,14 @@ yes_option: Final = click.option("--yes", "-y", is_flag=True, help="Do not ask f
 overlay_public_option: Final = click.option(
     "--overlay-public", is_flag=True, help="Allow the overlay's unencrypted tunnel between public addresses"
 )
-environment_option: Final = click.option(
-    "--environment",
-    type=Parsed(environment_name),
-    metavar="NAME",
-    help="Keep this host's containers apart from those of other environments; needs --container-network",
+environment_options: Final = options.combined(
+    click.option(
+        "--environment",
+        type=Parsed(environment_name),
+        metavar="NAME",
+        help="Keep this host's containers apart from those of other environments; needs --container-network",
+    ),
+    click.option("--no-environment", is_flag=True, help="Take this host out of its environment"),
 )
 _host_options: Final = options.combined(
     click.option("--systemd", is_flag=True, help="Install and start discovery.service; needs root"),
@@ -189,7 +199,7 @@ _host_options: Final = options.combined(
         help="Let Compose projects span hosts and stay private. Implies --containers and --overlay, and turns on "
         "service addresses",
     ),
-    environment_option,
+    environment_options,
     click.option(
         "--containers",
         is_flag=False,
@@ -237,6 +247,7 @@ _host_options: Final = options.combined(
         help="Data directory  [default: /var/lib/discovery for root, else ~/.local/state/discovery]",
     ),
     wait_option,
+    yes_option,
     options.json_flag,
 )
 """The options that ``init`` and ``join`` share."""
@@ -289,14 +300,15 @@ def init(as_json: bool, **flags: Any) -> None:
     click.echo(summary + (RESTORED if settings.restore else ""), err=as_json)
 
     label = "restore" if settings.restore else ""
-    environment = daemon.config.containers.environment if settings.network else ""
-    has_containers = bool(settings.engines or settings.overlay)
+    environment = daemon.config.containers.environment
+    has_network = daemon.config.containers.private_projects
+    has_containers = bool(settings.engines or settings.overlay or has_network)
     namespaces = ["*"] if has_containers else []  # edges that join must be allowed to register theirs
     with running(settings.layout), daemon.client() as client:
         if settings.restore:
             output.warn_of_restored_tokens(_restored_tokens(client, daemon.config.id))
         systemd = settings.systemd or join_tokens.uses_systemd(client)
-        overlay = join_tokens.overlay_flags(client, settings.network is not None, environment) if namespaces else []
+        overlay = join_tokens.overlay_flags(client, has_network, environment) if namespaces else []
         node = join_tokens.create(client, "node", join_tokens.DEFAULT_TTL_S, label, namespaces)
         edge = join_tokens.create(client, "edge", join_tokens.DEFAULT_TTL_S, label, namespaces)
 
@@ -486,13 +498,19 @@ def layout_of(config_dir: Path | None, timeout_s: float = 1) -> Layout:
     return _settings(config_dir, data_dir=None, systemd=False, timeout_s=timeout_s).layout
 
 
-def network_options(is_on: bool | None, environment: str | None) -> NetworkOptions | None:
+def network_options(
+    is_on: bool | None, environment: str | None, no_environment: bool, is_confirmed: bool
+) -> NetworkOptions | None:
     """Return the values of ``--container-network`` and ``--environment``, or ``None`` if neither was given."""
     from discovery.cli.setup.container_network import NetworkOptions
 
+    if no_environment:  # an empty name would also do, but an unset shell variable must not move a host
+        if environment:
+            raise click.UsageError("pass either --environment or --no-environment, not both")
+        environment = ""
     if environment is not None and not is_on:
         raise click.UsageError("an environment is a part of the container network, so add --container-network")
-    return None if is_on is None else NetworkOptions(is_on, environment)
+    return None if is_on is None else NetworkOptions(is_on, environment, is_confirmed)
 
 
 def _overlay_options(cidr: str | None, allows_public: bool, network: NetworkOptions | None) -> OverlayOptions | None:
@@ -513,7 +531,10 @@ def _settings(config_dir: Path | None, containers: Sequence[str] = (), **flags: 
 
     if flags["timeout_s"] <= 0 or flags.get("cert_lifetime_s") == 0:
         raise click.UsageError("--wait and --cert-lifetime must be longer than 0")
-    network = network_options(flags.pop("container_network", None) or None, flags.pop("environment", None))
+    is_on = flags.pop("container_network", None) or None  # without the flag, a host keeps what it has
+    network = network_options(
+        is_on, flags.pop("environment", None), flags.pop("no_environment", False), flags.pop("yes", False)
+    )
     flags["overlay"] = _overlay_options(flags.get("overlay"), flags.pop("overlay_public", False), network)
     default = default_layout(os.geteuid() == 0, os.environ)
     layout = Layout(config_dir or default.config_dir, flags["data_dir"] or default.data_dir)

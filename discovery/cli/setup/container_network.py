@@ -6,15 +6,21 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
+import msgspec
+from msgspec.structs import replace
+
 from discovery import feature_levels
 from discovery.access import acl, host_tokens
 from discovery.cli.common import output
+from discovery.cli.setup import adoption, engine_survey, preflight
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.local import SETTLE_S, LocalDaemon
 from discovery.client.http import path
 from discovery.client.problem import format_problem
 from discovery.config.schema import Containers
+from discovery.containers.model.selection import Sources
 from discovery.naming import environments
+from discovery.reserved_keys.overlay_blocks import OverlayHosts
 
 _ADDRESSES_OFF: Final = (
     "Service addresses are off. To turn them on, run `discovery settings --service-addresses` on a node."
@@ -62,23 +68,51 @@ def wait_for_level(daemon: LocalDaemon) -> None:
     check_level(daemon.read("cluster"))
 
 
-def check_rules(rules: Sequence[str], environment: str) -> None:
-    """Raise SetupError if an edge's token has rules for containers, but for none of the environment's namespaces."""
+def check_rules(rules: Sequence[str], environment: str, previous: str = "") -> None:
+    """Raise SetupError if an edge's token has rules for containers, but none that fits the host's environment.
+
+    Args:
+        previous: the environment that the host leaves.
+    """
     patterns = [rule.removeprefix(acl.CONTAINERS_PREFIX) for rule in host_tokens.container_rules(rules)]
-    if not environment or not patterns:
+    if not patterns or any(_fits(pattern, environment, previous) for pattern in patterns):
         return
-    prefix = environments.namespace_in(environment, "")
-    for pattern in patterns:
-        covers_all = pattern.endswith("*") and prefix.startswith(pattern.removesuffix("*"))
-        if covers_all or pattern.startswith(prefix):
-            return
     namespaces = ",".join(pattern.split(environments.SEPARATOR, 1)[-1] for pattern in patterns)
-    raise SetupError(
-        f"the token of this edge allows containers only in {', '.join(patterns)}, "
-        f"but the namespaces of the environment {environment} start with {prefix}",
-        f"run `discovery tokens join --edge --namespace '{namespaces}' --environment {environment}` on a node, "
-        "and the printed command here",
-    )
+    command = f"discovery tokens join --edge --containers --namespace '{namespaces}'"
+    needed = f"this host would leave the environment {previous}"
+    if environment:
+        command += f" --environment {environment}"
+        needed = f"the namespaces of {environment} start with {environments.namespace_in(environment, '')}"
+    addition = "" if environment else " with --no-environment"
+    message = f"the token of this edge allows containers only in {', '.join(patterns)}, but {needed}"
+    raise SetupError(message, f"run `{command}` on a node, and the printed command here{addition}")
+
+
+def _fits(pattern: str, environment: str, previous: str) -> bool:
+    if not environment:
+        return not previous or not pattern.startswith(environments.namespace_in(previous, ""))
+    prefix = environments.namespace_in(environment, "")
+    covers_all = pattern.endswith("*") and prefix.startswith(pattern.removesuffix("*"))
+    return covers_all or pattern.startswith(prefix)
+
+
+def confirm(daemon: LocalDaemon, current: Containers, wanted: NetworkOptions, engines: Sequence[str]) -> None:
+    """List what the options do to the running containers of some engines. If they do anything, ask the user."""
+    changed = replace(current, private_projects=wanted.is_on, environment=wanted.environment_after(current))
+    if changed == current:
+        return
+    before = Sources.of(current)
+    containers = []
+    for url in engines:
+        try:
+            containers += engine_survey.running(url, reads_variables=before.registrator)
+        except ConnectionError as error:
+            raise SetupError(
+                str(error), "nothing has changed. Start the engine, then run this command again"
+            ) from error
+    openings = msgspec.convert(daemon.read("overlay"), OverlayHosts).openings
+    if lines := adoption.effects(containers, before, Sources.of(changed), openings):
+        preflight.confirm(lines, "change the container network", wanted.is_confirmed)
 
 
 def finish(daemon: LocalDaemon) -> None:

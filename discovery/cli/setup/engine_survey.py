@@ -40,11 +40,20 @@ def survey(url: str) -> Survey:
 
     async def collect(engine: Engine) -> Survey:
         release = await engine.identify()
-        listed = await engine.list_containers()
-        inspected = [await engine.inspect(entry.id) for entry in listed if entry.active]
-        return Survey(release, [each for each in inspected if each is not None and resolvers.needs_names(each)])
+        return Survey(release, list(filter(resolvers.needs_names, await _inspect_running(engine))))
 
     return _ask(url, collect)
+
+
+def running(url: str, *, reads_variables: bool) -> list[Container]:
+    """Return the running containers of the engine at a URL, as the tracker sees them. Raises ConnectionError."""
+    return _ask(url, _inspect_running, reads_variables=reads_variables)
+
+
+async def _inspect_running(engine: Engine) -> list[Container]:
+    listed = await engine.list_containers()
+    inspected = [await engine.inspect(entry.id) for entry in listed if entry.active]
+    return [each for each in inspected if each is not None and each.alive]
 
 
 def running_names(url: str) -> list[str]:
@@ -52,11 +61,17 @@ def running_names(url: str) -> list[str]:
     return sorted(entry.name for entry in _ask(url, lambda engine: engine.list_containers()) if entry.active)
 
 
-def _ask(url: str, question: Callable[[Engine], Awaitable[_Result]], *, may_start: bool = False) -> _Result:
+def _ask(
+    url: str,
+    question: Callable[[Engine], Awaitable[_Result]],
+    *,
+    may_start: bool = False,
+    reads_variables: bool = False,
+) -> _Result:
     from discovery.containers.tracker.engine import Engine, EngineUnavailable
 
     async def ask() -> _Result:
-        async with Engine(url, may_start=may_start) as engine:
+        async with Engine(url, may_start=may_start, variables=reads_variables) as engine:
             return await question(engine)
 
     try:

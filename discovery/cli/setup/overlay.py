@@ -99,21 +99,27 @@ def approve(
 ) -> OverlayOptions:
     """Check that a daemon that is ready can have these options, and return them with their defaults. Change nothing.
 
+    If running containers would lose access or names, this asks the user.
+
     Args:
         engines: the URLs of those that the daemon is about to track.
         rules: those that an edge's token is about to get.
     """
-    current = daemon.config.containers
+    current = load(daemon.layout.config, {}, {}).containers  # it has what the user has already confirmed
     cidr = _choose_range(daemon, wanted.range)
     wanted = OverlayOptions(cidr, wanted.allows_public or current.overlay_public, wanted.network)
     check(wanted, daemon.address(), bool(engines or current.engines))
     with daemon.client() as client:
         check_bridges(client, daemon.config.id, wanted.range)
-    if wanted.network is not None and wanted.network.is_on:
+    if wanted.network is None:
+        return wanted
+
+    if wanted.network.is_on:
         container_network.wait_for_level(daemon)
-        if rules is None:
-            rules = daemon.read("whoami").get("allow", ())
-        container_network.check_rules(rules, wanted.network.environment_after(current))
+    if rules is None:
+        rules = daemon.read("whoami").get("allow", ())
+    container_network.check_rules(rules, wanted.network.environment_after(current), current.environment)
+    container_network.confirm(daemon, current, wanted.network, list(dict.fromkeys([*current.engines, *engines])))
     return wanted
 
 

@@ -21,6 +21,7 @@ from discovery.cli.setup.layout import Layout
 from discovery.cli.setup.local import LocalDaemon
 from discovery.client.http import Unreachable, path
 from discovery.client.problem import format_problem
+from discovery.config.schema import Config
 from discovery.containers.model.overlay_files import REPORT, Report
 from discovery.errors import RegistryError
 from discovery.overlay import kernel
@@ -31,8 +32,8 @@ DRAIN_S_MAX: Final = 30
 _FAILURES: Final = (SetupError, RegistryError, Unreachable, user_files.InvalidFile, OSError)
 
 
-def remove(layout: Layout, timeout_s: float, progress: Progress) -> str:
-    """Remove the overlay, and return the host's name. Only ``layout.config_dir`` is used."""
+def remove(layout: Layout, timeout_s: float, progress: Progress) -> Config:
+    """Remove the overlay, and return the host's configuration. Only ``layout.config_dir`` is used."""
     overlay.require_root()
     try:
         daemon = _withdraw_addresses(steps.local_daemon(layout, timeout_s), progress)
@@ -52,7 +53,7 @@ def remove(layout: Layout, timeout_s: float, progress: Progress) -> str:
         hint = "unless this host has left the cluster, run this command again when the daemon reaches a quorum"
         message = "removed the overlay from this host, but could not tell the cluster, which still lists the host"
         raise SetupError(f"{message}. The request to release its block failed: {failure}", hint)
-    return daemon.config.id
+    return daemon.config
 
 
 def _withdraw_addresses(daemon: LocalDaemon, progress: Progress) -> LocalDaemon:

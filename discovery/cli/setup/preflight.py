@@ -36,10 +36,12 @@ def exclusive(layout: Layout) -> Iterator[None]:
         yield
 
 
-def confirm(lines: Sequence[str], action: str) -> None:
+def confirm(lines: Sequence[str], action: str, is_confirmed: bool = False) -> None:
     """Show what an action will do, and ask for it. Raises SetupError unless the user agrees."""
     for line in lines:
         output.note(line)
+    if is_confirmed:
+        return
     if sys.stdin is None or not sys.stdin.isatty():
         message = f"refusing to {action} without confirmation, because stdin is not a terminal"
         raise SetupError(message, "nothing has changed. To go ahead, add --yes")

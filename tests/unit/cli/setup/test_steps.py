@@ -6,6 +6,7 @@ import ssl
 import stat
 import time
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
@@ -13,6 +14,7 @@ from discovery.cli.setup import saved_ca, steps
 from discovery.cli.setup.configuration import Cluster
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import Layout
+from discovery.conditions import Condition
 from discovery.security import ca
 from discovery.store import Store
 from discovery.store.snapshot import backup
@@ -104,3 +106,21 @@ def test_flags_precede_the_backup_which_precedes_the_saved_ca(layout, tmp_path):
 def test_restore_needs_a_ca(layout):
     with pytest.raises(SetupError, match="--restore needs --ca"):
         steps.choose_cluster(layout, "n1", NO_FLAGS, (), header())
+
+
+def test_setup_warns_only_of_conditions_that_outlast_it(layout, monkeypatch, capsys):
+    no_block = Condition("overlay", "has no block of the overlay yet", "upgrade all nodes")
+    raised = [no_block, Condition("container_labels", "has not registered a container", "correct it", "advice")]
+    daemon = Mock(conditions=lambda: list(raised), wait=lambda condition, timeout_s=None: condition())
+
+    def add_overlay(*_):
+        raised.remove(no_block)
+        return daemon
+
+    monkeypatch.setattr(steps.overlay, "add", add_overlay)
+
+    steps._finish(daemon, steps.Options(layout, systemd=False, timeout_s=1, engines=[Mock()]), Mock())
+
+    warnings = capsys.readouterr().err
+    assert "has no block" not in warnings
+    assert "has not registered a container" in warnings

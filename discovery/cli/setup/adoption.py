@@ -1,0 +1,85 @@
+"""Tell the operator what a change of the container network does to this host's running containers. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from discovery.cli.common import output
+from discovery.containers.model import compose
+from discovery.containers.model.container import Container
+from discovery.containers.model.labels import DEFAULT_NAMESPACE
+from discovery.containers.model.selection import Sources, select_services
+from discovery.overlay.targets import Inspected, private_container
+from discovery.traffic.projects import EVERY, Opening, PrivateContainer
+
+
+def effects(containers: Sequence[Container], before: Sources, after: Sources, openings: Sequence[Opening]) -> list[str]:
+    """Return the lines to confirm. There are none if no container loses access or a name, or becomes reachable."""
+    lines: list[str] = []
+    if after.private_projects and not before.private_projects:
+        lines += _becoming_private(_private(containers, after), openings)
+    if before.private_projects and not after.private_projects:
+        lines += _ceasing_to_be_private(_private(containers, before), after)
+    if before.environment != after.environment:
+        lines += _renaming(containers, before, after)
+    return lines
+
+
+def _private(containers: Sequence[Container], sources: Sources) -> list[tuple[str, PrivateContainer]]:
+    """Return the running Compose services with their names. Replicas count once."""
+    found = set()
+    for container in containers:
+        specs = select_services(container, sources, DEFAULT_NAMESPACE).specs
+        private = private_container(Inspected(container, networks={}), specs)
+        if private is not None and not compose.is_one_off(container.labels):
+            found.add((f"{private.service}.{private.group.project}", private))
+    return sorted(found, key=lambda each: (each[1].group.project, each[0]))
+
+
+def _becoming_private(services: Sequence[tuple[str, PrivateContainer]], openings: Sequence[Opening]) -> Iterator[str]:
+    rows = []
+    for name, private in services:
+        lost = [port for port in private.declared_ports if port not in private.shared_ports]
+        if private.is_open_to(EVERY, openings):
+            rows.append((name, "", "all"))
+        else:
+            rows.append((name, " ".join(lost), " ".join(private.shared_ports)))
+    if rows:
+        yield "These Compose services become private to their projects:"
+        yield from _table(("SERVICE", "OTHER PROJECTS LOSE", "THEY KEEP"), rows)
+        yield "To keep a project's access, first run `discovery overlay open SERVICE --to PROJECT` on a node."
+        yield "In a project, a bare name such as `db` will mean only its own service. Write `db.default` for another."
+
+
+def _ceasing_to_be_private(services: Sequence[tuple[str, PrivateContainer]], after: Sources) -> Iterator[str]:
+    if not services:
+        return
+    if after.compose:
+        yield "Every container and host of the overlay will reach the declared ports of these Compose services:"
+    else:
+        yield "These Compose services leave the cluster, except the labeled ones, whose declared ports all will reach:"
+    yield from _table(("SERVICE", "PORTS"), [(name, " ".join(private.declared_ports)) for name, private in services])
+    yield "A bare name will no longer lead to a project's service on another host."
+
+
+def _renaming(containers: Sequence[Container], before: Sources, after: Sources) -> Iterator[str]:
+    rows = []
+    for container in containers:
+        old = _names(container, before)
+        new = _names(container, after)
+        if old or new:
+            rows.append((old, new))
+    if rows:
+        place = f"the environment {after.environment}" if after.environment else "the hosts without an environment"
+        yield f"This host's containers will share names and access only with {place}. They are registered again:"
+        yield from _table(("NOW", "THEN"), sorted(rows))
+        yield "DNS on these hosts keeps the usual names. Service settings and tokens do not follow to a new namespace."
+
+
+def _names(container: Container, sources: Sources) -> str:
+    specs = select_services(container, sources, DEFAULT_NAMESPACE).specs
+    return " ".join(f"{spec.service}.{spec.namespace}" for spec in specs)
+
+
+def _table(headings: Sequence[str], rows: Sequence[tuple[str, ...]]) -> list[str]:
+    return [f"  {line}" for line in output.table(headings, dict.fromkeys(rows)).splitlines()]

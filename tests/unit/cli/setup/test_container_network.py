@@ -1,0 +1,161 @@
+"""The options ``--container-network`` and ``--environment``, and what adopting them lists."""
+
+from __future__ import annotations
+
+import contextlib
+from types import SimpleNamespace
+
+import pytest
+
+from discovery.access.join_token import JoinToken
+from discovery.cli.setup import adoption, container_network, join_tokens, overlay
+from discovery.cli.setup.container_network import NetworkOptions
+from discovery.cli.setup.errors import SetupError
+from discovery.cli.setup.layout import Layout
+from discovery.config.loader import load
+from discovery.containers.model.selection import Sources
+from discovery.traffic.projects import Opening
+from harness.cluster.cli import run_cli
+from harness.containers.samples import container
+
+RANGE = "10.210.0.0/16"
+PLAIN = Sources(compose=True)
+PRIVATE = Sources(compose=True, private_projects=True)
+STAGING = Sources(compose=True, private_projects=True, environment="staging")
+
+
+def member(service, exposed, published=None):
+    labels = {"project": "shop", "service": service, "container-number": "1"}
+    config = {
+        "Labels": {f"com.docker.compose.{name}": value for name, value in labels.items()},
+        "ExposedPorts": {port: {} for port in exposed},
+    }
+    ports = {port: [{"HostIp": ip, "HostPort": "8000"}] for port, ip in (published or {}).items()}
+    return container(Config=config, NetworkSettings={"Networks": {"shop": {"IPAddress": "172.18.0.2"}}, "Ports": ports})
+
+
+DB = member("db", ["5432/tcp"])
+WEB = member("web", ["80/tcp", "9100/tcp"], {"80/tcp": "0.0.0.0"})
+LABELED = container()
+
+
+def rows(containers, before, after, openings=()):
+    lines = adoption.effects(containers, before, after, openings)
+    return [line.split() for line in lines if line.startswith("  ")][1:]
+
+
+def test_adoption_lists_each_compose_service_once_with_its_ports():
+    listed = rows([WEB, WEB, DB, LABELED], PLAIN, PRIVATE)
+    assert listed == [["db.shop", "5432/tcp", "-"], ["web.shop", "9100/tcp", "80/tcp"]]
+
+
+def test_service_that_is_open_to_all_loses_nothing():
+    assert rows([DB], PLAIN, PRIVATE, [Opening("db.shop", "*")]) == [["db.shop", "-", "all"]]
+
+
+def test_environment_lists_the_new_names_of_labeled_containers_too():
+    listed = rows([DB, LABELED], PRIVATE, STAGING)
+    assert listed == [["db.shop", "db.staging--shop"], ["web.default", "web.staging--default"]]
+
+
+def test_going_back_lists_what_opens():
+    assert rows([DB], PRIVATE, PLAIN) == [["db.shop", "5432/tcp"]]
+
+
+def test_nothing_is_listed_without_an_effect():
+    assert adoption.effects([LABELED], PLAIN, PRIVATE, ()) == []
+    assert adoption.effects([DB], STAGING, STAGING, ()) == []
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ("--environment=staging", "add --container-network"),
+        ("--no-environment", "add --container-network"),
+        ("--container-network --environment=", "such as staging"),
+        ("--container-network --environment=a--b", "such as staging"),
+        ("--container-network --environment=a --no-environment", "not both"),
+    ],
+)
+@pytest.mark.parametrize("command", ["init", "overlay add"])
+def test_invalid_environment_changes_nothing(tmp_path, command, options, message):
+    result = run_cli(*command.split(), f"--config-dir={tmp_path}/etc", *options.split(), code=2)
+    assert message in result.output
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_environment_stays_until_it_is_changed_or_the_network_ends(tmp_path):
+    layout = Layout(tmp_path, tmp_path)
+    layout.config.write_text("")
+
+    def after(network):
+        overlay.configure(layout, overlay.OverlayOptions(RANGE, network=network))
+        containers = load(layout.config, {}, {}).containers
+        return containers.private_projects, containers.environment
+
+    assert after(NetworkOptions(environment="staging")) == (True, "staging")
+    assert after(None) == (True, "staging")
+    assert after(NetworkOptions()) == (True, "staging")
+    assert after(NetworkOptions(environment="")) == (True, "")
+    assert after(NetworkOptions(environment="test")) == (True, "test")
+    assert after(NetworkOptions(is_on=False)) == (False, "")
+
+
+@pytest.mark.parametrize(("cidr", "flags"), [(RANGE, ""), ("10.99.0.0/16", " --overlay=10.99.0.0/16")])
+def test_printed_command_shows_the_network_and_the_environment(monkeypatch, cidr, flags):
+    monkeypatch.setattr(join_tokens, "_overlay", lambda node: {"range": cidr, "hosts": [{"address": "10.0.0.1"}]})
+    token = JoinToken("edge", ("https://10.0.0.1:8500",), "ab", "name.secret", containers=True)
+
+    command = join_tokens.command(token, True, join_tokens.overlay_flags(None, True, "staging"))
+
+    assert command.endswith(f" --edge --systemd --container-network{flags} --environment=staging")
+    assert join_tokens.parse(command) == token
+
+
+def test_cluster_below_level_15_is_refused():
+    container_network.check_level({"level": 15})
+    with pytest.raises(SetupError, match="is at level 14") as raised:
+        container_network.check_level({"level": 14})
+    assert "upgrade all nodes" in raised.value.hint
+
+
+@pytest.mark.parametrize("pattern", ["*", "sta*", "staging--*", "staging--shop"])
+def test_token_for_the_environment_is_accepted(pattern):
+    container_network.check_rules(["read", f"register:containers:{pattern}"], "staging")
+
+
+@pytest.mark.parametrize(
+    ("pattern", "environment", "remedy"),
+    [
+        ("shop", "staging", "--namespace 'shop' --environment staging`"),
+        ("test--shop", "staging", "--namespace 'shop' --environment staging`"),
+        ("test--shop", "", "with --no-environment"),
+    ],
+)
+def test_token_for_other_namespaces_is_refused_with_the_command_for_a_new_one(pattern, environment, remedy):
+    with pytest.raises(SetupError) as raised:
+        container_network.check_rules([f"register:containers:{pattern}"], environment, previous="test")
+    assert remedy in raised.value.hint
+
+
+@pytest.mark.parametrize(
+    ("is_edge", "has_other", "writes"), [(False, False, 1), (False, True, 0), (True, False, 0)], ids=str
+)
+def test_only_the_first_node_turns_on_service_addresses_and_only_once(tmp_path, is_edge, has_other, writes):
+    bodies = []
+    client = SimpleNamespace(write=lambda method, path, body: bodies.append(body) or SimpleNamespace(ok=True))
+    flags = {"n1": True, "n2": has_other}
+    daemon = SimpleNamespace(
+        layout=Layout(tmp_path, tmp_path),
+        config=SimpleNamespace(id="n1"),
+        is_edge=is_edge,
+        client=lambda: contextlib.nullcontext(client),
+        agents=lambda: [{"name": name, "network": {"has_private_projects": flag}} for name, flag in flags.items()],
+    )
+    daemon.layout.config.write_text("")
+
+    for _ in range(2):
+        overlay.configure(daemon.layout, overlay.OverlayOptions(RANGE, network=NetworkOptions()))
+        container_network.finish(daemon)
+
+    assert bodies == [{"service_addresses": True}] * writes
