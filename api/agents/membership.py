@@ -301,6 +301,7 @@ _CONTAINER_SERVICE: Final = Body(
         "is_in_project": Field(FLAG, "Whether it is a service of a private Compose project"),
         "aliases": Field(list_of(_LINE, limits.CONTAINER_ALIASES_MAX), "Its further names in the project"),
         "has_volume": Field(FLAG, "Whether its container stores data in a volume"),
+        "hostnames": Field(list_of(_LINE, limits.CONTAINER_ALIASES_MAX), "The aliases that name an instance"),
     }
 )
 _GROUP: Final = Body(

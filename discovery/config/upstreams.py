@@ -8,7 +8,7 @@ serves all such names, but only as the targets of local CNAMEs.
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
 import msgspec
@@ -57,6 +57,11 @@ def split(entry: str) -> tuple[str, str]:
 def is_cname_only(entries: Iterable[str]) -> bool:
     """Return whether the default upstreams resolve only the targets of local CNAMEs."""
     return any(entry.startswith(CNAME_ONLY) for entry in entries)
+
+
+def forwards_every_name(entries: Collection[str]) -> bool:
+    """Return whether valid entries have default upstreams for the queries of clients."""
+    return any(not split(entry)[0] for entry in entries) and not is_cname_only(entries)
 
 
 def resolv_conf(entry: str) -> str | None:

@@ -28,6 +28,7 @@ from discovery.api.request.context import ServedRegistry
 from discovery.checks.allowlist import Allowlist
 from discovery.config.addresses import WILDCARDS, advertised_host, external_host, is_wildcard, split_address
 from discovery.config.schema import Config
+from discovery.config.upstreams import forwards_every_name
 from discovery.containers.model import private_projects, project_names_file
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.zone import static_file
@@ -112,6 +113,7 @@ class Frontend:
             Path(settings.config.data_dir, private_projects.FILE), private_projects.HostProjects()
         )
         self._has_tracker_report = False
+        self._upstreams = settings.config.dns.forward
         self.has_current_addresses = asyncio.Event()
         self.has_current_addresses.set()
         self.addresses = AddressWatch(Path(settings.config.data_dir), lambda: self.agent, lambda: registry.store)
@@ -122,12 +124,7 @@ class Frontend:
     def _conditions(self) -> Iterator[conditions.Condition]:
         yield from resources.conditions()
         yield from self._network.conditions()
-        if len(self._container_services()) > limits.HOST_CONTAINER_SERVICES_MAX:
-            what = (
-                f"has containers of more than {limits.HOST_CONTAINER_SERVICES_MAX} services, "
-                "so DNS does not know the names of all"
-            )
-            yield conditions.Condition("project_names", what, "remove stopped containers, or move some to other hosts")
+        yield from self._project_conditions()
         if self.cert_reloader is not None and self.cert_reloader.load_error:
             yield conditions.CERTIFICATE_FILES
         external = external_host(self._settings.config)
@@ -139,6 +136,15 @@ class Frontend:
         if self.local_token is None and self._settings.config.http.anonymous != "operate":
             what = "could not write its operator-token file, which its container tracker needs too"
             yield conditions.Condition("disk", what, "free space in its data directory, and restart the daemon")
+
+    def _project_conditions(self) -> Iterator[conditions.Condition]:
+        if self._settings.config.containers.private_projects and not forwards_every_name(self._upstreams):
+            what = "does not resolve the names of projects, because it forwards no queries"
+            remedy = "set dns.forward to /etc/resolv.conf or to a resolver's address, and reload the daemon"
+            yield conditions.Condition("project_names", what, remedy)
+        elif len(self._container_services()) > (limit := limits.HOST_CONTAINER_SERVICES_MAX):
+            what = f"has containers of more than {limit} services, so DNS does not know the names of all"
+            yield conditions.Condition("project_names", what, "remove stopped containers, or move some to other hosts")
 
     async def start_feed(self, hub: FeedHub, control: Control, on_reload: Callable[[dict[str, Any]], None]) -> None:
         """Serve the DNS workers, and listen to the supervisor. ``on_reload`` is as in :meth:`Control.listen`."""
@@ -295,6 +301,7 @@ class Frontend:
         """Apply new DNS and log settings after SIGHUP. ``settings`` is empty if none changed."""
         if settings:
             dns = msgspec.convert(settings, DnsSettings)
+            self._upstreams = dns.forward
             log.setup(dns.log_format, dns.log_level, process=self.agent.role)
             self._resolver.set_settings(dns, static_file.read(dns))
             logger.debug("applied the new DNS and log options")

@@ -71,6 +71,8 @@ class Overlay:
         self._report = StateFile(directory / overlay_files.REPORT, Report())
         self._ledger = StateFile(directory / LEDGER_FILE, ledger.Ledger())
         self._stopped_s: Mapping[str, float] = {}
+        self._access = access.Access()
+        self._access_inputs: object = None
         self._kernel = kernel.Kernel()
         self._state = HostState()
         self._applied: Plan | None = None  # while the kernel is known to agree with it
@@ -219,8 +221,10 @@ class Overlay:
         cluster = self._membership.value.cluster
         blocks = {peer.block for peer in tunnel.peers}
         peers = [host for host in cluster.hosts if host.block in blocks]
-        own = replace(tunnel.own, group_addresses=groups)
-        return access.plan_access(own, peers, targets, callers, cluster.openings)
+        inputs = (replace(tunnel.own, group_addresses=groups), peers, list(targets), callers, cluster.openings)
+        if inputs != self._access_inputs:  # planning is too slow for each idle round in a large cluster
+            self._access, self._access_inputs = access.plan_access(*inputs), inputs
+        return self._access
 
     def _assign(self, targets: Mapping[str, Target], groups: Iterable[CallerGroup], block: str) -> list[Condition]:
         """Update the ledger, and return why some containers are not in it."""

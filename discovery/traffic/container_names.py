@@ -39,6 +39,7 @@ class ContainerNames:
 
     Attributes:
         by_project: for each private project, the services that each of its names stands for.
+        hostnames: for each project and service, the names of its single containers.
         bare: the names of all those projects.
         namespaces: those of all the containers.
         environment: ``None`` for the hosts without one.
@@ -47,8 +48,11 @@ class ContainerNames:
     def __init__(self, environment: str, services: Iterable[ContainerService]) -> None:
         services = set(services)
         self.by_project: Final[dict[bytes, dict[bytes, set[bytes]]]] = {}
+        self.hostnames: Final[dict[tuple[bytes, bytes], set[bytes]]] = {}
         for service in services:
             if service.is_in_project:
+                key = service.namespace.encode(), service.name.encode()
+                self.hostnames.setdefault(key, set()).update(name.encode() for name in service.hostnames)
                 names = self.by_project.setdefault(service.namespace.encode(), {})
                 for name in (service.name, *service.aliases):
                     names.setdefault(name.encode(), set()).add(service.name.encode())

@@ -73,6 +73,7 @@ class ContainerService(msgspec.Struct, frozen=True, omit_defaults=True):
         is_in_project: whether the namespace is a private project, and the name that of its Compose service.
         aliases: the further names by which the project's containers call it.
         has_volume: whether the container stores data in a volume.
+        hostnames: those of the aliases that name an instance in DNS, and so may mean one container among several.
     """
 
     namespace: str
@@ -80,6 +81,7 @@ class ContainerService(msgspec.Struct, frozen=True, omit_defaults=True):
     is_in_project: bool = False
     aliases: tuple[str, ...] = ()
     has_volume: bool = False
+    hostnames: tuple[str, ...] = ()
 
 
 class PrivateContainer(msgspec.Struct, frozen=True):

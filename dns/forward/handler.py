@@ -223,7 +223,9 @@ class ForwardHandler:
             reply = self._answer_as(meaning.labels, query, packet, host, send)
             if reply is not None:
                 return reply
-        return self.responder.encode(query, Response(rcode=meaning.rcode, authoritative=False))
+        # Docker 20.10 asks the next name server after a denial that is not authoritative.
+        is_denial = meaning.rcode == codes.NXDOMAIN
+        return self.responder.encode(query, Response(rcode=meaning.rcode, authoritative=is_denial))
 
     def _hold(self, query: Query, packet: bytes, host: str, send: Send) -> bytes:
         self.responder.general_queries -= 1  # it is counted when it is repeated

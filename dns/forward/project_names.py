@@ -46,21 +46,26 @@ def meaning(zone: Zone, labels: Labels, rtype: int, client: str) -> Meaning | No
         own = project.encode()
         if text in names.by_project.get(own, ()):
             typed = (text,)  # an alias can have dots
+        elif len(typed) == 2 and typed[1].startswith(own + b"_"):
+            typed = typed[:1]  # Docker also resolves a name with that of its network
         elif not _is_bare(labels):
             return _qualified(zone, names, labels)
         # The engine has answered if this host's container runs. Another host's must not stand in for a stopped one.
         is_on_this_host = typed[-1] in hosts.own_container_names.by_project.get(own, ())
         return Meaning() if is_on_this_host else _in_project(zone, names, own, typed)
 
-    is_bare_name_of_project = _is_bare(labels) and typed[-1] in names.bare
-    if host is not hosts.own and (is_bare_name_of_project or text in names.bare):
+    is_name_of_project = _is_bare(labels) and typed[-1] in names.bare
+    if project == "":
+        if not is_name_of_project:
+            return _qualified(zone, names, labels)
+        is_denied = short_names.denial(hosts, labels, client) is not None
+        return Meaning() if is_denied else Meaning(short_names.complete(zone, labels))
+
+    may_be_in_project = any(service.is_in_project for service in host.network.container_services)
+    is_ambiguous = is_name_of_project or (_is_bare(labels) and may_be_in_project)
+    if host is not hosts.own and (is_ambiguous or text in names.bare):
         return Meaning(rcode=codes.SERVFAIL)  # musl then waits for the response of the caller's own daemon
-    if not is_bare_name_of_project:
-        return _qualified(zone, names, labels)
-    is_outside_projects = project == ""
-    if is_outside_projects and short_names.denial(hosts, labels, client) is None:
-        return Meaning(short_names.complete(zone, labels))
-    return Meaning()
+    return Meaning() if is_ambiguous else _qualified(zone, names, labels)
 
 
 def _is_bare(labels: Labels) -> bool:
@@ -84,20 +89,38 @@ def _project_of(hosts: Hosts, host: Host, client: str) -> str | None:
 
 
 def _qualified(zone: Zone, names: ContainerNames, labels: Labels) -> Meaning | None:
-    """Return the meaning of a name such as ``db.shop``, if that project has it."""
-    if len(labels) < 2 or labels[-2] not in names.by_project.get(labels[-1], ()):
+    """Return the meaning of a name such as ``db.shop``, if that project has it in any environment."""
+    if len(labels) < 2:
         return None
-    return _in_project(zone, names, labels[-1], labels[:-1])
+    name, project = labels[-2:]
+    # A service address outlasts the containers, so it also covers a service that is down for a build.
+    has_address = project in names.by_project and (_namespace(names, project), name) in zone.service_addresses.views
+    if not has_address and not _is_listed(zone.hosts, labels):
+        return None
+    return _in_project(zone, names, project, labels[:-1])
+
+
+def _is_listed(hosts: Hosts, labels: Labels) -> bool:
+    """Return whether a host reports a name of the form ``db.shop``."""
+    every = map(hosts.container_names, hosts.private_environments)
+    return len(labels) > 1 and any(labels[-2] in names.by_project.get(labels[-1], ()) for names in every)
+
+
+def _namespace(names: ContainerNames, project: bytes) -> bytes:
+    return project if names.environment is None else names.environment.own_namespace(project)
 
 
 def _in_project(zone: Zone, names: ContainerNames, project: bytes, labels: Labels) -> Meaning:
     """Return the meaning of a project's name, which is the last label."""
     name = labels[-1]
     services = names.by_project.get(project, {}).get(name, {name})
-    namespace = project if names.environment is None else names.environment.own_namespace(project)
+    namespace = _namespace(names, project)
     # Several services can share an alias.
     service = min(services, key=lambda each: (each != name, zone.find(namespace, each) is None, each))
-    return Meaning(short_names.full_name(zone, (*labels[:-1], service, namespace)))
+    hostnames = names.hostnames.get((project, service), ())
+    is_one_of_several = name in hostnames and len(hostnames) > 1
+    below = labels if is_one_of_several else labels[:-1]
+    return Meaning(short_names.full_name(zone, (*below, service, namespace)))
 
 
 def may_be_of_project(hosts: Hosts, labels: Labels) -> bool:
@@ -121,7 +144,7 @@ class Newcomers:
         host = hosts.of_caller(client)
         is_of_project = b".".join(short_names.as_typed(labels)) in hosts.container_names(own.network.environment).bare
         if host is None:  # its network may be new too
-            is_undecided = is_of_project and _is_bare(labels)
+            is_undecided = (is_of_project and _is_bare(labels)) or _is_listed(hosts, labels)
         else:
             is_undecided = (is_of_project or _is_bare(labels)) and _project_of(hosts, host, client) is None
         if not is_undecided:

@@ -86,3 +86,42 @@ def test_caller_that_resolved_once_follows_a_recreated_provider(tmp_path):
             eventually(lambda: call(caller, address) == name, TIMEOUT_S, f"a call to {name}")  # noqa: B023
             provider.remove()
         assert json.loads(worker.run("discovery status --json"))["healthy"]
+
+
+def start_in_project(host, project, service, script="sleep 3600"):
+    """Start a container as Compose does. It answers with its name on port 80, which it does not expose."""
+    name = f"{project}-{service}-1"
+    serve = f"echo {name} >/www/index.html; httpd -p 80 -h /www; {script}"
+    settings = {"Dns": [host.machine.address], "DnsSearch": ["dns.discovery"], "NetworkMode": "shared"}
+    member = {"project": project, "service": service, "container-number": "1"}
+    labels = {f"com.docker.compose.{key}": value for key, value in member.items()}
+    return host.engine.run(name, "sh", "-c", serve, labels=labels, host=settings)
+
+
+def test_project_spans_hosts_and_stays_private(tmp_path):
+    with hosts_with_engines(tmp_path, {"n1": docker_on(1), "worker": docker_on(1)}) as (n1, worker):
+        _, join_edge = join_commands(n1.set_up("discovery init --container-network"))
+        assert "does not resolve the names of projects" in n1.machine.shell("discovery status").stdout
+        for host in (n1, worker):
+            host.run("echo nameserver 127.0.0.53 >/etc/resolv.conf")  # nothing listens there
+        n1.set_up("discovery init --container-network")
+        worker.set_up(join_edge)
+        for host in (n1, worker):
+            host.engine.make_network("shared", "172.29.0.0/24")
+        start(n1, "db", "unrelated")
+        database = start_in_project(n1, "shop", "db")
+        stranger = start_in_project(worker, "blog", "web")
+        eventually(lambda: "Connection refused" in call(stranger, "db.shop"), TIMEOUT_S, "a refusal")
+
+        web = start_in_project(worker, "shop", "web", "wget -qO /first http://db/; touch /done; sleep 3600")
+
+        assert web.execute("sh", "-c", "until [ -e /done ]; do sleep 0.1; done; cat /first").strip() == "shop-db-1"
+        assert "bad address" in call(stranger, "db")
+        assert call(web, "db.default") == "unrelated"
+
+        database.remove()
+        start_in_project(n1, "shop", "db")
+        eventually(lambda: call(web, "db") == "shop-db-1", TIMEOUT_S, "a call to the new container")
+
+        n1.run("discovery overlay open db.shop --to blog")
+        eventually(lambda: call(stranger, "db.shop") == "shop-db-1", TIMEOUT_S, "a call through the opening")

@@ -24,6 +24,7 @@ BACK = CallerGroup("shop", ("shop_back",))
 FRONT = CallerGroup("shop", ("shop_front",))
 BLOG = CallerGroup("blog", ("shop_back",))  # it has joined a network of shop
 DECLARED, UNDECLARED = 80, 81
+PATIENCE_S = 120  # TCP gives up after 127 s; under emulation, applying the rules takes over 10 s
 PRIVATE = PrivateContainer("web", BACK, declared_ports=("80/tcp", "80/udp"))
 
 
@@ -145,7 +146,7 @@ def test_call_of_a_new_container_waits_until_its_host_has_identified_it(shop, ho
     assert member.call(SERVICE, UNDECLARED, SILENCE_S) == DROPPED
 
     with ThreadPoolExecutor() as pool:
-        call = pool.submit(member.call, SERVICE, UNDECLARED)
+        call = pool.submit(member.call, SERVICE, UNDECLARED, PATIENCE_S)
         time.sleep(SILENCE_S)  # its first packet is lost
         shop.apply()
 

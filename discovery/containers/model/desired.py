@@ -146,7 +146,7 @@ def _build_claim(
         spec,
         addresses=endpoint.addresses,
         ports=endpoint.ports,
-        hostname=_hostname(container, spec),
+        hostname=spec.hostname or default_hostname(container),
         meta=tuple(sorted({**dict(spec.meta), **tracker_meta}.items())),
         ttl_ms=spec.ttl_ms or options.ttl_ms,
     )
@@ -165,10 +165,8 @@ def _route_meta(container: Container, spec: ServiceSpec, options: address.Option
     return [(key, value) for key, value in pairs if value]
 
 
-def _hostname(container: Container, spec: ServiceSpec) -> str | None:
+def default_hostname(container: Container) -> str | None:
     """Return the host name to register. Names inherited from the host or generated from the id are skipped."""
-    if spec.hostname is not None:
-        return spec.hostname
     configured = (
         "" if container.network_mode == "host" or container.id.startswith(container.hostname) else container.hostname
     )

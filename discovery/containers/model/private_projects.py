@@ -12,7 +12,8 @@ from msgspec.structs import replace
 from discovery import limits
 from discovery.containers.model import compose
 from discovery.containers.model.container import Container
-from discovery.containers.model.desired import Options
+from discovery.containers.model.desired import Options, default_hostname
+from discovery.containers.model.project_names import is_on_network_with_names
 from discovery.containers.model.selection import select_services
 from discovery.traffic.container_names import UNKNOWN_PROJECT
 from discovery.traffic.hosts import FROM_HOST
@@ -20,7 +21,7 @@ from discovery.traffic.projects import ContainerService
 
 FILE: Final = "projects.json"  # in the data directory
 DEFAULT_NETWORK: Final = "bridge"
-"""The name under which both engines list their default network. Its containers have no names."""
+"""The name under which both engines list their default network. Its containers are rarely in a project."""
 _DNS_NAME: Final = re.compile(r"(?=.{1,253}$)[a-z0-9_-]{1,63}(?:\.[a-z0-9_-]{1,63})*")
 _TEMPORARY_NAME: Final = re.compile(r"[0-9a-f]{12}_.+")
 """Compose gives a container such a name while it replaces another."""
@@ -60,7 +61,8 @@ def services_of(container: Container, options: Options) -> Iterator[ContainerSer
     member = compose.service_of(container.labels)
     if member is not None and not compose.is_one_off(container.labels):
         aliases = _names(container) - {member[1]}
-        yield ContainerService(*member, True, tuple(sorted(aliases)), container.has_volume)
+        hostnames = aliases & {default_hostname(container)}
+        yield ContainerService(*member, True, tuple(sorted(aliases)), container.has_volume, tuple(hostnames))
     if options.sources.environment:
         sources = replace(options.sources, environment="")
         for spec in select_services(container, sources, options.namespace).specs:
@@ -69,6 +71,8 @@ def services_of(container: Container, options: Options) -> Iterator[ContainerSer
 
 def _names(container: Container) -> set[str]:
     """Return the names that the engine resolves to a container, except those that change with each deployment."""
+    if container.network_owner or not is_on_network_with_names(container):
+        return set()  # its host name may be that of its host or of another container
     aliases = [alias for network in container.networks for alias in network.aliases]
     names = {name.lower() for name in (container.name, container.hostname, *aliases)}
     lasting = (name for name in names if name != container.short_id and not _TEMPORARY_NAME.fullmatch(name))
@@ -82,10 +86,12 @@ def merged(services: Iterable[ContainerService]) -> tuple[ContainerService, ...]
         first = by_name.get((service.namespace, service.name), service)
         # The numbered names of replicas come last, because they can be many.
         aliases = sorted({*first.aliases, *service.aliases}, key=lambda name: (name[-1].isdigit(), name))
+        del aliases[limits.CONTAINER_ALIASES_MAX :]
         by_name[service.namespace, service.name] = replace(
             first,
             is_in_project=first.is_in_project or service.is_in_project,
-            aliases=tuple(aliases[: limits.CONTAINER_ALIASES_MAX]),
+            aliases=tuple(aliases),
+            hostnames=tuple(name for name in aliases if name in first.hostnames + service.hostnames),
             has_volume=first.has_volume or service.has_volume,
         )
     return tuple(by_name[name] for name in sorted(by_name))
@@ -106,7 +112,7 @@ def callers_of(
             continue
         member = compose.service_of(container.labels)
         for network in container.networks:
-            if network.name != DEFAULT_NETWORK:
+            if member or network.name != DEFAULT_NETWORK:
                 addresses = filter(None, (network.ipv4, network.ipv6))
                 callers.update(dict.fromkeys(addresses, member[0] if member else ""))
     return callers

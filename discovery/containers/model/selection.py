@@ -87,7 +87,10 @@ def select_services(container: Container, sources: Sources, namespace: str) -> D
     specs = declared.specs
     member = compose.service_of(container.labels) if sources.private_projects else None
     if member and specs and all((spec.namespace, spec.service) != member for spec in specs):
-        specs += (dataclasses.replace(specs[0], namespace=member[0], service=member[1]),)
+        own = dataclasses.replace(specs[0], namespace=member[0], service=member[1])
+        if any(network.ipv4 for network in container.networks):  # the project calls the container's own ports
+            own = dataclasses.replace(own, addresses=(), address_mode=None)
+        specs += (own,)
     if sources.environment:
         specs = tuple(_in_environment(spec, sources.environment) for spec in specs)
     return declared._replace(specs=specs)

@@ -71,7 +71,29 @@ def test_invalid_opening_is_refused():
 def test_project_has_the_lasting_names_of_a_container():
     found = container(name="0123456789ab_shop-db-1", aliases=("db", "a" * 12, "DB.Example.net", "a b"), hostname="pg")
 
-    assert list(services_of(found, PRIVATE)) == [ContainerService("shop", "db", True, ("db.example.net", "pg"))]
+    assert list(services_of(found, PRIVATE)) == [
+        ContainerService("shop", "db", True, ("db.example.net", "pg"), hostnames=("pg",))
+    ]
+
+
+def test_container_on_the_hosts_network_does_not_take_the_hosts_name():
+    exporter = replace(container(hostname="hostb", network_mode="host"), networks=(Network("host"),))
+
+    assert list(services_of(exporter, PRIVATE)) == [ContainerService("shop", "db", True)]
+
+
+def test_project_calls_a_labeled_container_at_its_own_address():
+    labeled = container(labels={"discovery.service": "postgres", "discovery.address": "192.0.2.9"})
+
+    claims = desired_state(labeled, PRIVATE).claims
+
+    assert [claim.body["addresses"] for claim in claims] == [["192.0.2.9"], ["172.18.0.2"]]
+
+
+def test_member_on_the_default_network_calls_as_its_project():
+    member = replace(container(), networks=(Network("bridge", "172.17.0.2"),))
+
+    assert callers_of([member], {"bridge": ["172.17.0.0/16"]}, is_podman=False)["172.17.0.2"] == "shop"
 
 
 def test_one_off_container_has_no_name_but_calls_as_its_project():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dnslib
 import pytest
 from msgspec.structs import replace
 
@@ -43,7 +44,9 @@ def server(monkeypatch):
     return server
 
 
-@pytest.mark.parametrize("name", ["db", "DB", "postgres", "db.example.net", "db.dns.discovery", "a.db.dns.discovery"])
+@pytest.mark.parametrize(
+    "name", ["db", "DB", "postgres", "db.example.net", "db.shop_default", "db.dns.discovery", "a.db.dns.discovery"]
+)
 def test_project_reaches_its_service_on_another_host_by_each_name(server, name):
     assert server.ask(name, SHOP) == SHOP_DB
     assert server.ask(name, SHOP, "AAAA") == "NOERROR"
@@ -110,6 +113,39 @@ def test_shared_alias_leads_to_the_service_that_runs(server):
     assert server.ask("app", SHOP) == "10.1.1.9"
 
 
+def test_name_of_one_container_leads_to_no_other_replica(server):
+    server.zone.put_instance(instance("etcd", "a", "10.1.2.2", namespace="shop", hostname="etcd2"))
+    for host, address, name in (("n2", MEMBER, "etcd2"), ("n3", THIRD_HOST, "etcd3")):
+        put_other(
+            server, ContainerService("shop", "etcd", True, (name,), hostnames=(name,)), name=host, address=address
+        )
+
+    assert server.ask("etcd2", SHOP) == "10.1.2.2"
+    assert server.ask("etcd3", SHOP) == "NXDOMAIN"
+
+
+def test_name_of_another_environments_project_goes_to_no_upstream(server):
+    put_other(server, ContainerService("shop", "real", True), environment="production")
+
+    assert server.ask("real.shop", SHOP) == "NXDOMAIN"
+    assert server.forwarded == []
+
+
+def test_denial_is_authoritative(server):
+    server.ask("mail", BLOG)
+
+    [(reply, _)] = server.replies
+    assert dnslib.DNSRecord.parse(reply).header.aa
+
+
+def test_second_name_server_completes_bare_names_only_for_a_host_without_projects(server):
+    put_other(server, name="n3", address=THIRD_HOST)
+    server.zone.put_instance(instance("mail", "a", "10.1.1.9"))
+
+    assert server.ask("mail", THIRD_HOST) == "10.1.1.9"
+    assert server.ask("mail", MEMBER) == "SERVFAIL"
+
+
 @pytest.mark.parametrize("name", ["db", "db.dns.discovery", "db.example.net"])
 def test_second_name_server_gives_no_address_that_could_be_wrong(server, name):
     assert server.ask(name, MEMBER) == "SERVFAIL"
@@ -138,13 +174,14 @@ def test_first_query_of_a_container_waits_for_the_tracker(server):
     assert server.ask("db", NEWCOMER) == SHOP_DB
 
 
-def test_caller_that_stays_unknown_waits_once_and_gets_no_name_of_a_project(server):
+def test_caller_that_stays_unknown_waits_once_and_gets_no_bare_name(server):
     server.zone.put_instance(instance("mail", "a", "10.1.1.9"))
     assert server.ask("db", NEWCOMER) == "held"
 
     server.now_s += WAIT_S_MAX
     assert server.ask("db", NEWCOMER) == "NXDOMAIN"
-    assert server.ask("mail", NEWCOMER) == "10.1.1.9"
+    assert server.ask("mail", NEWCOMER) == "NXDOMAIN"
+    assert server.ask("mail.default", NEWCOMER) == "10.1.1.9"
 
     server.now_s += WAIT_AGAIN_S
     assert server.ask("db", NEWCOMER) == "held"
@@ -193,7 +230,7 @@ def test_missing_service_of_a_project_does_not_lead_out_of_the_environment(stagi
 @pytest.mark.parametrize("name", ["api", "api.default", "api.default.svc.cluster.local"])
 def test_labeled_container_has_its_name_only_in_its_environment(staging, name):
     for _ in range(3):  # the cached denials must not apply to the environment
-        assert staging.ask(name, MEMBER) == "NXDOMAIN"
+        assert staging.ask(name, MEMBER) in ("NXDOMAIN", "SERVFAIL")
         assert staging.ask(name, LONER) == "10.1.1.4"
 
 
