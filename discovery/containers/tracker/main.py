@@ -67,7 +67,7 @@ class Tracker:
         token = Login(Path(settings.jwt_file), logger.warning) if settings.jwt_file else settings.token
         self._client = AsyncClient(servers, token, settings.token_file, partial(client_tls.context, settings.ca_file))
         self._tasks = BackgroundTasks()
-        self._reconciler = Reconciler(self._client, settings.host, self._telemetry, self._tasks)
+        self._reconciler = Reconciler(self._client, settings.host, self._telemetry, self._tasks, settings.environment)
         options = desired.Options(
             settings.host,
             address.Options(settings.host_address, settings.network, settings.host),

@@ -44,7 +44,7 @@ from discovery.containers.tracker.registrar import REGISTRY_ERRORS, Registrar
 from discovery.containers.tracker.tasks import BackgroundTasks, wait_for_event
 from discovery.containers.tracker.telemetry import ID_TAKEN, REJECTED_BY_REGISTRY, Telemetry
 from discovery.retry.backoff import retry_delay_s
-from discovery.traffic import removals
+from discovery.traffic import reach, removals
 from discovery.traffic.health import hold_of
 
 logger: Final = logging.getLogger(__name__)
@@ -95,9 +95,13 @@ class Reconciler:
     Args:
         host: the host name stored in this tracker's registrations.
         tasks: runs the per-instance tasks.
+        environment: that of the host. The registrations from another one are removed.
     """
 
-    def __init__(self, client: AsyncClient, host: str, telemetry: Telemetry, tasks: BackgroundTasks) -> None:
+    def __init__(
+        self, client: AsyncClient, host: str, telemetry: Telemetry, tasks: BackgroundTasks, environment: str = ""
+    ) -> None:
+        self._environment = environment
         self.planner = Planner()
         self.predecessors: asyncio.Queue[Predecessor] = asyncio.Queue()
         self._known_predecessors: set[Predecessor] = set()
@@ -485,7 +489,8 @@ class Reconciler:
             if not is_own or _key_of(instance) in self.planner.registered:
                 continue
             if meta.get(META_ID) in alive or self._claim_for(instance) is not None:
-                self._inherit(instance, is_unwanted=meta[META_ID] in self._refused)
+                has_moved = meta.get(reach.ENVIRONMENT, "") != self._environment
+                self._inherit(instance, is_unwanted=has_moved or meta[META_ID] in self._refused)
             else:
                 exited.append(instance)
 

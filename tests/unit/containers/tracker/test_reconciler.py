@@ -413,6 +413,16 @@ async def test_sweep_removes_only_exited_containers_of_this_host_and_engine(reco
     assert api.last_removal[2]["reason"] == "container_died"
 
 
+async def test_registration_from_the_hosts_previous_environment_is_removed(reconciler: Reconciler, api: Api) -> None:
+    api.put(claim("moved"), **{"container.environment": "staging"})
+    api.put(claim("awaits_check"))
+
+    await reconciler.sweep([ENGINE], ["moved", "awaits_check"])
+
+    await until(lambda: set(api.instances) == {"awaits_check"})
+    assert api.paths("DELETE") == ["moved"]
+
+
 @pytest.mark.parametrize("failures", [1, 2, 5, 50, 5000])
 def test_backoff_is_bounded(failures: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.undo()
