@@ -57,7 +57,7 @@ def _ceasing_to_be_private(services: Sequence[tuple[str, PrivateContainer]], aft
     if after.compose:
         yield "Every container and host of the overlay will reach the declared ports of these Compose services:"
     else:
-        yield "These Compose services leave the cluster, except the labeled ones, whose declared ports all will reach:"
+        yield "These Compose services will leave the registry. Those with discovery.service stay, and open their ports:"
     yield from _table(("SERVICE", "PORTS"), [(name, " ".join(private.declared_ports)) for name, private in services])
     yield "A bare name will no longer lead to a project's service on another host."
 
