@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import re
+from collections.abc import Iterable
 from typing import Final
 
 SEPARATOR: Final = "--"
@@ -23,6 +24,11 @@ def namespace_in(environment: str, namespace: str) -> str:
         return namespace
     name = f"{environment}{SEPARATOR}{namespace}"
     return name if len(name) <= _NAME_CHARS_MAX else shortened(name, name)
+
+
+def variants(namespace: str, known: Iterable[str]) -> list[str]:
+    """Return those of the known namespaces in which environments have the containers of ``namespace``."""
+    return [name for name in known if name != namespace == name.partition(SEPARATOR)[2]]
 
 
 def shortened(name: str, original: str) -> str:

@@ -105,7 +105,8 @@ def services(
     ]
     click.echo(output.table(("SERVICE", "INSTANCES", "READY", "HELD BACK"), rows))
     if not entries and not after:
-        output.hint(f"the namespace {namespace} has no services; `discovery namespaces` lists those for --namespace")
+        others = listing.environment_hint(client, namespace) or "`discovery namespaces` lists those for --namespace"
+        output.hint(f"the namespace {namespace} has no services; {others}")
     _warn_if_stale(response, namespace)
     output.note_next_page(body)
 
@@ -220,7 +221,8 @@ def instances(
     elif target and not body["instances"]:
         listing.hint_if_unknown(client, target)
     elif targets.has_namespace_flag() and not body["instances"]:
-        output.hint(f"no instance in the namespace {namespace} matches; `discovery namespaces` lists the others")
+        others = listing.environment_hint(client, namespace) or "`discovery namespaces` lists the others"
+        output.hint(f"no instance in the namespace {namespace} matches; {others}")
     output.note_next_page(body)
 
 

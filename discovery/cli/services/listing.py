@@ -11,11 +11,12 @@ from collections.abc import Callable, Mapping, Sequence
 from http import HTTPStatus
 from typing import Any, Final
 
-from discovery import validation
+from discovery import limits, validation
 from discovery.cli.common import options, output
 from discovery.client import http
 from discovery.client.service_names import Service
 from discovery.model import CONTAINER_HOST, CONTAINER_ID, STATUSES
+from discovery.naming import environments
 from discovery.traffic.reach import CLUSTER_ADDRESS, HOST_ADDRESS
 
 Filter = Callable[[Mapping[str, Any]], bool]
@@ -124,6 +125,13 @@ def add_reasons(client: http.Client, entries: Sequence[dict[str, Any]]) -> None:
         for result in results.get("instances", ()):
             _, reason = instances.why(first[result["id"]], result, events)
             first[result["id"]]["reason"] = output.shortened(reason, REASON_CHARS_MAX)
+
+
+def environment_hint(client: http.Client, namespace: str) -> str:
+    """Return a hint if environments have the containers of a namespace under other names, or an empty string."""
+    page = options.read_optional(client, http.path("namespaces"), limit=limits.LIST_LIMIT_MAX) or {}
+    variants = environments.variants(namespace, page.get("namespaces", ()))
+    return f"environments have their containers of {namespace} in {', '.join(variants)}" if variants else ""
 
 
 def hint_if_unknown(client: http.Client, service: Service) -> None:

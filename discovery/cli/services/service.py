@@ -16,7 +16,7 @@ from discovery import feature_levels, limits
 from discovery.access import mesh
 from discovery.cli.common import options, output, targets
 from discovery.cli.common.command import CONNECTION_SECTION, Group
-from discovery.cli.services import split
+from discovery.cli.services import listing, split
 from discovery.client import http
 from discovery.client.instance import Instance
 from discovery.client.problem import format_problem
@@ -116,7 +116,11 @@ def service() -> None:
 @options.client
 def show(name: str, namespace: str, consistency: str | None, as_json: bool, client: http.Client) -> None:
     """Show a service's settings, instance counts and address."""
-    _print(options.read(client, targets.service(name, namespace).path(), consistency=consistency), as_json)
+    target = targets.service(name, namespace)
+    response = client.get(http.with_query(target.path(), {"consistency": consistency}))
+    is_missing = response.status == HTTPStatus.NOT_FOUND
+    hint = listing.environment_hint(client, target.namespace) if is_missing else ""
+    _print(output.require_success(response, hint).json(), as_json)
 
 
 @service.command(
@@ -270,6 +274,7 @@ def set_(
     output.print_notes(view)
     if values["allow_from"]:
         _note_lost_callers(target, before.get("allow_from", []), view.get("allow_from", []))
+        _warn_without_mesh(client, target, view)
 
     # An older edge omits these settings from a read, so `--unset all` could not know that they needed clearing.
     overlooked = [setting for setting in _clearing(view) if setting not in before | changes]
@@ -295,6 +300,19 @@ def _await_address(client: http.Client, target: Service, view: View) -> View:
         view = view | {field: current.get(field) for field in ("address", "address_obstacle")}
     output.note(f"{target} has no service address yet; `discovery explain {target}` says why")
     return view
+
+
+def _warn_without_mesh(client: http.Client, target: Service, view: View) -> None:
+    """Warn if nothing enforces allow_from, because its name suggests a firewall."""
+    page = options.read_optional(client, f"{target.path()}/instances") if view.get("instances") else {}
+    if page is None or "next" in page:
+        return
+    names = (port["name"] or "" for instance in page.get("instances", ()) for port in instance["ports"])
+    if not any(name.startswith(mesh.PORT_PREFIX) for name in names):
+        output.warn(
+            f"allow_from protects nothing, because no instance of {target} runs with `discovery run --mesh`. "
+            "To keep other containers from a Compose project, use private projects (docs/guides/compose.md)"
+        )
 
 
 def _note_lost_callers(target: Service, before: list[str], after: list[str]) -> None:
