@@ -41,11 +41,11 @@ def diagnose(facts: Facts) -> tuple[MeshReport | None, list[Finding]]:
     """
     allow_from = (facts.service or {}).get("allow_from")
     local = [instance for instance in facts.instances if not instance.get("site")]
-    if not (facts.caller or allow_from or any(map(_mesh_ports, local))):
+    if not (facts.caller or allow_from or any(map(mesh_ports, local))):
         return None, []
     named = [each for each in local if instances.is_named(facts, each) and not instances.mismatch(facts, each)]
-    meshed = [instance for instance in named if _mesh_ports(instance)]
-    ports = sorted({port for each in meshed if instances.is_published(facts, each) for port in _mesh_ports(each)})
+    meshed = [instance for instance in named if mesh_ports(instance)]
+    ports = sorted({port for each in meshed if instances.is_published(facts, each) for port in mesh_ports(each)})
     obstacles = list(_obstacles(facts, meshed, ports))
     may_call = None
     if not facts.caller:
@@ -69,7 +69,8 @@ def verdict(facts: Facts, report: MeshReport, findings: list[Finding]) -> str:
     return " ".join([f"{outcome} {callee}.", *(finding.message for finding in findings[:1])])
 
 
-def _mesh_ports(instance: Json) -> list[str]:
+def mesh_ports(instance: Json) -> list[str]:
+    """Return the names of the ports at which an instance has a sidecar."""
     return [port["name"] for port in instance["ports"] if (port["name"] or "").startswith(mesh.PORT_PREFIX)]
 
 
@@ -88,7 +89,7 @@ def _obstacles(facts: Facts, meshed: list[Json], ready_ports: list[str]) -> Iter
     if facts.identity_refusal:
         yield Finding("error", "no_identity", "The cluster cannot issue identities.", facts.identity_refusal)
     yield from _about_list(facts, facts.service)
-    if facts.caller or (facts.instances and not any(map(_mesh_ports, facts.instances))):
+    if facts.caller or (facts.instances and not any(map(mesh_ports, facts.instances))):
         yield from _about_mesh_ports(facts, meshed, ready_ports)
 
 
@@ -126,7 +127,7 @@ def _about_mesh_ports(facts: Facts, meshed: list[Json], ready_ports: list[str]) 
     elif meshed:
         remedy = "Fix the status of those instances. discovery run logs why its sidecar or its command is not ready."
         yield Finding("error", "mesh_not_ready", "No instance with a mesh port is ready.", remedy)
-    elif others := sorted({port for each in facts.instances if not each.get("site") for port in _mesh_ports(each)}):
+    elif others := sorted({port for each in facts.instances if not each.get("site") for port in mesh_ports(each)}):
         remedy = f"Other instances or ports are in the mesh ({brief(others)}). Check the port and the tags."
         yield Finding("error", "no_mesh_port", "No instance that the name selects has that mesh port.", remedy)
     else:
@@ -141,8 +142,8 @@ def _sidecar_remedy(facts: Facts) -> str:
 
 def _about_plain_ports(facts: Facts, local: list[Json]) -> Iterator[Finding]:
     """Yield the ways around the sidecars of a service that has some."""
-    meshed = [instance for instance in local if _mesh_ports(instance)]
-    if meshed and (bare := [instance["id"] for instance in local if not _mesh_ports(instance)]):
+    meshed = [instance for instance in local if mesh_ports(instance)]
+    if meshed and (bare := [instance["id"] for instance in local if not mesh_ports(instance)]):
         message = (
             f"Sidecars skip the instances without a mesh port, and allow_from does not protect them: {brief(bare)}."
         )
@@ -151,7 +152,7 @@ def _about_plain_ports(facts: Facts, local: list[Json]) -> Iterator[Finding]:
         f"{port['name'] or port['port']} of {instance['id']}"
         for instance in meshed
         for port in instance["ports"]
-        if port["name"] not in (*_mesh_ports(instance), mesh.METRICS_PORT)
+        if port["name"] not in (*mesh_ports(instance), mesh.METRICS_PORT)
     ]
     if plain:
         message = f"Anyone can call the plain ports that are registered beside mesh ports: {brief(plain)}."

@@ -139,6 +139,7 @@ class ClusterView(msgspec.Struct, frozen=True):
     instances: Sequence[Mapping[str, Any]] = ()
     holds: Mapping[str, Any] | None = None  # the body of /api/v1/holds
     dns_failures: Mapping[NameServer, str] = {}  # why each name server did not answer this host
+    settings: Mapping[str, Any] | None = None  # those of the cluster, if any host has private projects
 
     @property
     def failed_hosts(self) -> list[str]:
@@ -749,14 +750,38 @@ def _check_calls(view: ClusterView) -> Iterator[Finding]:
     blocked: dict[obstacles.Obstacle, dict[str, str]] = {}  # for each service, a host that cannot call it
     for instance in map(Instance.from_json, view.instances):
         for obstacle, host in fleet.obstacles(instance).items():
+            if obstacle == "no_cluster_ports" and not instance.ports:  # a worker, which nobody calls
+                continue
             blocked.setdefault(obstacle, {}).setdefault(f"{instance.namespace}/{instance.service}", host)
     blocked.pop("no_overlay", None)  # reported above, by host
     blocked.pop("no_cluster_address", None)  # usually deliberate; a failing overlay raises a condition
+    blocked.pop("internal_network", None)  # deliberate
     for obstacle, services in blocked.items():
         service, host = next(iter(services.items()))
         what = f"has instances of {brief(services)} that a host such as {host} {obstacles.verb(obstacle)}"
         remedy = f"{obstacles.REMEDIES[obstacle]}; for details, run `discovery explain {service} --from-host {host}`"
         yield Finding("advice", "", f"{what}: {obstacles.CAUSES[obstacle]}", remedy)
+
+
+def _check_projects(view: ClusterView) -> Iterator[Finding]:
+    """Report what keeps private projects from working across hosts. Each of these may be deliberate."""
+    fleet = obstacles.Fleet(view.agents)
+    if not fleet.has_private_projects:
+        return
+    with_overlay = (host for host in fleet.callers if host.network.has_overlay)
+    if lacking := [host.name for host in with_overlay if not host.network.has_private_projects]:
+        what = (
+            f"has private projects, but not on {brief(lacking)}. "
+            "Callers there reach no private port, and the projects there are open to all containers"
+        )
+        yield Finding("advice", "", what, f"run `{obstacles.ADOPT}` on each of these hosts")
+    if view.settings is not None and not view.settings.get("service_addresses"):
+        what = "has private projects without service addresses, so a caller can keep the address of a removed container"
+        yield Finding("advice", "", what, "run `discovery settings --service-addresses`")
+    if scattered := fleet.scattered_volumes(map(Instance.from_json, view.instances)):
+        names = brief(f"{name} ({brief(hosts)})" for name, hosts in scattered.items())
+        what = f"has containers with volumes on several hosts, {obstacles.SCATTERED_CAUSE}: {names}"
+        yield Finding("advice", "", what, obstacles.SCATTERED_REMEDY)
 
 
 def _check_syncs(view: ClusterView) -> Iterator[Finding]:
@@ -879,6 +904,7 @@ RULES: Final[tuple[Callable[[ClusterView], Iterator[Finding]], ...]] = (
     _check_edges,
     _check_suspect_hosts,
     _check_calls,
+    _check_projects,
     _check_syncs,
     _check_sync_tokens,
     _check_quotas,

@@ -22,18 +22,20 @@ from discovery.client import http
 from discovery.client.protocol import Unreachable
 from discovery.client.service_state import parse_default_min_healthy
 from discovery.config.addresses import parse_ip
-from discovery.explain import instances, mirrors, policy, syncs, target
+from discovery.explain import instances, mirrors, policy, projects, syncs, target
 from discovery.explain.facts import Facts, Gap, Host, Json, Lookup
 from discovery.explain.obstacles import Fleet
 from discovery.explain.target import Target
 from discovery.model import OWN_SERVICE, STATUSES, is_instance_id, is_name
-from discovery.naming import sites
+from discovery.naming import environments, sites
 from discovery.naming.zones import CONSUL_ZONE
 from discovery.reserved_keys import consul_names, service_addresses
 from discovery.retry import server_list
 from discovery.syntax import inputs, resolv_conf
 from discovery.system import dns_probe, threads, user_files
 from discovery.traffic import reach
+from discovery.traffic.hosts import Host as ClusterHost
+from discovery.traffic.projects import PROJECT
 from discovery.traffic.selection import Position
 
 INSTANCES_MAX: Final = 1_000
@@ -62,7 +64,7 @@ class Collector:
         get: sends a GET request that asks for the viewpoint (:data:`reach.HEADER`). Raises Unreachable.
         client_ip: the address to resolve for, or ``None`` for that of this host.
         position: the position to select for, or ``None`` for that of the server.
-        caller: the service whose call in the mesh to explain, as the user wrote it.
+        caller: the service or host whose call to explain, as the user wrote it.
     """
 
     def __init__(
@@ -89,8 +91,10 @@ class Collector:
         namespaces = self._list(
             http.path("namespaces"), "namespaces", what="the namespaces", limit=limits.LIST_LIMIT_MAX
         )
+        self._agents()
+        known = {*namespaces, *(service.namespace for _, service in facts.fleet.project_services())}
         facts.target = target.parse(
-            text, namespace=namespace, zone=facts.zone, namespaces=namespaces, consul_zone=self._consul_zone(text)
+            text, namespace=namespace, zone=facts.zone, namespaces=known, consul_zone=self._consul_zone(text)
         )
         if target.may_be_free_form(text, facts.target, facts.zone):
             self._source(text)
@@ -104,30 +108,96 @@ class Collector:
             self._cluster_address(text)
             self._service_with_address(text)
         if self._caller:
-            facts.caller = mesh.qualify(self._caller, facts.target.namespace or namespace)
-            facts.target = target.with_mesh_port(facts.target)
+            self._find_caller(facts.target.namespace or namespace)
         if facts.target.service:
-            self._hosts()
+            self._conditions()
+            self._apply_project_names(is_bare=facts.target.typed == facts.target.service and namespace == "default")
             self._service()
         self._resolve()
-        if facts.service is not None:
+        if facts.service is not None and not facts.calling_host:
             self._callers(facts.service.get("allow_from", []))
             self._identities()
         if facts.service_missing:
             self._service_names(namespaces)
         return facts
 
-    def _hosts(self) -> None:
-        """Read the hosts' networks and conditions. A server without a leader knows only its own conditions."""
-        cluster = self._facts.cluster or {}
-        agents = []
+    def _agents(self) -> None:
+        """Read the hosts' networks. A server without a leader lists none."""
+        facts = self._facts
+        cluster = facts.cluster or {}
         if "conditions" in cluster and cluster["leader"]:
             with contextlib.suppress(Unreachable):  # an edge forwards this request, and may just have been cut off
-                agents = self._list(http.path("agents"), "agents")
-        hosts = [*agents, {**cluster, "name": cluster.get("node")}]
+                facts.agents = self._list(http.path("agents"), "agents")
+        facts.fleet = Fleet(facts.agents)
+
+    def _conditions(self) -> None:
+        cluster = self._facts.cluster or {}
+        hosts = [*self._facts.agents, {**cluster, "name": cluster.get("node")}]
         self._facts.conditions = {host["name"]: host["conditions"] for host in hosts if host.get("conditions")}
-        self._facts.agents = agents
-        self._facts.fleet = Fleet(agents)
+
+    def _find_caller(self, namespace: str) -> None:
+        """Find the service that ``--from`` names. With private projects, it can also name a host."""
+        facts = self._facts
+        facts.caller = mesh.qualify(self._caller, namespace)
+        if not facts.fleet.has_private_projects:
+            return
+        namespace, _, service = facts.caller.partition("/")
+        namespace = self._namespace_in(self._environment(), namespace, service)
+        facts.caller = f"{namespace}/{service}"
+        facts.caller_instances = self._list(_service_path(namespace, service, "instances"), "instances")
+        if not facts.caller_instances and (host := facts.fleet.hosts.named(self._caller.strip().lower())):
+            facts.caller = facts.calling_host = host.name
+
+    def _host_of_caller(self) -> ClusterHost | None:
+        """Return the first host of the service or host that ``--from`` names."""
+        facts = self._facts
+        names = [facts.calling_host, *(each.get("host") or "" for each in facts.caller_instances)]
+        return next(filter(None, map(facts.fleet.hosts.named, names)), None)
+
+    def _environment(self) -> str:
+        """Return the environment of the caller that the user has named, or else that of this host."""
+        facts = self._facts
+        host = self._host_of_caller()
+        if host is None and self._client_ip is not None:
+            host = facts.fleet.hosts.of_caller(self._client_ip)
+        elif host is None and facts.position is not None and facts.position.agent:
+            host = facts.fleet.hosts.named(facts.position.agent)
+        elif host is None and self._own_viewpoint is not None:
+            return self._own_viewpoint.environment
+        return "" if host is None else host.network.environment
+
+    def _namespace_in(self, environment: str, namespace: str, service: str) -> str:
+        """Return the namespace that the DNS of an environment means by a name."""
+        if not (environment and is_name(namespace) and is_name(service)):
+            return namespace
+        if not self._facts.agents:
+            own = environments.namespace_in(environment, namespace)
+            return own if self._get(_service_path(own, service)) else namespace
+        names = self._facts.fleet.hosts.container_names(environment).environment
+        return namespace if names is None else names.namespace_of(namespace.encode(), service.encode()).decode()
+
+    def _apply_project_names(self, *, is_bare: bool) -> None:
+        """Give the name the meaning that it has in the caller's project and environment."""
+        facts = self._facts
+        found = facts.target
+        if found.kind != "service" or found.consul_zone or found.zone or facts.source or facts.other_site:
+            return
+        environment = self._environment()
+        member = next((each["meta"][PROJECT] for each in facts.caller_instances if PROJECT in each["meta"]), "")
+        if is_bare and member:
+            path = f"{member.partition('.')[2]}/{found.service}"
+            found = target.parse(path, namespace="", zone=facts.zone, namespaces=(), consul_zone=CONSUL_ZONE)
+
+        names = facts.fleet.hosts.container_names(environment).by_project
+        services = names.get(found.namespace.encode(), {}).get(found.service.encode(), set())
+        if services and found.service.encode() not in services:
+            facts.typed_alias = found.service
+            found = target.with_service(found, min(services).decode())
+
+        is_exact = facts.cluster_address or facts.typed_service_address
+        namespace = found.namespace if is_exact else self._namespace_in(environment, found.namespace, found.service)
+        facts.environment = "" if namespace == found.namespace else environment
+        facts.target = replace(found, namespace=namespace)
 
     def _place_caller(self) -> None:
         """Set the viewpoint: that of the caller that the user has named, or else that of this host."""
@@ -136,13 +206,16 @@ class Collector:
         server = (facts.cluster or {}).get("node", "")
         depends_on_host = facts.service_address or any(reach.CONTAINER_ID in each["meta"] for each in facts.instances)
         facts.viewpoint = self._own_viewpoint
-        if self._client_ip is not None:
+        if projects.is_asked(facts) and (host := self._host_of_caller()) and parse_ip(host.address):
+            self._client_ip = host.address
+            facts.viewpoint = hosts.viewpoint(host)
+        elif self._client_ip is not None:
             own = facts.viewpoint  # a server without a leader lists no agents, but it still knows its own host
             is_on_server_host = own is not None and server in own.agents and own.is_here(self._client_ip)
             if not is_on_server_host:
                 hosts.set_own(hosts.named(server))
                 facts.viewpoint = hosts.viewpoint_of_caller(self._client_ip)
-        elif facts.position is not None and depends_on_host:
+        elif facts.position is not None and (depends_on_host or facts.environment):
             host = hosts.named(facts.position.agent)
             if host is not None and hosts.have_containers and parse_ip(host.address):
                 self._client_ip = host.address
@@ -296,12 +369,16 @@ class Collector:
     def _service(self) -> None:
         facts = self._facts
         self._find_service()
-        found = facts.target
         if facts.service is not None:
             for site in facts.named_sites[: SITES_READ_MAX + 1]:
                 self._instances(site)
             facts.instances_complete &= len(facts.named_sites) <= SITES_READ_MAX + 1
+        if facts.caller and not projects.is_asked(facts):
+            facts.target = target.with_mesh_port(facts.target)
+        found = facts.target
+        if facts.service is not None or facts.fleet.has_private_projects:
             self._place_caller()
+        if facts.service is not None:
             self._address_settings()
             if facts.needs_selection:
                 self._selection()
@@ -323,10 +400,10 @@ class Collector:
             facts.target = replace(found, name=names[0] if names else f"{found.instance.lower()}.{found.name}")
 
     def _address_settings(self) -> None:
-        """Read what decides whether the service gets a service address."""
+        """Read what decides whether the service gets a service address, and who may call it."""
         facts = self._facts
         facts.has_service_addresses = (self._get(http.path("settings")) or {}).get("service_addresses", False)
-        if facts.may_get_service_address:
+        if facts.may_get_service_address or any(PROJECT in each["meta"] for each in facts.instances):
             facts.overlay = self._get(http.path("overlay"))
 
     def _crashes(self) -> None:
@@ -498,9 +575,8 @@ class Collector:
 
     def _service_names(self, namespaces: list[str]) -> None:
         own = self._facts.target.namespace
-        likely = [
-            name for name in (own, *target.similar(own, namespaces), consul_names.NAMESPACE) if name in namespaces
-        ]
+        related = (*environments.variants(own, namespaces), *target.similar(own, namespaces))
+        likely = [name for name in (own, *related, consul_names.NAMESPACE) if name in namespaces]
         local = [name for name in dict.fromkeys([*likely, *namespaces]) if not sites.is_mirror(name)]
         for namespace in local[:NAMESPACES_SEARCHED_MAX]:
             limit = limits.LIST_LIMIT_MAX if namespace == own else limits.LIST_LIMIT_DEFAULT

@@ -10,12 +10,23 @@ from typing import Final
 
 from discovery import limits
 from discovery.access import mesh
-from discovery.explain import addresses, calls, holds, host_diagnosis, instances, mirrors, policy, service_address
+from discovery.explain import (
+    addresses,
+    calls,
+    holds,
+    host_diagnosis,
+    instances,
+    mirrors,
+    policy,
+    projects,
+    service_address,
+)
 from discovery.explain.calls import MeshReport
 from discovery.explain.facts import Facts, Finding, Host, Json
 from discovery.explain.host_diagnosis import brief
 from discovery.explain.instances import InstanceReport
 from discovery.explain.policy import SelectionReport
+from discovery.explain.projects import CallReport
 from discovery.explain.target import SIMILAR_MAX, similar
 from discovery.naming import sites
 from discovery.reserved_keys import consul_names
@@ -78,6 +89,7 @@ class Explanation:
         sites: the other sites that have instances of the service.
         failover_site: the site that the name has failed over to.
         mesh: who may call the service, if it is in the mesh or the user asked about a caller.
+        call: the answer to ``--from`` for a service outside the mesh, if any host has private projects.
     """
 
     name: str
@@ -98,6 +110,7 @@ class Explanation:
     sites: list[Json]
     failover_site: str | None
     mesh: MeshReport | None
+    call: CallReport | None
 
 
 def diagnose(facts: Facts) -> Explanation:
@@ -112,23 +125,35 @@ def diagnose(facts: Facts) -> Explanation:
     findings += _about_holds(facts)
     findings += addresses.diagnose(facts, resolves)
     findings += service_address.diagnose(facts)
+    findings += projects.diagnose(facts)
     is_refused = any(finding.code == "service_address_refuses" for finding in findings)
     findings += _about_hosts(facts, resolves and not is_refused)
     findings += [*policy.diagnose(facts), *mirrors.diagnose(facts, resolves), *host_diagnosis.diagnose(facts)]
     if resolves is False and not any(finding.severity == "error" for finding in findings):
         findings.append(_no_record(facts))
-    mesh_report, about_calls = calls.diagnose(facts)
+    mesh_report = call_report = None
+    if projects.is_asked(facts):
+        call_report, about_calls = projects.diagnose_call(facts, resolves)
+        repeated = {finding.code for finding in about_calls}
+        findings = [finding for finding in findings if finding.code not in repeated]
+    else:
+        mesh_report, about_calls = calls.diagnose(facts)
     if any(finding.code in ("no_service", "all_removed") for finding in findings):  # these say more
         about_calls = [finding for finding in about_calls if finding.code not in ("no_service", "no_mesh_port")]
     findings = [*about_calls, *findings] if facts.caller else [*findings, *about_calls]
     findings.sort(key=lambda finding: _SEVERITIES.index(finding.severity))
+
+    if call_report:
+        verdict = projects.verdict(facts, call_report, findings)
+    elif mesh_report and facts.caller:
+        verdict = calls.verdict(facts, mesh_report, findings)
+    else:
+        verdict = _verdict(facts, resolves, findings)
     return Explanation(
         name=target.name,
         kind=target.kind,
         resolves=resolves,
-        verdict=calls.verdict(facts, mesh_report, findings)
-        if mesh_report and facts.caller
-        else _verdict(facts, resolves, findings),
+        verdict=verdict,
         server=facts.server,
         rcode=facts.rcode,
         answers=facts.answers,
@@ -143,6 +168,7 @@ def diagnose(facts: Facts) -> Explanation:
         sites=list(facts.sites.values()),
         failover_site=facts.failover_site or None,
         mesh=mesh_report,
+        call=call_report,
     )
 
 
@@ -462,7 +488,8 @@ def _about_settings(facts: Facts) -> Iterator[Finding]:
 def _about_instances(facts: Facts, reports: list[InstanceReport], resolves: bool | None) -> Iterator[Finding]:
     """Yield one finding for each cause among the listed instances."""
     counts = Counter(report.cause for report in reports if report.cause in _CAUSES)
-    is_cause = resolves is False and not any(report.in_dns for report in reports)
+    has_none_in_dns = not any(report.in_dns for report in reports)
+    is_cause = resolves is False and has_none_in_dns
     for cause, count in counts.items():
         first = next(report for report in reports if report.cause == cause)
         phrase, remedy = _CAUSES[cause]
@@ -472,6 +499,11 @@ def _about_instances(facts: Facts, reports: list[InstanceReport], resolves: bool
         instance = next(each for each in facts.instances if each["id"] == first.id)
         if kinds := [kind for kind in instance.get("holds", ()) if kind != "weight"]:
             remedy = "Run: " + " && ".join(holds.end_command(kind, instance) for kind in kinds)
+        elif cause == "not_ready" and has_none_in_dns and instances.is_tracked(instance):
+            remedy += (
+                " A check that calls its own service's name cannot pass, because DNS has only ready instances. "
+                f"Let it call localhost, or run: discovery service set {facts.target.path} --publish-not-ready"
+            )
         yield Finding("error" if is_cause else "warning", cause, message, remedy)
 
 
@@ -507,7 +539,7 @@ def _no_record(facts: Facts) -> Finding:
         remedy = "Upgrade the server. Tag names need version 0.7.0."
     elif (
         facts.service is not None
-        and not (target.consul_zone or facts.source)
+        and not (target.consul_zone or facts.source or facts.environment)
         and not target.name.endswith(facts.service["dns"][0])
     ):
         remedy = f"Use {facts.service['dns'][0]}. Servers of version 0.1.0 know the service only by that name."

@@ -101,7 +101,12 @@ class Facts:
         cluster_address: what the user typed, if ``target`` is the container that has this address in the overlay.
         typed_service_address: what the user typed, if ``target`` is the service that has this service address.
         has_service_addresses: the cluster setting ``service_addresses``.
-        overlay: the overlay's range and hosts.
+        overlay: the overlay's range, hosts and openings.
+        caller_instances: those of ``caller``, if any host has private projects.
+        calling_host: the host that the user has named in place of ``caller``.
+        typed_port: the port after the name, or 0.
+        typed_alias: what the user typed, if ``target`` is the project's service that has this alias.
+        environment: that of the caller, if it has changed the namespace of ``target``.
     """
 
     target: Target
@@ -146,6 +151,11 @@ class Facts:
     typed_service_address: str = ""
     has_service_addresses: bool = False
     overlay: Json | None = None
+    caller_instances: list[Json] = field(default_factory=list)
+    calling_host: str = ""
+    typed_port: int = 0
+    typed_alias: str = ""
+    environment: str = ""
 
     @property
     def may_get_service_address(self) -> bool:

@@ -14,7 +14,7 @@ from discovery.dns.protocol import name as dns_name
 from discovery.explain.facts import Facts, Json
 from discovery.explain.target import Target
 from discovery.naming import sites
-from discovery.traffic import health
+from discovery.traffic import health, projects
 from discovery.traffic.reach import CLUSTER_ADDRESS, CLUSTER_PORTS, CONTAINER_ID, Reach
 
 _HOLD: Final = re.compile(r"status .*(draining|maintenance)")  # the event of a hold says nothing about checks
@@ -125,11 +125,13 @@ def reach(facts: Facts, instance: Json) -> Reach:
 
 
 def _describe_reach(facts: Facts, instance: Json, seen: Reach) -> str:
+    if seen.reason == "environment":
+        return f"is withheld from callers on {facts.caller_host}, which is in another environment"
     if not seen.addresses:
         return f"is withheld from callers on {facts.caller_host}"
     place = {"overlay": "at its cluster address", "published": "at its host's address"}.get(seen.reason, "only at")
     text = f"is called from {facts.caller_host} {place} {', '.join(seen.addresses)}"
-    if seen.reason == "overlay":
+    if seen.reason == "overlay" and projects.PROJECT not in instance["meta"]:
         text += f" (ports open to other hosts: {instance['meta'].get(CLUSTER_PORTS, 'none')})"
     return text
 
@@ -197,7 +199,7 @@ def report(facts: Facts, instance: Json) -> InstanceReport:
         reason = _join_reasons(reason, "is declared on this host, but not delivered to the cluster yet")
 
     shows_cluster_address = is_candidate and seen.reason == "overlay"
-    if _is_tracked(instance) and cause != "not_ready":  # that reason names the container already
+    if is_tracked(instance) and cause != "not_ready":  # that reason names the container already
         reason = _join_reasons(reason, _describe_container(instance))
     if CLUSTER_ADDRESS in instance["meta"] and not shows_cluster_address:
         reason = _join_reasons(reason, f"has the cluster address {instance['meta'][CLUSTER_ADDRESS]}")
@@ -298,12 +300,13 @@ def _why_not_ready(instance: Json, checks: list[Json], failing: list[Json], even
 
 
 def _why_set_not_ready(instance: Json) -> str:
-    if not _is_tracked(instance):
+    if not is_tracked(instance):
         return "was set to not_ready"
     return f"{_describe_container(instance)}, whose HEALTHCHECK or check label is not passing"
 
 
-def _is_tracked(instance: Json) -> bool:
+def is_tracked(instance: Json) -> bool:
+    """Return whether the container tracker has registered an instance."""
     return CONTAINER_ID in instance["meta"] and "container.engine" in instance["meta"]
 
 

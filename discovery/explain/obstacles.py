@@ -13,12 +13,28 @@ from typing import Any, Final, Literal
 import msgspec
 
 from discovery.client.instance import Instance, reach_of
-from discovery.traffic import reach
+from discovery.naming.environments import namespace_in
+from discovery.traffic import projects, reach
 from discovery.traffic.hosts import Host, HostNetwork, Hosts
 from discovery.traffic.projects import ContainerService
 from discovery.traffic.reach import Viewpoint
 
-Obstacle = Literal["withheld", "loopback_port", "default_range", "no_cluster_address", "no_cluster_ports", "no_overlay"]
+Obstacle = Literal[
+    "withheld",
+    "loopback_port",
+    "default_range",
+    "no_cluster_address",
+    "no_cluster_ports",
+    "no_overlay",
+    "internal_network",
+    "environment",
+]
+ADOPT: Final = "discovery overlay add --container-network"
+SCATTERED_CAUSE: Final = "which is usually two databases under one name"
+SCATTERED_REMEDY: Final = (
+    "unless they are replicas, give one project another name (`docker compose -p NAME`, which starts with new "
+    "volumes), or put the hosts into different environments (docs/guides/compose.md)"
+)
 
 _OVERLAY: Final = "run `discovery overlay add`"
 _GUIDE: Final = "docs/guides/overlay.md"
@@ -36,6 +52,8 @@ CAUSES: Final[dict[Obstacle, str]] = {
     ),
     "no_cluster_ports": "no port is open at the cluster address",
     "no_overlay": "only one of the two hosts has the overlay",
+    "internal_network": "the container is only on internal networks, so it stays on its host",
+    "environment": "the two hosts are not in the same environment",
 }
 REMEDIES: Final[dict[Obstacle, str]] = {
     "withheld": _CONNECT_HOSTS,
@@ -47,6 +65,8 @@ REMEDIES: Final[dict[Obstacle, str]] = {
     ),
     "no_cluster_ports": f"name the container's port in the label discovery.port ({_GUIDE})",
     "no_overlay": f"{_OVERLAY} on each host that lacks it, with 0.10.0 or later ({_GUIDE})",
+    "internal_network": "run both containers on one host, or give that one a further network that is not internal",
+    "environment": "run the service in the caller's environment too; no label or command connects two environments",
 }
 
 _FIRST_SUBNETS: Final = frozenset({"172.17.0.0/16", "10.88.0.0/16", "10.89.0.0/24"})
@@ -73,7 +93,7 @@ class Fleet:
     def __init__(self, agents: Iterable[Mapping[str, Any]] = ()) -> None:
         self.hosts: Final = Hosts()
         self.callers: Final[list[Host]] = []
-        self._by_kind: Final[dict[tuple[bool, ...], list[Host]]] = {}
+        self._by_kind: Final[dict[tuple[bool | str, ...], list[Host]]] = {}
         self._by_bridge: Final[dict[tuple[_Subnet, bool], list[Host]]] = {}
         self._of_earlier_releases: Final[list[str]] = []  # they report no network
         for agent in agents:
@@ -90,7 +110,7 @@ class Fleet:
         self.callers.append(host)
         network = host.network
         kind = network.has_overlay, network.has_containers, network.keeps_addresses, _has_defaults(network.bridges)
-        self._by_kind.setdefault(kind, []).append(host)
+        self._by_kind.setdefault((*kind, network.environment), []).append(host)
         if not network.keeps_addresses:
             for subnet in reach.parse_subnets(network.bridges):
                 self._by_bridge.setdefault((subnet, network.has_overlay), []).append(host)
@@ -99,6 +119,11 @@ class Fleet:
     def may_have_obstacles(self) -> bool:
         """Whether there are several hosts, and containers on any of them."""
         return self.hosts.have_containers and len({host.address for host in self.callers}) > 1
+
+    @property
+    def has_private_projects(self) -> bool:
+        """Whether any live host keeps its projects private."""
+        return any(host.network.has_private_projects for host in self.callers)
 
     def lacking_overlay(self) -> list[str]:
         """Return the hosts that may have containers but lack the overlay, if any other host has it."""
@@ -112,6 +137,16 @@ class Fleet:
         for host in self.callers:
             yield from ((host, service) for service in host.network.container_services if service.is_in_project)
 
+    def scattered_volumes(self, running: Iterable[Instance]) -> dict[str, list[str]]:
+        """Return the hosts of each ``NAMESPACE/SERVICE`` whose running containers have volumes on several machines."""
+        placed = {(instance.namespace, instance.service, instance.host) for instance in running}
+        machines: dict[str, dict[str, str]] = {}
+        for host, service in self.project_services():
+            namespace = namespace_in(host.network.environment, service.namespace)
+            if service.has_volume and (namespace, service.name, host.name) in placed:
+                machines.setdefault(f"{namespace}/{service.name}", {})[host.address] = host.name
+        return {name: sorted(hosts.values()) for name, hosts in sorted(machines.items()) if len(hosts) > 1}
+
     def obstacles(self, instance: Instance) -> dict[Obstacle, str]:
         """Return what keeps calls from an instance, each with one of the hosts that it affects."""
         if not self.hosts.have_containers:
@@ -119,6 +154,8 @@ class Fleet:
         found: dict[Obstacle, str] = {}
         for host in self._sample(instance):
             obstacle = self.obstacle(self.hosts.viewpoint(host), instance)
+            if obstacle == "environment":  # that is its purpose
+                continue
             # A host without containers may be a dedicated node, which calls nothing.
             if obstacle and (host.network.has_containers or obstacle == "loopback_port"):
                 found.setdefault(obstacle, host.name)
@@ -138,8 +175,13 @@ class Fleet:
         addresses, reason = reach_of(viewpoint, instance)
         owner = None if instance.site else self.hosts.named(instance.host)
         is_on_other_host = instance.host not in viewpoint.agents
+        if reason == "environment":
+            return "environment"
+        if is_on_other_host and projects.INTERNAL in instance.meta:
+            return "internal_network"
         if reason == "overlay":
-            return "no_cluster_ports" if is_on_other_host and not instance.meta.get(reach.CLUSTER_PORTS) else None
+            has_open_port = instance.meta.get(reach.CLUSTER_PORTS) or projects.PROJECT in instance.meta
+            return "no_cluster_ports" if is_on_other_host and not has_open_port else None
         if not addresses and reason == "loopback":
             return "loopback_port"
 

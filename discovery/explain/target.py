@@ -9,6 +9,7 @@ import re
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Final, Literal
+from urllib.parse import urlsplit
 
 from discovery.access import mesh
 from discovery.dns.protocol import name as dns_name
@@ -83,6 +84,20 @@ def host_of(text: str) -> str:
     """Return the host of a URL or of ``HOST:PORT``, and any other text without surrounding whitespace."""
     match = _HOST.fullmatch(text.strip())
     return (match[1] or match[2]) if match else text.strip()
+
+
+def port_of(text: str) -> int:
+    """Return the port of a URL or of ``HOST:PORT``, or 0 if it has none. Raises ValueError for an invalid one."""
+    text = text.strip()
+    if not _HOST.fullmatch(text):
+        return 0
+    return urlsplit(text if "://" in text else f"//{text}").port or 0
+
+
+def with_service(target: Target, service: str) -> Target:
+    """Return the same name for another service of the namespace."""
+    prefix, _, suffix = target.name.rpartition(f"{target.service}.{target.namespace}.svc.")
+    return replace(target, service=service, name=f"{prefix}{service}.{target.namespace}.svc.{suffix}", typed="")
 
 
 def with_mesh_port(target: Target) -> Target:

@@ -52,7 +52,8 @@ prints the commands for any rules that the host's firewall lacks, checks the eng
 containers that nothing registers.
 
 Also lists the services that are down, degraded or drained, the suspect instances, and the hosts that have failed.
-Gives advice if calls cannot reach the containers of another host. Services do not affect the exit code.
+Gives advice if calls cannot reach the containers of another host, or if one service of a project has volumes on
+several hosts. Services do not affect the exit code.
 
 Exit codes: 0 healthy, with or without advice; 1 there is a problem, or no server is reachable.
 
@@ -150,7 +151,9 @@ def _collect_view(
         tokens = _fetch_list(node, "tokens", "?limit=10000") if lists_tokens else ()
         syncs = _fetch_list(node, "syncs") if level >= feature_levels.SITES else ()
         outages = options.read_optional(node, f"{API}outages") if level >= feature_levels.SITES else None
-        instances = _fetch_ready_instances(node) if Fleet(all_agents).may_have_obstacles else []
+        fleet = Fleet(all_agents)
+        instances = _fetch_ready_instances(node) if fleet.may_have_obstacles else []
+        settings = options.read_optional(node, f"{API}settings") if fleet.has_private_projects else None
         held = options.read_optional(node, f"{API}holds") if level >= feature_levels.HOLDS else None
 
     name_servers = dns_probe.name_servers(_agents_to_query(cluster, all_agents, balancer))
@@ -163,6 +166,7 @@ def _collect_view(
         outages=outages,
         instances=instances,
         holds=held,
+        settings=settings,
         dns_failures=dns_probe.failures(name_servers, timeout_s),
     )
 

@@ -27,16 +27,20 @@ from discovery.traffic.selection import Position
 NAME_CHARS_MAX: Final = 300  # a DNS name has 253, but NAMESPACE/SERVICE/ID can be longer
 
 
-def _parse_name(ctx: click.Context, param: click.Parameter, value: str) -> str:
+def _parse_name(ctx: click.Context, param: click.Parameter, value: str) -> tuple[str, int]:
+    """Return the name, and the port after it or 0."""
     name = target.host_of(value)
     parts = name.split("/", 2) if "/" in name else name.removesuffix(".").split(".")
     if not all(parts) or not name.isprintable() or len(name) > NAME_CHARS_MAX:
         raise click.BadParameter(f"{value[:NAME_CHARS_MAX]!r} is not a name: use web, default/web or a DNS name")
-    return name
+    try:
+        return name, target.port_of(value)
+    except ValueError as error:
+        raise click.BadParameter(f"{value[:NAME_CHARS_MAX]!r} has an invalid port: use 1 to 65535") from error
 
 
 def _parse_client(ctx: click.Context, param: click.Parameter, value: str | None) -> tuple[str | None, str]:
-    """Return the address or the service that ``--from`` names."""
+    """Return the address, or the service or host, that ``--from`` names."""
     if value is None:
         return None, ""
     with contextlib.suppress(ValueError):
@@ -67,6 +71,7 @@ Examples:
   discovery explain _http._tcp.web.default.svc.cluster.local
   discovery explain v2._tag.web --from-locality eu/b
   discovery explain api --from web
+  discovery explain db.shop:5432 --from web.blog
   discovery explain v1.web.service.consul --json""",
 )
 @options.service_argument("name", callback=_parse_name)
@@ -74,10 +79,10 @@ Examples:
 @click.option(
     "--from",
     "origin",
-    metavar="IP|SERVICE",
+    metavar="IP|SERVICE|HOST",
     callback=_parse_client,
-    help="Resolve as if the query came from this address, or tell whether this service may call NAME in the mesh; "
-    "implies --skip-resolver  [default: your address]",
+    help="Resolve as if the query came from this address, or tell whether this service may call NAME in the mesh. "
+    "With private projects, tell that for any service or host; implies --skip-resolver  [default: your address]",
 )
 @click.option(
     "--from-host",
@@ -94,7 +99,7 @@ Examples:
 @click.option("--skip-resolver", is_flag=True, help="Do not examine or query this host's resolver")
 @options.client
 def explain(
-    name: str,
+    name: tuple[str, int],
     namespace: str,
     origin: tuple[str | None, str],
     from_host: str,
@@ -108,16 +113,19 @@ def explain(
     NAME is a short name (web, web.default, default/web), a full name, an alias, a Consul name or any other DNS name.
     The result lists the instances with their checks, the rules that chose among them, recent removals and similar
     names, and tells whether this host's resolver reaches the cluster. Exits with 0 if the name resolves, and otherwise
-    with 1. With --from SERVICE, it exits with 0 if that service may call NAME.
+    with 1. With --from SERVICE or HOST, it exits with 0 if that caller may call NAME, or NAME:PORT.
     """
     client_ip, caller = origin
     position = Position(from_host, from_locality) if from_host or from_locality else None
     get = partial(client.send, "GET", headers={reach.HEADER: "1"})
-    facts = Collector(get, client_ip, position, caller).collect(name, inputs.name(namespace))
+    text, port = name
+    facts = Collector(get, client_ip, position, caller).collect(text, inputs.name(namespace))
+    facts.typed_port = port
     if not skip_resolver and client_ip is None and position is None and not caller:
         facts.host = collect.inspect_host(facts, collect.system_resolver)
     facts.refusal_note = output.refusal_note()
     explanation = diagnosis.diagnose(facts)
     output.show(dataclasses.asdict(explanation), explain_text.render(explanation), as_json)
-    if not (explanation.mesh.may_call if caller and explanation.mesh else explanation.resolves):
+    report = explanation.call or explanation.mesh
+    if not (report.may_call if caller and report else explanation.resolves):
         sys.exit(1)

@@ -1,9 +1,15 @@
 """What the commands say about private projects and environments."""
 
-import pytest
+import shlex
 
-from discovery.traffic.projects import ContainerService
-from harness.fakes.container_hosts import DOCKER, host
+import pytest
+from msgspec.structs import replace
+
+from discovery.model import Instance, Port
+from discovery.naming.environments import namespace_in
+from discovery.traffic import reach
+from discovery.traffic.projects import INTERNAL, CallerGroup, ContainerService, PrivateContainer
+from harness.fakes.container_hosts import DOCKER, container, host
 
 
 def adopted(number, *services, **network):
@@ -49,3 +55,185 @@ async def test_close_names_a_wider_opening_that_remains(site):
 )
 async def test_invalid_opening_is_refused(site, target, caller, code):
     assert "must be" in (await site.text("overlay", "open", target, "--to", caller, code=code)).stderr
+
+
+def member(name, on, project="shop", *, networks=("net",), environment="", **access):
+    """Describe the instance of a private container on the host with the number ``on``."""
+    private = PrivateContainer(name, CallerGroup(project, networks), **access)
+    meta = private.to_meta() | {reach.CONTAINER_ID: "c", reach.CLUSTER_ADDRESS: f"10.210.{on}.2"}
+    meta |= {reach.CLUSTER_PORTS: ",".join(private.declared_ports), reach.ENVIRONMENT: environment}
+    pairs = tuple(sorted((key, value) for key, value in meta.items() if value))
+    namespace = namespace_in(environment, project)
+    return Instance(namespace, name, f"{name}-{on}", ("172.17.0.2",), meta=pairs, host=f"h{on}")
+
+
+def internal(name, on):
+    meta = ((reach.CONTAINER_ID, "c"), (INTERNAL, "true"))
+    return Instance("shop", name, name, ("172.30.0.2",), (Port("sql", 5432),), meta=meta, host=f"h{on}")
+
+
+def codes(explanation):
+    return [finding["code"] for finding in explanation["findings"]]
+
+
+DB = member("db", 1, declared_ports=("5432/tcp",))
+WEB = member("web", 1, declared_ports=("80/tcp", "9090/tcp"), shared_ports=("80/tcp",), open_to=("proxy",))
+HOSTS = [adopted(1, service("db", aliases=("postgres",)), service("web")), adopted(2)]
+STAGING = [adopted(1, service("db"), environment="production"), adopted(2, service("db"), environment="staging")]
+STAGED_DBS = [member("db", 1, environment="production"), member("db", 2, environment="staging")]
+CALLERS = [
+    member("api", 2),
+    member("front", 2, networks=("other",)),
+    member("app", 2, "blog"),
+    member("caddy", 2, "proxy"),
+]
+
+
+@pytest.mark.parametrize(
+    ("name", "caller", "reason"),
+    [
+        ("db.shop:1", "api.shop", "share a network"),
+        ("db", "api.shop", "share a network"),
+        ("postgres", "api.shop", "share a network"),
+        ("web.shop", "app.blog", "only 80/tcp"),
+        ("http://web.shop:9090/metrics", "caddy.proxy", "discovery.open_to"),
+        ("db.shop:5432", "h2", "only 5432/tcp"),
+        ("db.shop:1", "h1", "every port"),
+    ],
+)
+async def test_allowed_call_is_explained(site, name, caller, reason):
+    await site.add(HOSTS, DB, WEB, *CALLERS)
+
+    assert reason in (await site.explain(name, "--from", caller))["verdict"]
+
+
+@pytest.mark.parametrize(
+    ("name", "caller", "code", "remedy"),
+    [
+        ("db.shop", "app.blog", "private", "discovery overlay open db.shop --to blog"),
+        ("web.shop:9090", "app.blog", "private", "discovery.port"),
+        ("db.shop", "front.shop", "other_network", "networks (net)"),
+        ("db.shop:1", "h2", "undeclared_port", "expose"),
+        ("vault.shop", "api.shop", "internal_network", "one host"),
+        ("db.shop", "job.shop", "internal_network", "one host"),
+        ("db.shop", "typo.shop", "unknown_caller", "Start it"),
+    ],
+)
+async def test_refused_call_is_explained_with_a_remedy(site, name, caller, code, remedy):
+    await site.add(HOSTS, DB, WEB, internal("vault", 1), internal("job", 2), *CALLERS)
+
+    finding = (await site.explain(name, "--from", caller, code=1))["findings"][0]
+
+    assert finding["code"] == code
+    assert remedy in finding["remedy"]
+
+
+async def test_printed_command_allows_the_refused_call(site):
+    await site.add(HOSTS, DB, *CALLERS)
+    refusal = (await site.explain("db.shop", "--from", "app.blog", code=1))["findings"][0]
+
+    await site.run(*shlex.split(refusal["remedy"].partition("run: discovery ")[2]))
+
+    assert (await site.explain("db.shop", "--from", "app.blog"))["call"]["may_call"] is True
+
+
+async def test_host_without_private_projects_is_named_by_explain_and_status(site):
+    await site.add([HOSTS[0], adopted(2, has_private_projects=False)], DB)
+
+    finding = (await site.explain("db.shop", "--from", "h2", code=1))["findings"][0]
+
+    assert finding["remedy"] == "On h2, run: discovery overlay add --container-network"
+    assert any("private projects, but not on h2" in each["what"] for each in await site.status())
+
+
+async def test_private_service_gets_one_note_and_no_advice_about_ports(site):
+    await site.run("settings", "--service-addresses")
+    before = await site.status()
+    await site.add(HOSTS, WEB, member("worker", 1))
+
+    [note] = [each for each in (await site.explain("web.shop"))["findings"] if each["code"] == "private_project"]
+
+    assert "other containers reach only 80/tcp, and other hosts only 80/tcp, 9090/tcp" in note["message"]
+    assert "Every port is open to proxy" in note["message"]
+    assert "no_cluster_ports" not in codes(await site.explain("worker.shop"))
+    assert await site.status() == before
+
+
+async def test_status_has_no_advice_about_a_worker_without_ports(site):
+    before = await site.status()
+    worker = replace(container("a", "h1", "172.17.0.2", cluster_address="10.210.1.2"), ports=())
+
+    await site.add([host(1, DOCKER, has_overlay=True), host(2, DOCKER, has_overlay=True)], worker)
+
+    assert await site.status() == before
+
+
+async def test_status_advises_service_addresses_for_private_projects(site):
+    await site.add(HOSTS)
+
+    assert any("--service-addresses" in each["remedy"] for each in await site.status())
+
+
+@pytest.mark.parametrize(("options", "namespace"), [((), "staging--shop"), (("--from-host", "h1"), "production--shop")])
+async def test_name_means_the_service_of_the_callers_environment(site, options, namespace):
+    await site.add(STAGING, *STAGED_DBS)
+
+    explanation = await site.explain("db.shop", *options)
+
+    assert explanation["service"]["namespace"] == namespace
+    assert codes(explanation) == ["environment_name", "private_project"]
+
+
+async def test_other_environment_is_refused_but_is_no_fault(site):
+    await site.run("settings", "--service-addresses")
+    before = await site.status()
+    await site.add(STAGING, *(replace(each, ports=(Port("sql", 5432),)) for each in STAGED_DBS))
+
+    assert codes(await site.explain("db.production--shop", code=1))[0] == "environment"
+    assert codes(await site.explain("db.production--shop", "--from", "db.shop", code=1)).count("environment") == 1
+    assert await site.status() == before
+
+
+@pytest.mark.parametrize(
+    "command", ["services -n shop", "instances -n shop", "instances db.shop", "service show db.shop"]
+)
+async def test_command_that_finds_nothing_names_the_namespace_of_an_environment(site, command):
+    await site.add(STAGING, *STAGED_DBS)
+
+    assert "staging--shop" in (await site.text(*command.split(), code=None)).stderr
+
+
+@pytest.mark.parametrize(
+    ("second_host", "running", "is_reported"),
+    [
+        (adopted(2, service("db", has_volume=True)), [member("db", 2)], True),
+        (adopted(2, service("db", has_volume=True)), [], False),
+        (adopted(2, service("db")), [member("db", 2)], False),
+        (adopted(2, service("db", has_volume=True), environment="staging"), STAGED_DBS[1:], False),
+    ],
+    ids=["two databases", "stopped leftover", "no volume", "other environment"],
+)
+async def test_volumes_on_several_hosts_are_advice(site, second_host, running, is_reported):
+    await site.add([second_host, adopted(1, service("db", has_volume=True))], DB, *running)
+
+    kinds = [each["kind"] for each in await site.status() if "shop/db (h1, h2)" in each["what"]]
+
+    assert kinds == (["advice"] if is_reported else [])
+    assert ("scattered_volumes" in codes(await site.explain("db.shop"))) == is_reported
+
+
+@pytest.mark.parametrize(("port", "has_warning"), [("sql", True), ("mesh-sql", False)])
+async def test_allow_from_without_a_mesh_gets_a_warning(site, port, has_warning):
+    await site.add(HOSTS, replace(DB, ports=(Port(port, 5432),)))
+
+    result = await site.text("service", "set", "db.shop", "--allow-from", "api")
+
+    assert ("protects nothing" in result.stderr) == has_warning
+
+
+async def test_unhealthy_container_gets_the_remedy_for_a_check_of_its_own_name(site):
+    await site.add(HOSTS, replace(container("a", "h2", "172.17.0.2", engine="docker"), status="not_ready"))
+
+    finding = (await site.explain("web", code=1))["findings"][0]
+
+    assert finding["remedy"].endswith("discovery service set default/web --publish-not-ready")

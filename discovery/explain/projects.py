@@ -1,0 +1,241 @@
+"""Explain who may call the containers of private projects and environments, and why a call is refused. No I/O.
+
+The rule is :func:`discovery.traffic.projects.decide`. A call in the mesh is left to :mod:`.calls`.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Final, Literal, NamedTuple
+
+from discovery.client.instance import Instance
+from discovery.explain import calls, instances, obstacles
+from discovery.explain.facts import Facts, Finding, Json
+from discovery.explain.host_diagnosis import brief
+from discovery.traffic import projects, reach
+from discovery.traffic.hosts import Host
+from discovery.traffic.projects import ALLOWING, EVERY, CallerGroup, Opening, PrivateContainer
+
+_ANY_OTHER_PORT: Final = ""  # no container declares it
+_Identity = CallerGroup | Literal["host"] | None
+
+
+@dataclass(frozen=True)
+class CallReport:
+    """Whether a service or a host may call a service outside the mesh.
+
+    Args:
+        port: the port in the name. Without one, a call is allowed if any port is open to the caller.
+        may_call: whether each instance of the caller may call each ready instance; ``None`` if that is unknown.
+    """
+
+    caller: str
+    port: int | None
+    may_call: bool | None
+
+
+class _Caller(NamedTuple):
+    """The instances of the caller that have the same access. ``flaw`` is why their identity is unknown."""
+
+    host: Host
+    identity: _Identity
+    flaw: Literal["", "internal", "no_cluster_address"] = ""
+
+
+def is_asked(facts: Facts) -> bool:
+    """Return whether ``--from`` asks about the container network, and not about the mesh."""
+    if facts.calling_host:
+        return True
+    if not (facts.caller and facts.fleet.has_private_projects) or any(map(calls.mesh_ports, facts.instances)):
+        return False
+    return any(map(_private, facts.instances)) or not (facts.service or {}).get("allow_from")
+
+
+def diagnose(facts: Facts) -> Iterator[Finding]:
+    """Yield the findings about the name that need no caller."""
+    target = facts.target
+    if facts.typed_alias:
+        yield Finding("note", "project_alias", f"{facts.typed_alias} is a name of {target.path} in its project.")
+    if facts.environment:
+        message = f"In the environment {facts.environment}, this name means {target.path}."
+        yield Finding("note", "environment_name", message, "The other commands and the API need that namespace.")
+    private_views = list(filter(_private, facts.instances))
+    for name, hosts in facts.fleet.scattered_volumes(map(Instance.from_json, private_views)).items():
+        message = f"{name} has containers with volumes on {brief(hosts)}, {obstacles.SCATTERED_CAUSE}."
+        yield Finding("warning", "scattered_volumes", message, f"Remedy: {obstacles.SCATTERED_REMEDY}.")
+    private = next(filter(None, map(_private, facts.instances)), None)
+    if private is not None and not is_asked(facts):
+        yield _about_privacy(facts, private)
+
+
+def _about_privacy(facts: Facts, private: PrivateContainer) -> Finding:
+    openings = _openings(facts)
+    message = f"The project {private.group.project} is private: other containers reach "
+    message += f"{_reached(None, private, openings)}, and other hosts {_reached('host', private, openings)}."
+    callers = sorted({*private.open_to, *(opening.caller for opening in openings)} - {EVERY})
+    if opened := [caller for caller in callers if private.is_open_to(caller, openings)]:
+        message += f" Every port is open to {brief(opened)}."
+    return Finding("note", "private_project", message)
+
+
+def diagnose_call(facts: Facts, resolves: bool | None) -> tuple[CallReport, list[Finding]]:
+    """Return the answer to ``--from``. A refusal is an error, and a warning stands for something that is unknown."""
+    callers = _callers(facts)
+    named = [each for each in instances.candidates(facts) if instances.is_named(facts, each)]
+    callees = {(each.get("host"), _private(each)): each for each in named}.values()  # replicas have the same access
+    findings = list(dict.fromkeys(_judge(facts, caller, callee) for caller in callers for callee in callees))
+    if not callers:
+        message = f"No instance of {facts.caller} runs on a known host, and no host has that name."
+        guesses = facts.absent_callers.get(facts.caller)
+        remedy = f"Did you mean {' or '.join(guesses)}?" if guesses else "Start it, and name it as SERVICE.PROJECT."
+        findings.append(Finding("warning", "unknown_caller", message, remedy))
+
+    severities = {finding.severity for finding in findings}
+    may_call = resolves
+    if "error" in severities or not callees:
+        may_call = False
+    elif resolves and "warning" in severities:
+        may_call = None
+    return CallReport(facts.calling_host or facts.caller, facts.typed_port or None, may_call), findings
+
+
+def verdict(facts: Facts, report: CallReport, findings: list[Finding]) -> str:
+    """Say whether the caller may call the service. ``findings`` has the reason of a refusal first."""
+    callee = facts.target.path if facts.target.service else facts.target.name
+    callee += f" on port {report.port}" if report.port else ""
+    if report.may_call:
+        outcome = f"{report.caller} may call {callee}."
+        findings = [finding for finding in findings if finding.code == "allowed"]
+    elif report.may_call is None:
+        outcome = f"Cannot tell whether {report.caller} may call {callee}."
+    else:
+        outcome = f"{report.caller} cannot call {callee}."
+    return " ".join([outcome, *(finding.message for finding in findings[:1])])
+
+
+def _private(view: Json) -> PrivateContainer | None:
+    declared = view["meta"].get(reach.CLUSTER_PORTS, "").split(",")
+    return projects.from_meta(view["meta"], tuple(filter(None, declared)))
+
+
+def _openings(facts: Facts) -> list[Opening]:
+    return [Opening(each["target"], each["caller"]) for each in (facts.overlay or {}).get("openings", ())]
+
+
+def _callers(facts: Facts) -> list[_Caller]:
+    hosts = facts.fleet.hosts
+    if host := hosts.named(facts.calling_host):
+        return [_Caller(host, "host")]
+    callers = []
+    for view in facts.caller_instances:
+        if (host := hosts.named(view.get("host") or "")) is None:
+            continue
+        meta = view["meta"]
+        if private := _private(view):
+            callers.append(_Caller(host, private.group))
+        elif reach.CONTAINER_ID not in meta:
+            callers.append(_Caller(host, "host"))
+        elif projects.INTERNAL in meta:
+            callers.append(_Caller(host, None, "internal"))
+        elif reach.CLUSTER_ADDRESS not in meta and host.network.has_private_projects:
+            callers.append(_Caller(host, None, "no_cluster_address"))
+        else:
+            callers.append(_Caller(host, None))
+    return list({(each.host.name, each.identity, each.flaw): each for each in callers}.values())
+
+
+def _judge(facts: Facts, caller: _Caller, callee: Json) -> Finding:
+    """Return what happens to the calls of some instances to others."""
+    viewpoint = facts.fleet.hosts.viewpoint(caller.host)
+    is_local = callee.get("host") in viewpoint.agents
+    private = _private(callee)
+    meta = callee["meta"]
+    route = f"From {caller.host.name} to {callee.get('host') or callee['id']}"
+
+    obstacle = facts.fleet.obstacle(viewpoint, Instance.from_json(callee))
+    if caller.flaw == "internal" and not is_local:
+        obstacle = "internal_network"
+        route += ", the caller is the obstacle"
+    if obstacle:
+        remedy = f"Remedy: {obstacles.REMEDIES[obstacle]}."
+        return Finding("error", obstacle, f"{route}: {obstacles.CAUSES[obstacle]}.", remedy)
+    if is_local and caller.identity == "host":
+        return Finding("note", "allowed", f"{route}: a host reaches every port of what runs on it.")
+
+    is_left_to_engine = is_local and reach.CONTAINER_ID in meta and reach.CLUSTER_ADDRESS not in meta
+    if is_left_to_engine or (caller.flaw and private):
+        message = f"{route}: one of the two containers has no cluster address, so its networks are unknown."
+        return Finding("warning", "call_unknown", message, "Compare their networks with docker inspect.")
+    if private is not None:
+        return _judge_private(facts, caller, private, route)
+    ports = meta.get(reach.CLUSTER_PORTS, "").split(",")
+    is_limited = instances.reach(facts, callee).reason == "overlay" and not is_local
+    if is_limited and facts.typed_port and _typed_port(facts, ports) not in ports:
+        message = f"{route}: the container is not private, but other hosts reach only {brief(ports)}."
+        return Finding("error", "undeclared_port", message, "Name the port in a label discovery.port.NAME.")
+    return Finding("note", "allowed", f"{route}: the instance is not in a private project.")
+
+
+def _judge_private(facts: Facts, caller: _Caller, private: PrivateContainer, route: str) -> Finding:
+    is_enforcing = caller.host.network.has_private_projects
+    identity = caller.identity if is_enforcing else None
+    openings = _openings(facts)
+    ports = [_typed_port(facts, private.declared_ports)] if facts.typed_port else private.declared_ports
+    verdicts = [projects.decide(identity, private, port, openings) for port in (_ANY_OTHER_PORT, *ports)]
+
+    if verdicts[0] == "member":
+        message = f"{route}: every port is open, because both are in one project and share a network."
+        return Finding("note", "allowed", message)
+    if verdicts[0] == "opened":
+        message = f"{route}: every port is open, because of the label discovery.open_to or `discovery overlay open`."
+        return Finding("note", "allowed", message)
+
+    reached = _reached(identity, private, openings)
+    project = private.group.project
+    code: str = verdicts[0]
+    remedy = _opening_remedy(private, identity)
+    if not is_enforcing:
+        code = "caller_host"
+        cause = f"{caller.host.name} has no private projects, so its callers reach {reached}"
+        remedy = f"On {caller.host.name}, run: {obstacles.ADOPT}"
+    elif code == "undeclared_port":
+        cause = f"the project {project} is private, so another host reaches {reached}"
+        remedy = f"Declare the port with expose in the Compose file. {remedy}"
+    elif code == "other_network":
+        cause = f"the two share no network, so the caller reaches {reached}"
+        remedy = f"Connect the caller to one of its networks ({brief(private.group.networks) or 'none'}). {remedy}"
+    else:
+        cause = f"the project {project} is private, so the caller reaches {reached}"
+
+    if ALLOWING.intersection(verdicts):
+        return Finding("note", "allowed", f"{route}: {cause}.", "" if facts.typed_port else remedy)
+    if facts.overlay is None:
+        message = f"{route}: {cause}, unless it has an opening. The openings could not be read."
+        return Finding("warning", "call_unknown", message, "Pass --token-file with a token that has the rule read.")
+    return Finding("error", code, f"{route}: {cause}.", remedy)
+
+
+def _typed_port(facts: Facts, declared: tuple[str, ...] | list[str]) -> str:
+    """Return the port in the name. It means TCP, unless the container declares it only for UDP."""
+    tcp, udp = f"{facts.typed_port}/tcp", f"{facts.typed_port}/udp"
+    return udp if udp in declared and tcp not in declared else tcp
+
+
+def _reached(identity: _Identity, private: PrivateContainer, openings: list[Opening]) -> str:
+    """Describe the ports that a caller reaches."""
+    if projects.decide(identity, private, _ANY_OTHER_PORT, openings) in ALLOWING:
+        return "every port"
+    ports = [port for port in private.declared_ports if projects.decide(identity, private, port, openings) in ALLOWING]
+    return f"only {brief(ports)}" if ports else "no port"
+
+
+def _opening_remedy(private: PrivateContainer, identity: _Identity) -> str:
+    caller = identity.project if isinstance(identity, CallerGroup) else EVERY
+    command = shlex.join(["discovery", "overlay", "open", f"{private.service}.{private.group.project}", "--to", caller])
+    return (
+        "To open one port to all callers, name it in the label discovery.port. "
+        f"To open every port to {'all' if caller == EVERY else caller}, add the label discovery.open_to={caller}, "
+        f"or run: {command}"
+    )
