@@ -122,6 +122,7 @@ def diagnose(facts: Facts) -> Explanation:
     findings = [*_about_server(facts), *_about_name(facts, resolves, names), *_about_source(facts)]
     findings += [*_about_settings(facts), *_about_instances(facts, reports, resolves)]
     findings += _about_crashes(facts)
+    findings += _about_failed_container(facts)
     findings += _about_holds(facts)
     findings += addresses.diagnose(facts, resolves)
     findings += service_address.diagnose(facts)
@@ -373,6 +374,17 @@ def _about_crashes(facts: Facts) -> Iterator[Finding]:
     )
     remedy = f"Read the log of that instance. Once it is fixed, end the alert with: discovery service dismiss {path}"
     yield Finding("warning", "crash_loop", message, remedy)
+
+
+def _about_failed_container(facts: Facts) -> Iterator[Finding]:
+    """Yield the cause of a crash that the cluster itself can bring about."""
+    removals = [] if facts.instances else instances.removals(facts)
+    if removals and removals[0]["kind"] == "container_died" and removals[0].get("planned") is False:
+        message = (
+            'If the log of the last container says "Cannot assign requested address", its server may bind to the '
+            "service's name, which need not resolve to an address of that container."
+        )
+        yield Finding("note", "bind_address", message, "Let the server listen on 0.0.0.0.")
 
 
 def _no_instances(facts: Facts, guess: str) -> Finding:

@@ -140,6 +140,8 @@ def hint_if_unknown(client: http.Client, service: Service) -> None:
         if client.get(service.path()).status == HTTPStatus.NOT_FOUND:
             from discovery.explain import collect, diagnosis
 
+            if hint := environment_hint(client, service.namespace):
+                output.hint(hint)
             found = diagnosis.diagnose(collect.Collector(client.get).collect(str(service), service.namespace))
             for finding in found.findings[:1]:
                 output.hint(f"{finding.message} {finding.remedy}")

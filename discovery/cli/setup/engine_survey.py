@@ -20,14 +20,16 @@ if TYPE_CHECKING:
     from discovery.containers.tracker.engine import Engine
 
 RESOLV_CONF_BYTES_MAX: Final = 64 * 1024  # the container can write that file
+STOPPED_MAX: Final = 50  # containers to inspect; an engine can have thousands, and Docker lists the newest first
 _Result = TypeVar("_Result")
 
 
 class Survey(NamedTuple):
-    """An engine and those of its running containers that may call services."""
+    """An engine, those of its running containers that may call services, and some stopped ones."""
 
     release: Release
     containers: list[Container]
+    stopped: list[Container]
 
 
 def identify(url: str, *, may_start: bool = False) -> Release:
@@ -40,7 +42,10 @@ def survey(url: str) -> Survey:
 
     async def collect(engine: Engine) -> Survey:
         release = await engine.identify()
-        return Survey(release, list(filter(resolvers.needs_names, await _inspect_running(engine))))
+        callers = list(filter(resolvers.needs_names, await _inspect_running(engine)))
+        inactive = [entry.id for entry in await engine.list_containers() if not entry.active]
+        stopped = [await engine.inspect(id) for id in inactive[:STOPPED_MAX]]
+        return Survey(release, callers, list(filter(None, stopped)))
 
     return _ask(url, collect)
 
@@ -81,14 +86,15 @@ def _ask(
 
 
 def resolver_flaws(found: Survey, config: Config, address: str) -> list[tuple[str, resolvers.Flaw]]:
-    """Return the name and the flaw of each container whose flaw only its ``resolv.conf`` shows.
+    """Return the name and the flaw of each container whose flaw the tracker does not see.
 
-    The engine keeps that file on the host, where the daemon's user may not read it.
+    The tracker examines no stopped container, and the daemon's user may not read a container's ``resolv.conf``.
     """
     from discovery.containers.tracker.resolver_watcher import own_addresses
 
     own = own_addresses(config.dns.listen, address)
-    flaws = []
+    flaws: list[tuple[str, resolvers.Flaw]] = []
+    flaws += [(each.name, "port") for each in found.stopped if resolvers.wants_dns_port(each, own)]
     for container in found.containers:
         is_reported_by_tracker = resolvers.flaw_of_options(container, found.release, own) is not None
         if is_reported_by_tracker or resolvers.keeps_network_resolver(container, found.release):

@@ -81,6 +81,7 @@ class Container(msgspec.Struct, frozen=True):
         hostname: the host name inside the container.
         network_mode: ``bridge``, ``host``, ``none``, ``container:ID``, or a network name.
         published: the host bindings by port and protocol (``80/tcp``).
+        requested: the bindings that it gets when it starts.
         stop_signal: the signal that the engine sends to stop the container.
         stop_timeout_s: how long the engine waits after that signal before it sends SIGKILL.
         infra: whether it only holds the namespaces of a pod.
@@ -111,6 +112,7 @@ class Container(msgspec.Struct, frozen=True):
     network_mode: str = ""
     networks: tuple[Network, ...] = ()
     published: Mapping[str, tuple[Binding, ...]] = {}
+    requested: Mapping[str, tuple[Binding, ...]] = {}
     stop_signal: int = signal.SIGTERM
     stop_timeout_s: float = 10.0
     infra: bool = False
@@ -238,6 +240,7 @@ def parse_inspection(engine: str, response: Any, *, variables: bool = False) -> 
         network_mode=_as_str(host.get("NetworkMode")),
         networks=_networks(network, swarm=compose.SWARM_SERVICE in labels),
         published=_published(network.get("Ports")),
+        requested=_published(host.get("PortBindings")),
         stop_signal=signal_number(_as_str(config.get("StopSignal")) or config.get("StopSignal")) or signal.SIGTERM,
         stop_timeout_s=float(_as_int(config.get("StopTimeout")) or 10),
         infra=payload.get("IsInfra") is True or _is_infra(name, command),

@@ -17,9 +17,10 @@ from discovery.containers.model.releases import Feature, Release
 from discovery.naming.private_names import SHORT_NAMES_DOMAIN
 from discovery.syntax import resolv_conf
 
-Flaw = Literal["servers", "search", "connected"]
+Flaw = Literal["servers", "search", "connected", "port"]
 CONDITION: Final = "container_dns"
 NAMES_SHOWN_MAX: Final = 5
+_DNS_PORT: Final = 53
 _DOCKER_UPSTREAMS: Final = re.compile(r"(?m)^# ExtServers: \[(.*)\]$")  # since Docker 26
 _APPLY: Final = (
     "unless that is intended, run `discovery configure-engine` on that host, and create them again without other DNS "
@@ -34,6 +35,11 @@ _TEXTS: Final[dict[Flaw, tuple[str, str]]] = {
     "connected": (
         "joined a network while running, so Podman sends some of their queries to the host's resolver",
         "run `podman restart NAME` for each",
+    ),
+    "port": (
+        "cannot start, because they publish port 53 where its name server listens",
+        "give the host a second address, and publish the port only there, as with -p ADDRESS:53:53/udp "
+        "(docs/troubleshooting.md, A container cannot publish port 53)",
     ),
 }
 
@@ -61,6 +67,12 @@ def flaw_of_options(container: Container, release: Release, own: Set[str]) -> Fl
     if has_own_list and SHORT_NAMES_DOMAIN not in domains and container.network_mode != "host":
         return "search"
     return None
+
+
+def wants_dns_port(container: Container, own: Set[str]) -> bool:
+    """Return whether a container publishes port 53 on one of the daemon's addresses, or on all."""
+    bindings = (binding for each in container.requested.values() for binding in each)
+    return any(each.host_port == _DNS_PORT and each.host_ip in {"", "0.0.0.0", *own} for each in bindings)  # noqa: S104
 
 
 def flaw(container: Container, text: str, own: Set[str]) -> Flaw | None:

@@ -64,3 +64,12 @@ def test_many_containers_are_one_piece_of_advice():
     [condition] = resolvers.conditions((f"c{number}", "servers") for number in range(7))
     assert condition.kind == "advice"
     assert condition.what.endswith(": c0, c1, c2, c3, c4 and 2 more")
+
+
+@pytest.mark.parametrize(
+    ("address", "port", "conflicts"), [("", "53", True), (OWN, "53", True), ("10.0.0.53", "53", False), ("", "5300", False)]
+)
+def test_published_port_conflicts_with_the_name_server(address, port, conflicts):
+    bindings = {"53/udp": [{"HostIp": address, "HostPort": port}]}
+    container = parse_inspection("engine", {"Id": "a", "HostConfig": {"PortBindings": bindings}})
+    assert resolvers.wants_dns_port(container, {OWN}) == conflicts
