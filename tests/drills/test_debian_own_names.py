@@ -93,7 +93,10 @@ def test_health_check_of_a_qualified_name_passes_after_the_command_that_explain_
 
 def test_explain_agrees_with_the_calls_before_and_after_an_opening(hosts):
     node, worker = hosts
-    services = {"db": {"image": MUSL, "environment": {"IDENTITY": "db"}}, "vault": {"image": MUSL, "networks": ["back"]}}
+    services = {
+        "db": {"image": MUSL, "environment": {"IDENTITY": "db"}},
+        "vault": {"image": MUSL, "networks": ["back"]},
+    }
     compose_up(node, "shop", services, {"back": {"internal": True}})
     compose_up(worker, "blog", {"web": {"image": MUSL}})
 

@@ -94,6 +94,7 @@ class Container(msgspec.Struct, frozen=True):
         search_domains: its ``--dns-search`` options, likewise.
         resolv_conf_path: where its ``resolv.conf`` is on the engine's host.
         gateways: those of its networks.
+        is_internal: whether it is known to be only on internal networks.
         has_volume: whether it can write to a volume, or to a mount where its image declares one.
     """
 
@@ -126,6 +127,7 @@ class Container(msgspec.Struct, frozen=True):
     search_domains: tuple[str, ...] = ()
     resolv_conf_path: str = ""
     gateways: tuple[str, ...] = ()
+    is_internal: bool = False
     has_volume: bool = False
 
     @property

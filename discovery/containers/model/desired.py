@@ -19,7 +19,7 @@ from discovery.containers.model.labels import ServiceSpec
 from discovery.containers.model.selection import Sources, select_services
 from discovery.errors import FieldError
 from discovery.model import CONTAINER_HOST, CONTAINER_ID, CONTAINER_NAME, Check, Status, is_label
-from discovery.traffic import reach
+from discovery.traffic import projects, reach
 
 Key = tuple[str, str, str]
 """Namespace, service and id of an instance."""
@@ -161,6 +161,7 @@ def _route_meta(container: Container, spec: ServiceSpec, options: address.Option
     pairs = [
         (reach.PUBLISHED, address.published_address(container, spec, options)),
         (reach.HOST_ADDRESS, options.host_address),
+        (projects.INTERNAL, "true" if container.is_internal else ""),
     ]
     return [(key, value) for key, value in pairs if value]
 

@@ -107,15 +107,19 @@ class Engine:
     Args:
         url: ``unix:///path/to/socket`` or ``tcp://HOST:PORT``.
         variables: whether inspections include Registrator's variables.
+        finds_internal: whether inspections say that a container is only on internal networks.
         may_start: whether a connection may make systemd start a stopped Docker, as that of any other client does.
     """
 
-    def __init__(self, url: str, *, variables: bool = False, may_start: bool = False) -> None:
+    def __init__(
+        self, url: str, *, variables: bool = False, finds_internal: bool = False, may_start: bool = False
+    ) -> None:
         self.url = url
         self.path = url.removeprefix(_UNIX)
         self.is_socket = url.startswith(_UNIX)
         self.release = Release("Docker")
         self._variables = variables
+        self._finds_internal = finds_internal
         self._may_start = may_start
         self._docker: Docker | None = None
         self._ingress_networks: frozenset[str] | None = None  # cached until the next container list
@@ -229,7 +233,21 @@ class Engine:
             if (owner := await self._inspect(chain[-1].network_owner)) is None:
                 break
             chain.append(owner)
-        return await self._mark_ingress(container.with_shared_network(chain))
+        result = await self._mark_ingress(container.with_shared_network(chain))
+        return msgspec.structs.replace(result, is_internal=True) if await self._is_internal(chain[-1]) else result
+
+    async def _is_internal(self, owner: Container) -> bool:
+        """Return whether a container is only on internal bridges. One with a gateway is not, and costs no request."""
+        names = [network.name for network in owner.networks if network.ipv4 or network.ipv6]
+        if not (self._finds_internal and names) or owner.gateways:
+            return False
+        try:
+            networks = await self.list_networks()
+        except EngineUnavailable:  # a socket proxy may allow only containers and events
+            return False
+        return all(
+            name in networks and networks[name].is_internal and networks[name].driver == "bridge" for name in names
+        )
 
     async def _mark_ingress(self, task: Container) -> Container:
         """Mark the ingress network of a Swarm task if it does not have the default name."""

@@ -101,7 +101,9 @@ class EngineWatcher:
         runs_checks: bool = True,
         observers: Sequence[NameWatcher | ResolverWatcher] = (),
     ) -> None:
-        self.engine = Engine(url, variables=options.sources.registrator)
+        self.engine = Engine(
+            url, variables=options.sources.registrator, finds_internal=options.sources.private_projects
+        )
         self.running: dict[str, Container] = {}
         self.synced = False
         self.engine_name = ""

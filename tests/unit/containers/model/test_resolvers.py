@@ -67,7 +67,8 @@ def test_many_containers_are_one_piece_of_advice():
 
 
 @pytest.mark.parametrize(
-    ("address", "port", "conflicts"), [("", "53", True), (OWN, "53", True), ("10.0.0.53", "53", False), ("", "5300", False)]
+    ("address", "port", "conflicts"),
+    [("", "53", True), (OWN, "53", True), ("10.0.0.53", "53", False), ("", "5300", False)],
 )
 def test_published_port_conflicts_with_the_name_server(address, port, conflicts):
     bindings = {"53/udp": [{"HostIp": address, "HostPort": port}]}
