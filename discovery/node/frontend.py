@@ -29,7 +29,7 @@ from discovery.checks.allowlist import Allowlist
 from discovery.config.addresses import WILDCARDS, advertised_host, external_host, is_wildcard, split_address
 from discovery.config.schema import Config
 from discovery.config.upstreams import forwards_every_name
-from discovery.containers.model import private_projects, project_names_file
+from discovery.containers.model import project_names_file, projects_file
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.zone import static_file
 from discovery.dns.zone.settings import DnsSettings
@@ -109,9 +109,7 @@ class Frontend:
         self.local_token = _create_local_token(settings.config)
         self._tracker_reports = TrackerReports(settings.tracker_socket)
         self._project_callers = _read_project_callers(settings.config)
-        self._projects = StateFile(
-            Path(settings.config.data_dir, private_projects.FILE), private_projects.HostProjects()
-        )
+        self._projects = StateFile(Path(settings.config.data_dir, projects_file.FILE), projects_file.HostProjects())
         self._has_tracker_report = False
         self._upstreams = settings.config.dns.forward
         self.has_current_addresses = asyncio.Event()

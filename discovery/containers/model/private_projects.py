@@ -6,10 +6,8 @@ import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final
 
-import msgspec
 from msgspec.structs import replace
 
-from discovery import limits
 from discovery.containers.model import compose
 from discovery.containers.model.container import Container
 from discovery.containers.model.desired import Options, default_hostname
@@ -19,41 +17,11 @@ from discovery.traffic.container_names import UNKNOWN_PROJECT
 from discovery.traffic.hosts import FROM_HOST
 from discovery.traffic.projects import ContainerService
 
-FILE: Final = "projects.json"  # in the data directory
 DEFAULT_NETWORK: Final = "bridge"
 """The name under which both engines list their default network. Its containers are rarely in a project."""
 _DNS_NAME: Final = re.compile(r"(?=.{1,253}$)[a-z0-9_-]{1,63}(?:\.[a-z0-9_-]{1,63})*")
 _TEMPORARY_NAME: Final = re.compile(r"[0-9a-f]{12}_.+")
 """Compose gives a container such a name while it replaces another."""
-
-
-class EngineProjects(msgspec.Struct, frozen=True):
-    """What one engine adds to its host's ``container_services`` and ``caller_projects``."""
-
-    services: tuple[ContainerService, ...] = ()
-    callers: dict[str, str] = {}
-
-
-class HostProjects(msgspec.Struct, frozen=True):
-    """The content of :data:`FILE`, which the tracker writes for its daemon."""
-
-    by_engine: dict[str, EngineProjects] = {}
-
-    def services(self, engines: Iterable[str]) -> tuple[ContainerService, ...]:
-        """Return the services of some engines."""
-        return merged(service for engine in self._of(engines) for service in engine.services)
-
-    def callers(self, engines: Iterable[str]) -> dict[str, str]:
-        """Return the project of each source of queries. Where engines disagree, it is unknown."""
-        callers: dict[str, str] = {}
-        for engine in self._of(engines):
-            for source, project in engine.callers.items():
-                if callers.setdefault(source, project) != project:
-                    callers[source] = UNKNOWN_PROJECT
-        return callers
-
-    def _of(self, engines: Iterable[str]) -> list[EngineProjects]:
-        return [self.by_engine[url] for url in engines if url in self.by_engine]
 
 
 def services_of(container: Container, options: Options) -> Iterator[ContainerService]:
@@ -77,24 +45,6 @@ def _names(container: Container) -> set[str]:
     names = {name.lower() for name in (container.name, container.hostname, *aliases)}
     lasting = (name for name in names if name != container.short_id and not _TEMPORARY_NAME.fullmatch(name))
     return set(filter(_DNS_NAME.fullmatch, lasting))
-
-
-def merged(services: Iterable[ContainerService]) -> tuple[ContainerService, ...]:
-    """Return one entry for each service, in order."""
-    by_name: dict[tuple[str, str], ContainerService] = {}
-    for service in services:
-        first = by_name.get((service.namespace, service.name), service)
-        # The numbered names of replicas come last, because they can be many.
-        aliases = sorted({*first.aliases, *service.aliases}, key=lambda name: (name[-1].isdigit(), name))
-        del aliases[limits.CONTAINER_ALIASES_MAX :]
-        by_name[service.namespace, service.name] = replace(
-            first,
-            is_in_project=first.is_in_project or service.is_in_project,
-            aliases=tuple(aliases),
-            hostnames=tuple(name for name in aliases if name in first.hostnames + service.hostnames),
-            has_volume=first.has_volume or service.has_volume,
-        )
-    return tuple(by_name[name] for name in sorted(by_name))
 
 
 def callers_of(

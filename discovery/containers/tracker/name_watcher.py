@@ -12,10 +12,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.containers.model import private_projects, project_names, project_names_file
+from discovery.containers.model import private_projects, project_names, project_names_file, projects_file
 from discovery.containers.model.container import Container
 from discovery.containers.model.desired import Options
-from discovery.containers.model.private_projects import EngineProjects, HostProjects
+from discovery.containers.model.projects_file import EngineProjects, HostProjects
 from discovery.containers.tracker.engine import Engine, EngineUnavailable, Event
 from discovery.containers.tracker.tasks import wait_for_event
 from discovery.system.state_file import StateFile
@@ -33,10 +33,10 @@ _ACTIONS: Final = frozenset(
 
 
 class ProjectsFile:
-    """The writer of :data:`discovery.containers.model.private_projects.FILE`."""
+    """The writer of :data:`discovery.containers.model.projects_file.FILE`."""
 
     def __init__(self, data_dir: str) -> None:
-        self._file = StateFile(Path(data_dir, private_projects.FILE), HostProjects())
+        self._file = StateFile(Path(data_dir, projects_file.FILE), HostProjects())
         # Other containers may have got the saved addresses while no tracker ran.
         saved = {url: replace(each, callers={}) for url, each in self._file.value.by_engine.items()}
         with contextlib.suppress(OSError):  # the next update reports it
@@ -137,7 +137,7 @@ class NameWatcher:
             services += private_projects.services_of(container, self._options)
         running = [each for id, each in self._containers.items() if each.alive and id not in self._removed_at]
         callers = private_projects.callers_of(running, subnets, is_podman=is_podman)
-        return EngineProjects(private_projects.merged(services), callers)
+        return EngineProjects(projects_file.merged(services), callers)
 
     def _save(self, url: str, names: dict[str, list[str]], projects: EngineProjects) -> None:
         try:

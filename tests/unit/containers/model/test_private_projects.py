@@ -9,7 +9,8 @@ from discovery import limits
 from discovery.containers.model import address
 from discovery.containers.model.container import Container, Network, parse_inspection
 from discovery.containers.model.desired import Options, desired_state
-from discovery.containers.model.private_projects import EngineProjects, HostProjects, callers_of, merged, services_of
+from discovery.containers.model.private_projects import callers_of, services_of
+from discovery.containers.model.projects_file import EngineProjects, HostProjects, merged
 from discovery.containers.model.selection import Sources
 from discovery.model import is_name
 from discovery.traffic.container_names import UNKNOWN_PROJECT

@@ -2,9 +2,9 @@
 
 import asyncio
 
-from discovery.containers.model import address, private_projects, project_names_file
+from discovery.containers.model import address, project_names_file, projects_file
 from discovery.containers.model.desired import Options
-from discovery.containers.model.private_projects import EngineProjects, HostProjects
+from discovery.containers.model.projects_file import EngineProjects, HostProjects
 from discovery.containers.tracker import name_watcher
 from discovery.system.state_file import StateFile
 from discovery.traffic.projects import ContainerService
@@ -49,5 +49,5 @@ def test_restarted_tracker_keeps_the_services_but_not_the_callers(tmp_path):
 
     name_watcher.ProjectsFile(tmp_path)
 
-    saved = StateFile(tmp_path / private_projects.FILE, HostProjects()).value
+    saved = StateFile(tmp_path / projects_file.FILE, HostProjects()).value
     assert saved.by_engine == {EmptyEngine.url: EngineProjects(services)}

@@ -1,0 +1,62 @@
+"""The file in which the tracker passes its host's private projects to the daemon. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from discovery import limits
+from discovery.traffic.container_names import UNKNOWN_PROJECT
+from discovery.traffic.projects import ContainerService
+
+FILE: Final = "projects.json"  # in the data directory
+
+
+class EngineProjects(msgspec.Struct, frozen=True):
+    """What one engine adds to its host's ``container_services`` and ``caller_projects``."""
+
+    services: tuple[ContainerService, ...] = ()
+    callers: dict[str, str] = {}
+
+
+class HostProjects(msgspec.Struct, frozen=True):
+    """The content of :data:`FILE`."""
+
+    by_engine: dict[str, EngineProjects] = {}
+
+    def services(self, engines: Iterable[str]) -> tuple[ContainerService, ...]:
+        """Return the services of some engines."""
+        return merged(service for engine in self._of(engines) for service in engine.services)
+
+    def callers(self, engines: Iterable[str]) -> dict[str, str]:
+        """Return the project of each source of queries. Where engines disagree, it is unknown."""
+        callers: dict[str, str] = {}
+        for engine in self._of(engines):
+            for source, project in engine.callers.items():
+                if callers.setdefault(source, project) != project:
+                    callers[source] = UNKNOWN_PROJECT
+        return callers
+
+    def _of(self, engines: Iterable[str]) -> list[EngineProjects]:
+        return [self.by_engine[url] for url in engines if url in self.by_engine]
+
+
+def merged(services: Iterable[ContainerService]) -> tuple[ContainerService, ...]:
+    """Return one entry for each service, in order."""
+    by_name: dict[tuple[str, str], ContainerService] = {}
+    for service in services:
+        first = by_name.get((service.namespace, service.name), service)
+        # The numbered names of replicas come last, because they can be many.
+        aliases = sorted({*first.aliases, *service.aliases}, key=lambda name: (name[-1].isdigit(), name))
+        del aliases[limits.CONTAINER_ALIASES_MAX :]
+        by_name[service.namespace, service.name] = replace(
+            first,
+            is_in_project=first.is_in_project or service.is_in_project,
+            aliases=tuple(aliases),
+            hostnames=tuple(name for name in aliases if name in first.hostnames + service.hostnames),
+            has_volume=first.has_volume or service.has_volume,
+        )
+    return tuple(by_name[name] for name in sorted(by_name))
