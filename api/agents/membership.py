@@ -302,6 +302,7 @@ _CONTAINER_SERVICE: Final = Body(
         "aliases": Field(list_of(_LINE, limits.CONTAINER_ALIASES_MAX), "Its further names in the project"),
         "has_volume": Field(FLAG, "Whether its container stores data in a volume"),
         "hostnames": Field(list_of(_LINE, limits.CONTAINER_ALIASES_MAX), "The aliases that name an instance"),
+        "networks": Field(list_of(_LINE, limits.CONTAINER_NETWORKS_MAX), "The networks of its containers"),
     }
 )
 _GROUP: Final = Body(

@@ -56,7 +56,7 @@ from discovery.supervisor.launch import NodeSettings
 from discovery.system import host, liveness, log, resources
 from discovery.system.state_file import StateFile
 from discovery.traffic.hosts import Host
-from discovery.traffic.projects import ContainerService
+from discovery.traffic.projects import CallerGroup, ContainerService
 from discovery.validation import canonical_host, host_rule
 
 if TYPE_CHECKING:
@@ -187,7 +187,7 @@ class Frontend:
         containers = self._settings.config.containers
         return self._projects.value.services(containers.engines) if containers.private_projects else ()
 
-    def _caller_projects(self) -> dict[str, str]:
+    def _caller_projects(self) -> dict[str, CallerGroup]:
         containers = self._settings.config.containers
         is_current = containers.private_projects and self._has_tracker_report  # an earlier tracker wrote the file
         return self._projects.value.callers(containers.engines) if is_current else {}

@@ -3,24 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
-from discovery import limits
 from discovery.containers.model import compose
 from discovery.containers.model.address import Endpoint, resolve_endpoint
 from discovery.containers.model.container import Binding, Container, EngineNetwork
 from discovery.containers.model.desired import Key, Options
 from discovery.containers.model.labels import ServiceSpec
+from discovery.containers.model.private_projects import network_names
 from discovery.containers.model.selection import select_services
 from discovery.model import Port
-from discovery.naming import environments
 from discovery.overlay.host import Link, bridge_to
 from discovery.reserved_keys.agents import is_loopback
 from discovery.traffic.projects import CallerGroup, PrivateContainer
-
-_NETWORK_CHARS_MAX: Final = 128
 
 
 class Inspected(msgspec.Struct, frozen=True):
@@ -138,18 +135,12 @@ def callers_of(inspected: Inspected, bridges: list[Link]) -> Iterator[tuple[Call
 
 
 def _group(inspected: Inspected, project: str) -> CallerGroup:
-    names = []
+    allowing_calls = []
     for attached in inspected.container.networks:
         network = inspected.network(attached.name)
         if network is not None and network.has_icc:
-            names.append(_plain(attached.name))
-    return CallerGroup(project, tuple(sorted(names)[: limits.CONTAINER_NETWORKS_MAX]))
-
-
-def _plain(network: str) -> str:
-    """Return a name that the registry accepts in a list. Docker allows a network almost any."""
-    is_plain = network.isprintable() and "," not in network and len(network) <= _NETWORK_CHARS_MAX
-    return network if is_plain else environments.shortened("network", network)
+            allowing_calls.append(attached)
+    return CallerGroup(project, network_names(allowing_calls))
 
 
 def _texts(ports: Sequence[Port]) -> tuple[str, ...]:

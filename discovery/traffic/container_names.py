@@ -6,10 +6,12 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from discovery.naming import environments
-from discovery.traffic.projects import ContainerService
+from discovery.traffic.projects import CallerGroup, ContainerService
 
-UNKNOWN_PROJECT: Final = "?"
-"""Stands for the project of a caller that a name server cannot identify."""
+NO_PROJECT: Final = CallerGroup("")
+"""Stands for the group of a caller outside the projects."""
+UNKNOWN_PROJECT: Final = CallerGroup("?")
+"""Stands for the group of a caller that a name server cannot identify."""
 
 
 class Environment(NamedTuple):
@@ -40,6 +42,7 @@ class ContainerNames:
     Attributes:
         by_project: for each private project, the services that each of its names stands for.
         hostnames: for each project and service, the names of its single containers.
+        networks: for each project and service, the networks of its containers.
         bare: the names of all those projects.
         namespaces: those of all the containers.
         environment: ``None`` for the hosts without one.
@@ -49,10 +52,12 @@ class ContainerNames:
         services = set(services)
         self.by_project: Final[dict[bytes, dict[bytes, set[bytes]]]] = {}
         self.hostnames: Final[dict[tuple[bytes, bytes], set[bytes]]] = {}
+        self.networks: Final[dict[tuple[bytes, bytes], set[str]]] = {}
         for service in services:
             if service.is_in_project:
                 key = service.namespace.encode(), service.name.encode()
                 self.hostnames.setdefault(key, set()).update(name.encode() for name in service.hostnames)
+                self.networks.setdefault(key, set()).update(service.networks)
                 names = self.by_project.setdefault(service.namespace.encode(), {})
                 for name in (service.name, *service.aliases):
                     names.setdefault(name.encode(), set()).add(service.name.encode())
@@ -61,3 +66,8 @@ class ContainerNames:
         pairs = frozenset((service.namespace.encode(), service.name.encode()) for service in services)
         self.namespaces: Final = {namespace for namespace, _ in pairs}
         self.environment: Final = Environment(environment, frozenset(self.by_project), pairs) if environment else None
+
+    def is_on_network_of(self, caller: CallerGroup, service: bytes) -> bool:
+        """Return whether a service of a caller's project shares a network with it, or is not known."""
+        networks = self.networks.get((caller.project.encode(), service))
+        return networks is None or not networks.isdisjoint(caller.networks)

@@ -19,7 +19,7 @@ from discovery.model import Instance, InstanceRecord
 from discovery.naming import sites
 from discovery.traffic import marks, reach
 from discovery.traffic.container_names import ContainerNames
-from discovery.traffic.projects import ContainerService, GroupAddress
+from discovery.traffic.projects import CallerGroup, ContainerService, GroupAddress
 from discovery.traffic.reach import Viewpoint
 
 OVERLAY_INTERFACE: Final = "discovery0"
@@ -100,7 +100,7 @@ class Host(msgspec.Struct, frozen=True, omit_defaults=True):
 
     Args:
         project_callers: for each name of a container on a user-defined network, the subnets of its callers.
-        caller_projects: the private project of each address or subnet from which its containers send queries.
+        caller_projects: the group of each address or subnet from which its containers send queries.
         awaits_tracker: the daemon has restarted, and its containers may have other addresses by now.
         service_addresses: decides which callers get them.
     """
@@ -112,7 +112,7 @@ class Host(msgspec.Struct, frozen=True, omit_defaults=True):
     project_callers: dict[str, list[str]] = {}
     awaits_tracker: bool = False
     service_addresses: AddressState = AddressState()
-    caller_projects: dict[str, str] = {}
+    caller_projects: dict[str, CallerGroup] = {}
 
 
 class _Span(NamedTuple):

@@ -76,6 +76,7 @@ class ContainerService(msgspec.Struct, frozen=True, omit_defaults=True):
         aliases: the further names by which the project's containers call it.
         has_volume: whether the container stores data in a volume.
         hostnames: those of the aliases that name an instance in DNS, and so may mean one container among several.
+        networks: those of its containers. Its bare names exist only for the callers on one of them.
     """
 
     namespace: str
@@ -84,6 +85,7 @@ class ContainerService(msgspec.Struct, frozen=True, omit_defaults=True):
     aliases: tuple[str, ...] = ()
     has_volume: bool = False
     hostnames: tuple[str, ...] = ()
+    networks: tuple[str, ...] = ()
 
 
 class PrivateContainer(msgspec.Struct, frozen=True):

@@ -14,8 +14,9 @@ from discovery.dns.protocol import codes
 from discovery.dns.protocol.name import Labels
 from discovery.dns.zone.catalog import Zone
 from discovery.traffic import reach
-from discovery.traffic.container_names import UNKNOWN_PROJECT, ContainerNames
+from discovery.traffic.container_names import NO_PROJECT, UNKNOWN_PROJECT, ContainerNames
 from discovery.traffic.hosts import FROM_HOST, Host, Hosts
+from discovery.traffic.projects import CallerGroup
 
 WAIT_S_MAX: Final = 3.0  # Docker's resolver gives up after 4 s
 WAIT_AGAIN_S: Final = 60.0
@@ -38,12 +39,12 @@ def meaning(zone: Zone, labels: Labels, rtype: int, client: str) -> Meaning | No
     if host is None or not host.network.has_private_projects or rtype in _DELEGATION_TYPES:
         return None
     names = hosts.container_names(host.network.environment)
-    project = _project_of(hosts, host, client)
+    caller = _group_of(hosts, host, client) or UNKNOWN_PROJECT
     typed = short_names.as_typed(labels)
     text = b".".join(typed)
 
-    if project and project != UNKNOWN_PROJECT:
-        own = project.encode()
+    if caller not in (NO_PROJECT, UNKNOWN_PROJECT):
+        own = caller.project.encode()
         if text in names.by_project.get(own, ()):
             typed = (text,)  # an alias can have dots
         elif len(typed) == 2 and typed[1].startswith(own + b"_"):
@@ -52,10 +53,10 @@ def meaning(zone: Zone, labels: Labels, rtype: int, client: str) -> Meaning | No
             return _qualified(zone, names, labels)
         # The engine has answered if this host's container runs. Another host's must not stand in for a stopped one.
         is_on_this_host = typed[-1] in hosts.own_container_names.by_project.get(own, ())
-        return Meaning() if is_on_this_host else _in_project(zone, names, own, typed)
+        return Meaning() if is_on_this_host else _in_project(zone, names, own, typed, caller)
 
     is_name_of_project = _is_bare(labels) and typed[-1] in names.bare
-    if project == "":
+    if caller == NO_PROJECT:
         if not is_name_of_project:
             return _qualified(zone, names, labels)
         is_denied = short_names.denial(hosts, labels, client) is not None
@@ -74,8 +75,8 @@ def _is_bare(labels: Labels) -> bool:
     return is_single_label or short_names.has_search_domain(labels)
 
 
-def _project_of(hosts: Hosts, host: Host, client: str) -> str | None:
-    """Return a client's project, which may be empty or unknown, or ``None`` if the tracker has not reported it."""
+def _group_of(hosts: Hosts, host: Host, client: str) -> CallerGroup | None:
+    """Return a client's group, or ``None`` if the tracker has not reported the client."""
     if host is not hosts.own:
         return UNKNOWN_PROJECT
     client = client.removeprefix("::ffff:")
@@ -85,7 +86,7 @@ def _project_of(hosts: Hosts, host: Host, client: str) -> str | None:
     if not reach.is_within(client, host.network.bridges):
         return callers.get(FROM_HOST, UNKNOWN_PROJECT)
     subnets = tuple([source for source in callers if "/" in source])
-    return "" if reach.is_within(client, subnets) else None
+    return NO_PROJECT if reach.is_within(client, subnets) else None
 
 
 def _qualified(zone: Zone, names: ContainerNames, labels: Labels) -> Meaning | None:
@@ -110,10 +111,16 @@ def _namespace(names: ContainerNames, project: bytes) -> bytes:
     return project if names.environment is None else names.environment.own_namespace(project)
 
 
-def _in_project(zone: Zone, names: ContainerNames, project: bytes, labels: Labels) -> Meaning:
-    """Return the meaning of a project's name, which is the last label."""
+def _in_project(
+    zone: Zone, names: ContainerNames, project: bytes, labels: Labels, member: CallerGroup | None = None
+) -> Meaning:
+    """Return the meaning of a project's name, which is the last label. ``member`` has asked for it as a bare name."""
     name = labels[-1]
     services = names.by_project.get(project, {}).get(name, {name})
+    if member is not None:  # as on one host, the name does not exist on other networks
+        services = {service for service in services if names.is_on_network_of(member, service)}
+    if not services:
+        return Meaning()
     namespace = _namespace(names, project)
     # Several services can share an alias.
     service = min(services, key=lambda each: (each != name, zone.find(namespace, each) is None, each))
@@ -146,7 +153,7 @@ class Newcomers:
         if host is None:  # its network may be new too
             is_undecided = (is_of_project and _is_bare(labels)) or _is_listed(hosts, labels)
         else:
-            is_undecided = (is_of_project or _is_bare(labels)) and _project_of(hosts, host, client) is None
+            is_undecided = (is_of_project or _is_bare(labels)) and _group_of(hosts, host, client) is None
         if not is_undecided:
             return False
         if len(self._since_s) >= _WAITING_MAX:

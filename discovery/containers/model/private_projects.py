@@ -8,17 +8,20 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from discovery import limits
 from discovery.containers.model import compose
-from discovery.containers.model.container import Container
+from discovery.containers.model.container import Container, Network
 from discovery.containers.model.desired import Options, default_hostname
 from discovery.containers.model.project_names import is_on_network_with_names
 from discovery.containers.model.selection import select_services
-from discovery.traffic.container_names import UNKNOWN_PROJECT
+from discovery.naming import environments
+from discovery.traffic.container_names import NO_PROJECT, UNKNOWN_PROJECT
 from discovery.traffic.hosts import FROM_HOST
-from discovery.traffic.projects import ContainerService
+from discovery.traffic.projects import CallerGroup, ContainerService
 
 DEFAULT_NETWORK: Final = "bridge"
 """The name under which both engines list their default network. Its containers are rarely in a project."""
+_NETWORK_CHARS_MAX: Final = 128
 _DNS_NAME: Final = re.compile(r"(?=.{1,253}$)[a-z0-9_-]{1,63}(?:\.[a-z0-9_-]{1,63})*")
 _TEMPORARY_NAME: Final = re.compile(r"[0-9a-f]{12}_.+")
 """Compose gives a container such a name while it replaces another."""
@@ -30,11 +33,27 @@ def services_of(container: Container, options: Options) -> Iterator[ContainerSer
     if member is not None and not compose.is_one_off(container.labels):
         aliases = _names(container) - {member[1]}
         hostnames = aliases & {default_hostname(container)}
-        yield ContainerService(*member, True, tuple(sorted(aliases)), container.has_volume, tuple(hostnames))
+        yield ContainerService(
+            *member,
+            is_in_project=True,
+            aliases=tuple(sorted(aliases)),
+            has_volume=container.has_volume,
+            hostnames=tuple(hostnames),
+            networks=network_names(container.networks),
+        )
     if options.sources.environment:
         sources = replace(options.sources, environment="")
         for spec in select_services(container, sources, options.namespace).specs:
             yield ContainerService(spec.namespace, spec.service)
+
+
+def network_names(networks: Iterable[Network]) -> tuple[str, ...]:
+    """Return the names by which hosts compare networks. Docker allows some that the registry would refuse."""
+    names = []
+    for network in networks:
+        is_plain = network.name.isprintable() and "," not in network.name and len(network.name) <= _NETWORK_CHARS_MAX
+        names.append(network.name if is_plain else environments.shortened("network", network.name))
+    return tuple(sorted(names)[: limits.CONTAINER_NETWORKS_MAX])
 
 
 def _names(container: Container) -> set[str]:
@@ -49,20 +68,21 @@ def _names(container: Container) -> set[str]:
 
 def callers_of(
     running: Collection[Container], subnets: Mapping[str, Iterable[str]], *, is_podman: bool
-) -> dict[str, str]:
-    """Return the project of each source of queries, or an empty string for a source that is in none.
+) -> dict[str, CallerGroup]:
+    """Return the group of each source of queries.
 
     Args:
         subnets: those of each existing network.
     """
-    callers = dict.fromkeys(subnets.get(DEFAULT_NETWORK, ()), "")
-    callers[FROM_HOST] = UNKNOWN_PROJECT if is_podman else ""  # Podman forwards queries from the host's address
+    callers = dict.fromkeys(subnets.get(DEFAULT_NETWORK, ()), NO_PROJECT)
+    callers[FROM_HOST] = UNKNOWN_PROJECT if is_podman else NO_PROJECT  # Podman forwards from the host's address
     for container in sorted(running, key=lambda each: each.started_at):  # the last owner of an address has it
         if container.network_owner:
             continue
         member = compose.service_of(container.labels)
+        group = CallerGroup(member[0], network_names(container.networks)) if member else NO_PROJECT
         for network in container.networks:
             if member or network.name != DEFAULT_NETWORK:
                 addresses = filter(None, (network.ipv4, network.ipv6))
-                callers.update(dict.fromkeys(addresses, member[0] if member else ""))
+                callers.update(dict.fromkeys(addresses, group))
     return callers

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from discovery import limits
 from discovery.traffic.container_names import UNKNOWN_PROJECT
-from discovery.traffic.projects import ContainerService
+from discovery.traffic.projects import CallerGroup, ContainerService
 
 FILE: Final = "projects.json"  # in the data directory
 
@@ -19,7 +19,7 @@ class EngineProjects(msgspec.Struct, frozen=True):
     """What one engine adds to its host's ``container_services`` and ``caller_projects``."""
 
     services: tuple[ContainerService, ...] = ()
-    callers: dict[str, str] = {}
+    callers: dict[str, CallerGroup] = {}
 
 
 class HostProjects(msgspec.Struct, frozen=True):
@@ -31,12 +31,12 @@ class HostProjects(msgspec.Struct, frozen=True):
         """Return the services of some engines."""
         return merged(service for engine in self._of(engines) for service in engine.services)
 
-    def callers(self, engines: Iterable[str]) -> dict[str, str]:
-        """Return the project of each source of queries. Where engines disagree, it is unknown."""
-        callers: dict[str, str] = {}
+    def callers(self, engines: Iterable[str]) -> dict[str, CallerGroup]:
+        """Return the group of each source of queries. Where engines disagree, it is unknown."""
+        callers: dict[str, CallerGroup] = {}
         for engine in self._of(engines):
-            for source, project in engine.callers.items():
-                if callers.setdefault(source, project) != project:
+            for source, group in engine.callers.items():
+                if callers.setdefault(source, group) != group:
                     callers[source] = UNKNOWN_PROJECT
         return callers
 
@@ -52,11 +52,13 @@ def merged(services: Iterable[ContainerService]) -> tuple[ContainerService, ...]
         # The numbered names of replicas come last, because they can be many.
         aliases = sorted({*first.aliases, *service.aliases}, key=lambda name: (name[-1].isdigit(), name))
         del aliases[limits.CONTAINER_ALIASES_MAX :]
+        networks = sorted({*first.networks, *service.networks})
         by_name[service.namespace, service.name] = replace(
             first,
             is_in_project=first.is_in_project or service.is_in_project,
             aliases=tuple(aliases),
             hostnames=tuple(name for name in aliases if name in first.hostnames + service.hostnames),
+            networks=tuple(networks[: limits.CONTAINER_NETWORKS_MAX]),
             has_volume=first.has_volume or service.has_volume,
         )
     return tuple(by_name[name] for name in sorted(by_name))

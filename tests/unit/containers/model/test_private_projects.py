@@ -13,9 +13,9 @@ from discovery.containers.model.private_projects import callers_of, services_of
 from discovery.containers.model.projects_file import EngineProjects, HostProjects, merged
 from discovery.containers.model.selection import Sources
 from discovery.model import is_name
-from discovery.traffic.container_names import UNKNOWN_PROJECT
+from discovery.traffic.container_names import NO_PROJECT, UNKNOWN_PROJECT
 from discovery.traffic.hosts import FROM_HOST
-from discovery.traffic.projects import ContainerService
+from discovery.traffic.projects import CallerGroup, ContainerService
 
 PRIVATE = Options("h1", address.Options(), sources=Sources(compose=True, private_projects=True))
 STAGING = replace(PRIVATE, sources=replace(PRIVATE.sources, environment="staging"))
@@ -73,14 +73,14 @@ def test_project_has_the_lasting_names_of_a_container():
     found = container(name="0123456789ab_shop-db-1", aliases=("db", "a" * 12, "DB.Example.net", "a b"), hostname="pg")
 
     assert list(services_of(found, PRIVATE)) == [
-        ContainerService("shop", "db", True, ("db.example.net", "pg"), hostnames=("pg",))
+        ContainerService("shop", "db", True, ("db.example.net", "pg"), hostnames=("pg",), networks=("shop_default",))
     ]
 
 
 def test_container_on_the_hosts_network_does_not_take_the_hosts_name():
     exporter = replace(container(hostname="hostb", network_mode="host"), networks=(Network("host"),))
 
-    assert list(services_of(exporter, PRIVATE)) == [ContainerService("shop", "db", True)]
+    assert list(services_of(exporter, PRIVATE)) == [ContainerService("shop", "db", True, networks=("host",))]
 
 
 def test_project_calls_a_labeled_container_at_its_own_address():
@@ -94,14 +94,14 @@ def test_project_calls_a_labeled_container_at_its_own_address():
 def test_member_on_the_default_network_calls_as_its_project():
     member = replace(container(), networks=(Network("bridge", "172.17.0.2"),))
 
-    assert callers_of([member], {"bridge": ["172.17.0.0/16"]}, is_podman=False)["172.17.0.2"] == "shop"
+    assert callers_of([member], {"bridge": ["172.17.0.0/16"]}, is_podman=False)["172.17.0.2"].project == "shop"
 
 
 def test_one_off_container_has_no_name_but_calls_as_its_project():
     one_off = container(labels={f"{COMPOSE}oneoff": "True"})
 
     assert list(services_of(one_off, PRIVATE)) == []
-    assert callers_of([one_off], {}, is_podman=False)["172.18.0.2"] == "shop"
+    assert callers_of([one_off], {}, is_podman=False)["172.18.0.2"] == CallerGroup("shop", ("shop_default",))
 
 
 def test_labeled_service_is_listed_only_in_an_environment():
@@ -126,7 +126,7 @@ def test_latest_owner_of_an_address_is_its_caller():
 
     callers = callers_of([guest, stranger, container()], {"bridge": ["172.17.0.0/16"]}, is_podman=False)
 
-    assert callers == {"172.18.0.2": "", "172.17.0.0/16": "", FROM_HOST: ""}
+    assert callers == dict.fromkeys(("172.18.0.2", "172.17.0.0/16", FROM_HOST), NO_PROJECT)
 
 
 def test_query_from_a_host_with_podman_has_no_known_project():
@@ -134,7 +134,7 @@ def test_query_from_a_host_with_podman_has_no_known_project():
     projects = HostProjects({"podman": podman, "docker": docker})
 
     assert projects.callers(["podman", "docker"]) == {FROM_HOST: UNKNOWN_PROJECT}
-    assert projects.callers(["docker"]) == {FROM_HOST: ""}
+    assert projects.callers(["docker"]) == {FROM_HOST: NO_PROJECT}
 
 
 @pytest.mark.parametrize(

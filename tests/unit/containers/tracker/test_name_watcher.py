@@ -7,7 +7,7 @@ from discovery.containers.model.desired import Options
 from discovery.containers.model.projects_file import EngineProjects, HostProjects
 from discovery.containers.tracker import name_watcher
 from discovery.system.state_file import StateFile
-from discovery.traffic.projects import ContainerService
+from discovery.traffic.projects import CallerGroup, ContainerService
 
 SAVED = {"redis": ["172.19.0.0/16"]}
 
@@ -45,7 +45,9 @@ async def test_name_of_a_removed_container_outlasts_a_restart_but_not_forever(tm
 
 def test_restarted_tracker_keeps_the_services_but_not_the_callers(tmp_path):
     services = (ContainerService("shop", "db", True),)
-    name_watcher.ProjectsFile(tmp_path).update(EmptyEngine.url, EngineProjects(services, {"172.18.0.2": "shop"}))
+    name_watcher.ProjectsFile(tmp_path).update(
+        EmptyEngine.url, EngineProjects(services, {"172.18.0.2": CallerGroup("shop")})
+    )
 
     name_watcher.ProjectsFile(tmp_path)
 

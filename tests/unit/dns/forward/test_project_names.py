@@ -7,9 +7,9 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.dns.forward.project_names import WAIT_AGAIN_S, WAIT_S_MAX
-from discovery.traffic.container_names import UNKNOWN_PROJECT
+from discovery.traffic.container_names import NO_PROJECT, UNKNOWN_PROJECT
 from discovery.traffic.hosts import FROM_HOST, Host, HostNetwork
-from discovery.traffic.projects import ContainerService
+from discovery.traffic.projects import CallerGroup, ContainerService
 from harness.fakes.dns_case import instance
 from harness.fakes.forwarding_worker import MEMBER, STRANGER, Server
 
@@ -17,9 +17,16 @@ SHOP, BLOG, LONER, NEWCOMER, ON_DEFAULT_BRIDGE = "172.18.0.2", "172.18.0.3", "17
 OWN_HOST, THIRD_HOST = "10.0.0.1", "10.0.0.3"
 SHOP_DB, DEFAULT_DB, STAGING_DB = "10.1.1.1", "10.1.1.2", "10.1.1.3"
 PRIVATE = HostNetwork(bridges=("172.17.0.0/16", "172.18.0.0/16"), tracks_containers=True, has_private_projects=True)
-CALLERS = {SHOP: "shop", BLOG: "blog", LONER: "", "172.17.0.0/16": "", FROM_HOST: ""}
-DB = ContainerService("shop", "db", True, ("postgres", "db.example.net"))
-WEB = ContainerService("shop", "web", True)
+BACK = CallerGroup("shop", ("shop_back",))
+CALLERS = {SHOP: BACK, BLOG: CallerGroup("blog")} | dict.fromkeys((LONER, "172.17.0.0/16", FROM_HOST), NO_PROJECT)
+
+
+def of_shop(name, *aliases, **fields):
+    return ContainerService("shop", name, True, aliases, **{"networks": BACK.networks} | fields)
+
+
+DB = of_shop("db", "postgres", "db.example.net")
+WEB = of_shop("web")
 
 
 def set_own(server, *services, callers=CALLERS, environment=""):
@@ -68,6 +75,13 @@ def test_caller_outside_the_projects_gets_the_default_namespace(server, client):
     assert server.ask("nas", client) == "192.0.2.2"
 
 
+def test_bare_name_does_not_exist_on_another_network(server):
+    put_other(server, of_shop("db", networks=("shop_front",)))
+
+    assert server.ask("db", SHOP) == "NXDOMAIN"
+    assert server.ask("db.shop", SHOP) == SHOP_DB
+
+
 def test_name_that_the_callers_host_has_stays_there(server):
     set_own(server, WEB, DB)
 
@@ -79,7 +93,7 @@ def test_name_that_the_callers_host_has_stays_there(server):
 @pytest.mark.parametrize("client", [SHOP, BLOG, LONER, MEMBER])
 @pytest.mark.parametrize("rtype", ["A", "TXT"])
 def test_name_of_a_stopped_service_goes_to_no_upstream(server, client, rtype):
-    put_other(server, ContainerService("shop", "real", True))
+    put_other(server, of_shop("real"))
 
     assert server.ask("real.shop", client, rtype) == "NXDOMAIN"
     assert server.ask("real", client, rtype) in ("NXDOMAIN", "SERVFAIL")
@@ -98,16 +112,14 @@ def test_new_service_replaces_a_cached_outside_name(server):
     for _ in range(3):
         assert server.ask("real.shop", BLOG) == "192.0.2.1"
 
-    put_other(server, ContainerService("shop", "real", True))
+    put_other(server, of_shop("real"))
     server.zone.put_instance(instance("real", "a", "10.1.1.9", namespace="shop"))
 
     assert server.ask("real.shop", BLOG) == "10.1.1.9"
 
 
 def test_shared_alias_leads_to_the_service_that_runs(server):
-    put_other(
-        server, ContainerService("shop", "blue", True, ("app",)), ContainerService("shop", "green", True, ("app",))
-    )
+    put_other(server, of_shop("blue", "app"), of_shop("green", "app"))
     server.zone.put_instance(instance("green", "a", "10.1.1.9", namespace="shop"))
 
     assert server.ask("app", SHOP) == "10.1.1.9"
@@ -116,16 +128,14 @@ def test_shared_alias_leads_to_the_service_that_runs(server):
 def test_name_of_one_container_leads_to_no_other_replica(server):
     server.zone.put_instance(instance("etcd", "a", "10.1.2.2", namespace="shop", hostname="etcd2"))
     for host, address, name in (("n2", MEMBER, "etcd2"), ("n3", THIRD_HOST, "etcd3")):
-        put_other(
-            server, ContainerService("shop", "etcd", True, (name,), hostnames=(name,)), name=host, address=address
-        )
+        put_other(server, of_shop("etcd", name, hostnames=(name,)), name=host, address=address)
 
     assert server.ask("etcd2", SHOP) == "10.1.2.2"
     assert server.ask("etcd3", SHOP) == "NXDOMAIN"
 
 
 def test_name_of_another_environments_project_goes_to_no_upstream(server):
-    put_other(server, ContainerService("shop", "real", True), environment="production")
+    put_other(server, of_shop("real"), environment="production")
 
     assert server.ask("real.shop", SHOP) == "NXDOMAIN"
     assert server.forwarded == []
@@ -169,7 +179,7 @@ def test_host_without_private_projects_keeps_its_answers(server):
 def test_first_query_of_a_container_waits_for_the_tracker(server):
     assert server.ask("db", NEWCOMER) == "held"
 
-    set_own(server, WEB, callers=CALLERS | {NEWCOMER: "shop"})
+    set_own(server, WEB, callers=CALLERS | {NEWCOMER: BACK})
 
     assert server.ask("db", NEWCOMER) == SHOP_DB
 
