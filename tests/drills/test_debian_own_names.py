@@ -6,7 +6,9 @@ import json
 
 import pytest
 
-from harness.cluster.debian_hosts import DOCKER_28, NETWORK_TOOLS, TIMEOUT_S, code_blocks
+from harness.cluster.container_site import TIMEOUT_S
+from harness.cluster.debian_hosts import DOCKER_28, NETWORK_TOOLS, code_blocks
+from harness.cluster.hosts import NETWORK
 from harness.containers.platform import packaged_hosts, set_up
 from harness.containers.workloads import MUSL, REDIS, call, import_images, start
 from harness.waiting import eventually
@@ -14,7 +16,7 @@ from harness.waiting import eventually
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
 PAGE = "troubleshooting.md"
-SECOND_ADDRESS = "10.0.0.53"
+SECOND_ADDRESS = f"{NETWORK}.53"  # what the manual has as 10.0.0.53
 
 
 @pytest.fixture(scope="module")
@@ -68,7 +70,7 @@ def test_server_binds_to_its_host_name_or_bare_name_but_not_to_a_name_of_the_clu
 
     wait_for_finding(node, "late", "bind_address")
     assert "Cannot assign requested address" in node.output("docker logs r1")
-    for name in ("named", "cache.binding"):
+    for name in ("named.default", "cache.binding"):
         ping = f"docker exec binding-cache-1 redis-cli -h {name} ping"
         assert eventually(lambda ping=ping: node.output(ping), TIMEOUT_S, name).strip() == "PONG"
 
