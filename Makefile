@@ -152,6 +152,8 @@ test-long: $(if $(findstring fresh,$(or $(T),$(PARTS))),$(CLIENTS)/pythons/done)
 test-long: $(if $(findstring oldest,$(or $(T),$(PARTS))),$(OLDEST_STAMP))
 test-long: $(if $(findstring container_calls,$(or $(T),$(PARTS))),dist)
 test-long: $(if $(findstring service_addresses,$(or $(T),$(PARTS))),dist)
+test-long: $(if $(findstring project,$(or $(T),$(PARTS))),dist)
+test-long: $(if $(findstring environments,$(or $(T),$(PARTS))),dist)
 test-long: $(if $(findstring firewalls,$(or $(T),$(PARTS))),dist)
 test-long: $(if $(findstring old_kernel,$(or $(T),$(PARTS))),qemu-tools $(CLIENTS)/debian-11/done)
 test-long: $(STAMP) packages clients programs slow-programs layers wheels

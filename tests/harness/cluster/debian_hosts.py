@@ -107,6 +107,7 @@ _LINKS: Final = {
 }
 # Podman's default limits need the pids controller and CAP_SYS_RESOURCE, which the hosts may lack.
 _PODMAN_LIMITS: Final = '[containers]\npids_limit = 0\ndefault_ulimits = ["nofile=4096:4096", "nproc=4096:4096"]\n'
+_UPSTREAM_LOG: Final = "upstream.log"
 _installations: Final[dict[str | None, bytes]] = {}
 
 
@@ -262,6 +263,11 @@ class Host(Systemd):
         """Return the IPv4 addresses that the C library finds for a name."""
         return sorted({line.split()[0] for line in self.shell(f"getent ahostsv4 {name}").stdout.splitlines()})
 
+    def upstream_queries(self) -> list[str]:
+        """Return the names for which any host has asked the gateway's name server, in order."""
+        log = (self.folder.parent / _UPSTREAM_LOG).read_text()
+        return re.findall(r"query\[\w+\] (\S+) from", log.lower())
+
     # Software
 
     @property
@@ -344,6 +350,8 @@ def debian_hosts(
     require((LAYERS / "wheels.done").exists(), "the hosts' file systems: make layers")
     resolver = [require_tool("dnsmasq", "dnsmasq-base"), "--no-daemon", "--conf-file=/dev/null", "--no-resolv"]
     resolver += ["--no-hosts", "--local=/#/", f"--host-record={OUTSIDE_NAME},{OUTSIDE_ADDRESS}"]
+    resolver += ["--log-queries", f"--log-facility={folder / _UPSTREAM_LOG}"]
+    folder.mkdir(parents=True, exist_ok=True)
     layers_of = layers if isinstance(layers, Mapping) else dict.fromkeys(names, layers)
     with hosts(len(names)) as network, contextlib.ExitStack() as stack:
         with network.inside():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import re
 import subprocess
 import sys
 import tempfile
@@ -69,3 +70,16 @@ def set_up(init: str, nodes: Sequence[Host], edges: Sequence[Host] = ()) -> None
     for host, text in printed.items():
         Site(host.engine, [host]).apply_engine_setting(host, text)
     eventually(lambda: nodes[0].output("discovery status"), TIMEOUT_S, "a healthy cluster")
+
+
+def set_up_container_network(first: Host, options: str = "") -> list[str]:
+    """Run ``init --container-network`` and the engine's command that it prints. Return the two ``join`` commands."""
+    return join_commands(run_setup(first, f"discovery init --systemd --container-network {options}"))
+
+
+def run_setup(host: Host, command: str) -> str:
+    """Run ``init`` or ``join``, then the command that it prints for the engine, and nothing else. Return the output."""
+    printed = host.output(command)
+    [engine_command] = re.findall(r"(?m)^ +(discovery configure-engine.*)$", printed)
+    host.output(engine_command)
+    return printed

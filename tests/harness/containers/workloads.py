@@ -1,7 +1,7 @@
 """Images for hosts that boot, and calls by name that show which container answers. Nothing is downloaded.
 
-The images are made from the files of the layers ``workloads`` and ``callers``. Each has busybox and the program of
-``identity.c``.
+The images are made from the files of the layers ``workloads``, ``callers`` and ``postgres``. Each has busybox and the
+program of ``identity.c``.
 """
 
 from __future__ import annotations
@@ -28,6 +28,13 @@ NGINX: Final = "nginx"
 """Debian's nginx, which exposes port 80 and reads /etc/nginx/conf.d/*.conf."""
 REDIS: Final = "redis"
 """Debian's redis-server and redis-cli. It exposes port 6379."""
+POSTGRES: Final = "postgres"
+"""Debian's PostgreSQL on its exposed port 5432. It trusts callers from ``$TRUSTED``, or else all.
+
+Its data is in /data, and its ``cluster_name`` is ``$IDENTITY``.
+"""
+APP: Final = "app"
+"""Debian's psql and redis-cli. It exposes no port."""
 REPLICA: Final = "replica"
 """Answers HTTP and UDP on port 80, and gRPC on port 9000, with ``$IDENTITY``. It stops gracefully."""
 CALLERS: Final = "callers"
@@ -56,6 +63,22 @@ rm etc/nginx/sites-enabled/default
 mkdir -p var/lib/nginx var/log/nginx
 """
 _ADD_REDIS: Final = "add /usr/bin/redis-server; add /usr/bin/redis-cli"
+_ADD_APP: Final = (
+    "add /usr/bin/redis-cli; add /usr/lib/postgresql/*/bin/psql; ln -s /usr/lib/postgresql/*/bin/psql bin/"
+)
+_ADD_POSTGRES: Final = """
+for program in initdb postgres; do
+    add /usr/lib/postgresql/*/bin/$program
+    ln -s /usr/lib/postgresql/*/bin/$program bin/
+done
+cp -a --parents /usr/lib/postgresql/*/lib/plpgsql.so /usr/lib/postgresql/*/lib/dict_snowball.so .
+cp -a --parents /usr/share/postgresql /usr/share/zoneinfo .
+install -d -o postgres -m 700 data
+"""
+_RUN_POSTGRES: Final = """su -s /bin/sh postgres -c '
+[ -e /data/PG_VERSION ] || initdb --no-sync --auth trust /data
+echo "host all all ${TRUSTED:-all} trust" >/data/pg_hba.conf
+exec postgres -D /data -h 0.0.0.0 -k /tmp -c fsync=off -c "cluster_name=$IDENTITY"'"""
 _ADD_STEADY: Final = "cp /tmp/steady bin/"
 _ADD_CALLERS: Final = f"""
 {_ADD_NGINX}
@@ -69,11 +92,14 @@ javac -d java /tmp/Steady.java
 """
 _STEADY: Final = CLIENTS / "bin/steady"
 _STEADY_JAVA: Final = Path(__file__).with_name("Steady.java")
+_WITH_POSTGRES: Final = ("postgres", "workloads", "debian")
 _RECIPES: Final = {
     MUSL: _Recipe("musl-gcc -static", "", "80/tcp 80/udp", _SERVE),
     GLIBC: _Recipe("gcc", "add /usr/bin/getent", "80/tcp 80/udp", _SERVE),
     NGINX: _Recipe("gcc", _ADD_NGINX, "80/tcp", "nginx -g 'daemon off; error_log stderr;'"),
     REDIS: _Recipe("gcc", _ADD_REDIS, "6379/tcp", "redis-server --protected-mode no"),
+    POSTGRES: _Recipe("gcc", _ADD_POSTGRES, "5432/tcp", _RUN_POSTGRES, _WITH_POSTGRES),
+    APP: _Recipe("gcc", _ADD_APP, "", _SERVE, _WITH_POSTGRES),
     REPLICA: _Recipe("musl-gcc -static", _ADD_STEADY, "80/tcp 80/udp 9000/tcp", "steady serve", inputs=(_STEADY,)),
     CALLERS: _Recipe("gcc", _ADD_CALLERS, "", "sh", ("callers", "workloads", "debian"), (_STEADY, _STEADY_JAVA)),
 }
