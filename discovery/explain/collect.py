@@ -185,6 +185,7 @@ class Collector:
         environment = self._environment()
         member = next((each["meta"][PROJECT] for each in facts.caller_instances if PROJECT in each["meta"]), "")
         if is_bare and member:
+            facts.is_bare_in_project = True
             path = f"{member.partition('.')[2]}/{found.service}"
             found = target.parse(path, namespace="", zone=facts.zone, namespaces=(), consul_zone=CONSUL_ZONE)
 

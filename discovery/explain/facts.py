@@ -106,6 +106,7 @@ class Facts:
         calling_host: the host that the user has named in place of ``caller``.
         typed_port: the port after the name, or 0.
         typed_alias: what the user typed, if ``target`` is the project's service that has this alias.
+        is_bare_in_project: whether the name lacks a project, and so means that of the caller.
         environment: that of the caller, if it has changed the namespace of ``target``.
     """
 
@@ -155,6 +156,7 @@ class Facts:
     calling_host: str = ""
     typed_port: int = 0
     typed_alias: str = ""
+    is_bare_in_project: bool = False
     environment: str = ""
 
     @property

@@ -6,7 +6,7 @@ The rule is :func:`discovery.traffic.projects.decide`. A call in the mesh is lef
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple
 
@@ -42,6 +42,7 @@ class _Caller(NamedTuple):
     host: Host
     identity: _Identity
     flaw: Literal["", "internal", "no_cluster_address"] = ""
+    is_podman: bool = False
 
 
 def is_asked(facts: Facts) -> bool:
@@ -85,7 +86,7 @@ def diagnose_call(facts: Facts, resolves: bool | None) -> tuple[CallReport, list
     callers = _callers(facts)
     named = [each for each in instances.candidates(facts) if instances.is_named(facts, each)]
     callees = {(each.get("host"), _private(each)): each for each in named}.values()  # replicas have the same access
-    findings = list(dict.fromkeys(_judge(facts, caller, callee) for caller in callers for callee in callees))
+    findings = list(dict.fromkeys(finding for caller in callers for finding in _judge_all(facts, caller, callees)))
     if not callers:
         message = f"No instance of {facts.caller} runs on a known host, and no host has that name."
         guesses = facts.absent_callers.get(facts.caller)
@@ -134,7 +135,7 @@ def _callers(facts: Facts) -> list[_Caller]:
             continue
         meta = view["meta"]
         if private := _private(view):
-            callers.append(_Caller(host, private.group))
+            callers.append(_Caller(host, private.group, is_podman="podman" in meta.get("container.engine", "")))
         elif reach.CONTAINER_ID not in meta:
             callers.append(_Caller(host, "host"))
         elif projects.INTERNAL in meta:
@@ -143,7 +144,28 @@ def _callers(facts: Facts) -> list[_Caller]:
             callers.append(_Caller(host, None, "no_cluster_address"))
         else:
             callers.append(_Caller(host, None))
-    return list({(each.host.name, each.identity, each.flaw): each for each in callers}.values())
+    return list({(each.host.name, each.identity, each.flaw, each.is_podman): each for each in callers}.values())
+
+
+def _judge_all(facts: Facts, caller: _Caller, callees: Collection[Json]) -> list[Finding]:
+    """Return what happens to the calls of some instances. A bare name does not lead to every callee."""
+    if facts.is_bare_in_project and isinstance(caller.identity, CallerGroup) and callees:
+        group, name = caller.identity, facts.target.service
+        agents = facts.fleet.hosts.viewpoint(caller.host).agents
+        listed = {(each.namespace, each.name) for each in caller.host.network.container_services}
+        cause = ""
+        if (group.project, name) in listed:
+            callees = [each for each in callees if each.get("host") in agents]
+            cause = "" if callees else "the bare name means only this host's container, which is not ready"
+        elif caller.is_podman:
+            cause = "Podman hides the caller's project from DNS, so a bare name has no address on other hosts"
+        privates = list(filter(None, map(_private, callees)))
+        if not cause and privates and not any(private.has_member(group) for private in privates):
+            cause = "a bare name exists only on the networks of its containers, and the caller is on none of them"
+        if cause:
+            remedy = f"Call {name}.{group.project} instead."
+            return [Finding("error", "bare_name", f"On {caller.host.name}, {cause}.", remedy)]
+    return [_judge(facts, caller, callee) for callee in callees]
 
 
 def _judge(facts: Facts, caller: _Caller, callee: Json) -> Finding:

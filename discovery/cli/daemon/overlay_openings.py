@@ -34,6 +34,12 @@ def _parse_name(ctx: click.Context, param: click.Parameter, value: str) -> str:
     return ".".join(compose.dns_name(name) for name in (service, project) if name)
 
 
+def _parse_caller(ctx: click.Context, param: click.Parameter, values: Sequence[str]) -> str:
+    if len(values) > 1:  # click would keep only the last
+        raise click.BadParameter("names one project; repeat the command for each further one")
+    return _parse_name(ctx, param, values[0])
+
+
 _arguments: Final = options.combined(
     click.argument("target", callback=_parse_name),
     click.option(
@@ -41,7 +47,8 @@ _arguments: Final = options.combined(
         "caller",
         required=True,
         metavar="PROJECT",
-        callback=_parse_name,
+        multiple=True,
+        callback=_parse_caller,
         help="The calling project, or '*' for all containers and hosts",
     ),
     options.client,

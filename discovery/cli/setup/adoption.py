@@ -9,15 +9,28 @@ from discovery.containers.model import compose
 from discovery.containers.model.container import Container
 from discovery.containers.model.labels import DEFAULT_NAMESPACE
 from discovery.containers.model.selection import Sources, select_services
+from discovery.explain.host_diagnosis import brief
 from discovery.overlay.targets import Inspected, private_container
 from discovery.traffic.projects import EVERY, Opening, PrivateContainer
 
 
-def effects(containers: Sequence[Container], before: Sources, after: Sources, openings: Sequence[Opening]) -> list[str]:
-    """Return the lines to confirm. There are none if no container loses access or a name, or becomes reachable."""
+def effects(
+    containers: Sequence[Container],
+    before: Sources,
+    after: Sources,
+    openings: Sequence[Opening],
+    plain_hosts: Sequence[str] = (),
+) -> list[str]:
+    """Return the lines to confirm. There are none if no container loses access or a name, or becomes reachable.
+
+    Args:
+        plain_hosts: the other hosts that have the overlay without the container network.
+    """
     lines: list[str] = []
     if after.private_projects and not before.private_projects:
-        lines += _becoming_private(_private(containers, after), openings)
+        services = _private(containers, after)
+        lines += _becoming_private(services, openings)
+        lines += _about_plain_hosts(services, openings, plain_hosts)
     if before.private_projects and not after.private_projects:
         lines += _ceasing_to_be_private(_private(containers, before), after)
     if before.environment != after.environment:
@@ -49,6 +62,16 @@ def _becoming_private(services: Sequence[tuple[str, PrivateContainer]], openings
         yield from _table(("SERVICE", "OTHER PROJECTS LOSE", "THEY KEEP"), rows)
         yield "To keep a project's access, first run `discovery overlay open SERVICE --to PROJECT` on a node."
         yield "In a project, a bare name such as `db` will mean only its own service. Write `db.default` for another."
+
+
+def _about_plain_hosts(
+    services: Sequence[tuple[str, PrivateContainer]], openings: Sequence[Opening], hosts: Sequence[str]
+) -> Iterator[str]:
+    closed = sorted({private.group.project for _, private in services if not private.is_open_to(EVERY, openings)})
+    if closed and hosts:
+        yield f"A project's own containers on {brief(hosts)} lose these ports too, until those hosts follow."
+        yield "For each project that spans hosts, first run this on a node. Close it when all its hosts have adopted:"
+        yield from (f"  discovery overlay open {project} --to '*'" for project in closed)
 
 
 def _ceasing_to_be_private(services: Sequence[tuple[str, PrivateContainer]], after: Sources) -> Iterator[str]:

@@ -110,8 +110,11 @@ def confirm(daemon: LocalDaemon, current: Containers, wanted: NetworkOptions, en
             raise SetupError(
                 str(error), "nothing has changed. Start the engine, then run this command again"
             ) from error
-    openings = msgspec.convert(daemon.read("overlay"), OverlayHosts).openings
-    if lines := adoption.effects(containers, before, Sources.of(changed), openings):
+    cluster = msgspec.convert(daemon.read("overlay"), OverlayHosts)
+    plain_hosts = [
+        host.name for host in cluster.hosts if not host.has_private_projects and host.name != daemon.config.id
+    ]
+    if lines := adoption.effects(containers, before, Sources.of(changed), cluster.openings, plain_hosts):
         preflight.confirm(lines, "change the container network", wanted.is_confirmed)
 
 

@@ -57,6 +57,10 @@ async def test_invalid_opening_is_refused(site, target, caller, code):
     assert "must be" in (await site.text("overlay", "open", target, "--to", caller, code=code)).stderr
 
 
+async def test_second_caller_of_an_opening_is_not_dropped_silently(site):
+    assert "one project" in (await site.text("overlay", "open", "shop", "--to", "a", "--to", "b", code=2)).stderr
+
+
 def member(name, on, project="shop", *, networks=("net",), environment="", **access):
     """Describe the instance of a private container on the host with the number ``on``."""
     private = PrivateContainer(name, CallerGroup(project, networks), **access)
@@ -86,6 +90,9 @@ CALLERS = [
     member("front", 2, networks=("other",)),
     member("app", 2, "blog"),
     member("caddy", 2, "proxy"),
+    replace(
+        member("pod", 2), meta=tuple(sorted((*member("pod", 2).meta, ("container.engine", "/run/podman/podman.sock"))))
+    ),
 ]
 
 
@@ -114,6 +121,8 @@ async def test_allowed_call_is_explained(site, name, caller, reason):
         ("web.shop:9090", "app.blog", "private", "discovery.port"),
         ("db.shop", "front.shop", "other_network", "networks (net)"),
         ("db.shop:1", "h2", "undeclared_port", "expose"),
+        ("web", "front.shop", "bare_name", "web.shop"),
+        ("db", "pod.shop", "bare_name", "db.shop"),
         ("vault.shop", "api.shop", "internal_network", "one host"),
         ("db.shop", "job.shop", "internal_network", "one host"),
         ("db.shop", "typo.shop", "unknown_caller", "Start it"),
@@ -237,3 +246,9 @@ async def test_unhealthy_container_gets_the_remedy_for_a_check_of_its_own_name(s
     finding = (await site.explain("web", code=1))["findings"][0]
 
     assert finding["remedy"].endswith("discovery service set default/web --publish-not-ready")
+
+
+async def test_bare_name_stays_with_the_stopped_container_of_the_callers_host(site):
+    await site.add([adopted(1, service("db")), adopted(2, service("db"))], DB, *CALLERS)
+
+    assert "bare_name" in codes(await site.explain("db", "--from", "api.shop", code=1))

@@ -62,6 +62,13 @@ def test_going_back_lists_what_opens():
     assert rows([DB], PRIVATE, PLAIN) == [["db.shop", "5432/tcp"]]
 
 
+def test_adoption_names_the_hosts_on_which_the_project_itself_loses_access():
+    lines = adoption.effects([DB], PLAIN, PRIVATE, (), ["e2"])
+
+    assert "own containers on e2" in lines[-3]
+    assert lines[-1].strip() == "discovery overlay open shop --to '*'"
+
+
 def test_nothing_is_listed_without_an_effect():
     assert adoption.effects([LABELED], PLAIN, PRIVATE, ()) == []
     assert adoption.effects([DB], STAGING, STAGING, ()) == []
