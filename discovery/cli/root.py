@@ -58,8 +58,8 @@ COMMANDS: Final = {
     "Setup": {
         "init": ("setup.commands:init", "Start a secure cluster on this host, or rebuild one."),
         "join": ("setup.commands:join", "Add this host to a cluster, as a node or an edge."),
-        "configure-engine": (
-            "setup.commands:configure_engine",
+        "setup-engine": (
+            "setup.commands:setup_engine",
             "Make Docker or Podman resolve names through this host.",
         ),
         "upgrade": ("daemon.upgrade:upgrade", "Switch the running daemon to the installed version."),

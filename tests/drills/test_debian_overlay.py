@@ -451,21 +451,21 @@ def test_docker_gets_its_setting_only_with_consent_and_if_it_starts(hosts):
     fault = "/etc/systemd/system/docker.service.d/fault.conf"
     show_pid = "systemctl show --value --property=MainPID docker"
     pid = node.output(show_pid)
-    assert "already has the setting" in node.output("discovery configure-engine")
+    assert "already has the setting" in node.output("discovery setup-engine")
     node.write(file, own, 0o600)
 
-    assert "already has other values" in node.shell("discovery configure-engine --yes").stderr
-    assert "refusing to restart Docker" in node.shell("discovery configure-engine --replace").stderr
-    assert "nothing has changed" in node.shell(on_terminal("discovery configure-engine --replace"), "n\n").stdout
+    assert "already has other values" in node.shell("discovery setup-engine --yes").stderr
+    assert "refusing to restart Docker" in node.shell("discovery setup-engine --replace").stderr
+    assert "nothing has changed" in node.shell(on_terminal("discovery setup-engine --replace"), "n\n").stdout
     assert node.output(show_pid) == pid
 
     node.write(fault, f"[Service]\nExecStartPre=sh -c '! grep -q dns.discovery {file}'\n")
-    failed = node.shell("systemctl daemon-reload; discovery configure-engine --replace --yes")
+    failed = node.shell("systemctl daemon-reload; discovery setup-engine --replace --yes")
     node.output(f"rm {fault}; systemctl daemon-reload; docker start on-n1")
     assert "Docker runs again" in failed.stderr
     assert node.output(f"cat {file}") == own
 
-    node.output(on_terminal("discovery configure-engine --replace"), "y\n")
+    node.output(on_terminal("discovery setup-engine --replace"), "y\n")
     node.output("docker start on-n1")
     assert json.loads(node.output(f"cat {file}"))["debug"] is False
     assert node.output(f"stat --format %a {file}") == "600\n"
@@ -478,9 +478,9 @@ def test_podman_and_its_api_get_the_setting_while_containers_run(hosts):
     show_resolver = f"podman --remote run --rm {MUSL} cat /etc/resolv.conf"
     edge.output("rm /etc/containers/containers.conf.d/discovery.conf; systemctl restart podman")
     assert "dns.discovery" not in edge.output(show_resolver)
-    assert "discovery configure-engine" in edge.shell("discovery status").stdout
+    assert "discovery setup-engine" in edge.shell("discovery status").stdout
 
-    edge.output("discovery configure-engine")
+    edge.output("discovery setup-engine")
 
     assert "dns.discovery" in edge.output(show_resolver)
     wait_for_calls(hosts)

@@ -447,11 +447,11 @@ def set_address(
         )
 
 
-@click.command("configure-engine", cls=Command)
+@click.command("setup-engine", cls=Command)
 @click.option("--replace", is_flag=True, help="Replace the values that differ")
 @yes_option
 @config_dir_option
-def configure_engine(replace: bool, yes: bool, config_dir: Path | None) -> None:
+def setup_engine(replace: bool, yes: bool, config_dir: Path | None) -> None:
     """Make Docker or Podman resolve names through this host.
 
     Adds the setting that `init` and `join` print to the engine's file, and keeps a backup of the file. Docker then

@@ -1,4 +1,4 @@
-"""Print the setting that this host's container engines still need, or apply it for ``configure-engine``."""
+"""Print the setting that this host's container engines still need, or apply it for ``setup-engine``."""
 
 from __future__ import annotations
 

@@ -41,7 +41,7 @@ SEARCH_INTERVAL_S: Final = 0.25
 _RESPONSE_BYTES_MAX: Final = 512
 # The queries of a restart wait for the next daemon. By default, musl gives up after 5 s.
 OPTIONS_FOR_ONE_SERVER: Final = ["timeout:15", "attempts:4"]
-COMMAND: Final = "discovery configure-engine"
+COMMAND: Final = "discovery setup-engine"
 _REMEDY: Final = f"run `{COMMAND}` as root on that host"
 _MARK_KEY: Final = "bridge-accept-fwmark"
 _MARK: Final = f"{ALLOWED_MARK}/{ALLOWED_MARK}"

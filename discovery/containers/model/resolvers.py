@@ -23,7 +23,7 @@ NAMES_SHOWN_MAX: Final = 5
 _DNS_PORT: Final = 53
 _DOCKER_UPSTREAMS: Final = re.compile(r"(?m)^# ExtServers: \[(.*)\]$")  # since Docker 26
 _APPLY: Final = (
-    "unless that is intended, run `discovery configure-engine` on that host, and create them again without other DNS "
+    "unless that is intended, run `discovery setup-engine` on that host, and create them again without other DNS "
     "settings (docs/guides/containers.md)"
 )
 _TEXTS: Final[dict[Flaw, tuple[str, str]]] = {

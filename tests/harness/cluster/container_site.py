@@ -42,7 +42,7 @@ class Site:
         open_firewall(host, printed)
         for commands in re.findall(r"(?m)^To resolve .*:\n((?:  .+\n)+)", printed):
             host.output(commands)
-        if command := re.search(r"(?m)^    discovery configure-engine.*", printed):
+        if command := re.search(r"(?m)^    discovery setup-engine.*", printed):
             host.output(f"{command[0]} --yes")
             return
         match = re.search(rf"(/etc/(?:{self.engine}|containers)/\S+\w)\b.*?:\n((?:  [^\n]+\n)+)", printed, re.S)

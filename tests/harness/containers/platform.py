@@ -80,6 +80,6 @@ def set_up_container_network(first: Host, options: str = "") -> list[str]:
 def run_setup(host: Host, command: str) -> str:
     """Run ``init`` or ``join``, then the command that it prints for the engine, and nothing else. Return the output."""
     printed = host.output(command)
-    [engine_command] = re.findall(r"(?m)^ +(discovery configure-engine.*)$", printed)
+    [engine_command] = re.findall(r"(?m)^ +(discovery setup-engine.*)$", printed)
     host.output(engine_command)
     return printed

@@ -1,4 +1,4 @@
-"""``discovery configure-engine`` on the files of a stand-in host, whose ``systemctl`` only counts restarts."""
+"""``discovery setup-engine`` on the files of a stand-in host, whose ``systemctl`` only counts restarts."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def host(tmp_path, monkeypatch):
 
 
 def test_setting_is_printed_with_its_command_until_it_is_applied_once(host):
-    assert "\n    discovery configure-engine\n" in host.printed()
+    assert "\n    discovery setup-engine\n" in host.printed()
 
     host.configure()
 
@@ -217,7 +217,7 @@ def test_value_in_another_file_of_podman_counts(host):
 
 def test_old_podman_gets_no_command_and_no_file(host):
     host.release = Release("Podman", "4.3.1")
-    assert "configure-engine" not in host.printed()
+    assert "setup-engine" not in host.printed()
     with pytest.raises(SetupError, match=f"--dns={OWN}"):
         host.configure()
     assert not host.podman_file.exists()
