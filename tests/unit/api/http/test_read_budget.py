@@ -9,7 +9,6 @@ import pytest
 
 from discovery import limits
 from discovery.api.http import read_budget
-from harness.waiting import until
 
 
 class Work:
@@ -55,7 +54,7 @@ async def test_oldest_read_of_a_lane_finishes_first() -> None:
 async def test_other_work_gets_several_iterations_between_read_steps() -> None:
     work = Work()
     reading = asyncio.create_task(work.read("big", "big", [1.0] * 2))
-    while not work.steps:  # noqa: ASYNC110 -- on a busy machine, `until` lets several iterations pass between checks
+    while not work.steps:  # on a busy machine, `until` lets several iterations pass between checks
         await asyncio.sleep(0)
     for _ in range(read_budget.REST_ITERATIONS):
         await asyncio.sleep(0)
