@@ -170,9 +170,22 @@ def registered_view(call: Call, result: Written, remaining_ms: int | None) -> vi
     view = views.instance(result.instance, result.lease, remaining_ms, call.app.zone)
     notes = loopback.notes(call, view.addresses)
     if view.dns_ttl is not None:
-        notes += views.ttl_notes(view.dns_ttl, call.app.resolver.ttl_max)
+        notes += _ttl_notes(call, result.instance.spec, view.dns_ttl)
     view.notes = notes or msgspec.UNSET
     return view
+
+
+def _ttl_notes(call: Call, spec: Instance, dns_ttl: int) -> tuple[str, ...]:
+    """Return a note if an instance asks for a longer TTL than its service has, or than the zone allows."""
+    resolver = call.app.resolver
+    service = call.store.service(spec.namespace, spec.service)
+    service_ttl = resolver.service_ttl
+    if service is not None and service.spec.dns_ttl is not None:
+        service_ttl = service.spec.dns_ttl
+    if service_ttl is None or service_ttl >= min(dns_ttl, resolver.ttl_max):
+        return views.ttl_notes(dns_ttl, resolver.ttl_max)
+    remedy = f"raise it with `discovery service set {spec.namespace}/{spec.service} --dns-ttl`"
+    return (f"dns_ttl is {dns_ttl} s, but DNS answers with the service's TTL of {service_ttl} s; {remedy}",)
 
 
 async def _complete(call: Call, request: requests.Registration) -> requests.Registration:

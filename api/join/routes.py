@@ -48,12 +48,14 @@ class MemberAddresses(msgspec.Struct):
 
 
 class Grant(msgspec.Struct):
-    """The cluster's settings and its other members. ``ca`` is PEM."""
+    """The cluster's settings and its other members. ``ca`` is PEM, and the TTLs are this node's, in seconds."""
 
     ca: str
     zone: str
     datacenter: str
     members: list[MemberAddresses]
+    dns_ttl: int
+    dns_service_ttl: int | None
 
 
 class EdgeGrant(Grant):
@@ -207,14 +209,15 @@ async def _require_listener(call: Call, raft: str) -> None:
     transport.close()
 
 
-def _settings(call: Call, id: str, ca: str) -> tuple[str, str, str, list[MemberAddresses]]:
+def _settings(call: Call, id: str, ca: str) -> tuple[str, str, str, list[MemberAddresses], int, int | None]:
     """Return the fields of a :class:`Grant`."""
     others = [
         MemberAddresses(member.id, member.raft_mismatch or member.raft, member.http)
         for member in call.registry.status().members
         if member.id != id
     ]
-    return ca, call.app.zone, call.app.agent.datacenter, others
+    resolver = call.app.resolver
+    return ca, call.app.zone, call.app.agent.datacenter, others, resolver.ttl_max, resolver.service_ttl
 
 
 def _respond(call: Call, body: msgspec.Struct) -> web.StreamResponse:

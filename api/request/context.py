@@ -104,6 +104,10 @@ class Resolver(Protocol):
         """The zone's maximum TTL in seconds."""
 
     @property
+    def service_ttl(self) -> int | None:
+        """The TTL in seconds of a service that sets none. ``None`` means :attr:`ttl_max`."""
+
+    @property
     def service_zones(self) -> tuple[str, ...]:
         """The zones in which the names below ``svc`` can only be those of services."""
 

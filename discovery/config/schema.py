@@ -81,7 +81,7 @@ class Option(msgspec.Struct, frozen=True):
         value = value_of(Config(), self.key)
         if isinstance(value, tuple | dict):
             return tuple(value)
-        return () if value == "" else (str(value).lower(),)
+        return () if value in ("", None) else (str(value).lower(),)
 
     @property
     def name(self) -> str:
@@ -164,6 +164,8 @@ OPTIONS: Final[tuple[Option, ...]] = (
     Option("dns.linger", "integer", DNS, "TIME",
            "Keep answering queries for this long after SIGTERM, while a load balancer notices that HTTP has stopped"),
     Option("dns.ttl", "integer", DNS, "TIME", "Default and maximum TTL of records, such as 5 (seconds) or 1m"),
+    Option("dns.service_ttl", "integer", DNS, "TIME",
+           "TTL of a service that sets none, up to --dns-ttl. discovery init writes 1", default_note="--dns-ttl"),
     Option("dns.udp_max", "integer", DNS, "BYTES",
            f"Maximum size of a UDP response; 0 means {limits.DNS_UDP_BYTES_MAX} for loopback clients and "
            f"{limits.DNS_UDP_BYTES_DEFAULT} for others"),
@@ -298,7 +300,7 @@ class Http(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Dns(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Section ``[dns]``. ``linger`` and ``ttl`` are in seconds, and ``udp_max`` in bytes."""
+    """Section ``[dns]``. ``linger`` and the TTLs are in seconds, and ``udp_max`` in bytes."""
 
     listen: tuple[str, ...] = ("127.0.0.1:8600",)
     tls_listen: tuple[str, ...] = ()
@@ -307,6 +309,7 @@ class Dns(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     workers: int = 1
     linger: int = 0
     ttl: int = 5
+    service_ttl: int | None = None
     udp_max: int = 0
     max_answers: int = limits.DNS_ANSWERS_DEFAULT
     rate_limit: int = 200

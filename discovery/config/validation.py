@@ -341,6 +341,7 @@ def _check_ranges(config: Config, raw: RawConfig) -> None:
         ("dns.workers", config.dns.workers, 1, limits.DNS_WORKERS_MAX),
         ("dns.linger", config.dns.linger, 0, limits.DNS_LINGER_S_MAX),
         ("dns.ttl", config.dns.ttl, 0, limits.DNS_TTL_S_MAX),
+        ("dns.service_ttl", config.dns.service_ttl or 0, 0, limits.DNS_TTL_S_MAX),
         ("dns.udp_max", config.dns.udp_max or limits.DNS_UDP_BYTES_DEFAULT, 512, limits.DNS_UDP_BYTES_MAX),
         ("dns.max_answers", config.dns.max_answers, 1, limits.DNS_ANSWERS_MAX),
         ("dns.rate_limit", config.dns.rate_limit, 0, limits.DNS_RATE_MAX),

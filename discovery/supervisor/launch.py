@@ -111,6 +111,7 @@ def dns_settings(config: Config, addresses: Sequence[str]) -> dict[str, Any]:
     own = [parts[0] for address in addresses if not is_wildcard(address) and (parts := listen_address(address))]
     return {
         "ttl": config.dns.ttl,
+        "service_ttl": config.dns.service_ttl,
         "udp_max": config.dns.udp_max,
         "max_answers": config.dns.max_answers,
         "rate_limit": config.dns.rate_limit,

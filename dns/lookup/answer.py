@@ -269,7 +269,7 @@ def _with_service_address(catalog: Catalog, parsed: ParsedName, rtype: int) -> L
         if offer.view is not None and not result.exists:
             result = LookupResult(view=offer.view)
     elif rtype == codes.A:
-        ttl = offer.view.ttl_cap(catalog.origin.settings.ttl)
+        ttl = offer.view.ttl_cap(catalog.origin.settings)
         result = LookupResult(rrset=RRSet(codes.A, ttl, [address_rdata(offer.address)]), view=offer.view)
     else:
         result = LookupResult(view=offer.view)
@@ -289,7 +289,7 @@ def _with_failover(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupRe
 
 
 def _service(catalog: Catalog, view: ServiceView, parsed: ParsedName, rtype: int) -> LookupResult:
-    ttl = view.ttl_cap(catalog.origin.settings.ttl)
+    ttl = view.ttl_cap(catalog.origin.settings)
     alias = view.external_name()
     if alias is not None:
         return external_cname(alias, ttl)
@@ -330,7 +330,7 @@ def _host_in(catalog: Catalog, view: ServiceView | None, parsed: ParsedName, rty
     host = view.hosts.get(parsed.host) if view is not None else None
     if view is None or host is None:
         return NXDOMAIN
-    ttl = view.ttl_cap(catalog.origin.settings.ttl)
+    ttl = view.ttl_cap(catalog.origin.settings)
     return host_records(catalog.origin.settings, host, rtype, ttl, view)
 
 
@@ -357,7 +357,7 @@ def _port(catalog: Catalog, view: ServiceView, parsed: ParsedName, rtype: int) -
 
     if rtype == codes.SVCB:
         settings = catalog.origin.settings
-        return svcb.find(view, rtype, key, view.ttl_cap(settings.ttl), settings.max_answers)
+        return svcb.find(view, rtype, key, view.ttl_cap(settings), settings.max_answers)
     if rtype != codes.SRV:
         return LookupResult(view=view)
     return _virtual_srv(catalog, view, key) if view.is_virtual() else _headless_srv(catalog, view, key)
@@ -388,7 +388,7 @@ def _virtual_srv(catalog: Catalog, view: ServiceView, key: tuple[bytes, bytes] |
     ``key`` is the protocol and name of one port, or ``None`` for all. If no port has a name, the unnamed ones are used.
     """
     origin = catalog.origin
-    ttl = view.ttl_cap(origin.settings.ttl)
+    ttl = view.ttl_cap(origin.settings)
     ports = view.settings.ports if view.settings is not None else ()
     numbers = view.virtual_ports(key) or dict.fromkeys(port.port for port in ports)
     data = [srv_rdata(VIRTUAL_PRIORITY, VIRTUAL_WEIGHT, number, view.wire) for number in numbers]
@@ -405,7 +405,7 @@ def _headless_srv(catalog: Catalog, view: ServiceView, key: tuple[bytes, bytes] 
     ports of each instance that has no named one.
     """
     count_max = catalog.origin.settings.max_answers
-    ttl = view.ttl_cap(catalog.origin.settings.ttl)
+    ttl = view.ttl_cap(catalog.origin.settings)
     if key is None:
         rotation = view.with_ports
     else:
@@ -501,7 +501,7 @@ def _ptr_rrset(catalog: Catalog, ptr_names: reverse.PtrNames) -> RRSet:
         service, namespace = text.split(b".")[-2:]
         view = catalog.find(namespace, service)
         if view is not None:
-            ttl = view.ttl_cap(ttl)
+            ttl = min(ttl, view.ttl_cap(origin.settings))
         data.append(rdata(name.to_wire(ptr_target(text, origin))))
     return RRSet(codes.PTR, ttl, data)
 

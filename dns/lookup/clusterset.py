@@ -57,7 +57,7 @@ def find(catalog: Catalog, origin: Origin, labels: Labels, rtype: int) -> Lookup
             view = service.at(site.decode("latin-1"))
             if view is None or host not in view.hosts:
                 return NXDOMAIN
-            return host_records(origin.settings, view.hosts[host], rtype, view.ttl_cap(origin.settings.ttl), view)
+            return host_records(origin.settings, view.hosts[host], rtype, view.ttl_cap(origin.settings), view)
         case (label,):  # a site has no records of its own (section 2.4.4)
             is_protocol = label.startswith(b"_") and service.has_protocol(label[1:])
             return NODATA if is_protocol or service.at(label.decode("latin-1")) is not None else NXDOMAIN
@@ -175,7 +175,7 @@ class _Service:
         return 0 if self._state is None else self._state.next_turn(rtype if rtype in (*ADDRESS_TYPES, codes.SRV) else 0)
 
     def _ttl_cap(self, views: Mapping[str, ServiceView]) -> int:
-        return next(iter(views.values())).ttl_cap(self._origin.settings.ttl)  # all have the TTL of the local service
+        return next(iter(views.values())).ttl_cap(self._origin.settings)  # all have the TTL of the local service
 
     def _dependency(self, views: Mapping[str, ServiceView]) -> ServiceView:
         """Return the view that reports every change that affects the answer."""

@@ -172,7 +172,7 @@ def stored_label(namespace: bytes, service: bytes) -> bytes:
 
 def _service_records(catalog: Catalog, view: ServiceView, rtype: int) -> LookupResult:
     """Look up a service without a tag, which needs no index of its instances. Instances override an external name."""
-    ttl = view.ttl_cap(catalog.origin.settings.ttl)
+    ttl = view.ttl_cap(catalog.origin.settings)
     alias = view.external_name()
     if alias is not None and not view.has_instances():
         return external_cname(alias, ttl)
@@ -193,7 +193,7 @@ def _selected_records(
         return LookupResult()
     if plan is None or rtype != codes.SRV:
         return selected.addresses(settings, view, pool, rtype, ports)
-    ttl = plan.ttl_below(view.ttl_cap(settings.ttl))
+    ttl = plan.ttl_below(view.ttl_cap(settings))
     result = selected.next_answer(view, plan, lambda _, some: _srv_records(catalog, zone, view, some, ttl, port))
     result.view = _srv_dependency(catalog, view)
     return result
@@ -203,7 +203,7 @@ def _group_records(
     catalog: Catalog, zone: Origin, view: ServiceView, group: InstanceGroup, rtype: int, *, is_unfiltered: bool
 ) -> LookupResult:
     settings = catalog.origin.settings
-    ttl = view.ttl_cap(settings.ttl)
+    ttl = view.ttl_cap(settings)
     if rtype == codes.SRV:
         return _srv(catalog, zone, view, group, ttl)
     addresses = view.virtual if is_unfiltered and view.is_virtual() else group.addresses
@@ -345,9 +345,9 @@ def _node(catalog: Catalog, zone: Origin, labels: Labels, rtype: int) -> LookupR
     is_cluster = label == consul_names.CLUSTER_NODE.encode()
     if servers is not None:
         if is_cluster:  # 1
-            return address_records(settings, servers.addresses, rtype, servers.ttl_cap(settings.ttl), servers)
+            return address_records(settings, servers.addresses, rtype, servers.ttl_cap(settings), servers)
         if label in servers.hosts and (node is None or not _is_agent(node)):  # 2
-            result = host_records(settings, servers.hosts[label], rtype, servers.ttl_cap(settings.ttl), servers)
+            result = host_records(settings, servers.hosts[label], rtype, servers.ttl_cap(settings), servers)
             result.view = None
             return result
     if node is None and (mirror := catalog.mirrors.node(label)) is not None:  # 4

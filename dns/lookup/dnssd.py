@@ -75,7 +75,7 @@ def list_instances(catalog: Catalog, services: Sequence[ServiceView], key: Servi
     rrset = RRSet(codes.PTR, settings.ttl, [])
     result = LookupResult(rrset=rrset)
     for view in services:
-        ttl = view.ttl_cap(settings.ttl)
+        ttl = view.ttl_cap(settings)
         remaining = settings.max_answers - len(rrset.data)
         instances = _select_instances(view, key, remaining)
         if instances:
@@ -99,7 +99,7 @@ def find_instance(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupRes
     key = (parsed.protocol, parsed.port)
     if view is None or key not in view.types():
         return NXDOMAIN
-    ttl = view.ttl_cap(catalog.origin.settings.ttl)
+    ttl = view.ttl_cap(catalog.origin.settings)
     if view.is_virtual():
         return _virtual(view, key, rtype, ttl) if parsed.host == view.name else NXDOMAIN
     host = view.hosts.get(parsed.host)

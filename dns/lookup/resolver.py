@@ -480,6 +480,11 @@ class Resolver:
         return self._origin.settings.ttl
 
     @property
+    def service_ttl(self) -> int | None:
+        """The TTL in seconds of a service that sets none. ``None`` means :attr:`ttl_max`."""
+        return self._origin.settings.service_ttl
+
+    @property
     def service_zones(self) -> tuple[str, ...]:
         """The zones in which the names below ``svc`` can only be those of services."""
         clusterset = self._origin.for_cluster(consul_zone=True, has_sites=True).clusterset

@@ -54,7 +54,7 @@ def port(settings: DnsSettings, view: ServiceView, pool: Pool, rtype: int, key: 
 
 def addresses(settings: DnsSettings, view: ServiceView, pool: Pool, rtype: int, ports: Ports = None) -> LookupResult:
     """Return A or AAAA records, or NODATA for any other type. If only host names are selected, return a CNAME."""
-    ttl_cap = view.ttl_cap(settings.ttl)
+    ttl_cap = view.ttl_cap(settings)
     if (names := pool.addresses(codes.CNAME, ports)) is not None:
         cname = names.pick().select()[0]
         return LookupResult(
@@ -80,7 +80,7 @@ def _from_plan(
     settings: DnsSettings, view: ServiceView, plan: Plan[PublishedInstance], rtype: int, key: tuple[bytes, bytes] | None
 ) -> LookupResult:
     """Return the SRV, SVCB or HTTPS records for the port ``key``, or for all ports."""
-    ttl_cap = view.ttl_cap(settings.ttl)
+    ttl_cap = view.ttl_cap(settings)
     ttl = plan.ttl_below(ttl_cap)
     encode = srv_data if rtype == codes.SRV else svcb.svcb_data
 

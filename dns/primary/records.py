@@ -78,7 +78,7 @@ def service_records(origin: Origin, view: ServiceView, loops: Mapping[bytes, Add
     """
     zone = SingleServiceZone(origin, view)
     labels = (view.name, view.namespace, b"svc", *origin.labels)
-    ttl = view.ttl_cap(origin.settings.ttl)
+    ttl = view.ttl_cap(origin.settings)
     yield from _alias_records(origin, view, ttl)
     if (target := view.external_name()) is not None:
         if view.wire not in loops:
@@ -246,7 +246,7 @@ def _dnssd_records(
                 if rrset is not None:
                     yield from chunks(rtype, rrset.ttl, owner, rrset.data)
         else:
-            cap = view.ttl_cap(zone.origin.settings.ttl)
+            cap = view.ttl_cap(zone.origin.settings)
             srv, txt, *_ = dnssd.instance_records(view, host, key, owner, cap, zone.origin.settings.txt_meta)
             yield srv
             yield txt

@@ -252,7 +252,7 @@ class FastPath:
         plan = pool.instances(rtype, key) if rtype == codes.SRV and key is not None else None
         if plan is None:
             return None
-        ttl = plan.ttl_below(request.view.ttl_cap(request.settings.ttl))
+        ttl = plan.ttl_below(request.view.ttl_cap(request.settings))
         head, template = _QUESTION_POINTER + _TYPE_CLASS_TTL.pack(rtype, codes.IN, ttl), request.template
         bytes_max = template.bytes_max - cookie_reserve(plan, template.opt)
 
@@ -278,7 +278,7 @@ class FastPath:
         size = request.end + _TYPE_BYTES + records_bytes + len(template.opt) + cookie_reserve(plan, template.opt)
         if size > template.bytes_max:
             return None
-        ttl = plan.ttl_below(request.view.ttl_cap(request.settings.ttl))
+        ttl = plan.ttl_below(request.view.ttl_cap(request.settings))
         head = _QUESTION_POINTER + _TYPE_CLASS_TTL.pack(template.rtype, codes.IN, ttl)
 
         starts: dict[int, bytes] = {}  # by the number of records
@@ -367,7 +367,7 @@ class FastPath:
         size = ADDRESS_SIZES[rtype]
         data = [address for address in host.addresses if len(address) == size]
         instance_ttl = host.spec.dns_ttl
-        ttl = request.view.ttl_cap(request.settings.ttl)
+        ttl = request.view.ttl_cap(request.settings)
         if not data:
             return self._nodata(request, label)
         return self._positive(request, data, ttl if instance_ttl is None else min(instance_ttl, ttl), label)
@@ -381,7 +381,7 @@ class FastPath:
         size = request.end + _TYPE_BYTES + count * _RECORD_BYTES[rtype] + len(request.template.opt)
         if size > request.template.bytes_max:
             return None  # needs TC, so leave it to the general path
-        ttl = rotation.ttls.minimum(request.view.ttl_cap(request.settings.ttl))
+        ttl = rotation.ttls.minimum(request.view.ttl_cap(request.settings))
         return self._positive(request, rotation.select(count), ttl, dependency)
 
     def _positive(
@@ -432,7 +432,7 @@ class FastPath:
             rotation.undo_select()
             return None
         data, additional, additional_count = records
-        ttl = rotation.ttls.minimum(view.ttl_cap(request.settings.ttl))
+        ttl = rotation.ttls.minimum(view.ttl_cap(request.settings))
         return self._positive(
             request, data, ttl, ENTIRE_SERVICE, additional, additional_count, rotation.has_mixed_priorities
         )
@@ -442,7 +442,7 @@ class FastPath:
     ) -> tuple[list[bytes], bytes, int] | None:
         """Return the SRV RDATA, the additional section and its record count, or ``None`` if they do not all fit."""
         view, labels = request.view, request.labels
-        ttl_cap = view.ttl_cap(request.settings.ttl)
+        ttl_cap = view.ttl_cap(request.settings)
         protocol, port = labels[1][1:], labels[0][1:]
         service = (request.end + 2 - len(view.wire) | 0xC000).to_bytes(2, "big")
         size = request.end + _TYPE_BYTES + len(request.template.opt)

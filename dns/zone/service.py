@@ -347,10 +347,12 @@ class ServiceView:
         """Return whether the view has no instances, published or not."""
         return not self._count and not self._unpublished and self._packed == packing.EMPTY
 
-    def ttl_cap(self, cap: int) -> int:
-        """Return the maximum TTL in seconds: the lower of ``cap`` and the service's own TTL."""
-        service_ttl = self.settings.dns_ttl if self.settings is not None else None
-        return cap if service_ttl is None else min(cap, service_ttl)
+    def ttl_cap(self, server: DnsSettings) -> int:
+        """Return the TTL of the service's records in seconds. An instance can only lower it."""
+        ttl = self.settings.dns_ttl if self.settings is not None else None
+        if ttl is None:
+            ttl = server.service_ttl
+        return server.ttl if ttl is None else min(server.ttl, ttl)
 
     def target(self, instance: PublishedInstance) -> bytes:
         """Return the label for an SRV target: the instance's hostname if that is not shared, else its unique label."""

@@ -24,6 +24,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
+from discovery.cli.setup.configuration import NEW_SERVICE_TTL_S
 from harness.bench import eureka_calls, steady_calls
 from harness.bench.consul_agents import CONSUL_DNS_PORT, consul_agents
 from harness.bench.consul_run import DRAIN_S, TTL_S
@@ -36,7 +37,7 @@ from harness.cluster.requirements import require_client, require_tool
 from harness.cluster.setup_hosts import Machine
 
 ROUNDS = 3  # each provider is the victim once
-DNS_TTL_S = 5
+DNS_TTL_S = NEW_SERVICE_TTL_S  # which Consul gets too
 FAULT_MAX_S = TTL_S + DNS_TTL_S + 5
 SETTLE_S = 2 * steady_calls.TIMEOUT_S  # for the calls that hang at the end of an event
 LATE_MAX_S = 1.0

@@ -22,6 +22,7 @@ from discovery.cli.setup import runners
 from discovery.client import known_cluster, profile
 from discovery.security import ca
 from harness.cluster.cli import run_cli
+from harness.cluster.dns_query import query_dns
 from harness.cluster.loopback_hosts import Host, succeeded
 from harness.cluster.requirements import PROGRAM
 from harness.cluster.setup_hosts import join_commands
@@ -53,6 +54,11 @@ def assert_refused(host: Host, message: str, *arguments: str) -> None:
     assert message in result.stderr
     assert arguments[0] not in result.stderr
     assert not host.folder.exists()
+
+
+def web_ttls(host: Host) -> list[int]:
+    port = int(host.flags[host.flags.index("--dns-port") + 1])
+    return [record.ttl for record in query_dns(("127.0.0.1", port), "web.default.svc.example.test").message.rr]
 
 
 def altered(token: str, **fields: object) -> str:
@@ -119,6 +125,11 @@ def test_edge_joins_from_a_pasted_command_and_resumes_from_a_variable(first: Hos
     assert "ready as an edge" in succeeded(new.set_up("join", "-", "--edge", stdin=f"\ufeff  {command}\r\n"))
     assert 'zone = "example.test"' in new.layout.config.read_text()
     assert re.search(r"^worker .* eu/b$", first.output("members"), re.M)
+    long_ttl = ("register", "web", "--id", "a", "--address", "10.0.0.1", "--dns-ttl", "4s")
+    assert "the service's TTL of 1 s" in first.run_here(*long_ttl).stderr
+    eventually(lambda: web_ttls(new) == [1], what="the short TTL at the edge")
+    first.output("service", "set", "web", "--dns-ttl", "5s")
+    eventually(lambda: web_ttls(new) == [4], what="the instance's TTL at the edge")
     new.kill()
     other = new.layout.config_dir / "other.toml"
     other.write_text('servers = ["https://127.0.0.1:1"]')

@@ -38,9 +38,13 @@ def _has_address(address: str, config: Config) -> bool:
     return address in (*_WILDCARDS, config.agent.address) or ("{{" in address and bool(config.agent.address))
 
 
-def _has_ttl(value: str | dict[str, str], config: Config) -> bool:
-    ttls = value.values() if isinstance(value, dict) else [value]
-    return all(inputs.duration_ms(ttl) == config.dns.ttl * 1000 for ttl in ttls)
+def _has_node_ttl(ttl: str, config: Config) -> bool:
+    return inputs.duration_ms(ttl) == config.dns.ttl * 1000
+
+
+def _has_service_ttl(ttls: dict[str, str], config: Config) -> bool:
+    own = min(ttl for ttl in (config.dns.ttl, config.dns.service_ttl) if ttl is not None)
+    return all(inputs.duration_ms(ttl) == own * 1000 for ttl in ttls.values())
 
 
 def _has_port(port: int, listeners: tuple[str, ...]) -> bool:
@@ -61,7 +65,8 @@ _SETTINGS: Final = (
     _Setting("locality", "set --locality", lambda value, config: config.agent.locality),
     _Setting("recursors recursor", "set --dns-forward", lambda value, config: config.dns.forward),
     _Setting("dns_config.only_passing", "set --dns-only-passing", lambda value, config: config.dns.only_passing),
-    _Setting("dns_config.service_ttl dns_config.node_ttl", "set --dns-ttl", _has_ttl),
+    _Setting("dns_config.node_ttl", "set --dns-ttl", _has_node_ttl),
+    _Setting("dns_config.service_ttl", "set --dns-ttl and --dns-service-ttl", _has_service_ttl),
     _Setting(
         "dns_config.a_record_limit dns_config.udp_answer_limit",
         "set --dns-max-answers",

@@ -11,10 +11,11 @@ from typing import Final
 
 from discovery.cli.setup import toml_edit
 from discovery.cli.setup.layout import Layout
-from discovery.config.schema import Config
+from discovery.config.schema import Config, Dns
 from discovery.syntax.inputs import join_host_port
 
 LOOPBACK: Final = "127.0.0.1"
+NEW_SERVICE_TTL_S: Final = 1  # a cache serves a dead instance for this long after it has left the answers
 HEADER: Final = (
     "# Written by discovery init or discovery join. You may edit it; see discovery manual --configuration.\n"
 )
@@ -68,7 +69,7 @@ class Cluster:
     """The settings that all hosts share. ``members`` excludes this host, and an edge gets no ``ca_key``.
 
     ``secret`` is the cluster secret, if there is one. ``links`` are the certificates that follow a node's own,
-    and ``former`` those of the CAs that were rotated out.
+    and ``former`` those of the CAs that were rotated out. Nodes before 0.11.0 send no TTLs.
     """
 
     ca: str
@@ -83,6 +84,8 @@ class Cluster:
     links: str = ""
     former: str = ""
     external_url: str = ""
+    dns_ttl: int = Dns().ttl
+    dns_service_ttl: int | None = None
 
     def __repr__(self) -> str:
         return f"Cluster({self.zone}, {self.members})"
@@ -104,7 +107,7 @@ def for_node(host: Host, cluster: Cluster, layout: Layout) -> str:
         "raft": {"listen": host.raft},
         "tls": {**certificate, "ca": str(layout.ca), **renewal},
         "http": {"listen": _listen(host, host.http_port, is_edge=False), **http, **certificate},
-        "dns": {"listen": _listen(host, host.dns_port, is_edge=False)},
+        "dns": {"listen": _listen(host, host.dns_port, is_edge=False), **_ttls(cluster)},
     }
     return _document(host, cluster, layout, sections)
 
@@ -115,7 +118,7 @@ def for_edge(host: Host, cluster: Cluster, layout: Layout, address: str, follow:
         "edge": {"follow": list(follow), "token_file": str(layout.edge_token)},
         "agent": _agent(host, address),
         "http": {"listen": _listen(host, host.http_port, is_edge=True)},
-        "dns": {"listen": _listen(host, host.dns_port, is_edge=True)},
+        "dns": {"listen": _listen(host, host.dns_port, is_edge=True), **_ttls(cluster)},
     }
     return _document(host, cluster, layout, sections)
 
@@ -172,6 +175,16 @@ def _is_address(text: str, address: str) -> bool:
 def _agent(host: Host, address: str) -> dict[str, Value]:
     values = {"address": address, "locality": host.locality}
     return {key: value for key, value in values.items() if value}
+
+
+def _ttls(cluster: Cluster) -> dict[str, Value]:
+    """Return the cluster's TTLs that differ from the built-in defaults."""
+    ttls: dict[str, Value] = {}
+    if cluster.dns_ttl != Dns().ttl:
+        ttls["ttl"] = cluster.dns_ttl
+    if cluster.dns_service_ttl is not None:
+        ttls["service_ttl"] = cluster.dns_service_ttl
+    return ttls
 
 
 def _listen(host: Host, port: int, is_edge: bool) -> list[str]:

@@ -27,7 +27,9 @@ CERT_NAME: Final = "ca.pem"
 KEY_NAME: Final = "ca-key.pem"
 _BASE64: Final = ("secret", "links", "former")
 _KEY: Final = re.compile(r"-----BEGIN ((?:[A-Z]+ )?PRIVATE KEY)-----(?:-?[^-]++)*+-----END \1-----\n")
-_FIELD: Final = re.compile(r"^(zone|datacenter|cert-lifetime|secret|links|former): (\S+)$", re.M)
+_FIELD: Final = re.compile(
+    r"^(zone|datacenter|cert-lifetime|dns-ttl|dns-service-ttl|secret|links|former): (\S+)$", re.M
+)
 
 
 class RotationInProgress(SetupError):
@@ -52,6 +54,8 @@ def of_node(layout: Layout, config: Config) -> Cluster:
         secret=(read_secret(config) or b"").decode(errors="surrogateescape"),
         links="".join(join_token.certificates(chain)[1:]),
         former=user_files.read_pem(layout.former_ca) if layout.former_ca.exists() else "",
+        dns_ttl=config.dns.ttl,
+        dns_service_ttl=config.dns.service_ttl,
     )
 
 
@@ -70,6 +74,8 @@ def encode(cluster: Cluster) -> str:
         "zone": cluster.zone,
         "datacenter": cluster.datacenter,
         "cert-lifetime": f"{cluster.cert_lifetime:.0f}",
+        "dns-ttl": str(cluster.dns_ttl),
+        "dns-service-ttl": "" if cluster.dns_service_ttl is None else str(cluster.dns_service_ttl),
         **{
             name: base64.b64encode(getattr(cluster, name).encode(errors="surrogateescape")).decode() for name in _BASE64
         },
@@ -101,6 +107,8 @@ def decode(text: str) -> Cluster:
         secret=texts["secret"],
         links=texts["links"],
         former=texts["former"],
+        dns_ttl=int(fields.get("dns-ttl", Cluster.dns_ttl)),
+        dns_service_ttl=int(fields["dns-service-ttl"]) if "dns-service-ttl" in fields else None,
     )
 
 

@@ -461,6 +461,8 @@ def choose_cluster(layout: Layout, id: str, given: Cluster, paths: Sequence[Path
             f"note: neither file names the datacenter, so it is {defaults.datacenter}. If the edges have another, "
             f"set `datacenter` in {layout.config} and restart this node before you add more"
         )
+    if header is None and saved.dns_service_ttl is None:  # a restored cluster keeps the TTL of its surviving edges
+        saved = dataclasses.replace(saved, dns_service_ttl=configuration.NEW_SERVICE_TTL_S)
     return dataclasses.replace(
         saved,
         zone=given.zone or zone or saved.zone or defaults.zone,

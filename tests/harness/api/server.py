@@ -27,6 +27,7 @@ class EchoResolver:
     """A resolver that echoes the query."""
 
     ttl_max = 5
+    service_ttl: int | None = None
     service_zones = ("cluster.local", "clusterset.local")
 
     def __init__(self) -> None:

@@ -23,7 +23,7 @@ AUTHORITY, OTHER = (ca.new_authority(name, 1, time.time()) for name in ("ours", 
 BARE = Cluster(AUTHORITY.cert.decode(), "", "", ca_key=AUTHORITY.key.decode())
 SAVED = replace(
     BARE, zone="corp.test", datacenter="eu", cert_lifetime=600, secret="random\udcff\nbytes", links=OTHER.cert.decode(),
-    former=OTHER.cert.decode() * 2,
+    former=OTHER.cert.decode() * 2, dns_ttl=30, dns_service_ttl=0,
 )  # fmt: skip
 NO_FLAGS = Cluster("", "", "")
 
@@ -101,6 +101,14 @@ def test_flags_precede_the_backup_which_precedes_the_saved_ca(layout, tmp_path):
     assert choose(Cluster("", "a.test", "b", cert_lifetime=60), header("c.test", "us")) == ("a.test", "b", 60)
     with pytest.raises(SetupError, match="the backup is of the zone"):
         choose(NO_FLAGS, header("c.test"))
+
+
+def test_new_cluster_gets_the_short_ttl_and_a_restored_one_keeps_its_own(layout, tmp_path):
+    saved_ca.save(SAVED, saved := tmp_path / "saved")
+    saved_ca.save(BARE, older := tmp_path / "older")
+    assert steps.choose_cluster(layout, "n1", NO_FLAGS, (), None).dns_service_ttl == 1
+    assert steps.choose_cluster(layout, "n1", NO_FLAGS, [saved], header()).dns_service_ttl == 0
+    assert steps.choose_cluster(layout, "n1", NO_FLAGS, [older], header()).dns_service_ttl is None
 
 
 def test_restore_needs_a_ca(layout):

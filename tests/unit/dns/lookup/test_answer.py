@@ -330,6 +330,21 @@ def test_ptr_returns_first_eight_names() -> None:
     check(responder(registry), Case("1.0.0.10.in-addr.arpa. PTR", rows))
 
 
+@pytest.mark.parametrize(
+    ("default", "of_service", "of_instance", "expected"),
+    [(1, None, None, 1), (1, 3, None, 3), (1, 60, None, 5), (1, None, 3, 1), (1, 5, 3, 3), (60, None, None, 5)],
+)
+def test_service_ttl_is_a_default_below_the_maximum(
+    default: int, of_service: int | None, of_instance: int | None, expected: int
+) -> None:
+    registry = Registry().put(instance("web", "a", "10.0.0.1", dns_ttl=of_instance))
+    registry.put(Service("default", "web", dns_ttl=of_service))
+    server = responder(registry, DnsSettings(service_ttl=default))
+    name, reverse = "web.default.svc.cluster.local.", "1.0.0.10.in-addr.arpa."
+    check(server, Case(f"{name} A", f"{name} {expected} IN A 10.0.0.1"))
+    check(server, Case(f"{reverse} PTR", f"{reverse} {expected} IN PTR a.{name}"))
+
+
 def test_zones_with_one_and_four_labels() -> None:
     for zone in ("internal", "a.b.c.example"):
         registry = Registry().put(instance("web", "web-0", "10.0.0.1"))
