@@ -5,7 +5,17 @@ from __future__ import annotations
 from typing import Final
 
 from discovery import limits
-from discovery.api.agents import check_results, corrections, holds, membership, overlay, ports, settings, vouchers
+from discovery.api.agents import (
+    check_results,
+    corrections,
+    hold_effect,
+    holds,
+    membership,
+    overlay,
+    ports,
+    settings,
+    vouchers,
+)
 from discovery.api.request.router import Endpoint, Route
 from discovery.registry import topics
 from discovery.reserved_keys.agents import ClusterSettings, Registration
@@ -105,6 +115,19 @@ ROUTES: Final = (
             "read",
             topic=lambda call: topics.ANYTHING,
             responses={200: holds.Holds},
+            permission="read",
+            scope="each",
+        ),
+    ),
+    Route.of(
+        "hold_effect",
+        "/api/v1/holds/effect",
+        GET=Endpoint(
+            hold_effect.preview,
+            "read",
+            query=hold_effect.QUERY,
+            topic=lambda call: topics.ANYTHING,
+            responses={200: hold_effect.HoldEffect},
             permission="read",
             scope="each",
         ),

@@ -55,6 +55,7 @@ QUERY: Final[dict[str, tuple[Schema, str]]] = {
         "Only instances on the host with this name or address. "
         "For a selection: select for a client on the host of this agent, instead of at this agent's position",
     ),
+    "host_maintenance": (_FLAG, "With `host`: only the instances that the maintenance of that host covers"),
     "if_revision": (_number(0), "Write only if the resource has this revision; 0: only if it does not exist"),
     "impaired": (_FLAG, "Only instances that are not ready, have a warning or are suspect"),
     "index": (_number(0), "Block until the resource's X-Registry-Index exceeds this value, or `wait` ends"),

@@ -19,6 +19,8 @@ export async function fetchHolds() {
 
 export const holdNameOf = (kind, { weight }) => (kind === "weight" ? `weight ${weight}` : kind.replace("_", " "));
 
+export const maintenancePathOf = (host) => `api/v1/hosts/${encodeURIComponent(host)}/maintenance`;
+
 /** Start (PUT) or end (DELETE) a hold of an instance, if it still has its revision. */
 export const changeHold = (instance, kind, method) => fetchJson(`${pathOf(instance)}/holds/${kind}?if_revision=${instance.revision}`, { method });
 
@@ -26,7 +28,7 @@ function rowsOf({ hosts, instances }) {
   const ofHosts = hosts.map(({ name }) => ({
     subject: `host ${name}`,
     hold: "maintenance",
-    path: `api/v1/hosts/${encodeURIComponent(name)}/maintenance`,
+    path: maintenancePathOf(name),
     need: { permission: "operate" },
   }));
   const absentFirst = instances.toSorted((first, second) => first.is_registered - second.is_registered);

@@ -4,7 +4,7 @@ import { guard, whoami } from "./access.js";
 import { ApiError, fetchJson } from "./api.js";
 import { drawChecks } from "./checks.js";
 import { $, button, confirmAction, drawFacts, redraw, showToast } from "./controls.js";
-import { changeHost, DRAIN, isDrainable, UNDRAIN } from "./drain.js";
+import { changeHost, DRAIN, END_MAINTENANCE, isDrainable, START_MAINTENANCE, UNDRAIN } from "./drain.js";
 import { drawHolds, fetchHolds } from "./holds.js";
 import { openInstance } from "./instance.js";
 import { nameOf } from "./list.js";
@@ -16,13 +16,14 @@ const LAG_REVISIONS_MAX = 100; // a smaller lag is normal under load
 const INSTANCES_MAX = 100;
 const SERVICES_MAX = 50; // whose permissions are checked in advance, because the names go in the URL
 const COLUMNS = { name: "Host", role: "Role", address: "Address", locality: "Locality", state: "State", instances: "Instances", version: "Version", meta: "Metadata" };
+const ACTIONS = { "host-drain": DRAIN, "host-undrain": UNDRAIN, "host-maintenance": START_MAINTENANCE, "host-maintenance-end": END_MAINTENANCE };
 
 const ORDER = new Intl.Collator("en", { numeric: true });
 const CATALOG = "catalog"; // the role of a host without an agent
 
 /** Return a host's state (good, late, bad or none) and its label. */
 function stateOf({ role, status, suspect, in_maintenance: isHeld, conditions = [], lag_revisions: lag, last_contact_ms: contactMs }) {
-  if (role === CATALOG) return ["none", "no agent"];
+  if (role === CATALOG) return isHeld ? ["late", "in maintenance"] : ["none", "no agent"];
   if (isHeld && status !== "alive" && role === "edge") return ["late", "stopped, in maintenance"];
   if (status !== "alive") return ["bad", contactMs === null ? "failed" : `failed, no contact for ${span(contactMs / 1000)}`];
   if (suspect) return ["bad", "suspect, does not respond"];
@@ -93,8 +94,7 @@ export class Hosts {
   constructor(namespace) {
     this.#namespace = namespace;
     $("host-remove").addEventListener("click", () => this.#confirmRemoval(this.#agent));
-    $("host-drain").addEventListener("click", () => changeHost(this.#agent, DRAIN));
-    $("host-undrain").addEventListener("click", () => changeHost(this.#agent, UNDRAIN));
+    for (const [id, action] of Object.entries(ACTIONS)) $(id).addEventListener("click", () => changeHost(this.#agent, action, () => this.read()));
   }
 
   /** Load the hosts and display them, failed ones first. */
@@ -103,7 +103,10 @@ export class Hosts {
     try {
       hosts = await fetchHosts();
       await countInstances(hosts, this.#namespace());
-      drawHolds(await fetchHolds());
+      const holds = await fetchHolds();
+      drawHolds(holds);
+      const held = new Set(holds.hosts.map(({ name }) => name));
+      for (const host of hosts) host.in_maintenance ||= held.has(host.name.toLowerCase()); // the catalog does not say
     } catch (error) {
       return this.table.fail(error);
     }
@@ -143,7 +146,9 @@ export class Hosts {
     const names = new Set(this.#instances?.filter(isDrainable).map(serviceKeyOf));
     const services = names.size ? [...names].slice(0, SERVICES_MAX) : undefined;
     for (const id of ["host-drain", "host-undrain"]) guard($(id), { permission: "register", services });
-    guard($("host-remove"), { permission: "operate" });
+    $("host-maintenance").hidden = agent.in_maintenance;
+    $("host-maintenance-end").hidden = !agent.in_maintenance;
+    for (const id of ["host-maintenance", "host-maintenance-end", "host-remove"]) guard($(id), { permission: "operate" });
     drawFacts($("host-facts"), factsOf(agent));
     this.#drawInstances(agent);
   }

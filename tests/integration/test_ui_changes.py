@@ -161,6 +161,15 @@ def operate(page: Any, node: Host, namespace: str, host: str, look: Audit = lamb
     confirm(page, "Undrain")
     assert set(statuses(node, namespace).values()) == {"ready"}
 
+    click(page, "Start maintenance…")
+    text = effect(page, [f"{namespace}/cart", "cart-0", "1", "0"], [f"{namespace}/web", "web-0", "3", "2"])
+    assert f"No ready instance is left in {namespace}/cart." in text
+    confirm(page, "Start maintenance")
+    assert statuses(node, namespace)["cart-0"] == "maintenance"
+    click(page, "End maintenance…")
+    confirm(page, "End maintenance")
+    assert set(statuses(node, namespace).values()) == {"ready"}
+
 
 def try_to_operate(page: Any, namespace: str, host: str, look: Audit = lambda _: None) -> None:
     """Try each change of :func:`operate` with the read-only token."""
@@ -177,6 +186,7 @@ def try_to_operate(page: Any, namespace: str, host: str, look: Audit = lambda _:
     visit(page, f"/hosts?open={host}")
     for name in ("Drain host…", "Undrain host…"):
         assert_refused(page, name, "“register” on the service")
+    assert_refused(page, "Start maintenance…", "“operate” on the cluster")
     look("reader-host")
 
 

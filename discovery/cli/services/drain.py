@@ -22,6 +22,8 @@ from discovery.traffic import reach
 from discovery.traffic.holds import STATUS_OF
 
 _ABSENT: Final = "not registered"
+_IDS_CHARS_MAX: Final = 60
+_NO_EFFECT: Final = "the server did not tell which services are left without a ready instance; that needs 0.11.0"
 _ENDED_BY: Final = {"draining": "discovery undrain", "maintenance": "discovery maintenance off"}
 
 resume_status = click.option(
@@ -31,6 +33,7 @@ resume_status = click.option(
     show_default=True,
     help="Status to return to. With not_ready, the instance stays out of DNS until its checks pass",
 )
+_dry_run = click.option("--dry-run", is_flag=True, help="Show the effect on each service, and change nothing")
 
 
 selection_options = options.combined(
@@ -64,12 +67,14 @@ Examples:
   discovery drain --host worker-1      # everything on one host
   discovery drain --address 10.0.0.7   # an instance, a service or a host""",
 )
+@_dry_run
 @selection_options
 def drain(**selection: Any) -> None:
     """Take instances or a whole host out of DNS until `undrain`.
 
     They stay registered with the status draining. A drain also ends with the instance's process, and does not cover
-    later instances. `discovery instances` shows their IDs and hosts.
+    later instances. `discovery instances` shows their IDs and hosts. A warning names each service that is left without
+    a ready instance.
     """
     _change(_drain_kind(selection), resume=None, **selection)
 
@@ -105,12 +110,14 @@ def maintenance() -> None:
 
 
 @maintenance.command()
+@_dry_run
 @selection_options
 def on(**selection: Any) -> None:
     """Take instances out of DNS until `maintenance off`.
 
     They stay registered with the status maintenance, which `drain` and `undrain` do not change. It lasts through
     restarts and reboots. With --host alone, it also covers later instances, and needs the permission operate.
+    A warning names each service that is left without a ready instance.
     """
     _change("maintenance", resume=None, **selection)
 
@@ -176,6 +183,7 @@ def _change(
     as_json: bool,
     select_all: bool,
     new_weight: int | None = None,
+    dry_run: bool = False,
     **selection: Any,
 ) -> None:
     """Start a hold, or end it with the status ``resume``. Each instance is printed at once, to show the progress."""
@@ -186,14 +194,22 @@ def _change(
         output.fail("this command needs 0.10.0 or later on all servers", hint="register the instance with the weight")
     is_one_namespace = targets.has_namespace_flag() and selection["namespace"] != ""
     is_whole_host = _is_by_host(selection) and selection["service"] is None and not is_one_namespace
-    if kind == "maintenance" and is_whole_host and held:
-        _change_host(client, held, resume, visible, as_json, selection)
+    is_host_maintenance = kind == "maintenance" and is_whole_host
+    absent = _absent(held, kind) if held and resume and not is_host_maintenance else []
+    selected = _select(client, absent=absent, **selection)
+    if kind != "weight" and not resume:
+        effect = _fetch_effect(client, is_host_maintenance, **selection) if supports_holds else None
+        if dry_run:
+            _show_effect(effect, as_json)
+            return
+        _warn_of_effect(effect)
+    if is_host_maintenance and held:
+        _change_host(client, held, selected, resume, visible, as_json, selection)
         return
 
-    absent = _absent(held, kind) if held and resume else []
     results = []
     skipped = 0
-    for instance in _select(client, absent=absent, **selection):
+    for instance in selected:
         name = output.instance_name(instance)
         if "mirror" in instance:
             skipped += 1
@@ -231,6 +247,52 @@ def _fetch_holds(client: http.Client) -> Mapping[str, Any] | None:
     return held if held["is_supported"] else None
 
 
+def _fetch_effect(
+    client: http.Client,
+    is_host_maintenance: bool,
+    service: str | None,
+    instance_id: str | None,
+    namespace: str,
+    address: str | None,
+    host: str | None,
+) -> Sequence[Mapping[str, Any]] | None:
+    """Return the effect of a hold on each service, or ``None`` if the server does not tell, as before 0.11.0."""
+    query = {"host": host, "address": address, "host_maintenance": "true" if is_host_maintenance else None}
+    if service is not None:
+        target, instance_id = targets.instance_or_service(service, instance_id, namespace)
+        query |= {"namespace": target.namespace, "service": target.name, "id": instance_id}
+    elif namespace and targets.has_namespace_flag():
+        query["namespace"] = namespace
+    body = options.read_optional(client, http.path("holds", "effect"), consistency="strong", **query)
+    return None if body is None else body["services"]
+
+
+def _warn_of_effect(effect: Sequence[Mapping[str, Any]] | None) -> None:
+    """Name the emptied services on stderr, because scripts read stdout."""
+    if effect is None:
+        output.hint(_NO_EFFECT)
+    for each in effect or ():
+        if not each["is_emptied"]:
+            continue
+        message = f"no ready instance is left in {_service_of(each)}"
+        if each["suspect_after"]:
+            message += f", apart from {each['suspect_after']:,} suspect"
+        output.warn(message)
+
+
+def _show_effect(effect: Sequence[Mapping[str, Any]] | None, as_json: bool) -> None:
+    if effect is None:
+        output.fail(_NO_EFFECT)
+    if not effect:
+        output.fail("no instance matches", hint="`discovery instances` lists them")
+    _warn_of_effect(effect)
+    rows = []
+    for each in effect:
+        ids = output.shortened(", ".join(each["selected"]), _IDS_CHARS_MAX)
+        rows.append((_service_of(each), ids, each["ready"], each["ready_after"]))
+    output.show({"services": effect}, output.table(("SERVICE", "INSTANCES", "READY NOW", "AFTERWARD"), rows), as_json)
+
+
 def _absent(held: Mapping[str, Any], kind: HoldKind) -> list[Mapping[str, Any]]:
     """Return stand-ins for the instances that have this hold but are not registered."""
     absent = (each for each in held["instances"] if kind in each["holds"] and not each["is_registered"])
@@ -240,6 +302,7 @@ def _absent(held: Mapping[str, Any], kind: HoldKind) -> list[Mapping[str, Any]]:
 def _change_host(
     client: http.Client,
     held: Mapping[str, Any],
+    selected: Sequence[Mapping[str, Any]],
     resume: str | None,
     visible: str | None,
     as_json: bool,
@@ -247,7 +310,7 @@ def _change_host(
 ) -> None:
     """Start or end the maintenance of a host, and print what that did to its instances."""
     host = selection["host"].strip().lower()
-    before = {output.instance_name(each): each for each in _select(client, **selection)}
+    before = {output.instance_name(each): each for each in selected}
     is_in_maintenance = any(each["name"] == host for each in held["hosts"])
     if resume and not before and not is_in_maintenance:
         output.fail(f"host {host} is not in maintenance and has no instances", hint="see `discovery status`")

@@ -106,6 +106,8 @@ SMALL_READS: Final = [
     "/api/v1/cluster",
     "/api/v1/events?service=cart",
     "/api/v1/holds",
+    "/api/v1/holds/effect?host=worker",
+    "/api/v1/holds/effect?service=large&host=h0",
     "/api/v1/issuers",
     "/api/v1/outages",
     "/api/v1/overlay",

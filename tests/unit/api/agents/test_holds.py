@@ -437,6 +437,8 @@ async def test_token_sees_and_changes_only_the_holds_of_its_services(client, edg
     headers = {"Authorization": f"Bearer {token['token']}"}
     async with serving(registry, "none") as closed:
         assert (await closed.request("GET", "/api/v1/holds", None, headers)).json["instances"] == []
+        for query in ("host=e1", "service=web"):
+            assert (await closed.request("GET", f"/api/v1/holds/effect?{query}", None, headers)).json["services"] == []
         for method, path in (("PUT", HOST), ("DELETE", HOST), ("DELETE", f"{WEB}/holds/maintenance")):
             assert (await closed.request(method, path, None, headers)).status == 403
 

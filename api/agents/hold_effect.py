@@ -1,0 +1,117 @@
+"""The effect that a drain or a maintenance would have on each service. The commands and the web UI show it."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from typing import Final
+
+import msgspec
+from aiohttp import web
+
+from discovery.api.handlers import instance_search
+from discovery.api.handlers.instance_search import Filters
+from discovery.api.request.context import Call
+from discovery.api.request.pagination import in_slices
+from discovery.api.schema import codec
+from discovery.model import OWN_SERVICE, Instance, InstanceRecord
+from discovery.naming import sites
+from discovery.traffic import holds
+
+QUERY: Final = frozenset({"namespace", "service", "id", "host", "address", "host_maintenance"})
+
+
+class ServiceEffect(msgspec.Struct):
+    """The effect on one service. A suspect instance does not count as ready.
+
+    Args:
+        selected: the IDs of the instances that the hold would cover.
+        suspect_after: the suspect instances that it would not cover.
+        is_emptied: no ready instance would remain.
+    """
+
+    namespace: str
+    service: str
+    selected: list[str]
+    ready: int
+    ready_after: int
+    suspect_after: int
+    is_emptied: bool
+
+
+class HoldEffect(msgspec.Struct):
+    """The readable services that have a selected instance, the emptied ones first."""
+
+    services: list[ServiceEffect]
+
+
+async def preview(call: Call) -> web.StreamResponse:
+    """Preview which services a drain or a maintenance would leave without a ready instance."""
+    revision = call.store.revision
+    filters = instance_search.list_filters(call)
+    is_host_maintenance = call.flag("host_maintenance")
+    if is_host_maintenance and not filters.host:
+        codec.reject("host", "is required with host_maintenance", "")
+
+    selected: dict[tuple[str, str], list[Instance]] = {}
+    async for record in in_slices(_find(call, filters)):
+        spec = record.spec
+        is_left_out = is_host_maintenance and not holds.is_on_host(spec, filters.host, filters.host_address)
+        if not (is_left_out or spec.is_mirrored):
+            selected.setdefault((spec.namespace, spec.service), []).append(spec)
+
+    suspects = await _count_ready_suspects(call)
+    services = [_effect(call, specs, suspects[name]) async for name, specs in in_slices(selected.items())]
+    services.sort(key=lambda effect: not effect.is_emptied)
+    return call.read_response(HoldEffect(services), revision, revision)
+
+
+def _find(call: Call, filters: Filters) -> Iterator[InstanceRecord | None]:
+    """Return the instances that ``discovery drain`` selects with the same arguments. Raises InvalidInput."""
+    namespace = call.name_option("namespace")
+    service = call.name_option("service")
+    ids = call.option("id")
+    if service is not None:
+        namespace = namespace or "default"
+        if not call.can_read(namespace, service):
+            return iter(())
+        if ids is None:
+            wanted = instance_search.candidate_ids(call.store, filters, namespace, service)
+        else:
+            wanted = sorted(set(ids.split(",")))
+        return filters.apply(map(call.store.instances(namespace, service).get, wanted))
+
+    if ids is not None or not (filters.host or filters.address):
+        codec.reject("service", "is required with id, and without host or address", "")
+    namespaces = [name for name in instance_search.requested_namespaces(call) if not sites.is_mirror(name)]
+    records = instance_search.in_namespaces(call, filters, namespaces)
+    return (each for each in records if each is None or (each.spec.namespace, each.spec.service) != OWN_SERVICE)
+
+
+async def _count_ready_suspects(call: Call) -> Counter[tuple[str, str]]:
+    """Count the suspect instances that have the status ``ready``, by service."""
+    counts: Counter[tuple[str, str]] = Counter()
+    async for record in in_slices(call.store.instance(*names) for names in list(call.store.suspects)):
+        if record.spec.status == "ready":
+            counts[record.spec.namespace, record.spec.service] += 1
+    return counts
+
+
+def _effect(call: Call, selected: list[Instance], suspects: int) -> ServiceEffect:
+    namespace = selected[0].namespace
+    service = selected[0].service
+    leaving = [spec for spec in selected if spec.status == "ready"]
+    leaving_suspects = sum(spec.is_suspect for spec in leaving)
+    _, with_suspects = call.store.counts(namespace, service)
+    # The service may have changed during a pause, so no difference may fall below 0.
+    ready = max(with_suspects - suspects, 0)
+    ready_after = max(ready - (len(leaving) - leaving_suspects), 0)
+    return ServiceEffect(
+        namespace,
+        service,
+        selected=[spec.id for spec in selected],
+        ready=ready,
+        ready_after=ready_after,
+        suspect_after=max(suspects - leaving_suspects, 0),
+        is_emptied=ready_after == 0,
+    )

@@ -1,0 +1,123 @@
+"""``drain`` and ``maintenance on`` show the effect that the real API computes."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+
+import pytest
+
+from discovery import feature_levels
+from discovery.command import MarkHost
+from discovery.model import Instance, Mirror
+from harness.api.registry import MemoryRegistry
+from harness.api.server import serving
+from harness.cluster.cli import run_cli
+
+NO_DB = "warning: no ready instance is left in default/db\n"
+NO_WEB = "warning: no ready instance is left in default/web\n"
+
+
+@pytest.fixture
+def registry():
+    registry = MemoryRegistry()
+    registry.enable_agents()
+    registry.level = registry.apply_level = feature_levels.LEVEL
+    return registry
+
+
+@pytest.fixture
+async def api(registry):
+    """Serve the only ``db`` on h1, and one ``web`` on each of h1 and h2."""
+    async with serving(registry) as client:
+        for number in (1, 2):
+            await client.request("PUT", f"/api/v1/agents/h{number}", {"address": f"10.0.0.{number}"})
+            registry.register(Instance("default", "web", f"w{number}", (f"10.0.0.{number}",), host=f"h{number}"))
+        registry.register(Instance("default", "db", "d1", ("10.0.0.1",), host="h1"))
+        yield client
+
+
+async def run(api, line, code=0):
+    return await asyncio.to_thread(run_cli, *line.split(), "--server", f"http://127.0.0.1:{api.port}", code=code)
+
+
+@pytest.mark.parametrize(
+    ("line", "warnings"),
+    [
+        ("drain --host h1", NO_DB),
+        ("drain --address 10.0.0.1", NO_DB),
+        ("drain db d1", NO_DB),
+        ("maintenance on default/db/d1", NO_DB),
+        ("drain web --all", NO_WEB),
+        ("drain web w1", ""),
+        ("drain web --host h1", ""),
+        ("drain --host h2", ""),
+        ("undrain --host h1", ""),
+    ],
+)
+async def test_warning_names_only_the_emptied_services(api, line, warnings):
+    assert (await run(api, line)).stderr == warnings
+
+
+async def test_host_maintenance_warns_and_keeps_its_standard_output(api):
+    result = await run(api, "maintenance on --host h1")
+
+    assert result.stderr.startswith(NO_DB)
+    assert result.stdout == "default/db/d1: ready -> maintenance\ndefault/web/w1: ready -> maintenance\n"
+
+
+async def test_suspect_does_not_count_as_remaining(api, registry):
+    registry.apply(MarkHost("h2", True, registry.store.revision))
+
+    assert (await run(api, "drain web w2 --dry-run")).stderr == ""
+    assert "default/web, apart from 1 suspect" in (await run(api, "drain web w1")).stderr
+
+
+async def test_drained_instance_does_not_count_as_remaining(api):
+    await run(api, "drain web w2")
+
+    assert (await run(api, "drain web w1")).stderr == NO_WEB
+
+
+async def test_dry_run_shows_the_effect_and_changes_nothing(api, registry):
+    registry.register(Instance("default", "copy", "c1", ("10.0.0.1",), host="h1", mirror=Mirror("consul/dc1")))
+    revision = registry.store.revision
+
+    result = await run(api, "maintenance on --host h1 --dry-run")
+
+    rows = [line.split() for line in result.stdout.splitlines()[1:]]
+    assert rows == [["default/db", "d1", "1", "0"], ["default/web", "w1", "2", "1"]]
+    assert result.stderr == NO_DB
+    assert registry.store.revision == revision
+
+
+async def test_maintenance_of_an_address_does_not_cover_instances_that_name_their_host(api):
+    result = await run(api, "maintenance on --host 10.0.0.1 --dry-run", code=1)
+
+    assert "no instance matches" in result.stderr
+
+
+async def test_namespace_limits_the_effect(api, registry):
+    registry.register(Instance("shop", "cart", "c1", ("10.0.0.1",), host="h1"))
+
+    result = await run(api, "drain --host h1 -n shop --dry-run --json")
+
+    assert [each["service"] for each in json.loads(result.stdout)["services"]] == ["cart"]
+
+
+@pytest.mark.parametrize("query", ["", "host=h1&id=w1", "service=web&host_maintenance=true", "host="])
+async def test_effect_needs_a_selection(api, query):
+    assert (await api.request("GET", f"/api/v1/holds/effect?{query}")).status == 400
+
+
+def test_drain_works_with_a_server_that_cannot_tell_the_effect(server, cli):
+    instance = {"namespace": "default", "service": "web", "id": "a", "status": "ready"}
+    reads = [(200, {"is_supported": True, "instances": []}), (200, instance), (404, {})]
+    server.respond_with(*reads, (200, instance | {"status": "draining"}))
+    result = cli("drain", "web", "a")
+    assert result.exit_code == 0
+    assert result.stdout == "default/web/a: ready -> draining\n"
+    assert "needs 0.11.0" in result.stderr
+
+    server.respond_with(*reads)
+    assert cli("drain", "web", "a", "--dry-run").exit_code == 1
