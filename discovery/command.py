@@ -18,11 +18,13 @@ import msgspec
 
 from discovery import feature_levels, limits, validation
 from discovery.model import (
+    Doubt,
     HoldKind,
     Instance,
     InstanceRecord,
     KeyRecord,
     Lease,
+    PortFinding,
     Service,
     ServiceRecord,
     Token,
@@ -136,20 +138,43 @@ class MarkHost(msgspec.Struct, frozen=True, array_like=True, tag="mark_host"):
 
 
 class PortState(msgspec.Struct, frozen=True, array_like=True):
-    """What a host has seen of an instance's port. It is ignored unless the instance is at ``revision``."""
+    """What a host has seen of an instance's port. It is ignored unless the instance is at ``revision``.
+
+    Args:
+        is_closed: the instance gets the mark ``port``.
+        doubt: the evidence for that mark, unless it is a refusal.
+    """
 
     namespace: str
     service: str
     id: str
     revision: int
     is_closed: bool
+    doubt: Doubt | None = None
+
+    @classmethod
+    def of(cls, location: tuple[str, str, str], revision: int, finding: PortFinding | None) -> PortState:
+        """Return the report of a finding, or of its end."""
+        return cls(*location, revision, is_closed=finding is not None, doubt=None if finding == "port" else finding)
+
+    @property
+    def finding(self) -> PortFinding | None:
+        """What the host has found against the port."""
+        if not self.is_closed:
+            return None
+        return self.doubt or "port"
 
 
 class MarkPorts(msgspec.Struct, frozen=True, array_like=True, tag="mark_ports"):
-    """Command with which the agent ``host`` reports the ports of its own instances that have closed or reopened."""
+    """Command with which the agent ``host`` reports the ports of its own instances that fail or work again."""
 
     host: str
     ports: tuple[PortState, ...]
+
+    @property
+    def has_doubts(self) -> bool:
+        """Whether a report has the field of feature level 15."""
+        return any(port.doubt for port in self.ports)
 
 
 class ReportChecks(msgspec.Struct, frozen=True, array_like=True, tag="judge"):
@@ -544,6 +569,7 @@ SINCE_FIELD: Final[dict[type, tuple[tuple[str, int], ...]]] = {
         ("service.chooses_address", feature_levels.SERVICE_ADDRESSES),
     ),
     SetStatus: (("is_conditional", feature_levels.CONDITIONAL_STATUS),),
+    MarkPorts: (("has_doubts", feature_levels.DOUBTS),),
     DeleteService: (("is_conditional", feature_levels.POLICIES),),
     Guarded: _NESTED_INSTANCE_FIELDS,
     Batch: _NESTED_INSTANCE_FIELDS,

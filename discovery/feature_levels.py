@@ -111,6 +111,8 @@ SERVICE_ADDRESSES: Final = 15
 """Services can have an address that hosts balance. Agents report whether theirs does, and its silent tunnels."""
 PRIVATE_PROJECTS: Final = 15
 """Agents report their environment, the services of their containers, and the source addresses of their projects."""
+DOUBTS: Final = 15
+"""The mark of a port can rest on weaker evidence than a refusal. A refusal stays marked while its agent is away."""
 LEVEL: Final = 15
 """The highest level that this version supports."""
 

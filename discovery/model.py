@@ -28,6 +28,11 @@ Protocol = Literal["tcp", "udp", "sctp"]
 Status = Literal["ready", "not_ready", "draining", "maintenance"]
 HoldKind = Literal["drain", "host_drain", "maintenance", "host_maintenance", "weight"]
 Mark = Literal["host", "port"]
+Doubt = Literal["port_unconfirmed", "probe", "queue"]
+"""Evidence against a port that is weaker than a refusal."""
+PortFinding = Literal["port", Doubt]
+Suspicion = Literal["host", PortFinding]
+"""Why an instance is suspect. :data:`discovery.traffic.marks.REASONS` explains each value."""
 ServiceType = Literal["headless", "virtual", "external"]
 CheckType = Literal["http", "tcp", "grpc", "https", "alias"]
 OnFailure = Literal["not_ready", "deregister"]
@@ -201,6 +206,8 @@ class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
         status_is_reported: its client has set ``draining`` or ``maintenance`` after registering, so only that client
             can end it. Level 14.
         marks: why it is suspect, in sorted order (:mod:`discovery.traffic.marks`). No client can set them. Level 14.
+        doubt: set if the mark ``port`` is no proof. It is a field of its own, because an older edge ignores a new
+            field but cannot decode a new mark. Level 15.
     """
 
     namespace: str
@@ -230,6 +237,16 @@ class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
     declared: Declared | None = None
     status_is_reported: bool = False
     marks: tuple[Mark, ...] = ()
+    doubt: Doubt | None = None
+
+    @property
+    def suspect(self) -> Suspicion | Literal[""]:
+        """Why it is suspect, or an empty string. A silent host cannot confirm what it has said about a port."""
+        if not self.marks:
+            return ""
+        if "host" in self.marks:
+            return "host"
+        return self.doubt or "port"
 
     @property
     def is_suspect(self) -> bool:
@@ -271,6 +288,7 @@ _EXTENDED_INSTANCE_FIELDS: Final = Instance.__struct_fields__.index("host")
 _POSITIONED_INSTANCE_FIELDS: Final = Instance.__struct_fields__.index("mirror")
 _MIRRORED_INSTANCE_FIELDS: Final = Instance.__struct_fields__.index("follows_host")
 _FOLLOWING_INSTANCE_FIELDS: Final = Instance.__struct_fields__.index("declared")
+_MARKED_INSTANCE_FIELDS: Final = Instance.__struct_fields__.index("doubt")
 
 
 class Verdict(msgspec.Struct, frozen=True, array_like=True):
@@ -560,15 +578,17 @@ def canonical_checks(checks: Checks | None) -> Any:
 
 
 def canonical_record(record: InstanceRecord) -> Any:
-    """Return a value that encodes ``record`` without the fields of feature levels 8 to 14 that it does not need.
+    """Return a value that encodes ``record`` without the fields of feature levels 8 to 15 that it does not need.
 
     Sizes and digests are computed from this form, so they equal those of versions that lack the fields. Everything
     else may encode the record itself, because decoders ignore trailing fields that they do not know.
     """
     spec = record.spec
-    if spec.declared or spec.status_is_reported or spec.marks:
+    if spec.doubt:
         return record
-    if spec.follows_host:
+    if spec.declared or spec.status_is_reported or spec.marks:
+        fields = astuple(spec)[:_MARKED_INSTANCE_FIELDS]
+    elif spec.follows_host:
         fields = astuple(spec)[:_FOLLOWING_INSTANCE_FIELDS]
     elif spec.mirror is not None:
         fields = astuple(spec)[:_MIRRORED_INSTANCE_FIELDS]

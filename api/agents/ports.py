@@ -11,14 +11,14 @@ from discovery.api.agents.admission import admitted
 from discovery.api.request.context import ALREADY_VISIBLE, JSON, Call
 from discovery.api.request.token_access import require_agent
 from discovery.api.schema import codec, requests
-from discovery.api.schema.types import FLAG, TEXT, Body, Field, Kind, integer_range, list_of
+from discovery.api.schema.types import FLAG, TEXT, Body, Field, Kind, choice, integer_range, list_of
 from discovery.checks import live_nodes
 from discovery.command import MarkPorts, PortState
 from discovery.errors import NotFound
 
 
 async def post(call: Call) -> web.StreamResponse:
-    """Mark the instances of an edge whose ports have closed, or clear their marks. Those of other hosts are ignored."""
+    """Mark the instances of an edge whose ports fail, or clear their marks. Those of other hosts are ignored."""
     name = requests.label("name", call.parameters["name"])
     require_agent(call, name)
     ports = tuple(BODY.read(call.body)["ports"])
@@ -41,7 +41,8 @@ _PORT: Final = Body(
         "service": Field(TEXT, required=True),
         "id": Field(TEXT, required=True),
         "revision": Field(integer_range(0, codec.INTEGER_MAX), "Any other revision is left alone", required=True),
-        "is_closed": Field(FLAG, "Whether the instance's ports refuse connections", required=True),
+        "is_closed": Field(FLAG, "Whether the instance is suspect", required=True),
+        "doubt": Field(choice("probe", "queue"), "The evidence, unless the instance's ports refuse connections"),
     }
 )
 BODY: Final = Body(

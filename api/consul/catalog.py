@@ -60,6 +60,7 @@ from discovery.registry.topics import Topic
 from discovery.reserved_keys import consul_names
 from discovery.reserved_keys.consul_names import labels
 from discovery.reserved_keys.consul_records import ServiceRecord, node_named
+from discovery.traffic import selection
 
 
 def server_entries(reader: CatalogReader) -> list[ServiceEntry]:
@@ -183,7 +184,7 @@ async def list_service(
         selected = [item async for item in in_slices(selected) if predicate(msgspec.json.decode(item.json))]
     if has_suspects:
         counts = Counter([item.profile for item in selected])
-        hidden = suspects.hidden(counts, suspects.min_healthy_ppm(call, request.namespace, label))
+        hidden = selection.hidden(counts, suspects.min_healthy_ppm(call, request.namespace, label))
         selected = [item for item in selected if item.profile not in hidden]
     body = json_array([item.json for item in selected])
 

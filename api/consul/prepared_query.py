@@ -51,7 +51,7 @@ from discovery.reserved_keys.consul_records import LockRecord, QueryRecord, deco
 from discovery.reserved_keys.prepared_queries import TemplateError, failover_names, failover_sites, render_template
 from discovery.store import Store
 from discovery.syntax.regexp import Regexp, RegexpError
-from discovery.traffic import health
+from discovery.traffic import health, selection
 from discovery.traffic.selection import Position
 
 ATTEMPTS_MAX: Final = 16
@@ -404,7 +404,7 @@ def _without_suspects(candidates: Iterator[ServiceEntry | None], min_healthy_ppm
         yield None
         if entry is not None:
             profiled.append((suspects.profile(entry.instance.spec), entry))
-    hidden = suspects.hidden(Counter([profile for profile, _ in profiled]), min_healthy_ppm)
+    hidden = selection.hidden(Counter([profile for profile, _ in profiled]), min_healthy_ppm)
     yield from (entry for profile, entry in profiled if profile not in hidden)
 
 

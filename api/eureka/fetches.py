@@ -22,6 +22,7 @@ from discovery.api.request.pagination import in_slices
 from discovery.errors import NotFound, Unavailable
 from discovery.registry.sized_cache import SizedCache
 from discovery.reserved_keys import consul_names
+from discovery.traffic import selection
 from discovery.traffic.selection import Profile
 
 XML: Final = "application/xml"
@@ -138,7 +139,7 @@ async def _without_suspects(entries: list[Entry], min_healthy_ppm: int) -> list[
             groups.setdefault(vip, {})[entry.id] = suspects.profile(entry.record.spec)
     hidden_ids: set[str] = set()
     async for profiles in in_slices(groups.values()):
-        hidden = suspects.hidden(Counter(profiles.values()), min_healthy_ppm)
+        hidden = selection.hidden(Counter(profiles.values()), min_healthy_ppm)
         hidden_ids.update(id for id, profile in profiles.items() if profile in hidden)
     return [entry for entry in entries if entry.id not in hidden_ids]
 

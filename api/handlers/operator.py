@@ -110,7 +110,7 @@ def _suspects(call: Call) -> Suspects:
     for namespace, service, id in sorted(itertools.islice(call.store.suspects, SLICE)):
         record = call.store.instance(namespace, service, id)
         if record is not None and record.spec.marks and call.can_read(namespace, service):
-            listed.append({"namespace": namespace, "service": service, "id": id, "suspect": record.spec.marks[0]})
+            listed.append({"namespace": namespace, "service": service, "id": id, "suspect": record.spec.suspect})
         if len(listed) == SUSPECTS_LISTED_MAX:
             break
     return {"count": len(call.store.suspects), "instances": listed}

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
 from discovery import limits
 from discovery.api.request import local_reads
 from discovery.api.request.context import Call
@@ -46,9 +44,3 @@ def min_healthy_ppm(call: Call, namespace: str, service: str) -> int:
 def profile(spec: Instance) -> Profile:
     """Return the profile that an instance has without a policy."""
     return selection.profile(spec, None, Position())
-
-
-def hidden(counts: Mapping[Profile, int], min_healthy_ppm: int) -> frozenset[Profile]:
-    """Return the profiles to leave out, given the number of candidates of each :func:`profile`."""
-    groups = selection.decide(counts, None, Position(), min_healthy_ppm).groups
-    return groups[0].hidden if groups else frozenset()

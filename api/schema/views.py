@@ -26,13 +26,13 @@ from discovery.model import (
     InstanceRecord,
     KeyRecord,
     Lease,
-    Mark,
     Mirror,
     Policy,
     Port,
     Service,
     ServiceRecord,
     ServiceType,
+    Suspicion,
     host_name,
     is_label,
     lease_text,
@@ -160,7 +160,7 @@ class InstanceView(msgspec.Struct, gc=False):
     local: bool | msgspec.UnsetType = msgspec.UNSET
     holds: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     own_status: str | msgspec.UnsetType = msgspec.UNSET
-    suspect: Mark | msgspec.UnsetType = msgspec.UNSET
+    suspect: Suspicion | msgspec.UnsetType = msgspec.UNSET
     notes: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     consul: ConsulView | msgspec.UnsetType = msgspec.UNSET
     service_address: str | msgspec.UnsetType = msgspec.UNSET
@@ -213,7 +213,7 @@ def instance(record: InstanceRecord, attached_lease: Lease | None, remaining_ms:
         spec.local or msgspec.UNSET,
         spec.declared.holds if spec.declared else msgspec.UNSET,
         spec.declared.status if spec.declared else msgspec.UNSET,
-        spec.marks[0] if spec.marks else msgspec.UNSET,
+        spec.suspect or msgspec.UNSET,
     )
 
 

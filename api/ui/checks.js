@@ -5,7 +5,13 @@ import { redraw } from "./controls.js";
 import { element, printable, printableLines, span } from "./text.js";
 
 const OUTPUT_CHARS = 4096;
-export const MARKS = { host: "its host does not respond", port: "its port has closed" };
+export const MARKS = {
+  host: "its host does not respond",
+  port: "its port has closed",
+  port_unconfirmed: "its port was closed when its agent last reported",
+  probe: "the last probe of its check failed",
+  queue: "its port has stopped accepting connections",
+};
 const SEVERITY = ["critical", "warning", "unknown", "passing"];
 
 const bySeverity = (checks) => checks.toSorted((first, second) => SEVERITY.indexOf(first.status) - SEVERITY.indexOf(second.status));

@@ -10,13 +10,14 @@ Times are seconds of a monotonic clock.
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Container, Mapping, Set
+from collections.abc import Collection, Container, Iterable, Mapping, Set
 from typing import Final
 
 import msgspec
 
-from discovery.model import CONTAINER_ID, OWN_SERVICE, Instance, InstanceRecord, is_host_name
+from discovery.model import CONTAINER_ID, OWN_SERVICE, Instance, InstanceRecord, PortFinding, is_host_name
 from discovery.reserved_keys.agents import is_loopback
+from discovery.traffic.marks import port_finding
 
 Location = tuple[str, str, str]
 Endpoint = tuple[str, int]
@@ -117,6 +118,10 @@ class ClosedPorts:
         """The watched instances."""
         return self._watched.keys()
 
+    def at(self, endpoints: Iterable[Endpoint]) -> set[Location]:
+        """Return the instances that have any of these endpoints."""
+        return {location for endpoint in endpoints for location in self._by_endpoint.get(endpoint, ())}
+
     def follow(self, changed: Mapping[Location, InstanceRecord | None], own_addresses: Container[str]) -> None:
         """Watch these instances, and forget those that are ``None``. Pass all if the addresses have changed."""
         for location, record in changed.items():
@@ -139,9 +144,9 @@ class ClosedPorts:
         return watched
 
     def adopt(self, stored: Mapping[Location, InstanceRecord]) -> None:
-        """Take each stored mark as proof that the port was once open, so that a restart of the agent keeps the mark."""
+        """Take each stored refusal as proof that the port was open, so that a restart of the agent keeps the mark."""
         for location, record in stored.items():
-            if "port" not in record.spec.marks:
+            if port_finding(record.spec) not in ("port", "port_unconfirmed"):
                 continue
             watched = self._find(location, record)
             if watched is not None and not watched.was_open:
@@ -154,8 +159,7 @@ class ClosedPorts:
         """Note the endpoints at which a socket listens. Return those to which the host must try a connection."""
         visited = self._unsettled
         self._unsettled = set()
-        for endpoint in listening ^ self._listening:
-            visited.update(self._by_endpoint.get(endpoint, ()))
+        visited |= self.at(listening ^ self._listening)
         self._listening = listening
 
         due = {}
@@ -188,14 +192,21 @@ class ClosedPorts:
         """Return the instances that should have a mark."""
         return frozenset(location for location in self._unsettled if self._watched[location].is_closed(now))
 
-    def corrections(self, stored: Mapping[Location, InstanceRecord], now: float) -> dict[Location, bool]:
-        """Return those of some stored instances whose mark is wrong, each with whether it should have one."""
+    def corrections(
+        self, stored: Mapping[Location, InstanceRecord], doubts: Mapping[Location, PortFinding], now: float
+    ) -> dict[Location, PortFinding | None]:
+        """Return those of some stored instances whose mark is wrong, each with the right finding.
+
+        Args:
+            doubts: the weaker evidence, which counts for an instance that is not closed.
+        """
         closed = self.closed(now)
         wrong = {}
         for location, record in stored.items():
             is_closed = location in closed and self._find(location, record) is not None
-            if is_closed != ("port" in record.spec.marks):
-                wrong[location] = is_closed
+            finding: PortFinding | None = "port" if is_closed else doubts.get(location)
+            if finding != port_finding(record.spec):
+                wrong[location] = finding
         return wrong
 
     def _find(self, location: Location, record: InstanceRecord) -> _Watched | None:

@@ -36,7 +36,7 @@ from discovery.checks.subjects import Declared, Key
 from discovery.command import Deregister
 from discovery.conditions import Condition, unsaved
 from discovery.errors import NotApplied, OutcomeUnknown, RegistryError
-from discovery.model import Group, Instance, InstanceRecord, Lease
+from discovery.model import Group, Instance, InstanceRecord, Lease, PortFinding
 from discovery.raft.protocol.status import RaftStatus
 from discovery.registry.agent_directory import AgentDirectory
 from discovery.registry.waiters import ChangeNotifier
@@ -196,7 +196,7 @@ class Host:
         self._has_overrides = True
         self._hidden: set[Location] = set()
         self._exited: Final[list[tuple[Location, int]]] = []  # containers whose removal is under way, with their leases
-        self._closed_ports: frozenset[Location] = frozenset()
+        self._port_findings: Mapping[Location, PortFinding] = {}
         self._has_seen_ports = False
         self._was_stale = False  # at the last call of `_publish`
         self._is_publishing = False
@@ -361,11 +361,11 @@ class Host:
 
     # Marks
 
-    def set_closed_ports(self, locations: frozenset[Location]) -> None:
+    def set_port_findings(self, findings: Mapping[Location, PortFinding]) -> None:
         """Make these instances suspect on this host at once, in place of those from the previous call."""
-        if locations != self._closed_ports or not self._has_seen_ports:
+        if findings != self._port_findings or not self._has_seen_ports:
             self._has_seen_ports = True
-            self._closed_ports = locations
+            self._port_findings = findings
             self._publish()
 
     def _may_differ_in_marks(self, group: Group) -> bool:
@@ -374,14 +374,14 @@ class Host:
         doubts_marks = bool(store.suspects) and (self.is_stale or self.record.agent in store.suspect_hosts)
         if self.view.edition or doubts_marks:
             return True
-        if not self._closed_ports:
+        if not self._port_findings:
             return False
-        return any((change.namespace, change.service, change.name) in self._closed_ports for change in group.changes)
+        return any((change.namespace, change.service, change.name) in self._port_findings for change in group.changes)
 
     def _remarked(self, without: Container[Location]) -> list[InstanceRecord]:
         """Return the stored instances that have other marks on this host, with those marks."""
         store = self._state.store
-        locations = set(self._closed_ports)
+        locations = set(self._port_findings)
         if self._was_stale or self.record.agent in store.suspect_hosts:
             locations.update(store.suspects)
         remarked = []
@@ -402,19 +402,19 @@ class Host:
     def _believed(self, record: InstanceRecord) -> InstanceRecord:
         """Return an instance with the marks that count on this host. It is the same object if they are the same."""
         spec = marks.believed(record.spec, self.record.agent, is_stale=self._was_stale)
-        is_closed = self._is_closed(entries.location_of(spec))
-        if is_closed or self._was_stale:
-            spec = marks.with_mark(spec, "port", is_set=is_closed)
+        finding = self._port_finding(entries.location_of(spec))
+        if finding or self._was_stale:
+            spec = marks.with_port_finding(spec, finding)
         return record if spec is record.spec else replace(record, spec=spec)
 
-    def _is_closed(self, location: Location) -> bool:
-        """Return whether this host saw an instance's ports close. A new process starts from the stored marks."""
+    def _port_finding(self, location: Location) -> PortFinding | None:
+        """Return what this host has found against an instance's port. A new process starts from the stored marks."""
         if self._has_seen_ports:
-            return location in self._closed_ports
+            return self._port_findings.get(location)
         stored = self._state.store.instance(*location)
         if stored is None or marks.host_of(stored.spec) != self.record.agent:
-            return False
-        return "port" in stored.spec.marks
+            return None
+        return marks.port_finding(stored.spec)
 
     # Background tasks
 

@@ -1,7 +1,8 @@
 """Watch the listening ports of the host's instances, and keep their marks in the registry up to date.
 
-:mod:`.closed_ports` makes the decisions. Each round compares them with the stored marks, so a request that is lost or
-late is corrected by the next one.
+:mod:`.closed_ports` and :mod:`discovery.checks.accept_queues` make the decisions, and the container tracker reports
+those for containers. Each round compares them with the stored marks, so a request that is lost or late is corrected by
+the next one.
 """
 
 from __future__ import annotations
@@ -10,21 +11,22 @@ import asyncio
 import contextlib
 import logging
 import math
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from typing import Final
 
 from discovery import feature_levels, limits
-from discovery.agent.closed_ports import ClosedPorts, is_watchable
+from discovery.agent.closed_ports import ClosedPorts, Endpoint, is_watchable
 from discovery.agent.entries import Location, location_of
 from discovery.agent.host import Host, State
+from discovery.checks.accept_queues import AcceptQueues
 from discovery.command import PortState
 from discovery.conditions import Condition
 from discovery.errors import RegistryError
-from discovery.model import Group, InstanceRecord
+from discovery.model import Doubt, Group, InstanceRecord, PortFinding
 from discovery.reserved_keys.agents import stored_settings
 from discovery.store import Store
 from discovery.system import listeners, netlink
-from discovery.traffic.marks import host_of
+from discovery.traffic.marks import REASONS, host_of
 
 log: Final = logging.getLogger(__name__)
 
@@ -35,6 +37,10 @@ REPEAT_S: Final = 2.0
 """How long the local store may take to show an acknowledged report."""
 RETRY_S: Final = 0.5
 UNDELIVERED_S: Final = 5.0
+DOUBT_S_MAX: Final = 8.0
+"""How long a report of the container tracker counts."""
+INHERIT_S: Final = 6.0
+"""How long a new process keeps the doubts of the previous one, while it gathers evidence of its own."""
 
 
 class PortWatch:
@@ -49,13 +55,18 @@ class PortWatch:
         self._state: Final = state
         self._send: Final = send
         self._ports: Final = ClosedPorts()
-        self._marked: Final[dict[Location, InstanceRecord]] = {}  # the stored instances with the mark of a closed port
+        self._marked: Final[dict[Location, InstanceRecord]] = {}  # the stored instances with the mark of a port
         self._changed: Final[set[Location]] = set()
         self._needs_scan = True
         self._has_candidates = False  # at or since the last scan
         self._addresses: set[str] | None = None  # None while nothing is watched
         self._read_s = -math.inf
-        self._closed: frozenset[Location] = frozenset()
+        self._queues: Final = AcceptQueues[Endpoint]()
+        self._stalled: set[Endpoint] = set()
+        self._container_doubts: Mapping[Location, Doubt] = {}
+        self._container_doubts_s = -math.inf
+        self._started_s = -math.inf
+        self._findings: Mapping[Location, PortFinding] = {}
         self._reports: dict[PortState, float] = {}  # those that the store lacks, with the time to send each
         self._has_changed: Final = asyncio.Event()
         self._has_reports: Final = asyncio.Event()
@@ -70,12 +81,12 @@ class PortWatch:
         if self._kernel_error:
             what = (
                 f"cannot watch its listening ports ({self._kernel_error}), "
-                "so a killed process gets calls until its lease or check fails"
+                "so a killed or hung process gets calls until its lease or check fails"
             )
             remedy = "allow AF_NETLINK in the service's RestrictAddressFamilies, and load the kernel module tcp_diag"
             yield Condition("ports", what, remedy, "advice")
         if self._host.clock() - self._failing_since_s >= UNDELIVERED_S and not self._host.is_cut_off:
-            what = f"cannot report which of its ports have closed or reopened: {self._delivery_error}"
+            what = f"cannot report which of its ports fail or work again: {self._delivery_error}"
             yield Condition("ports", what, "check its token, and that the nodes accept writes; it keeps trying")
 
     # Change notifications
@@ -95,10 +106,17 @@ class PortWatch:
         self._needs_scan = True
         self._has_changed.set()
 
+    def set_container_doubts(self, doubts: Mapping[Location, Doubt]) -> None:
+        """Take the tracker's latest findings. It must repeat them, because nothing else would end them."""
+        self._container_doubts = doubts
+        self._container_doubts_s = self._host.clock()
+        self._has_changed.set()
+
     # Watching
 
     async def watch(self) -> None:
         """Poll the ports while any instance has one on this host, until canceled."""
+        self._started_s = self._host.clock()
         while True:
             try:
                 await self._observe()
@@ -112,7 +130,7 @@ class PortWatch:
             self._kernel_error = ""
             self._publish(self._ports)
             await asyncio.sleep(POLL_S)
-            if not self._ports.endpoints and not self._reports:
+            if not (self._ports.endpoints or self._findings or self._reports):
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(SLOW_POLL_S if self._has_candidates else None):
                         await self._has_changed.wait()
@@ -124,7 +142,9 @@ class PortWatch:
             self._read_s = now
         if not self._ports.endpoints:
             return
-        due = self._ports.listed(listeners.listening(self._ports.endpoints), now)
+        lengths = listeners.listening(self._ports.endpoints)
+        self._stalled = self._queues.observe(lengths, lambda endpoint: listeners.waiting(endpoint[1]), now)
+        due = self._ports.listed(lengths.keys(), now)
         if not due:
             return
         if _own_addresses() != self._addresses:  # a floating address may lead to another host by now
@@ -185,20 +205,39 @@ class PortWatch:
         has_older_nodes = 0 < self._state.level < feature_levels.MARKS  # an edge that starts in a cut knows no level
         return not has_older_nodes and not self._host.is_duplicate() and stored_settings(self._state.store.key).suspects
 
+    def _doubts(self, ports: ClosedPorts, now: float) -> dict[Location, PortFinding]:
+        """Return the instances against which the host has weaker evidence than a refusal."""
+        doubts: dict[Location, PortFinding] = {}
+        if now - self._started_s < INHERIT_S:
+            for location, record in self._marked.items():
+                if record.spec.doubt in ("probe", "queue"):
+                    doubts[location] = record.spec.doubt
+        for location in ports.at(self._stalled):
+            doubts[location] = "queue"
+        if now - self._container_doubts_s < DOUBT_S_MAX:
+            doubts |= self._container_doubts
+        has_older_nodes = 0 < self._state.level < feature_levels.DOUBTS
+        if doubts and (has_older_nodes or not self._is_enabled):
+            return {}
+        return doubts
+
     def _publish(self, ports: ClosedPorts) -> None:
         """Tell the host's own callers at once, and queue what the registry lacks."""
         now = self._host.clock()
-        closed = ports.closed(now)
-        for location in sorted(closed - self._closed):
-            log.info("the ports of instance %s have closed", "/".join(location))
-        self._closed = closed
-        self._host.set_closed_ports(closed)
+        doubts = self._doubts(ports, now)
+        closed: dict[Location, PortFinding] = dict.fromkeys(ports.closed(now), "port")
+        findings = doubts | closed
+        for location, finding in sorted(findings.items() - self._findings.items()):
+            log.info("instance %s is suspect, because %s", "/".join(location), REASONS[finding])
+        self._findings = findings
+        self._host.set_port_findings(findings)
 
-        stored = self._own_instances(self._state.store, closed)
+        stored = self._own_instances(self._state.store, findings)
         affected = self._marked | {location: record for location, record in stored.items() if record is not None}
+        corrections = ports.corrections(affected, doubts, now)
         reports = [
-            PortState(*location, affected[location].mod_revision, is_closed)
-            for location, is_closed in sorted(ports.corrections(affected, now).items())
+            PortState.of(location, affected[location].mod_revision, corrections[location])
+            for location in sorted(corrections)
         ]
         self._reports = {report: self._reports.get(report, now) for report in reports}
         if reports:

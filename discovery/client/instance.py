@@ -68,7 +68,7 @@ class Instance:
         host: the name of the agent on its host, or an empty string.
         locality: ``REGION/ZONE``, ``REGION`` or an empty string.
         mirror: its origin, or ``None`` if it was registered at this site.
-        suspect: ``host`` if its host does not respond, ``port`` if its port has closed, or an empty string.
+        suspect: why it is suspect, such as ``host`` (silent) or ``port`` (closed), or an empty string.
     """
 
     namespace: str

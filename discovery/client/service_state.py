@@ -249,7 +249,7 @@ class ServiceState:
         """
 
         def believed(instance: Instance) -> Instance:
-            is_watched = instance.suspect == "port" and bool(agent) and instance.host == agent
+            is_watched = instance.suspect != "host" and bool(agent) and instance.host == agent
             return replace(instance, suspect="") if instance.is_suspect and not is_watched else instance
 
         instances = tuple(map(believed, self.instances))

@@ -206,8 +206,12 @@ class ClusterClient:
         return (await self._send("POST", path, body)).body
 
     async def report_ports(self, name: str, ports: Sequence[PortState]) -> None:
-        """Report the ports that have closed or reopened. Raises RegistryError."""
-        body = {"ports": [msgspec.structs.asdict(port) for port in ports]}
+        """Report the ports that fail or work again. Raises RegistryError."""
+        reports = [msgspec.structs.asdict(port) for port in ports]
+        for report in reports:
+            if report["doubt"] is None:  # an older node refuses a field that it does not know
+                del report["doubt"]
+        body = {"ports": reports}
         await self.post(f"/api/v1/agents/{name}/ports", msgspec.json.encode(body))
 
     async def _send(self, method: str, path: str, body: bytes, extra: Mapping[str, str] | None = None) -> Reply:

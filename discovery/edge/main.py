@@ -253,7 +253,9 @@ class Edge:
         self._state_file = StateFile(config)
         self._hub = FeedHub()
         self._replica = Replica(config.id, self._hub)
-        self._frontend = Frontend(settings, self._replica, self._tasks)
+        self._frontend = Frontend(
+            settings, self._replica, self._tasks, lambda doubts: self._ports.set_container_doubts(doubts)
+        )
         self._feed_client = FeedClient(
             self._replica, config.edge.follow, config.edge.token_file, config.zone, config.edge.accept_history
         )
@@ -297,7 +299,9 @@ class Edge:
         self._host.tokens.request_voucher = transport.voucher
         self._services = LocalServices(config, self._host, transport, self._checks, control.request_reload)
         self._agent_loop.reconciler = self._services.reconciler
-        self._ports = PortWatch(self._host, self._replica, lambda ports: self._cluster.report_ports(config.id, ports))
+        self._ports: PortWatch = PortWatch(
+            self._host, self._replica, lambda ports: self._cluster.report_ports(config.id, ports)
+        )
         self._replica.conditions.append(self._ports.conditions)
         parts = (control, self._agent_loop, self._state_file, self._client_files, self._host, self._services.reconciler)
         self._replica.conditions += [part.conditions for part in parts]

@@ -43,7 +43,7 @@ from discovery.node.control import Control
 from discovery.node.own_addresses import AddressWatch
 from discovery.node.own_network import NetworkWatch
 from discovery.node.self_registration import own_names
-from discovery.node.tracker_reports import TrackerReports
+from discovery.node.tracker_reports import OnDoubts, TrackerReports
 from discovery.raft.protocol.status import CertificateStatus
 from discovery.registry.agent_directory import AgentDirectory
 from discovery.reserved_keys.agents import AgentInfo
@@ -92,7 +92,12 @@ class Frontend:
     """
 
     def __init__(
-        self, settings: NodeSettings, registry: ServedRegistry, tasks: BackgroundTasks, renewer: Renewer | None = None
+        self,
+        settings: NodeSettings,
+        registry: ServedRegistry,
+        tasks: BackgroundTasks,
+        on_doubts: OnDoubts,
+        renewer: Renewer | None = None,
     ) -> None:
         self._settings = settings
         self._registry = registry
@@ -107,7 +112,7 @@ class Frontend:
         self.xds: XdsServer | None = None
         self.cert_reloader = _https_reloader(settings.config, renewer)
         self.local_token = _create_local_token(settings.config)
-        self._tracker_reports = TrackerReports(settings.tracker_socket)
+        self._tracker_reports = TrackerReports(settings.tracker_socket, on_doubts)
         self._project_callers = _read_project_callers(settings.config)
         self._projects = StateFile(Path(settings.config.data_dir, projects_file.FILE), projects_file.HostProjects())
         self._has_tracker_report = False

@@ -107,7 +107,13 @@ class Node:
         self._raft.admin.before_change = self._registry.prepare_write
 
         self._self_registration = _create_self_registration(settings, self._registry)
-        self._frontend = Frontend(settings, self._registry, self._tasks, self._certificates.renewer)
+        self._frontend = Frontend(
+            settings,
+            self._registry,
+            self._tasks,
+            lambda doubts: self._ports.set_container_doubts(doubts),
+            self._certificates.renewer,
+        )
         self._rotator = Rotator(self._raft, self._registry, self._certificates, self._cert_reloaders())
 
         file = record_file.RecordFile(
@@ -125,7 +131,7 @@ class Node:
         self._registry.samples.append(self._checks.samples)
         self._services = self._local_services()
         self._agent.loop.reconciler = self._services.reconciler
-        self._ports = PortWatch(
+        self._ports: PortWatch = PortWatch(
             self._host, self._registry, lambda ports: self._registry.write(MarkPorts(settings.config.id, ports))
         )
         self._registry.conditions.append(self._ports.conditions)

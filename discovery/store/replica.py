@@ -18,6 +18,7 @@ from discovery.errors import CorruptData
 from discovery.model import Change, Event, Group, Instance, InstanceRecord, KeyRecord, ServiceRecord
 from discovery.store.snapshot.writer import ChangeRow
 from discovery.store.tables.state import Tables
+from discovery.traffic import marks
 
 TTL_UNKNOWN: Final = 0
 _REVISION: Final = attrgetter("revision")
@@ -159,7 +160,7 @@ class _Applier:
         tables = self.tables
         spec = tables.interner.instance(record.spec, change.namespace, change.service, [])
         if record.spec.marks:  # the interner drops them, because no registration may set one
-            spec = msgspec.structs.replace(spec, marks=record.spec.marks)
+            spec = marks.with_marks_of(spec, record.spec)
         record = msgspec.structs.replace(record, spec=spec)
         old = tables.catalog.instance(change.namespace, change.service, change.name)
         tables.catalog.put_instance(record)

@@ -1,4 +1,4 @@
-"""Ask the kernel which TCP ports of this network namespace accept connections. This needs no privilege.
+"""Ask the kernel which TCP ports of this network namespace listen, and what waits there. This needs no privilege.
 
 sock_diag(7) visits only the listening sockets, whereas ``/proc/net/tcp`` would format every connection.
 """
@@ -10,7 +10,7 @@ import contextlib
 import errno
 import socket
 import struct
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from functools import lru_cache
 from typing import Final
 
@@ -26,52 +26,79 @@ _NETLINK_SOCK_DIAG: Final = 4
 _SOCK_DIAG_BY_FAMILY: Final = 20
 _INET_DIAG_SKV6ONLY: Final = 11
 _LISTENING: Final = 1 << 10  # TCP_LISTEN, in a mask of states
-_REQUEST: Final = struct.Struct("=BBxxI48x")  # struct inet_diag_req_v2: family, protocol, states
-_SOCKET: Final = struct.Struct("!4xH2x16s48x")  # struct inet_diag_msg: local port and address
+_CONNECTED: Final = 1 << 1 | 1 << 8  # TCP_ESTABLISHED, and TCP_CLOSE_WAIT for a caller that has given up
+_REQUEST: Final = struct.Struct("=BBxxI2s46x")  # struct inet_diag_req_v2: family, protocol, states, local port
+_LISTENER: Final = struct.Struct("=4x2s2x16s32xI12x")  # struct inet_diag_msg: local port and address, queue length
+_CONNECTION: Final = struct.Struct("=44x8s16xI")  # the same: cookie, inode
 _IPV4_MAPPED: Final = bytes(10) + b"\xff\xff"
 _ANY_IPV4: Final = "0.0.0.0"  # noqa: S104
 _ANY_IPV6: Final = "::"
 
 
-def listening(endpoints: Collection[Endpoint]) -> set[Endpoint]:
+def listening(endpoints: Collection[Endpoint]) -> dict[Endpoint, int]:
     """Return those of some endpoints of this host at which a socket listens. Raises OSError.
 
+    Each has the length of its *accept queue*: the connections that the kernel has completed and no process has taken.
     The kernel can skip a socket if another one closes meanwhile, so confirm an absence with :func:`refusing`.
     """
-    bound: set[Endpoint] = set()
-    for family in (socket.AF_INET, socket.AF_INET6):
-        body = _REQUEST.pack(family, socket.IPPROTO_TCP, _LISTENING)
-        for data in netlink.request(_NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY, body):
-            bound |= _parse(family, data)
-    found = set()
+    bound: dict[Endpoint, int] = {}
+    for family, data in _dump(_LISTENING, port=0):
+        for endpoint, length in _parse(family, data):
+            bound[endpoint] = bound.get(endpoint, 0) + length  # with SO_REUSEPORT, each worker has a queue
+    found = {}
     for address, port in endpoints:
         wildcard = _ANY_IPV6 if ":" in address else _ANY_IPV4
-        if (wildcard, port) in bound or (address, port) in bound:
-            found.add((address, port))
+        queued = bound.get((address, port), bound.get((wildcard, port)))
+        if queued is not None:
+            found[address, port] = queued
     return found
 
 
+def waiting(port: int) -> set[bytes]:
+    """Return an ID for each connection in the accept queues of a port. Raises OSError.
+
+    This takes milliseconds, because the kernel visits all connections.
+    """
+    found = set()
+    for _, data in _dump(_CONNECTED, port):
+        for kind, payload in netlink.messages(data):
+            if kind == _SOCK_DIAG_BY_FAMILY:
+                cookie, inode = _CONNECTION.unpack_from(payload)
+                if not inode:  # accepting a connection gives it a file
+                    found.add(cookie)
+    return found
+
+
+def _dump(states: int, port: int) -> Iterator[tuple[int, bytes]]:
+    """Yield the datagrams that list the sockets in some states, each with its address family. Port 0 means all."""
+    for family in (socket.AF_INET, socket.AF_INET6):
+        body = _REQUEST.pack(family, socket.IPPROTO_TCP, states, port.to_bytes(2))
+        for data in netlink.request(_NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY, body):
+            yield family, data
+
+
 @lru_cache(maxsize=16)  # most datagrams are the same as in the previous list
-def _parse(family: int, data: bytes) -> frozenset[Endpoint]:
-    bound = set()
+def _parse(family: int, data: bytes) -> tuple[tuple[Endpoint, int], ...]:
+    bound = []
     for kind, payload in netlink.messages(data):
         if kind != _SOCK_DIAG_BY_FAMILY:
             continue
-        port, address = _SOCKET.unpack_from(payload)
+        port_bytes, address, length = _LISTENER.unpack_from(payload)
+        port = int.from_bytes(port_bytes)
         if family == socket.AF_INET:
-            bound.add((socket.inet_ntoa(address[:4]), port))
+            bound.append(((socket.inet_ntoa(address[:4]), port), length))
         elif address.startswith(_IPV4_MAPPED):  # as Java binds an IPv4 address
-            bound.add((socket.inet_ntoa(address[-4:]), port))
+            bound.append(((socket.inet_ntoa(address[-4:]), port), length))
         else:
-            bound.add((socket.inet_ntop(family, address), port))
+            bound.append(((socket.inet_ntop(family, address), port), length))
             is_wildcard = not any(address)
             if is_wildcard and _is_dual_stack(payload):
-                bound.add((_ANY_IPV4, port))
-    return frozenset(bound)
+                bound.append(((_ANY_IPV4, port), length))
+    return tuple(bound)
 
 
 def _is_dual_stack(payload: bytes) -> bool:
-    return (_INET_DIAG_SKV6ONLY, b"\0") in netlink.attributes_of(payload[_SOCKET.size :])
+    return (_INET_DIAG_SKV6ONLY, b"\0") in netlink.attributes_of(payload[_LISTENER.size :])
 
 
 async def refusing(endpoints: Sequence[Endpoint]) -> set[Endpoint]:

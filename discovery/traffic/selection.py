@@ -7,9 +7,11 @@ the published instances that have the tags and the port that the client requeste
 2. ``use_priority`` keeps those with the lowest priority value.
 3. ``split`` divides them into one *group* per tag. The other groups take over the share of an empty one.
 4. ``prefer`` narrows each group to the nearest tier that has ``prefer_min`` instances.
-5. Each group hides its *suspect* instances (:mod:`.marks`), also without a policy. It hides all or none: none if they
-   are more than half of it, or if fewer than ``min_healthy`` would remain. A tier that cannot do without its suspects
-   widens to the next one that can. Suspects still count in the rules before, so they promote no standby and no site.
+5. Each group hides its *suspect* instances (:mod:`.marks`), also without a policy. A refused connection is proof, and
+   hides an instance while any other remains. Other marks can be wrong, so they hide all of their instances or none:
+   none if they are more than half of the rest. ``min_healthy`` limits both. A tier that cannot do without its suspects
+   widens to the next one that can. Suspects still count in the rules before, so they promote no standby and no site,
+   except that a group whose instances all refuse connections gives up its share.
 
 If the local service has no candidate, ``failover`` names the sites whose mirrored instances take their place
 (:func:`failover_site`). The rules above then apply to the candidates of that one site.
@@ -27,7 +29,7 @@ The client library imports this module, so it uses only the standard library.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
 from typing import Final, Generic, Literal, NamedTuple, Protocol, TypeVar
 
 from discovery import limits
@@ -100,8 +102,8 @@ class Candidate(Protocol):
         """Its weight within a group."""
 
     @property
-    def is_suspect(self) -> bool:
-        """Whether it has a mark."""
+    def suspect(self) -> str:
+        """Why it is suspect (:data:`discovery.model.Suspicion`), or an empty string."""
 
 
 C = TypeVar("C", bound=Candidate)
@@ -123,6 +125,8 @@ class Profile(NamedTuple):
         distance: the index of the first preferred tier that contains it, or the number of tiers if none does.
         has_weight: its weight is above 0, so it can take the traffic of a suspect instance.
         rank: its priority under any policy. SRV clients and Envoy use only the lowest value in what they get.
+        is_refusing: it is suspect because its ports refuse connections on its own host.
+        silent_host: its host, if it is suspect because that does not respond.
     """
 
     tags: tuple[str, ...]
@@ -131,6 +135,8 @@ class Profile(NamedTuple):
     is_suspect: bool = False
     has_weight: bool = True
     rank: int = 0
+    is_refusing: bool = False
+    silent_host: str = ""
 
 
 class Group(NamedTuple):
@@ -183,13 +189,16 @@ class Selection(NamedTuple, Generic[C]):
 
 def profile(instance: Candidate, rules: Rules | None, position: Position) -> Profile:
     """Return the profile of an instance."""
+    tags: tuple[str, ...] = ()
+    priority = tier = 0
+    if rules is not None:
+        tags = tuple([tag for tag, share in rules.split if share and tag in instance.tags])
+        priority = instance.priority if rules.use_priority else 0
+        tier = distance(instance, rules.prefer, position)
+    suspect = instance.suspect
+    silent_host = instance.agent if suspect == "host" else ""
     has_weight = instance.weight > 0
-    if rules is None:
-        return Profile((), 0, 0, instance.is_suspect, has_weight, instance.priority)  # no tags, priority or distance
-    tags = tuple([tag for tag, share in rules.split if share and tag in instance.tags])
-    priority = instance.priority if rules.use_priority else 0
-    tier = distance(instance, rules.prefer, position)
-    return Profile(tags, priority, tier, instance.is_suspect, has_weight, instance.priority)
+    return Profile(tags, priority, tier, bool(suspect), has_weight, instance.priority, suspect == "port", silent_host)
 
 
 def distance(instance: Candidate | Position, tiers: Sequence[str], position: Position) -> int:
@@ -265,7 +274,8 @@ def decide(
     in_split = {key: count for key, count in counts.items() if key.tags}
     eligible = in_split or counts  # a split that would leave no instance is skipped
     priority = min(key.priority for key in eligible)
-    shares = [(tag, share) for tag, share in rules.split if _has_tag(eligible, tag, priority)]
+    served = _tags_with_traffic(eligible, priority, min_healthy_ppm) if in_split else set()
+    shares = [(tag, share) for tag, share in rules.split if tag in served]
     if not shares:
         shares = [("", limits.SPLIT_TOTAL)]
     groups = tuple(_group(tag, share, _with_tag(eligible, tag), rules, min_healthy_ppm) for tag, share in shares)
@@ -274,7 +284,7 @@ def decide(
     if rules.use_priority:
         steps.append(_priority_step(eligible, priority))
     if rules.split:
-        steps.append(_split_step(rules, groups, eligible))
+        steps.append(_split_step(rules, groups, eligible, priority))
     if rules.prefer:
         steps += [_locality_step(rules, group, position) for group in groups]
     steps += filter(None, [_suspect_step(group, counts, min_healthy_ppm) for group in groups])
@@ -283,15 +293,27 @@ def decide(
     return Decision(groups, tuple(steps))
 
 
-def can_hide(suspects: int, others: int, min_healthy_ppm: int) -> bool:
-    """Return whether a group hides its suspects, for a consumer that knows neither weights nor priorities."""
-    suspect = Profile(tags=(), priority=0, distance=0, is_suspect=True)
-    other = Profile(tags=(), priority=0, distance=0)
-    return not _obstacle({suspect: suspects, other: others}, min_healthy_ppm)
+def hidden(counts: Mapping[Profile, int], min_healthy_ppm: int) -> frozenset[Profile]:
+    """Return the suspect profiles to leave out, given the number of instances of each profile in one group."""
+    suspects = frozenset(key for key, count in counts.items() if count and key.is_suspect)
+    if not suspects or not _obstacle(counts, suspects, min_healthy_ppm):
+        return suspects
+
+    refusing = frozenset(key for key in suspects if key.is_refusing)
+    replaceable = refusing
+    for pool, _ in _pools(counts):
+        if pool.keys() <= refusing:
+            replaceable = replaceable.difference(pool)
+    if _obstacle(counts, replaceable, min_healthy_ppm):
+        return frozenset()
+    return replaceable
 
 
-def _has_tag(profiles: Iterable[Profile], tag: str, priority: int) -> bool:
-    return any(key.priority == priority and tag in key.tags for key in profiles)
+def _tags_with_traffic(counts: Mapping[Profile, int], priority: int, min_healthy_ppm: int) -> set[str]:
+    """Return the tags of the instances with the best priority, except those whose instances all refuse connections."""
+    best = {key: count for key, count in counts.items() if key.priority == priority}
+    dead = {key for key in hidden(best, min_healthy_ppm) if key.is_refusing}
+    return {tag for key in best.keys() - dead for tag in key.tags}
 
 
 def _with_tag(counts: Mapping[Profile, int], tag: str) -> dict[Profile, int]:
@@ -306,80 +328,97 @@ def _group(tag: str, weight: int, counts: Mapping[Profile, int], rules: Rules, m
         {key: count for key, count in counts.items() if key.priority == best and key.distance <= distance}
         for distance in range(len(names))
     ]
-    distance, hides = _choose_tier(tiers, rules.prefer_min, min_healthy_ppm)
-    hidden = frozenset(key for key in tiers[distance] if hides and key.is_suspect)
-    chosen = frozenset(tiers[distance]) - hidden
+    distance, left_out = _choose_tier(tiers, rules.prefer_min, min_healthy_ppm)
+    chosen = frozenset(tiers[distance]) - left_out
 
     by_order: dict[tuple[int, int], list[Profile]] = {}
     for key in counts.keys() - chosen:
-        fallback_distance = len(names) if key in hidden else key.distance  # hidden suspects come after every tier
+        fallback_distance = len(names) if key in left_out else key.distance  # hidden suspects come after every tier
         by_order.setdefault((key.priority, fallback_distance), []).append(key)
     fallbacks = tuple(frozenset(by_order[order]) for order in sorted(by_order))
 
     size = sum(counts[key] for key in chosen)
-    return Group(tag, weight, names[distance], chosen, size, fallbacks, hidden)
+    return Group(tag, weight, names[distance], chosen, size, fallbacks, left_out)
 
 
-def _choose_tier(tiers: Sequence[Mapping[Profile, int]], prefer_min: int, min_healthy_ppm: int) -> tuple[int, bool]:
-    """Return the index of the tier to select, and whether it hides its suspects."""
+def _choose_tier(
+    tiers: Sequence[Mapping[Profile, int]], prefer_min: int, min_healthy_ppm: int
+) -> tuple[int, frozenset[Profile]]:
+    """Return the index of the tier to select, and the suspects that it hides."""
     sizes = [sum(tier.values()) for tier in tiers]
     sufficient = [index for index, size in enumerate(sizes) if size >= prefer_min]
     if not sufficient:
         sufficient = [len(tiers) - 1]
     nearest = sufficient[0]
-    if not _suspects(tiers[nearest]):
-        return nearest, False
+    if not any(key.is_suspect for key in tiers[nearest]):
+        return nearest, frozenset()
 
-    able_to_hide = [index for index in sufficient if not _obstacle(tiers[index], min_healthy_ppm)]
-    if not able_to_hide:
-        return nearest, False
-    for index in able_to_hide:
-        remaining = sizes[index] - _suspects(tiers[index])
-        if remaining >= prefer_min:
-            return index, True
-    return able_to_hide[-1], True  # none keeps prefer_min instances, and the widest keeps the most
-
-
-def _suspects(counts: Mapping[Profile, int]) -> int:
-    return sum(count for key, count in counts.items() if key.is_suspect)
-
-
-def _is_mostly_suspect(counts: Mapping[Profile, int]) -> bool:
-    return 2 * _suspects(counts) > sum(counts.values())
+    left_out = {index: hidden(tiers[index], min_healthy_ppm) for index in sufficient}
+    kept = {index: tiers[index].keys() - left_out[index] for index in sufficient}
+    usable = [index for index in sufficient if not any(key.is_suspect for key in kept[index])]
+    if not usable:
+        usable = [index for index in sufficient if not any(key.is_refusing for key in kept[index])]
+    if not usable:
+        return nearest, left_out[nearest]
+    for index in usable:
+        if sum(tiers[index][key] for key in kept[index]) >= prefer_min:
+            return index, left_out[index]
+    widest = usable[-1]  # none keeps prefer_min instances, and this one keeps the most
+    return widest, left_out[widest]
 
 
-def _obstacle(counts: Mapping[Profile, int], min_healthy_ppm: int) -> str:
-    """Return why a group cannot hide its suspects, or an empty string if it can."""
-    size = sum(counts.values())
-    suspects = _suspects(counts)
-    if _is_mostly_suspect(counts):
-        return "that is more than half"
-    if (size - suspects) * KEEP_ALL_PPM < min_healthy_ppm * size:
+def _pools(counts: Mapping[Profile, int]) -> list[tuple[Mapping[Profile, int], str]]:
+    """Return the sets of instances among which clients choose, each with the reason why it keeps its suspects."""
+    everyone = {key: count for key, count in counts.items() if count}
+    best = min(key.rank for key in everyone)
+    preferred = {key: count for key, count in everyone.items() if key.rank == best}
+    pools: list[tuple[Mapping[Profile, int], str]] = [
+        (everyone, "that is more than half"),
+        (preferred, "too many of the others are standbys"),
+    ]
+    for drawn_from in (everyone, preferred):
+        if weighted := {key: count for key, count in drawn_from.items() if key.has_weight}:
+            pools.append((weighted, "too many of the others have weight 0"))
+    return pools
+
+
+def _obstacle(counts: Mapping[Profile, int], suspects: Set[Profile], min_healthy_ppm: int) -> str:
+    """Return why a group cannot hide these suspects, or an empty string if it can."""
+    remaining = sum(count for key, count in counts.items() if key not in suspects)
+    if not remaining:
+        return "no other instance would remain"
+    for pool, reason in _pools(counts):
+        others = sum(count for key, count in pool.items() if key not in suspects)
+        if not others or _unproven(pool, suspects) > others:
+            return reason
+    if remaining * KEEP_ALL_PPM < min_healthy_ppm * sum(counts.values()):
         return "fewer than min_healthy would remain"
-
-    # The limit of one half also applies to the instances among which clients choose: by priority, and by weight.
-    best = min(key.rank for key in counts)
-    preferred = {key: count for key, count in counts.items() if key.rank == best}
-    if _is_mostly_suspect(preferred):
-        return "too many of the others are standbys"
-    for drawn_from in (counts, preferred):
-        weighted = {key: count for key, count in drawn_from.items() if key.has_weight}
-        if _is_mostly_suspect(weighted):
-            return "too many of the others have weight 0"
     return ""
+
+
+def _unproven(counts: Mapping[Profile, int], suspects: Set[Profile]) -> int:
+    """Count the marks that can be wrong. The instances of a silent host share one piece of evidence."""
+    unproven = [key for key in counts if key in suspects and not key.is_refusing]
+    silent_hosts = {key.silent_host for key in unproven if key.silent_host}
+    return len(silent_hosts) + sum(counts[key] for key in unproven if not key.silent_host)
 
 
 def _suspect_step(group: Group, counts: Mapping[Profile, int], min_healthy_ppm: int) -> Step | None:
     tier = {key: counts[key] for key in group.profiles | group.hidden}
-    suspects = _suspects(tier)
+    suspects = {key for key in tier if key.is_suspect}
     if not suspects:
         return None
+    number = sum(tier[key] for key in suspects)
     scope = f" with the tag {group.tag}" if group.tag else ""
-    verb = "is" if suspects == 1 else "are"
-    finding = f"{suspects} of {_instances(sum(tier.values()))}{scope} {verb} suspect"
-    if group.hidden:
+    verb = "is" if number == 1 else "are"
+    finding = f"{number} of {_instances(sum(tier.values()))}{scope} {verb} suspect"
+    if group.hidden == suspects:
         return Step("suspect", f"{finding} and left out.")
-    return Step("suspect", f"{finding}. None is left out, because {_obstacle(tier, min_healthy_ppm)}.")
+    obstacle = _obstacle(tier, suspects, min_healthy_ppm)
+    if not group.hidden:
+        return Step("suspect", f"{finding}. None is left out, because {obstacle}.")
+    effect = f"Closed ports leave out {_instances(sum(tier[key] for key in group.hidden))}"
+    return Step("suspect", f"{finding}. {effect}. The others stay, because {obstacle}.")
 
 
 def _priority_step(counts: Mapping[Profile, int], priority: int) -> Step:
@@ -388,7 +427,7 @@ def _priority_step(counts: Mapping[Profile, int], priority: int) -> Step:
     return Step("priority", f"The lowest priority value is {priority}, which leaves {rest}.")
 
 
-def _split_step(rules: Rules, groups: Sequence[Group], eligible: Collection[Profile]) -> Step:
+def _split_step(rules: Rules, groups: Sequence[Group], eligible: Collection[Profile], priority: int) -> Step:
     if not groups[0].tag:
         return Step("split", "No ready instance has a tag with a share above 0, so the split does not apply.")
     total = sum(group.weight for group in groups)
@@ -396,7 +435,13 @@ def _split_step(rules: Rules, groups: Sequence[Group], eligible: Collection[Prof
     served = {group.tag for group in groups}
     for tag, share in rules.split:
         if share and tag not in served:
-            reason = "has only standbys" if any(tag in key.tags for key in eligible) else "has no ready instance"
+            priorities = {key.priority for key in eligible if tag in key.tags}
+            if priority in priorities:
+                reason = "has only instances whose ports have closed"
+            elif priorities:
+                reason = "has only standbys"
+            else:
+                reason = "has no ready instance"
             detail += f" The tag {tag} {reason}, so its {percent(share):g}% go to the others."
     return Step("split", detail)
 

@@ -62,8 +62,9 @@ def _exclusion(key: Profile, groups: Sequence[Group], position: Position) -> tup
     priority = next(iter(groups[0].profiles)).priority
     if key.priority != priority:
         return "priority", f"is a standby: its priority is {key.priority}, and instances with {priority} are ready"
-    if any(key in group.hidden for group in groups):
+    own = [group for group in groups if not group.tag or group.tag in key.tags]  # none if its tag gave up its share
+    if not own or any(key in group.hidden for group in own):
         return "suspect", "is suspect, and other instances can take its traffic"
-    tier = next(group.tier for group in groups if not group.tag or group.tag in key.tags)
+    tier = own[0].tier
     place = {"host": position.agent, "zone": position.locality, "region": selection.region(position.locality)}[tier]
     return "locality", f"is outside the client's {tier} {place}, which has enough ready instances"

@@ -211,7 +211,7 @@ class _Context(msgspec.Struct):
         return max(self.count_max + 1, (self.keys.policy or Policy()).prefer_min)
 
 
-_Selected = list[tuple[int, list[_CellKey]]]  # the share and the cells of each group
+_Selected = list[tuple[selection.Group, list[_CellKey]]]  # each group with its cells
 
 
 class _Untested(msgspec.Struct):
@@ -396,27 +396,33 @@ class Pool:
 
     def _decide(self, ports: Ports, min_healthy_ppm: int) -> _Selected:
         candidates = [key for key in self._eligible() if key.has(ports)]
-        counts: dict[Profile, int] = {}
-        for key in candidates:
-            counts[key.profile] = counts.get(key.profile, 0) + len(self._cells[key].instances)
+        counts = self._counts(candidates)
         keys = self._context.keys
         decide = _cached_groups if len(counts) <= _CACHED_PROFILES_MAX else _groups
         groups = decide(frozenset(counts.items()), keys.policy, keys.position, min_healthy_ppm)
-        return [(group.weight, [key for key in candidates if key.profile in group.profiles]) for group in groups]
+        return [(group, [key for key in candidates if key.profile in group.profiles]) for group in groups]
+
+    def _counts(self, keys: Iterable[_CellKey]) -> dict[Profile, int]:
+        counts: dict[Profile, int] = {}
+        for key in keys:
+            counts[key.profile] = counts.get(key.profile, 0) + len(self._cells[key].instances)
+        return counts
 
     def _without_suspects(self, whole: _Selected, rtype: int, ports: Ports) -> _Selected:
-        """Hide the suspects of each group in which at least as many other instances have records of a type."""
+        """Hide the suspects that instances with records of a type can replace."""
+        selected = {group.tag: (group, keys) for group, keys in self._select(ports)}
         groups = []
-        for (share, keys), (_, chosen) in zip(whole, self._select(ports), strict=True):
-            suspects = [key for key in keys if key.profile.is_suspect and key.records(rtype)]
-            others = [key for key in chosen if key.records(rtype)]
-            has_type = any(key.records(rtype) for key in keys)
-            can_take_over = has_type and self._size(others) >= self._size(suspects)
-            groups.append((share, others if can_take_over else keys))
-        return groups
-
-    def _size(self, keys: Iterable[_CellKey]) -> int:
-        return sum(len(self._cells[key].instances) for key in keys)
+        for group, keys in whole:
+            if group.tag not in selected:  # it has given up its share
+                continue
+            chosen, chosen_keys = selected[group.tag]
+            having = [key for key in keys if key.records(rtype)]
+            others = [key for key in chosen_keys if key.records(rtype)]
+            suspects = [key for key in having if key.profile not in chosen.profiles]
+            replaced = selection.hidden(self._counts(others + suspects), min_healthy_ppm=0)
+            needed = [key for key in suspects if key.profile not in replaced]
+            groups.append((group, others + needed if having else keys))
+        return groups if _with_records(groups, rtype) else whole
 
     def _address_plan(self, rtype: int, ports: Ports) -> Plan[bytes] | None:
         """Build the plan for A, AAAA or CNAME.
@@ -427,6 +433,7 @@ class Pool:
         """
         selected = self._decide(ports, selection.KEEP_ALL_PPM) if self.suspect_cells else self._select(ports)
         having = {family: _with_records(selected, family) for family in _RECORD_SIZES}
+        group_count = len(selected)
         if self.suspect_cells:
             selected = self._without_suspects(selected, rtype, ports)
         context = self._context
@@ -436,9 +443,9 @@ class Pool:
         if rtype == codes.CNAME:
             if any(having.values()):
                 return None
-            selected = [(share, _best_priority(keys)) for share, keys in selected]
+            selected = [(group, _best_priority(keys)) for group, keys in selected]
             count_max, is_weighted = 1, True  # plain rotation would give alternating clients one name each
-        elif len(having[rtype]) < len(selected) and len(selected) in map(len, having.values()):
+        elif len(having[rtype]) < group_count and group_count in map(len, having.values()):
             return None
         else:
             selected = _with_records(selected, rtype)
@@ -480,8 +487,8 @@ _cached_groups: Final = lru_cache(256)(_groups)  # most changes leave the counts
 
 def _with_records(selected: _Selected, rtype: int) -> _Selected:
     """Return the groups that have records of a type, with only the cells that have them."""
-    narrowed = [(share, [key for key in keys if key.records(rtype)]) for share, keys in selected]
-    return [(share, keys) for share, keys in narrowed if keys]
+    narrowed = [(group, [key for key in keys if key.records(rtype)]) for group, keys in selected]
+    return [(group, keys) for group, keys in narrowed if keys]
 
 
 def _best_priority(keys: Sequence[_CellKey]) -> list[_CellKey]:
@@ -491,7 +498,7 @@ def _best_priority(keys: Sequence[_CellKey]) -> list[_CellKey]:
 
 def _plan(groups: Sequence[Group[Any]], selected: _Selected, turn: int) -> Plan[Any]:
     ttls = [key.ttl for _, keys in selected for key in keys if key.ttl is not None]
-    return Plan(groups, [share for share, _ in selected], min(ttls, default=None), turn)
+    return Plan(groups, [group.weight for group, _ in selected], min(ttls, default=None), turn)
 
 
 def _cell_bytes(key: _CellKey) -> int:

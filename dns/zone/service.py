@@ -19,6 +19,7 @@ from typing import Final, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
+from discovery.dns.protocol import codes
 from discovery.dns.zone import build, packing
 from discovery.dns.zone.audience import Audience
 from discovery.dns.zone.budget import IndexBudget
@@ -37,7 +38,7 @@ from discovery.dns.zone.instance_index import ByPort, InstanceIndex
 from discovery.dns.zone.priority import PriorityRoundRobin
 from discovery.dns.zone.selector import Selector
 from discovery.dns.zone.settings import DnsSettings
-from discovery.dns.zone.tag_index import SUSPECT, Criteria, InstanceGroup, TagIndex
+from discovery.dns.zone.tag_index import Criteria, InstanceGroup, TagIndex
 from discovery.model import Instance, Policy, Port, Service, host_name, is_host_name
 from discovery.reserved_keys.service_addresses import AddressRecord
 from discovery.traffic import health
@@ -235,10 +236,14 @@ class ServiceView:
     def matching(self, criteria: Criteria, rtype: int) -> InstanceGroup | None:
         """Return the instances that answer a query to which no policy applies, or ``None`` if there are none."""
         group = self.index().matching(criteria)
-        if group is None or not self.suspects or not group.hides_suspects(self._min_healthy_ppm):
+        if group is None or not self.suspects:
             return group
-        others = self.index().matching(criteria._replace(excluded=criteria.excluded | {SUSPECT}))
-        return others if others is not None and others.can_answer_for(group, rtype) else group
+        hidden = group.hidden_traits(rtype, self._min_healthy_ppm)
+        others = self.index().matching(criteria._replace(excluded=criteria.excluded | hidden)) if hidden else None
+        if others is None:
+            return group
+        keeps_kind = rtype == codes.SRV or others.addresses.is_alias() == group.addresses.is_alias()
+        return others if keeps_kind else group
 
     def set_min_healthy(self, ppm: int) -> None:
         """Set the share of the instances that marks must leave. It has to be current only while any is suspect."""

@@ -29,9 +29,9 @@ CRITERIA_MAX: Final = 64  # sets of criteria cached per service; the least recen
 Trait = tuple[str, str]
 """A property of an instance: ``("tag", "v2")``, ``("meta", "key=value")``, ``("node", "n1")`` or :data:`PASSING`."""
 PASSING: Final[Trait] = ("passing", "")
-SUSPECT: Final[Trait] = ("suspect", "")
 PASSING_TAG: Final = b"PASSING"
 """Stands for :data:`PASSING` among tags. Real tags and queries are in lower case."""
+_A_BYTES: Final = 2 + 4  # the data of an A record, with its length
 # Upper estimates of memory, in bytes.
 _TAG_INDEX_BYTES: Final = 300
 _GROUP_BYTES: Final = 900
@@ -72,15 +72,14 @@ class Criteria(NamedTuple):
 class InstanceGroup:
     """A set of instances and their addresses."""
 
-    __slots__ = ("_hides", "_hides_ppm", "_nodes", "_profiles", "addresses", "instances")
+    __slots__ = ("_hidden", "_nodes", "_profiles", "addresses", "instances")
 
     def __init__(self) -> None:
         self.addresses = Addresses()
         self.instances: PriorityRoundRobin[PublishedInstance] = PriorityRoundRobin()
         self._nodes: frozenset[Trait] | None = None
-        self._profiles: Counter[Profile] | None = None  # counted once the service has had a suspect
-        self._hides: bool | None = None  # the cached result of `hides_suspects`
-        self._hides_ppm = 0  # and its argument
+        self._profiles: Counter[tuple[Profile, int]] | None = None  # counted once the service has had a suspect
+        self._hidden: dict[tuple[int, int], frozenset[Trait]] | None = None  # the results of `hidden_traits`
 
     def extend(self, instances: Iterable[PublishedInstance]) -> None:
         """Add instances."""
@@ -102,32 +101,29 @@ class InstanceGroup:
         self._count(instance, -1)
 
     def _count(self, instance: PublishedInstance, change: int) -> None:
-        self._nodes = self._hides = None
+        self._nodes = self._hidden = None
         if self._profiles is not None:
-            key = _profile(instance)
-            self._profiles[key] += change
-            if not self._profiles[key]:
-                del self._profiles[key]
+            for key in _profiles_by_type(instance):
+                self._profiles[key] += change
+                if not self._profiles[key]:
+                    del self._profiles[key]
 
-    def hides_suspects(self, min_healthy_ppm: int) -> bool:
-        """Return whether the selection rule leaves out suspects of this group. The result is cached until a change."""
+    def hidden_traits(self, rtype: int, min_healthy_ppm: int) -> frozenset[Trait]:
+        """Return the traits of the suspects that an answer leaves out. The result is cached until a change."""
         if self._profiles is None:
-            self._profiles = Counter(map(_profile, self.instances))
-        if self._hides is None or self._hides_ppm != min_healthy_ppm:
-            decision = selection.decide(self._profiles, None, Position(), min_healthy_ppm)
-            self._hides = any(group.hidden for group in decision.groups)
-            self._hides_ppm = min_healthy_ppm
-        return self._hides
-
-    def can_answer_for(self, whole: InstanceGroup, rtype: int) -> bool:
-        """Return whether this part of a group has the same kind of answer, with at least half its records."""
-        if rtype == codes.SRV:
-            return True
-        if self.addresses.is_alias() != whole.addresses.is_alias():
-            return False
-        own_records = self.addresses.of_type(rtype) or ()
-        all_records = whole.addresses.of_type(rtype) or ()
-        return 2 * len(own_records) >= len(all_records)
+            self._profiles = Counter(chain.from_iterable(map(_profiles_by_type, self.instances)))
+        if self._hidden is None:
+            self._hidden = {}
+        if rtype not in (codes.A, codes.AAAA):
+            rtype = codes.ANY
+        if (rtype, min_healthy_ppm) not in self._hidden:
+            everyone = {profile: count for (profile, kind), count in self._profiles.items() if kind == codes.ANY}
+            having = {profile: count for (profile, kind), count in self._profiles.items() if kind == rtype}
+            needed = having.keys() - selection.hidden(having, min_healthy_ppm=0)  # too few others have the type
+            hidden = frozenset(map(_suspect_trait, selection.hidden(everyone, min_healthy_ppm)))
+            kept = [_suspect_trait(profile) for profile in needed if profile.is_suspect]
+            self._hidden[rtype, min_healthy_ppm] = hidden.difference(kept)
+        return self._hidden[rtype, min_healthy_ppm]
 
     def size(self) -> int:
         """Return the estimated memory in bytes."""
@@ -145,6 +141,18 @@ class InstanceGroup:
 
 def _profile(instance: PublishedInstance) -> Profile:
     return selection.profile(instance.spec, None, Position())
+
+
+def _profiles_by_type(instance: PublishedInstance) -> list[tuple[Profile, int]]:
+    """Return the profile of an instance with ANY, and with each type of address record that it has."""
+    profile = _profile(instance)
+    rtypes = {codes.A if len(data) == _A_BYTES else codes.AAAA for data in instance.addresses}
+    return [(profile, rtype) for rtype in (codes.ANY, *rtypes)]
+
+
+def _suspect_trait(profile: Profile) -> Trait:
+    """Return the trait of the suspects that the selection rule treats alike."""
+    return "suspect", f"{profile.is_refusing} {profile.has_weight} {profile.rank}"
 
 
 class TagIndex:
@@ -435,5 +443,5 @@ def _traits(instance: PublishedInstance) -> set[Trait]:
     if _is_passing(instance):
         traits.add(PASSING)
     if spec.marks:
-        traits.add(SUSPECT)
+        traits.add(_suspect_trait(_profile(instance)))
     return traits

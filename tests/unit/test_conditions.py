@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from discovery import conditions, limits
 from discovery.command import PutToken
 from discovery.conditions import Condition
+from discovery.containers.model.doubts import DoubtReport
 from discovery.containers.tracker import telemetry
 from discovery.containers.tracker.telemetry import Telemetry
 from discovery.feed.frames import Sample
@@ -129,15 +130,18 @@ def test_invalid_labels_are_advice_and_a_refusal_by_the_registry_is_a_problem():
 
 async def test_daemon_has_the_latest_report_of_its_tracker_and_notices_silence(tmp_path_factory):
     clock, path = Clock(), tmp_path_factory.mktemp("s") / "news"
-    reports = TrackerReports(str(path), clock)
+    doubts = []
+    reports = TrackerReports(str(path), doubts.append, clock)
     receiving = asyncio.create_task(reports.run())
     await until(path.exists)
     assert reports.conditions() == (tracker_reports.STARTING,)
 
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as tracker:
         tracker.sendto(b"not JSON", str(path))
+        tracker.sendto(msgspec.json.encode(DoubtReport(((("default", "web", "c"), "queue"),))), str(path))
         tracker.sendto(msgspec.json.encode([ENGINE]), str(path))
     await until(lambda: reports.conditions() == (ENGINE,))
+    assert doubts == [{("default", "web", "c"): "queue"}]
 
     clock.now += tracker_reports.SILENT_S_MAX
     assert reports.conditions() == (tracker_reports.SILENT,)

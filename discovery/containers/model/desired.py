@@ -58,6 +58,7 @@ class Claim(msgspec.Struct, frozen=True):
         name: the container's name, for messages.
         body: the body of the registration request, without the status.
         checks: probes that must also pass for the instance to be ready.
+        tcp_ports: the ports in the container at which it gets calls, or ``None`` if that may be any.
     """
 
     key: Key
@@ -67,6 +68,7 @@ class Claim(msgspec.Struct, frozen=True):
     body: Mapping[str, object]
     status: Status
     checks: tuple[Check, ...] = ()
+    tcp_ports: tuple[int, ...] | None = ()
 
 
 class DesiredState(msgspec.Struct, frozen=True):
@@ -153,7 +155,14 @@ def _build_claim(
     key = (spec.namespace, spec.service, spec.id or container.short_id)
     name = container.name or container.short_id
     body = resolved.body() | ({"networks": list(endpoint.networks)} if endpoint.networks else {})
-    return Claim(key, container.id, name, container.started_at, body, status, checks)
+    return Claim(key, container.id, name, container.started_at, body, status, checks, _tcp_ports(container, spec))
+
+
+def _tcp_ports(container: Container, spec: ServiceSpec) -> tuple[int, ...] | None:
+    shares_network = container.network_mode == "host" or bool(container.network_owner)
+    if not spec.ports and not shares_network:  # in a shared network, a socket may be another program's
+        return None
+    return tuple(port.port for port in spec.ports if port.protocol == "tcp")
 
 
 def _route_meta(container: Container, spec: ServiceSpec, options: address.Options) -> list[tuple[str, str]]:

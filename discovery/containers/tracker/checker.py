@@ -3,21 +3,22 @@
 The tracker probes because it may be the only one that can reach a container, and because it also combines the result
 with the container's own health. A claim is held back until its checks have results. An instance therefore never appears
 unchecked, and a restarted tracker adopts a registration without changing its status. After that first result, a check
-changes only when it reaches its threshold of consecutive successes or failures.
+changes only when it reaches its threshold of consecutive successes or failures. A single failure only makes the
+instance suspect (:mod:`.hangs`).
 """
 
 from __future__ import annotations
 
 import asyncio
 import ipaddress
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from msgspec.structs import replace
 
 from discovery.checks.allowlist import Allowlist, Privileges
 from discovery.checks.probes import Prober
-from discovery.containers.model.desired import Claim
+from discovery.containers.model.desired import Claim, Key
 from discovery.containers.tracker.plan import Cause
 from discovery.containers.tracker.sink import ClaimSink
 from discovery.containers.tracker.tasks import BackgroundTasks
@@ -42,6 +43,13 @@ class ClaimChecker:
         self._claims: dict[str, tuple[Sequence[Claim], Cause]] = {}
         self._probes: dict[str, dict[_Subject, asyncio.Task[None]]] = {}
         self._passing: dict[tuple[str, _Subject], bool] = {}
+        self._failed: set[tuple[str, _Subject]] = set()  # the checks that once passed, and whose last probe did not
+
+    def failing(self) -> Iterator[Key]:
+        """Yield the instances with a check that has passed before, but not at its last probe."""
+        for container, subject in self._failed:
+            claims, _ = self._claims[container]
+            yield from (claim.key for claim in claims if subject[1] in claim.checks)
 
     def set_claims(self, container: str, claims: Sequence[Claim], cause: Cause) -> None:
         """Replace a container's claims, and start and stop its checks accordingly."""
@@ -50,6 +58,7 @@ class ClaimChecker:
         for subject in running.keys() - wanted.keys():
             running.pop(subject).cancel()
             self._passing.pop((container, subject), None)
+            self._failed.discard((container, subject))
         for subject in wanted.keys() - running.keys():
             running[subject] = self._tasks.start(self._probe(wanted[subject], subject[1]))
         self._claims.pop(container, None)
@@ -91,6 +100,10 @@ class ClaimChecker:
             is_starting = is_starting and not passes and delay_s < min(interval_s, _STARTING_DELAY_S_MAX)
 
             published = self._passing.get(key)
+            if passes:
+                self._failed.discard(key)
+            elif published:  # it stays after the status has changed, so that the instance does not return in between
+                self._failed.add(key)
             contrary = 0 if passes == published else contrary + 1
             threshold = check.successes if passes else check.failures
             if published is None or contrary >= threshold:

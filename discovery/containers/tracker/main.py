@@ -13,6 +13,7 @@ import signal
 import socket
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Final
 
@@ -27,6 +28,7 @@ from discovery.containers.model import address, desired, overlay_files, resolver
 from discovery.containers.model.selection import Sources
 from discovery.containers.model.settings import TrackerSettings
 from discovery.containers.tracker.cluster_addresses import ClusterAddresses, conditions_without_overlay
+from discovery.containers.tracker.hangs import HangWatch
 from discovery.containers.tracker.name_watcher import NameWatcher, ProjectsFile
 from discovery.containers.tracker.overlay_membership import OverlayMembership
 from discovery.containers.tracker.reconciler import Reconciler, backoff_s, describe_error
@@ -99,6 +101,10 @@ class Tracker:
                 url, sink, options, self._telemetry, self._tasks, self._on_resync, observers=observers
             )
             self._watchers.append(watcher)
+        self._hangs = HangWatch(
+            visible=lambda: chain.from_iterable(watcher.visible() for watcher in self._watchers),
+            failing=lambda: chain.from_iterable(watcher.failing() for watcher in self._watchers),
+        )
 
     async def run(self) -> None:
         """Run until SIGTERM or SIGINT."""
@@ -129,6 +135,7 @@ class Tracker:
             tasks.append(group.create_task(self._tasks.wait_for_failure()))
             if self._settings.report_socket:
                 tasks.append(group.create_task(self._report()))
+                tasks.append(group.create_task(self._hangs.run(self._settings.report_socket)))
             tasks += [group.create_task(part.run()) for part in self._overlay_parts]
 
             adoption_deadline = asyncio.get_running_loop().time() + ADOPTION_S_MAX
@@ -164,7 +171,7 @@ class Tracker:
         await self._wait_for_current_addresses()
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as sock:
             while True:
-                own = [*self._telemetry.conditions(), *resources.conditions()]
+                own = [*self._telemetry.conditions(), *self._hangs.conditions(), *resources.conditions()]
                 if own or self._swept_engines:
                     flaws = (flaw for watcher in self._resolvers for flaw in watcher.flaws())
                     raised = conditions.bounded([*own, *self._overlay_conditions(), *resolvers.conditions(flaws)])

@@ -27,7 +27,7 @@ from typing import Final, NamedTuple
 from discovery.containers.linux import pidfd
 from discovery.containers.model import selection
 from discovery.containers.model.container import Container
-from discovery.containers.model.desired import Options, desired_state
+from discovery.containers.model.desired import Claim, Key, Options, desired_state
 from discovery.containers.tracker.checker import ClaimChecker
 from discovery.containers.tracker.engine import Engine, EngineUnavailable, Event
 from discovery.containers.tracker.name_watcher import NameWatcher
@@ -122,6 +122,7 @@ class EngineWatcher:
 
         self._seen: set[str] = set()  # the containers about which a notice may have been logged
         self._watches: dict[str, _Watch] = {}
+        self._claims: dict[str, Sequence[Claim]] = {}
         self._exited: dict[str, _Incarnation] = {}  # as the kernel reported; the engine may not know yet
         self._drains: dict[str, _Drain] = {}
         self._stopped: set[str] = set()  # running containers that the engine has stopped on request
@@ -515,6 +516,7 @@ class EngineWatcher:
         else:
             self._telemetry.clear_refusals(container.id, INVALID_LABELS)
         detail = "; ".join(errors) if errors else desired.skipped
+        self._claims[container.id] = desired.claims
         self._checker.set_claims(container.id, desired.claims, Cause(detail=detail))
 
     def _on_not_running(self, id: str, inspection: Container | None) -> None:
@@ -586,6 +588,7 @@ class EngineWatcher:
         # The engine kills a container only after its stop timeout, which can be when its draining has just ended.
         was_stopped = container.id in self._stopped or self._is_draining(container, grace_s=DRAIN_S_MIN)
         self._drains.pop(container.id, None)
+        self._claims.pop(container.id, None)
         self._stopped.discard(container.id)
 
         is_clean = code in CLEAN_EXIT_CODES
@@ -595,6 +598,17 @@ class EngineWatcher:
         self._telemetry.container_died(self.engine.path, source, container.name, detail)
         self._telemetry.clear_refusals(container.id, INVALID_LABELS, ID_TAKEN, REJECTED_BY_REGISTRY)
         self._checker.set_claims(container.id, (), Cause(DIED, detail, planned=was_stopped or is_clean))
+
+    def visible(self) -> Iterator[tuple[int, Sequence[Claim]]]:
+        """Yield the pid and the claims of each registered container whose pid is valid here."""
+        for id, container in self.running.items():
+            if id in self._watches and self._claims.get(id):
+                yield container.pid, self._claims[id]
+
+    def failing(self) -> Iterator[Key]:
+        """Yield the instances whose last probe has failed."""
+        if isinstance(self._checker, ClaimChecker):
+            yield from self._checker.failing()
 
     def has_exited(self, container: Container) -> bool:
         """Return whether the kernel has reported the exit of a container that may still be in ``running``."""

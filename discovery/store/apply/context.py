@@ -365,7 +365,7 @@ class ApplyContext:
         The instance gets a new revision, for its watchers. It keeps its version, and has no event. Brakes, losses,
         departures and quotas are not affected.
         """
-        if spec.marks == record.spec.marks:
+        if (spec.marks, spec.doubt) == (record.spec.marks, record.spec.doubt):
             return record
         record = msgspec.structs.replace(record, spec=spec, mod_revision=self.revision)
         self._catalog.put_instance(record)
@@ -382,16 +382,30 @@ class ApplyContext:
         if not self._catalog.suspects:
             return
         for record in self._catalog.on_host(host):
-            remaining = tuple(mark for mark in record.spec.marks if mark not in ended)
-            self.put_marks(record, msgspec.structs.replace(record.spec, marks=remaining))
+            spec = record.spec
+            if "host" in ended:
+                spec = marks.with_host_mark(spec, is_set=False)
+            if "port" in ended:
+                spec = marks.with_port_finding(spec, None)
+            self.put_marks(record, spec)
+
+    def _doubt_port_marks(self, host: str) -> None:
+        """Weaken the marks of a host's ports, because its agent has failed."""
+        if self.level < feature_levels.DOUBTS:
+            self.unmark(host, "port")
+        elif self._catalog.suspects:
+            for record in self._catalog.on_host(host):
+                self.put_marks(record, marks.without_agent(record.spec))
 
     def _end_marks(self, key: str) -> None:
         """End the marks that the write or removal of a key has outdated."""
         keys = self.tables.keys
         stored = keys.records.get(key)
         if host := liveness_agent(key):
-            # An agent that registers has a running host. One that has failed cannot report that a port has reopened.
-            self.unmark(host, "port" if stored is None else "host")
+            if stored is None:
+                self._doubt_port_marks(host)
+            else:  # an agent that registers has a running host
+                self.unmark(host, "host")
         elif key.startswith(consul_names.NODES) and not is_agent(stored):
             self.unmark(key.removeprefix(consul_names.NODES), "host", "port")
         elif key.startswith(core_keys.SUSPECTS) and stored is None:

@@ -40,7 +40,7 @@ def mark_host(ctx: ApplyContext, command: MarkHost) -> Result:
     addresses = _addresses(consul_records.find_node(keys.records.get, host))
     for record in ctx.tables.catalog.on_host(host):
         if _runs_on_host(record, addresses):
-            ctx.put_marks(record, marks.with_mark(record.spec, "host", is_set=True))
+            ctx.put_marks(record, marks.with_host_mark(record.spec, is_set=True))
     return ctx.written()
 
 
@@ -75,7 +75,7 @@ def mark_ports(ctx: ApplyContext, command: MarkPorts) -> Result:
         if record is None or record.mod_revision != port.revision:
             continue  # it has changed since the agent looked at its port
         if marks.host_of(record.spec) == command.host:
-            ctx.put_marks(record, marks.with_mark(record.spec, "port", is_set=port.is_closed))
+            ctx.put_marks(record, marks.with_port_finding(record.spec, port.finding))
     return ctx.written()
 
 

@@ -32,7 +32,7 @@ from discovery.store.tables import agent_records, audit
 from discovery.store.tables.catalog import ServiceState
 from discovery.store.tables.changelog import ChangeLog
 from discovery.store.tables.state import Revocation, StagedRestore, Tables
-from discovery.traffic import holds
+from discovery.traffic import holds, marks
 
 STEP: Final = 2**30
 """A restore adds this to the revision and serial, to exceed any value that clients saw after the backup was taken."""
@@ -365,7 +365,7 @@ def _keep_node_instances(old: Tables, fresh: Tables) -> None:
 def _drop_marks(fresh: Tables, level: int) -> None:
     """Drop all marks, because their evidence is as old as the backup."""
     for record in fresh.catalog.marked():
-        spec = replace(record.spec, marks=())
+        spec = marks.unmarked(record.spec)
         fresh.catalog.unindex_instance(record.spec)
         fresh.catalog.index_instance(spec)
         fresh.catalog.namespaces[spec.namespace].services[spec.service].instances[spec.id] = replace(record, spec=spec)

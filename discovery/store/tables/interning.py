@@ -238,6 +238,7 @@ class LoadInterner:
             spec.declared,
             spec.status_is_reported,
             spec.marks,
+            spec.doubt,
         )
 
     def _mirror(self, origin: Mirror) -> Mirror:

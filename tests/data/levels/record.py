@@ -307,7 +307,10 @@ class Recorder:
         ports = []
         for record in self.store.host_instances(host):
             spec = record.spec
-            ports.append(c.PortState(spec.namespace, spec.service, spec.id, record.mod_revision, pick(True, False)))
+            port = c.PortState(spec.namespace, spec.service, spec.id, record.mod_revision, pick(True, False))
+            if self.level >= feature_levels.DOUBTS:
+                port = replace(port, doubt=pick(None, None, "queue", "probe"))
+            ports.append(port)
         return pick(
             *[c.MarkHost(host, pick(True, True, False), self.store.revision - pick(0, 0, 20))] * 4,
             *[c.MarkPorts(pick(host, *AGENTS), tuple(ports))] * 4,

@@ -48,7 +48,7 @@ class Machine:
         self.ports.adopt(stored)
         due = self.ports.listed(set(listening), self.now)
         self.ports.tried(due, self.ports.endpoints - self.unlisted - set(listening), self.now)
-        return list(self.ports.corrections(stored, self.now).values())
+        return [finding == "port" for finding in self.ports.corrections(stored, {}, self.now).values()]
 
     def see(self, *listening):
         for is_closed in self.observe(*listening):
@@ -134,7 +134,7 @@ def test_script_that_keeps_registering_a_dead_process_is_marked_again(marked):
 
 def test_observation_does_not_apply_to_a_later_registration(marked):
     marked.register()
-    assert not marked.ports.corrections({WEB: marked.record}, marked.now)
+    assert not marked.ports.corrections({WEB: marked.record}, {}, marked.now)
 
 
 def test_restarted_agent_keeps_a_mark_without_a_write(marked):

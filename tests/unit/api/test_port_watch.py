@@ -66,6 +66,9 @@ class Site(Agent):
     def is_marked(self):
         return self.registry.store.instance(*WEB).spec.is_suspect
 
+    def suspicion(self):
+        return self.registry.store.instance(*WEB).spec.suspect
+
     def conditions(self):
         return list(self.watch.conditions())
 
@@ -97,6 +100,44 @@ async def test_closing_and_reopening_cost_one_write_each(site):
     await until(lambda: not site.is_marked())
     await site.rounds(30)
     assert len(site.sent) == 2
+
+
+async def test_port_that_accepts_nothing_is_suspect_until_it_accepts(site):
+    with socket.create_connection(site.server.getsockname()):
+        await until(lambda: site.suspicion() == "queue")
+
+        site.server.accept()[0].close()
+
+        await until(lambda: not site.is_marked())
+    assert len(site.sent) == 2
+
+
+async def test_hung_process_that_is_killed_gets_the_stronger_mark(site):
+    with socket.create_connection(site.server.getsockname()):
+        await until(lambda: site.suspicion() == "queue")
+
+    site.server.close()
+
+    await until(lambda: site.suspicion() == "port")
+
+
+async def test_doubt_of_the_tracker_ends_unless_it_is_repeated(site):
+    await site.rounds(40)  # a new process would keep it
+
+    site.watch.set_container_doubts({WEB: "probe"})
+
+    await until(lambda: site.sent)
+    await until(lambda: len(site.sent) == 2)
+    assert [report.finding for (report,) in site.sent] == ["probe", None]
+
+
+async def test_older_nodes_get_no_doubt(site, monkeypatch):
+    monkeypatch.setattr(feature_levels, "DOUBTS", site.registry.level + 1)
+
+    with socket.create_connection(site.server.getsockname()):
+        await site.rounds(20)
+
+    assert not site.sent
 
 
 async def test_refused_report_is_a_condition_until_it_is_delivered(site):
@@ -134,13 +175,13 @@ async def test_callers_on_a_cut_off_host_follow_the_port(site):
     await until(lambda: site.host.view.store.instance(*WEB).spec.is_suspect)
 
 
-async def test_mark_that_ended_with_a_failed_agent_returns_with_it(site):
+async def test_mark_is_unconfirmed_while_the_agent_is_away(site):
     await site.kill()
     await site.expire(site.registry.store.key(liveness_key("n1")).lease)
-    assert not site.is_marked()
+    assert site.suspicion() == "port_unconfirmed"
 
     await site.register()
-    await until(site.is_marked)
+    await until(lambda: site.suspicion() == "port")
 
 
 async def test_host_that_cannot_list_its_ports_says_so_and_clears_its_marks(site):

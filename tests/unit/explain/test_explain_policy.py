@@ -36,7 +36,7 @@ def facts_of(members, name=WEB, position=HERE, **settings):
     split = tuple((tag, share * 100) for tag, share in service["split"].items())
     rules = Policy(tuple(service["prefer"]), use_priority=service["use_priority"], split=split)
     matches = [each for each in members if each["status"] == "ready" and not instances.mismatch(facts, each)]
-    candidates = [SimpleNamespace(**each, agent=each["host"], weight=1, is_suspect=False) for each in matches]
+    candidates = [SimpleNamespace(**each, agent=each["host"], weight=1, suspect="") for each in matches]
     decision, chosen = select(candidates, rules, position)
     groups = [
         {"tag": group.tag or None, "percent": 0, "tier": None, "size": group.size, "instances": list(map(vars, found))}

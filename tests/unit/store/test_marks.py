@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from discovery import command as c
-from discovery import limits
+from discovery import feature_levels, limits
 from discovery.model import Check, Checks, Instance, Verdict
 from discovery.reserved_keys import consul_names, core_keys
 from discovery.reserved_keys.agents import SETTINGS_KEY, ClusterSettings, liveness_key
@@ -56,6 +56,41 @@ def log(new_log):
     return log
 
 
+def report(log, finding):
+    return c.MarkPorts("e1", (c.PortState.of(NAMES, stored(log).mod_revision, finding),))
+
+
+@pytest.mark.parametrize(("finding", "left"), [("port", "port_unconfirmed"), ("queue", ""), ("probe", "")])
+def test_only_a_refusal_stays_marked_while_the_agent_is_away(log, finding, left):
+    log(report(log, finding))
+    assert stored(log).spec.suspect == finding
+
+    log(c.Revoke(AGENT_LEASE))
+
+    assert stored(log).spec.suspect == left
+    assert Store.load(log.store.snapshot().chunks()).instance(*NAMES) == stored(log)
+
+
+def test_agent_that_returns_confirms_the_refusal(log):
+    log(report(log, "port"))
+    log(c.Revoke(AGENT_LEASE))
+    log(agent("e1", 103))
+    assert stored(log).spec.suspect == "port_unconfirmed"
+
+    log(report(log, "port"))
+
+    assert stored(log).spec.suspect == "port"
+
+
+def test_doubt_is_an_ordinary_mark_for_an_older_edge_and_needs_newer_nodes(log):
+    command = report(log, "queue")
+    log(command)
+
+    assert stored(log).spec.marks == ("port",)
+    assert c.level_of(command) == feature_levels.DOUBTS
+    assert c.level_of(report(log, "port")) == feature_levels.MARKS
+
+
 def test_mark_changes_only_the_marks_and_the_revision(log):
     log(register(ttl_ms=15_000))
     store = log.store
@@ -81,7 +116,7 @@ def test_mark_changes_only_the_marks_and_the_revision(log):
         pytest.param(c.MarkHost("e1", False), ("port",), id="host returns"),
         pytest.param(agent("e1", 103), ("port",), id="agent registers"),
         pytest.param(c.Delete(core_keys.SUSPECTS + "e1"), ("port",), id="key is deleted"),
-        pytest.param(c.Revoke(AGENT_LEASE), ("host",), id="agent fails"),
+        pytest.param(c.Revoke(AGENT_LEASE), BOTH, id="agent fails"),
         pytest.param(c.Delete(NODE), (), id="agent is removed"),
         pytest.param(c.Put(NODE, b'{"role":"edge","left":true}'), (), id="agent has left"),
         pytest.param(OFF, (), id="setting is turned off"),

@@ -225,7 +225,10 @@ class AgentWalker(Walker):
         return c.MarkHost(self.random.choice(self.AGENTS), self.random.random() < 0.6, store.revision)
 
     def mark_port(self, store):
-        ports = [c.PortState(*names, store.index_of_instance(*names), self.random.random() < 0.6) for names in NAMES]
+        findings = ["port", "port", "queue", None, None]
+        ports = [
+            c.PortState.of(names, store.index_of_instance(*names), self.random.choice(findings)) for names in NAMES
+        ]
         return c.MarkPorts(self.random.choice(self.AGENTS), tuple(ports))
 
     def unbrake(self, store):

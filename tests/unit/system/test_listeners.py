@@ -9,6 +9,7 @@ import struct
 import pytest
 
 from discovery.system import listeners, netlink
+from harness.waiting import eventually
 
 LOOPBACK = ("127.0.0.1", "127.0.0.2", "::1")
 
@@ -31,7 +32,7 @@ async def test_list_agrees_with_connections(bound, is_dual_stack, reached):
         port = server.getsockname()[1]
         endpoints = {(address, port) for address in LOOPBACK}
         expected = {(address, port) for address in reached}
-        assert listeners.listening(endpoints) == expected
+        assert listeners.listening(endpoints) == dict.fromkeys(expected, 0)
         assert await listeners.refusing(list(endpoints)) == endpoints - expected
 
 
@@ -39,7 +40,7 @@ def test_shared_port_listens_until_its_last_socket_closes():
     with socket.create_server(("127.0.0.1", 0), reuse_port=True) as first:
         endpoint = first.getsockname()
         socket.create_server(endpoint, reuse_port=True).close()
-        assert listeners.listening([endpoint]) == {endpoint}
+        assert listeners.listening([endpoint]) == {endpoint: 0}
     assert not listeners.listening([endpoint])
 
 
@@ -49,6 +50,24 @@ def test_established_connection_is_no_listener():
         with socket.create_connection(endpoint), server.accept()[0]:
             server.close()
             assert not listeners.listening([endpoint])
+
+
+@pytest.mark.parametrize("address", ["127.0.0.1", "::1"])
+def test_connection_waits_until_it_is_accepted_even_if_its_caller_has_gone(address):
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    with socket.create_server((address, 0), family=family) as server:
+        endpoint = server.getsockname()[:2]
+        port = endpoint[1]
+        socket.create_connection(endpoint).close()
+        first = eventually(lambda: listeners.waiting(port))
+        with socket.create_connection(endpoint):
+            eventually(lambda: listeners.listening([endpoint]) == {endpoint: 2})
+            both = listeners.waiting(port)
+
+            with server.accept()[0]:
+                assert listeners.listening([endpoint]) == {endpoint: 1}
+                assert listeners.waiting(port) == both - first
+    assert len(both) == 2
 
 
 def test_failed_dump_is_an_error_and_not_an_empty_list():

@@ -47,8 +47,8 @@ def test_marks_do_not_follow_an_instance_to_another_endpoint(change):
 
 
 def test_unchanged_instance_is_the_same_object():
-    assert marks.with_mark(MARKED, "host", is_set=True) is MARKED
-    assert marks.with_mark(WEB, "host", is_set=False) is WEB
+    assert marks.with_host_mark(MARKED, is_set=True) is MARKED
+    assert marks.with_host_mark(WEB, is_set=False) is WEB
 
 
 def test_min_healthy_of_a_service_overrides_that_of_the_cluster():

@@ -8,7 +8,8 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.model import Instance, Policy
-from discovery.traffic.selection import KEEP_ALL_PPM, TIERS, Position, can_hide, profile, select
+from discovery.traffic.selection import KEEP_ALL_PPM, TIERS, Position, profile, select
+from discovery.traffic.selection_outcome import outcomes
 
 HERE = Position("h1", "eu/a")
 
@@ -18,7 +19,15 @@ def live(id, **fields):
 
 
 def suspect(id, **fields):
-    return live(id, marks=("host",), **fields)
+    return live(id, marks=("port",), doubt="queue", **fields)
+
+
+def closed(id, **fields):
+    return live(id, marks=("port",), **fields)
+
+
+def silent(id, host, **fields):
+    return live(id, marks=("host",), host=host, **fields)
 
 
 @pytest.mark.parametrize(
@@ -29,6 +38,16 @@ def suspect(id, **fields):
         ([suspect("a"), suspect("b"), live("c")], 0, "abc", "more than half"),
         ([suspect("a"), live("b", weight=0)], 0, "ab", "weight 0"),
         ([suspect("a"), live("b", priority=1)], 0, "ab", "standbys"),
+        ([closed("a"), closed("b"), live("c")], 0, "c", "2 of 3 instances are suspect and left out"),
+        ([closed("a"), closed("b"), live("c")], 500_000, "abc", "min_healthy"),
+        ([closed("a"), closed("b")], 0, "ab", "no other instance would remain"),
+        ([closed("a"), suspect("b")], 0, "b", "Closed ports leave out 1 instance"),
+        ([closed("a"), suspect("b"), live("c")], 0, "c", "left out"),
+        ([closed("a"), suspect("b"), suspect("c"), live("d")], 0, "bcd", "more than half"),
+        ([closed("a"), live("b", weight=0)], 0, "ab", "weight 0"),
+        ([closed("a"), closed("b", priority=1), live("c", priority=1)], 0, "ac", "standbys"),
+        ([silent("a", "h2"), silent("b", "h2"), live("c")], 0, "c", "left out"),
+        ([silent("a", "h2"), silent("b", "h3"), live("c")], 0, "abc", "more than half"),
     ],
 )
 def test_step_says_whether_suspects_are_hidden(specs, ppm, ids, reason):
@@ -36,6 +55,46 @@ def test_step_says_whether_suspects_are_hidden(specs, ppm, ids, reason):
 
     assert [spec.id for spec in members] == list(ids)
     assert reason in decision.steps[0].detail
+
+
+@pytest.mark.parametrize("weakened", [{"doubt": "port_unconfirmed"}, {"marks": ("host", "port")}])
+def test_closed_port_is_no_proof_while_its_agent_is_away(weakened):
+    specs = [replace(closed(id, host=id), **weakened) for id in "ab"]
+
+    assert selected([*specs, live("c")]) == "abc"
+
+
+def test_closed_primary_promotes_no_standby():
+    assert selected([closed("a"), live("b", priority=1)], Policy(use_priority=True)) == "a"
+
+
+def test_tier_of_closed_ports_widens_even_to_other_suspects():
+    assert selected([closed("a", host="h1"), suspect("b")], Policy(TIERS)) == "b"
+
+
+CANARY = Policy(split=(("v1", 5000), ("v2", 5000)))
+
+
+def test_canary_whose_ports_all_refuse_gives_up_its_share():
+    stable = live("a", tags=("v1",))
+    canary = closed("b", tags=("v2",))
+
+    decision, members = select([stable, canary], CANARY, HERE)
+
+    assert members == ((stable,),)
+    assert "v2 has only instances whose ports have closed" in decision.steps[0].detail
+    assert outcomes([canary], decision, {}, CANARY, HERE)[0].rule == "suspect"
+
+
+@pytest.mark.parametrize(
+    ("stable", "canary", "ppm"), [(live, suspect, 0), (live, closed, 600_000), (closed, closed, 0)]
+)
+def test_canary_keeps_its_share_without_proof_or_a_replacement(stable, canary, ppm):
+    specs = [stable("a", tags=("v1",)), canary("b", tags=("v2",))]
+
+    groups = select(specs, CANARY, HERE, ppm).decision.groups
+
+    assert [group.tag for group in groups] == ["v1", "v2"]
 
 
 def test_tier_of_suspects_widens_only_as_far_as_needed():
@@ -86,6 +145,24 @@ def test_marks_stay_within_their_bounds(seed):
                 assert any(spec.weight for spec in after)
 
 
+@pytest.mark.parametrize("seed", range(4))
+def test_closed_port_gets_calls_only_if_no_equal_instance_is_left(seed):
+    rng = random.Random(seed)
+    for _ in range(300):
+        specs = [
+            rng.choice([live, suspect, closed])(
+                str(number), tags=(rng.choice(["v1", "v2"]),), host=rng.choice(["h1", "h2"])
+            )
+            for number in range(rng.randint(1, 6))
+        ]
+        policy = Policy(TIERS[rng.randrange(4) :], rng.randint(1, 3), split=rng.choice([(), CANARY.split]))
+
+        served = [spec.suspect for members in select(specs, policy, HERE).members for spec in members]
+
+        assert served
+        assert ("port" in served) == all(spec.suspect == "port" for spec in specs)
+
+
 def selected(specs, policy=None):
     [members] = select(specs, policy, HERE).members
     return "".join(spec.id for spec in members)
@@ -131,9 +208,3 @@ def test_hidden_suspects_take_over_after_far_instances_and_before_standbys():
     [group] = select([live("near", host="h1"), *order], policy, HERE).decision.groups
     assert list(group.fallbacks) == [{profile(spec, policy, HERE)} for spec in order]
     assert group.size == 1
-
-
-def test_plain_counts_follow_the_same_limits():
-    assert can_hide(suspects=2, others=2, min_healthy_ppm=500_000)
-    assert not can_hide(suspects=2, others=2, min_healthy_ppm=500_001)
-    assert not can_hide(suspects=3, others=2, min_healthy_ppm=0)

@@ -20,6 +20,7 @@ from discovery.reserved_keys import consul_names
 from discovery.sync.engine.model import CLUSTER_META_KEY, Body
 from discovery.sync.kubernetes.objects import Resource
 from discovery.traffic import selection
+from discovery.traffic.selection import Profile
 
 DUAL_STACK: Final = "PreferDualStack"
 """The policy that gives a Service a cluster IP of each family that the cluster has."""
@@ -45,6 +46,9 @@ class Port(NamedTuple):
         return self.name.partition("-")[0] if self.protocol == "TCP" else ""
 
 
+_UNMARKED: Final = Profile(tags=(), priority=0, distance=0)
+
+
 class Instance(NamedTuple):
     """The exportable part of an instance: at most one address per family. ``notes`` say what was left out.
 
@@ -57,7 +61,7 @@ class Instance(NamedTuple):
     tags: frozenset[str] = frozenset()
     notes: tuple[str, ...] = ()
     spelling: str = ""
-    is_suspect: bool = False
+    profile: Profile = _UNMARKED
 
 
 class ExportedSettings(NamedTuple):
@@ -112,7 +116,14 @@ def instance(view: Mapping[str, Any]) -> Instance | None:
     origin = view.get("mirror") or view.get("consul") or {}
     spelling = origin.get("name") or view["meta"].get(consul_names.SPELLING_META, "")
     tags = frozenset(view["tags"])
-    return Instance(usable, ports, view["status"], tags, tuple(notes), spelling, is_suspect="suspect" in view)
+    return Instance(usable, ports, view["status"], tags, tuple(notes), spelling, _profile(view))
+
+
+def _profile(view: Mapping[str, Any]) -> Profile:
+    """Return what the rule for suspects reads. Slices have neither priorities nor weights."""
+    suspect = view.get("suspect", "")
+    silent_host = view.get("host", "") if suspect == "host" else ""
+    return _UNMARKED._replace(is_suspect=bool(suspect), is_refusing=suspect == "port", silent_host=silent_host)
 
 
 def _with_protocol(ports: Sequence[Mapping[str, Any]], protocol: str) -> Sequence[Mapping[str, Any]]:
@@ -314,20 +325,18 @@ def _offers(instances: Sequence[Instance], ports: Sequence[Port], min_healthy_pp
     """Yield the ports with a name in ``ports``. A suspect is not ready where the selection rule would hide it."""
     exported = {port.name for port in ports}
     # kube-proxy chooses among the endpoints with one family and port name, so only those can replace each other.
-    pools: dict[tuple[str, str], list[tuple[_Offer, bool]]] = defaultdict(list)
+    pools: dict[tuple[str, str], list[tuple[_Offer, Profile]]] = defaultdict(list)
     for instance in instances:
         for address, port in itertools.product(instance.addresses, instance.ports):
             if port.name in exported:
                 offer = _Offer(address, port, instance.status)
-                pools[family(address), port.name].append((offer, instance.is_suspect))
+                pools[family(address), port.name].append((offer, instance.profile))
 
     for pool in pools.values():
-        ready_by_suspicion = Counter(is_suspect for offer, is_suspect in pool if offer.status == "ready")
-        suspects = ready_by_suspicion[True]
-        others = ready_by_suspicion[False]
-        hides_suspects = selection.can_hide(suspects, others, min_healthy_ppm)
-        for offer, is_suspect in pool:
-            if hides_suspects and is_suspect and offer.status == "ready":
+        ready = Counter(profile for offer, profile in pool if offer.status == "ready")
+        hidden = selection.hidden(ready, min_healthy_ppm)
+        for offer, profile in pool:
+            if profile in hidden and offer.status == "ready":
                 yield offer._replace(status="not_ready")
             else:
                 yield offer

@@ -221,7 +221,7 @@ class Exporter:
 
     def _plan(self, name: str, owned: dict[Ref, Body]) -> Plan:
         settings, instances = self._services.get(name)
-        if settings.min_healthy_ppm is None and any(instance.is_suspect for instance in instances):
+        if settings.min_healthy_ppm is None and any(instance.profile.is_suspect for instance in instances):
             settings = settings._replace(min_healthy_ppm=self._default_min_healthy_ppm(name))
         result = plan(name, settings, instances, owned, self._objects.find, self._target._replace(now=time.time()))
         if settings.split and instances and self._target.routes is None and self._target.unknown:

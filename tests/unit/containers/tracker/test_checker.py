@@ -30,3 +30,29 @@ async def test_first_result_decides_and_later_ones_must_repeat(monkeypatch, resu
     await until(lambda: len(seen) == len(results))
     checker.set_claims("c", [], Mock())
     assert "".join(seen) == expected
+
+
+@pytest.mark.parametrize(("results", "expected"), [("+-+----+", ".x.xxxx."), ("--+", "...")])
+async def test_instance_that_has_passed_is_doubted_from_a_failed_probe_to_a_passed_one(monkeypatch, results, expected):
+    remaining = list(results)
+    seen = []
+
+    async def attempt(*_, **__):
+        if len(remaining) < len(results):
+            seen.append("x" if list(checker.failing()) == [key] else ".")
+        if not remaining:
+            await asyncio.Event().wait()
+        return Mock(status="passing" if remaining.pop(0) == "+" else "critical")
+
+    monkeypatch.setattr(Prober, "attempt", attempt)
+    checker = ClaimChecker(Mock(), "h1", Mock(), Mock(start=asyncio.create_task))
+    key = ("default", "web", "c")
+    check = Check("tcp", 80, target="127.0.0.1", interval_ms=1, failures=3)
+    checked = Claim(key, "c", "web", "", {}, "ready", (check,))
+    unchecked = Claim(("default", "admin", "c"), "c", "web", "", {}, "ready")
+
+    checker.set_claims("c", [checked, unchecked], Mock())
+    await until(lambda: len(seen) == len(results))
+    checker.set_claims("c", [], Mock())
+
+    assert "".join(seen) == expected

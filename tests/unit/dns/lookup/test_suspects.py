@@ -81,7 +81,7 @@ def test_suspect_leaves_cached_answers_while_others_can_take_its_traffic(questio
     server.catalog.put_service(Service("default", "web", min_healthy_ppm=0))
     assert records(server, question) == others
 
-    server.catalog.put_instance(web(2, "port"))
+    server.catalog.put_instance(web(2, "port", doubt="queue"))
     assert records(server, question) == everyone
 
     server.catalog.put_instance(web(2))
@@ -89,6 +89,25 @@ def test_suspect_leaves_cached_answers_while_others_can_take_its_traffic(questio
 
     server.catalog.put_instance(web(1))
     assert records(server, question) == everyone
+
+
+@pytest.mark.parametrize("question", QUESTIONS)
+def test_closed_ports_stay_out_while_any_other_instance_remains(question):
+    server = serve(web(1, "port"), web(2, "port"), web(3))
+    assert records(server, question) == records(serve(web(3)), question)
+
+    server.catalog.put_instance(web(2, "port", doubt="queue"))
+    server.catalog.put_instance(web(3, "host"))
+    assert records(server, question) == records(serve(web(2), web(3)), question)
+
+
+def test_closed_canary_gives_up_its_share_unless_it_has_the_only_record_of_a_type():
+    split = Service("default", "web", policy=Policy(split=(("v1", 5000), ("v2", 5000))))
+    canary = web(2, "port", tags=("v2",))
+    assert records(serve(split, web(1), canary)) == {"10.0.0.1"}
+
+    server = serve(split, web(1, addresses=("10.0.0.1",)), replace(canary, addresses=("fd00::2",)))
+    assert records(server, f"{WEB} AAAA") == {"fd00::2"}
 
 
 def test_suspect_keeps_its_own_names():

@@ -1,0 +1,111 @@
+"""Decide which listening ports have stopped accepting connections. No I/O.
+
+The kernel completes the handshake of a call and puts the connection in the port's *accept queue*, even if the process
+is frozen or deadlocked. The length of that queue is cheap to read, but does not tell a stalled server from a busy one
+that accepts as fast as calls arrive. If a queue does not shrink, its connections are therefore listed twice. The port
+is *stalled* if all of the first list still wait in the second.
+
+Times are seconds of a monotonic clock.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Hashable, Mapping, Set
+from typing import Final, Generic, TypeVar
+
+import msgspec
+
+STALL_S: Final = 1.0
+"""How long a server may accept nothing while connections wait."""
+SLOW_STALL_S_MAX: Final = 30.0
+MEMORY_S: Final = 5.0
+"""A server that pauses again within this time is slow rather than hung. It may pause twice as long as it just did."""
+SETTLE_S: Final = 0.3  # most queues shrink within this time, and so never cost a list
+LIST_INTERVAL_S: Final = 0.65
+
+K = TypeVar("K", bound=Hashable)
+
+
+class _Queue(msgspec.Struct, gc=False):
+    """What is known about one accept queue.
+
+    Args:
+        since_s: when the server last accepted a connection, or the queue was last empty.
+        waiting: the connections in the list at ``listed_s``, if there was one since then.
+        is_paused: a second list has confirmed that the server accepts nothing.
+        allowed_s: how long this pause may last.
+        resumed_s: when the last pause of at least ``STALL_S`` ended.
+    """
+
+    since_s: float
+    length: int = 0
+    waiting: Set[bytes] | None = None
+    listed_s: float = -math.inf
+    is_paused: bool = False
+    allowed_s: float = STALL_S
+    resumed_s: float = -math.inf
+
+    def restart(self, now: float) -> None:
+        """Note that the server has accepted a connection, or has none to accept."""
+        pause_s = now - self.since_s
+        if self.is_paused and pause_s >= STALL_S:
+            self.allowed_s = min(max(self.allowed_s, 2 * pause_s), SLOW_STALL_S_MAX)
+            self.resumed_s = now
+        elif now - self.resumed_s > MEMORY_S:
+            self.allowed_s = STALL_S
+        self.since_s = now
+        self.waiting = None
+        self.is_paused = False
+
+    def is_due(self, now: float) -> bool:
+        """Return whether to list the connections."""
+        return now - self.since_s >= SETTLE_S and now - self.listed_s >= LIST_INTERVAL_S
+
+    def compare(self, waiting: Set[bytes], now: float) -> None:
+        """Note a list of the connections."""
+        if self.waiting is not None:
+            all_still_wait = bool(self.waiting) and self.waiting <= waiting
+            # A connection that its caller resets leaves the list, but not the queue.
+            were_only_reset = self.is_paused and waiting <= self.waiting
+            if all_still_wait or were_only_reset:
+                self.is_paused = True
+            else:
+                self.restart(now)
+        self.waiting = waiting
+        self.listed_s = now
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether the pause was too long at the last list."""
+        return self.is_paused and self.listed_s - self.since_s >= self.allowed_s
+
+
+class AcceptQueues(Generic[K]):
+    """The accept queues that are not empty, or recently were not. The caller chooses the key of a port."""
+
+    def __init__(self) -> None:
+        self._queues: Final[dict[K, _Queue]] = {}
+
+    def observe(self, lengths: Mapping[K, int], list_waiting: Callable[[K], Set[bytes]], now: float) -> set[K]:
+        """Return the stalled ports.
+
+        Args:
+            lengths: those of the queues. A missing port has an empty one.
+            list_waiting: returns an ID for each connection in a port's queue.
+        """
+        for key, length in lengths.items():
+            if length and key not in self._queues:
+                self._queues[key] = _Queue(now)
+
+        for key, queue in list(self._queues.items()):
+            length = lengths.get(key, 0)
+            was_empty = not queue.length
+            if was_empty or length < queue.length:
+                queue.restart(now)
+            queue.length = length
+            if length and queue.is_due(now):
+                queue.compare(list_waiting(key), now)
+            elif not length and queue.allowed_s == STALL_S:
+                del self._queues[key]
+        return {key for key, queue in self._queues.items() if queue.is_stalled}

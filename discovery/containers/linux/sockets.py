@@ -1,0 +1,70 @@
+"""Read the TCP sockets of another process's network namespace from ``/proc``. This needs no privilege.
+
+sock_diag(7) is faster, but only shows the caller's own namespace. All functions raise OSError.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+import struct
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+_LISTENING: Final = b"0A"
+_CONNECTED: Final = (b"01", b"08")  # established, and closed by a caller that has given up
+_LOCAL, _REMOTE, _STATE, _QUEUES, _INODE = 1, 2, 3, 4, 9  # the columns of /proc/net/tcp
+
+
+class Listener(NamedTuple):
+    """A listening socket, with the number of connections that no process has accepted yet."""
+
+    port: int
+    is_loopback: bool
+    queued: int
+
+
+def count(pid: int) -> int:
+    """Return the number of sockets of all kinds, including connections that wait to be accepted. This is cheap."""
+    with open(f"/proc/{pid}/net/sockstat", "rb", buffering=0) as file:
+        _, _, used = file.read(64).split()[:3]  # the first line is "sockets: used 12"
+    return int(used)
+
+
+def listeners(pid: int) -> Iterator[Listener]:
+    """Yield the listening sockets. This takes milliseconds, because the kernel searches the whole host's table."""
+    for table in ("tcp", "tcp6"):
+        for row in _rows(pid, table):
+            if row[_STATE] != _LISTENING:  # the listening sockets come first
+                break
+            address, _, port = row[_LOCAL].partition(b":")
+            _, _, queued = row[_QUEUES].partition(b":")
+            yield Listener(int(port, 16), _is_loopback(address), int(queued, 16))
+
+
+def waiting(pid: int, port: int) -> set[bytes]:
+    """Return an ID for each connection in the accept queues of a port."""
+    suffix = b":%04X" % port
+    found = set()
+    for table in ("tcp", "tcp6"):
+        for row in _rows(pid, table):
+            is_unaccepted = row[_STATE] in _CONNECTED and row[_INODE] == b"0"  # accepting gives a connection a file
+            if is_unaccepted and row[_LOCAL].endswith(suffix):
+                found.add(row[_LOCAL] + row[_REMOTE])
+    return found
+
+
+def _rows(pid: int, table: str) -> Iterator[list[bytes]]:
+    # The table is missing if the process has exited, or the kernel has no IPv6.
+    with contextlib.suppress(FileNotFoundError), open(f"/proc/{pid}/net/{table}", "rb") as file:
+        file.readline()  # the header
+        yield from map(bytes.split, file)
+
+
+def _is_loopback(address: bytes) -> bool:
+    """Decide for an address that is printed as 32-bit words in the host's byte order."""
+    words = [int(address[start : start + 8], 16) for start in range(0, len(address), 8)]
+    parsed = ipaddress.ip_address(struct.pack(f"={len(words)}I", *words))
+    if isinstance(parsed, ipaddress.IPv6Address) and parsed.ipv4_mapped is not None:
+        return parsed.ipv4_mapped.is_loopback
+    return parsed.is_loopback

@@ -1,0 +1,133 @@
+"""Find the containers that seem to hang, and report them to the daemon, which makes their instances suspect.
+
+The evidence is a failed probe, or a port that has stopped accepting (:mod:`discovery.checks.accept_queues`). Each call
+to a stalled port leaves a socket behind. The queues of a container are therefore read only if its sockets have
+multiplied, or if connections waited in the previous round.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import socket
+import time
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from typing import Final
+
+import msgspec
+
+from discovery.checks.accept_queues import AcceptQueues
+from discovery.conditions import Condition
+from discovery.containers.linux import sockets
+from discovery.containers.model.desired import Claim, Key
+from discovery.containers.model.doubts import DOUBTS_MAX, DoubtReport
+from discovery.model import Doubt
+
+POLL_S: Final = 1.0
+POLL_S_MAX: Final = 4.0  # the daemon drops a doubt that is not repeated
+CPU_SHARE_MAX: Final = 0.05  # with many busy containers, the rounds slow down instead
+
+_Port = tuple[int, int]
+"""The pid of a container's main process, and one of its ports."""
+
+
+class HangWatch:
+    """The containers of all engines.
+
+    Args:
+        visible: returns the pid and the claims of each container whose process this tracker can see.
+        failing: returns the instances whose last probe has failed.
+    """
+
+    def __init__(
+        self, visible: Callable[[], Iterable[tuple[int, Sequence[Claim]]]], failing: Callable[[], Iterable[Key]]
+    ) -> None:
+        self._visible: Final = visible
+        self._failing: Final = failing
+        self._queues: Final = AcceptQueues[_Port]()
+        self._counts: dict[int, int] = {}  # of each container's sockets
+        self._backed_up: set[int] = set()
+        self._error = ""
+
+    def conditions(self) -> Iterator[Condition]:
+        """Yield a condition if the kernel withholds the containers' sockets."""
+        if self._error:
+            what = f"cannot read the sockets of its containers ({self._error}), so one that hangs keeps getting calls"
+            yield Condition("ports", what, "let the daemon read /proc/PID/net of other users' processes", "advice")
+
+    async def run(self, report_socket: str) -> None:
+        """Report the doubts in each round in which there are any, and once when they have ended."""
+        had_doubts = False
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as sock:
+            while True:
+                started_s = time.process_time()
+                doubts = await self.find(time.monotonic())
+                spent_s = time.process_time() - started_s
+                if doubts or had_doubts:
+                    report = DoubtReport(tuple(itertools.islice(doubts.items(), DOUBTS_MAX)))
+                    with contextlib.suppress(OSError):  # the daemon's main process is restarting
+                        sock.sendto(msgspec.json.encode(report), report_socket)
+                had_doubts = bool(doubts)
+                await asyncio.sleep(min(max(POLL_S, spent_s / CPU_SHARE_MAX), POLL_S_MAX))
+
+    async def find(self, now: float) -> dict[Key, Doubt]:
+        """Do one round, and return the doubted instances."""
+        self._error = ""
+        active = self._active(dict(self._visible()))
+        if active:
+            stalled = await asyncio.to_thread(self._stalled, active, now)
+        else:
+            stalled = self._stalled(active, now)  # this reads nothing
+
+        doubts: dict[Key, Doubt] = dict.fromkeys(self._failing(), "probe")
+        for key in stalled:
+            doubts.setdefault(key, "queue")
+        return doubts
+
+    def _active(self, containers: dict[int, Sequence[Claim]]) -> dict[int, Sequence[Claim]]:
+        """Return the containers whose queues must be read."""
+        previous, self._counts = self._counts, {}
+        active = {}
+        for pid, claims in containers.items():
+            with self._reading():
+                self._counts[pid] = sockets.count(pid)
+                if self._counts[pid] > previous.get(pid, 0) or pid in self._backed_up:
+                    active[pid] = claims
+        return active
+
+    def _stalled(self, containers: dict[int, Sequence[Claim]], now: float) -> list[Key]:
+        """Read the queues of some containers, and return the instances with a stalled port."""
+        lengths: Counter[_Port] = Counter()
+        served: dict[_Port, list[Key]] = {}
+        for pid, claims in containers.items():
+            with self._reading():
+                for listener in sockets.listeners(pid):
+                    keys = [claim.key for claim in claims if _serves(claim.tcp_ports, listener)]
+                    if keys and listener.queued:
+                        lengths[pid, listener.port] += listener.queued
+                        served[pid, listener.port] = keys
+        self._backed_up = {pid for pid, _ in lengths}
+        return [key for port in self._queues.observe(lengths, self._waiting, now) for key in served[port]]
+
+    def _waiting(self, port: _Port) -> set[bytes]:
+        with self._reading():
+            return sockets.waiting(*port)
+        return set()
+
+    @contextlib.contextmanager
+    def _reading(self) -> Iterator[None]:
+        try:
+            yield
+        except (FileNotFoundError, ProcessLookupError):  # the container has just exited
+            pass
+        except OSError as error:
+            self._error = error.strerror or str(error)
+
+
+def _serves(ports: Collection[int] | None, listener: sockets.Listener) -> bool:
+    """Return whether a socket gets the calls to an instance with these ports."""
+    if ports is None:
+        return not listener.is_loopback
+    return listener.port in ports
