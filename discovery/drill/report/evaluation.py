@@ -27,6 +27,8 @@ from discovery.drill.report.observations import (
 TOLERANCE: Final = 10.0
 DNS_GAP_S_GOAL: Final = 0.25
 LATENESS_S_GOAL: Final = 0.25
+QUORUM_LOSS: Final = "quorum-loss"
+WITH_QUORUM: Final = "after the quorum returned"  # qualifies its pause in writes, which leaves out the loss itself
 WRITE_GAP_S_GOALS: Final[Mapping[str, float]] = {  # longest pause in writes, by scenario
     "leader-kill": 0.40,
     "leader-pause": 1.2,
@@ -234,7 +236,8 @@ def _write_gap(scenario: str, observations: Observations, limits: Limits) -> Mea
         detail += f"; {sum(outage.seconds for outage in outages):.1f} s without a quorum excluded"
     gap = max((longest_gap(acknowledged, part.begin, part.end) for part in subtract_spans(span, outages)), default=0.0)
     limit = limits.resolve(limits.write_gap_s, goal)
-    return Measure("write_gap", "Longest pause in writes", gap, "s", goal, limit, detail)
+    label = f"Longest pause in writes {WITH_QUORUM}" if scenario == QUORUM_LOSS else "Longest pause in writes"
+    return Measure("write_gap", label, gap, "s", goal, limit, detail)
 
 
 def _dns_gap(node: str, observations: Observations, limits: Limits) -> Measure:

@@ -22,6 +22,7 @@ from discovery.drill.report.text import (
     outcome,
     overload_note,
     result_outcome,
+    worst_figure,
 )
 
 _DURATION_KEYS: Final = ("write_gap", "dns_gap", "lateness")  # JSON keys: write pause, DNS pause, eviction delay
@@ -32,7 +33,7 @@ TILES: Final = (  # the summary figures at the top: JSON key of the measure, lab
     ("lost_writes", "acknowledged writes lost", True),
     ("wrong_answers", "wrong DNS answers", True),
     ("false_evictions", "healthy test instances evicted", True),
-    ("write_gap", "longest pause in writes", False),
+    ("write_gap", "longest pause in writes with a quorum", False),
     ("dns_gap", "longest pause in DNS at a running node", False),
     ("lateness", "longest eviction delay after the TTL", False),
 )
@@ -145,7 +146,7 @@ def _header(report: Report) -> Iterator[str]:
     if report.edges:
         yield f"<p>The drill also queried these edges: {escape(', '.join(report.edges))}.</p>"
     if report.real_services_affected:
-        yield f'<p class="note {WARNING}">Impact: {impact_totals(report)}. The scenarios below name them.</p>'
+        yield f'<p class="note {WARNING}">Impact: {escape(impact_totals(report))}. The scenarios below name them.</p>'
     for note in blind_spots(report.at_risk, report.unqueried_edges):
         yield f'<p class="note">{escape(note)}</p>'
     yield '<div class="tiles">'
@@ -195,14 +196,9 @@ def _overview(report: Report) -> Iterator[str]:
     for result in report.results:
         anchor = f'<a href="#{escape(result.name)}">{escape(result.title)}</a>'
         yield f'<tr><td>{anchor}</td><td class="{_result_class(result)}">{_label(result)}</td>'
-        yield "".join(f'<td class="n">{escape(_worst(result, key))}</td>' for key in _DURATION_KEYS)
+        yield "".join(f'<td class="n">{escape(worst_figure(result, key) or NO_VALUE)}</td>' for key in _DURATION_KEYS)
         yield f'<td class="n">{_violations(result)}</td></tr>'
     yield "</tbody></table></div>"
-
-
-def _worst(result: Result, key: str) -> str:
-    worst = result.worst(key)
-    return NO_VALUE if worst is None else format_value(worst)
 
 
 def _violations(result: Result) -> str:

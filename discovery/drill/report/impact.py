@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -47,15 +47,25 @@ class Absence:
 
 
 @dataclass(frozen=True)
+class Outage:
+    """A period in which every instance of a real service, named ``NAMESPACE/SERVICE``, was absent."""
+
+    service: str
+    seconds: float
+    returned: bool
+
+
+@dataclass(frozen=True)
 class Impact:
     """The real instances and sessions that were affected during one scenario. It is false if there are none."""
 
     left_dns: Sequence[Absence] = ()
     suspected: Sequence[Absence] = ()
     ended_sessions: Sequence[Resource] = ()
+    unreachable_services: Sequence[Outage] = ()
 
     def __bool__(self) -> bool:
-        return bool(self.left_dns or self.suspected or self.ended_sessions)
+        return bool(self.left_dns or self.suspected or self.ended_sessions or self.unreachable_services)
 
 
 @dataclass
@@ -70,6 +80,35 @@ class _Period:
         return Absence(self.instance, self.reason, seconds, returned=self.end is not None)
 
 
+class _ServiceHistory:
+    """The periods in which a service had no instance that was in DNS and not suspect."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._reachable: set[str] = set()
+        self._down_since: float | None = None
+        self._ended: list[Span] = []
+
+    def set_reachable(self, instance: str, is_reachable: bool, now: float) -> None:
+        if is_reachable:
+            self._reachable.add(instance)
+            if self._down_since is not None:
+                self._ended.append(Span(self._down_since, now))
+                self._down_since = None
+        elif instance in self._reachable:
+            self._reachable.remove(instance)
+            if not self._reachable:
+                self._down_since = now
+
+    def outages(self, span: Span, now: float) -> Iterator[Outage]:
+        """Yield the outages that began in ``span``."""
+        for period in self._ended:
+            if span.contains(period.begin):
+                yield Outage(self._name, period.seconds, returned=True)
+        if self._down_since is not None and span.contains(self._down_since):
+            yield Outage(self._name, now - self._down_since, returned=False)
+
+
 class InstanceHistory:
     """The absences of real instances, from the watches of several nodes. The first report of a change counts."""
 
@@ -79,6 +118,7 @@ class InstanceHistory:
         self._published: dict[str, Resource] = {}
         self._open: dict[str, _Period] = {}
         self._periods: list[_Period] = []
+        self._services: dict[str, _ServiceHistory] = {}
 
     @property
     def published(self) -> list[Resource]:
@@ -104,20 +144,26 @@ class InstanceHistory:
         if change["resource"] == "service":
             settings = change.get("settings") or {}
             self._publishes_not_ready[service] = bool(settings.get("publish_not_ready"))
-        elif change["kind"] == "delete":
+            return
+
+        if change["kind"] == "delete":
             self._leave(name, change["reason"], now)
         elif is_published(change["instance"]["status"], self._publishes_not_ready.get(service, False)):
             self._publish(name, change["instance"], now)
         else:
             self._leave(name, change["instance"]["status"], now)
+        is_reachable = name in self._published and name not in self._open
+        self._services.setdefault(service, _ServiceHistory(service)).set_reachable(name, is_reachable, now)
 
     def impact(self, span: Span, ended_sessions: Sequence[Resource], now: float) -> Impact:
-        """Return the absences that began in ``span``, the longest first."""
+        """Return the absences and outages that began in ``span``, the longest first."""
         absences = [period.to_absence(now) for period in self._periods if span.contains(period.begin)]
         absences.sort(key=lambda absence: -absence.seconds)
         left_dns = [absence for absence in absences if absence.reason != SUSPECT]
         suspected = [absence for absence in absences if absence.reason == SUSPECT]
-        return Impact(left_dns, suspected, ended_sessions)
+        outages = [outage for service in self._services.values() for outage in service.outages(span, now)]
+        outages.sort(key=lambda outage: -outage.seconds)
+        return Impact(left_dns, suspected, ended_sessions, outages)
 
     def _publish(self, name: str, instance: Mapping[str, Any], now: float) -> None:
         is_still_suspect = name in self._published and name in self._open and instance.get("suspect")

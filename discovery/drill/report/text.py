@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from itertools import groupby
 
-from discovery.drill.report.evaluation import Measure
+from discovery.drill.report.evaluation import QUORUM_LOSS, WITH_QUORUM, Measure
 from discovery.drill.report.impact import AtRisk, Impact, Resource
 from discovery.drill.report.model import INCONCLUSIVE, PASSED, SKIPPED, Report, Result
 from discovery.text import printable
@@ -38,7 +38,7 @@ def verdict(report: Report) -> str:
     if inconclusive := sum(result.verdict == INCONCLUSIVE for result in report.executed):
         tally += f", {inconclusive} inconclusive because the drill was overloaded"
     if report.real_services_affected:
-        tally += f"; {impact_totals(report)}"
+        tally += f"; {printable(impact_totals(report))}"
     scope = "apart from the overload, " if inconclusive else ""
     instances = "healthy instances" if report.real_services_affected is False else "of the drill's own instances"
     lost, wrong, evicted = (report.total(key) for key in ("lost_writes", "wrong_answers", "false_evictions"))
@@ -63,16 +63,23 @@ def result_outcome(result: Result) -> str:
 
 
 def impact_totals(report: Report) -> str:
-    """Count the real instances and sessions that were affected."""
+    """Name the services that were unreachable, and count the affected instances and sessions. The caller escapes it."""
     impacts = [result.impact for result in report.results]
     left = {absence.instance for impact in impacts for absence in impact.left_dns}
     suspected = {absence.instance for impact in impacts for absence in impact.suspected}
     ended = sum(len(impact.ended_sessions) for impact in impacts)
-    return f"real instances that left DNS: {len(left):,}, marked suspect: {len(suspected):,}, sessions ended: {ended:,}"
+    counts = f"left DNS: {len(left):,}, marked suspect: {len(suspected):,}, sessions ended: {ended:,}"
+    services = sorted({outage.service for impact in impacts for outage in impact.unreachable_services})
+    if not services:
+        return f"real instances that {counts}"
+    return f"services that had no reachable instance: {_some(services)}; real instances that {counts}"
 
 
 def impact_lines(impact: Impact) -> Iterator[str]:
-    """Name each affected instance and session. The caller escapes the lines."""
+    """Name each affected service, instance and session. The caller escapes the lines."""
+    for outage in impact.unreachable_services:
+        ending = "" if outage.returned else " and still has none"
+        yield f"{outage.service} had no reachable instance for {outage.seconds:.1f} s{ending}"
     for absence in impact.left_dns:
         ending = "" if absence.returned else " and has not returned"
         yield f"{_located(absence.instance)} left DNS for {absence.seconds:.1f} s{ending} ({absence.reason})"
@@ -160,13 +167,23 @@ def _format_violation(measure: Measure) -> str:
 def _figures(result: Result) -> str:
     if result.skipped:
         return printable(result.skipped)
-    figures = [f"{label} {format_value(worst)}" for key, label in FIGURES.items() if (worst := result.worst(key))]
+    figures = [f"{label} {figure}" for key, label in FIGURES.items() if (figure := worst_figure(result, key))]
     values = {measure.key: format_value(measure) for measure in result.measures}
     if "calls" in values:
         figures.append("{failed_calls} of {calls} calls failed, {misdirected_calls} misdirected".format_map(values))
     if result.sandboxed:
         figures.append("on a temporary cluster")
     return ", ".join(figures)
+
+
+def worst_figure(result: Result, key: str) -> str:
+    """Format the worst value of a scenario's measures with this key. It is empty if there is none."""
+    worst = result.worst(key)
+    if worst is None:
+        return ""
+    if key == "write_gap" and result.name == QUORUM_LOSS:
+        return f"{format_value(worst)} {WITH_QUORUM}"
+    return format_value(worst)
 
 
 def format_value(measure: Measure) -> str:

@@ -7,7 +7,7 @@ import pytest
 
 from discovery.drill.report.evaluation import Limits, Observations, evaluate
 from discovery.drill.report.html import to_html
-from discovery.drill.report.impact import Absence, AtRisk, Impact, InstanceHistory, Resource
+from discovery.drill.report.impact import Absence, AtRisk, Impact, InstanceHistory, Outage, Resource
 from discovery.drill.report.model import Report, Result, to_json
 from discovery.drill.report.observations import Reply, Span
 from discovery.drill.report.text import summary
@@ -50,6 +50,38 @@ def test_suspect_instance_that_expires_has_both_periods():
     impact = impact_of(put(1), put(2, suspect="host"), put(3, suspect="host"), expire(4))
     assert impact.suspected == [Absence(WEB, "suspect", 2, True)]
     assert impact.left_dns == [Absence(WEB, "expired", 7, False)]
+
+
+def test_service_is_unreachable_from_the_mark_of_its_only_instance_until_it_returns():
+    impact = impact_of(put(1), put(2, suspect="host"), expire(3), put(4), expire(5))
+    assert impact.unreachable_services == [Outage("default/web", 6, False), Outage("default/web", 2, True)]
+
+
+def test_service_is_reachable_while_any_instance_is():
+    other = {"id": "b"}
+    assert not impact_of(put(1), put(2) | other, expire(3)).unreachable_services
+    impact = impact_of(put(1), put(2) | other, expire(3), put(4, suspect="host") | other, put(5))
+    assert impact.unreachable_services == [Outage("default/web", 1, True)]
+
+
+def test_service_that_was_unreachable_before_the_drill_is_not_named():
+    assert not impact_of(put(1, suspect="port"), expire(2)).unreachable_services
+
+
+def test_every_format_names_an_unreachable_service():
+    affected = report(Result("host-loss", "", "", impact=Impact(unreachable_services=[Outage("shop/db", 7, True)])))
+    for text in (summary(affected), to_html(affected)):
+        assert "shop/db had no reachable instance for 7.0 s" in text
+        assert "services that had no reachable instance: shop/db;" in text
+    assert '"unreachable_services":[{"service":"shop/db",' in "".join(to_json(affected).split())
+
+
+def test_write_pause_of_quorum_loss_says_that_it_leaves_out_the_loss():
+    measures = evaluate("quorum-loss", Observations(Span(0, 1)), Limits())
+    lost = report(Result("quorum-loss", "", "", measures))
+    assert "write pause 1.00 s after the quorum returned" in summary(lost)
+    assert "1.00 s after the quorum returned" in to_html(lost)
+    assert "Longest pause in writes after the quorum returned" in to_json(lost)
 
 
 def test_instance_that_was_not_in_dns_cannot_leave_it():
