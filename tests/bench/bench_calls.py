@@ -2,8 +2,8 @@
 
 ``make bench`` runs it. docs/internals/benchmarks.md describes the method.
 
-    bench_calls.py                              run everything (about 20 minutes) and print the tables
-    bench_calls.py Killed                       run only the events with these prefixes
+    bench_calls.py                              run everything (about 25 minutes) and print the tables
+    bench_calls.py Frozen Lost                  run only the events with these prefixes
     bench_calls.py Eureka                       run only the Spring applications, which have their own table
     bench_calls.py --page docs/performance.md   also put the headline rows on that page
 """
@@ -11,6 +11,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import math
 import os
@@ -28,7 +29,7 @@ from discovery.cli.setup.configuration import NEW_SERVICE_TTL_S
 from harness.bench import eureka_calls, steady_calls
 from harness.bench.consul_agents import CONSUL_DNS_PORT, consul_agents
 from harness.bench.consul_run import DRAIN_S, TTL_S
-from harness.bench.report import Report
+from harness.bench.report import Range, Report
 from harness.bench.runner import Options, parse_options, program_version, progress, publishing
 from harness.bench.steady_calls import CONSUL_URL, WAYS, Outcome
 from harness.cluster.mesh import TIMEOUT_S, Mesh, descendants, mesh_cluster
@@ -37,8 +38,10 @@ from harness.cluster.requirements import require_client, require_tool
 from harness.cluster.setup_hosts import Machine
 
 ROUNDS = 3  # each provider is the victim once
+DNS_GOALS = {"Frozen": 1 / 3, "Lost host": 1 / 2}  # the failed calls of our DNS caller, as a share of Consul's
+GOAL_ROUNDS = 5  # for those events
 DNS_TTL_S = NEW_SERVICE_TTL_S  # which Consul gets too
-FAULT_MAX_S = TTL_S + DNS_TTL_S + 5
+FAULT_MAX_S = TTL_S + 10
 SETTLE_S = 2 * steady_calls.TIMEOUT_S  # for the calls that hang at the end of an event
 LATE_MAX_S = 1.0
 POLL_S = 1.0  # reading the log more often would compete with the callers
@@ -194,7 +197,7 @@ def damage_to(calls: list[Outcome], started: float) -> Damage:
 
 def measure(traffic: Traffic, event: str, victim: Provider) -> dict[str, Damage]:
     """Cause an event, and return its damage to each way of calling."""
-    time.sleep(random.uniform(0, DNS_TTL_S))  # rounds of equal length would meet the resolver's cache at one age
+    time.sleep(random.uniform(0, TTL_S / 3))  # rounds of equal length would meet heartbeats and caches at one age
     traffic.forget()
     started = time.monotonic()
     ended = EVENTS[event](traffic, victim)
@@ -213,6 +216,13 @@ def summary(rounds: list[Damage]) -> str:
     if not failed:
         return "0"
     return f"{failed:.{0 if failed >= 10 else 1}f} ({max(damage.last_s for damage in rounds):.1f} s)"
+
+
+def check_dns_goal(report: Report, event: str, rounds: list[dict[str, Damage]]) -> None:
+    """Compare the mean number of failed calls of the two DNS callers."""
+    ours, theirs = (statistics.mean(damages[way].failed for damages in rounds) for way in ("DNS", "Consul: DNS"))
+    share = ours / theirs if theirs else math.inf
+    report.check_goal(f"{event}: failed DNS calls, as a share of Consul's", Range.of([share]), DNS_GOALS[event])
 
 
 def start_callers(mesh: Mesh) -> Path:
@@ -247,7 +257,12 @@ def compare_with_consul(options: Options) -> None:
         traffic.start(*traffic.providers)
         cells: dict[str, dict[str, str]] = {way: {"Caller": way} for way in WAYS}
         for event in filter(options.selects, EVENTS):
-            rounds = [measure(traffic, event, victim) for victim in traffic.providers[:ROUNDS]]
+            victims = itertools.islice(
+                itertools.cycle(traffic.providers), GOAL_ROUNDS if event in DNS_GOALS else ROUNDS
+            )
+            rounds = [measure(traffic, event, victim) for victim in victims]
+            if event in DNS_GOALS:
+                check_dns_goal(report, event, rounds)
             report.table(event, "caller", "calls", "failed in each round", "seconds until the last one")
             for way in WAYS:
                 calls, failed, last_s = zip(*(damages[way] for damages in rounds), strict=True)

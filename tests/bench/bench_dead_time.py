@@ -2,28 +2,33 @@
 
 ``make bench`` runs it. docs/internals/benchmarks.md describes the method.
 
-    bench_dead_time.py                              run everything (under 4 minutes) and print the tables
+    bench_dead_time.py                              run everything (under 6 minutes) and print the tables
     bench_dead_time.py Container Host               run only the events with these prefixes
+    bench_dead_time.py Called                       run only the victims that get calls and have no check
     bench_dead_time.py --page docs/performance.md   also put the headline rows on that page
 """
 
 from __future__ import annotations
 
 import contextlib
+import http.client
 import itertools
 import os
 import random
 import signal
 import sys
 import tempfile
+import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import requests
 
+from harness.bench import deadlocking_server, steady_calls
 from harness.bench.consul_agents import CONSUL_DNS_PORT, consul_agents
 from harness.bench.consul_run import TTL_S
 from harness.bench.report import EN_DASH, Range, Report
@@ -45,7 +50,9 @@ INTERVAL_S = 10  # the default of a container's check, and a multiple of the tim
 REST_S = 6  # a host that returns suspects the others, and Consul needs time to refute that
 POLL_MIN_S, POLL_MAX_S = 0.01, 0.2
 HTTPD = "busybox httpd -f -h /etc -p"
+DEADLOCKING = f"{sys.executable} -S {deadlocking_server.__file__}"
 CHECK_PATH = "/hosts"
+CALLS_PER_S = steady_calls.CALLS_PER_S / 3  # the share of one of three providers
 
 
 class System(NamedTuple):
@@ -67,6 +74,7 @@ class Victim(NamedTuple):
     """A web server that both systems list in a service of its own. ``pids`` finds its processes."""
 
     service: str
+    port: int
     host: Machine
     started: float
     pids: Callable[[], list[int]]
@@ -100,15 +108,17 @@ class Site:
             self._register(system, self.witness, service, port)
         return service, port
 
-    def container(self) -> Victim:
-        """Start a container with an HTTP check. Its labels register it with discovery."""
+    def container(self, has_check: bool = True) -> Victim:
+        """Start a container that its labels register with discovery. In Consul, it always has an HTTP check."""
         service, port = self._new_service()
-        labels = {"discovery.service": service, "discovery.address": "published", "discovery.check.http": CHECK_PATH}
+        labels = {"discovery.service": service, "discovery.address": "published"}
+        if has_check:
+            labels["discovery.check.http"] = CHECK_PATH
         published = {"PortBindings": {"80/tcp": [{"HostPort": str(port)}]}}
         command = f"{HTTPD} 80".split()
         container = self._engine.run(service, *command, labels=labels, host=published, ExposedPorts={"80/tcp": {}})
         self._register_checked(THEIRS, self.worker, service, port)
-        return Victim(service, self.worker, time.monotonic(), lambda: [container.pid])
+        return Victim(service, port, self.worker, time.monotonic(), lambda: [container.pid])
 
     def checked_process(self) -> Victim:
         """Start a process, and send both systems the same registration with an HTTP check."""
@@ -116,17 +126,28 @@ class Site:
         process = self.worker.start(f"exec {HTTPD} {port}", "victims.log")
         for system in SYSTEMS:
             self._register_checked(system, self.worker, service, port)
-        return Victim(service, self.worker, time.monotonic(), lambda: descendants(process.pid))
+        return Victim(service, port, self.worker, time.monotonic(), lambda: descendants(process.pid))
+
+    def _run_command(self, service: str, port: int) -> str:
+        return f"discovery run {service} --port {port} --token-file {self._token_file} --"
+
+    def deadlocking_process(self) -> Victim:
+        """Start a server below ``discovery run``, which is no victim. Consul needs an HTTP check to notice anything."""
+        service, port = self._new_service()
+        process = self.worker.start(f"exec {self._run_command(service, port)} {DEADLOCKING} {port}", "victims.log")
+        self._register_checked(THEIRS, self.worker, service, port)
+        arguments = f"{DEADLOCKING} {port}".split()
+        return Victim(service, port, self.worker, time.monotonic(), lambda: descendants(process.pid, *arguments)[-1:])
 
     def renewing_process(self, host: Machine | None = None) -> Victim:
         """Start a process below two wrappers, each of which sends heartbeats to one system."""
         host = host or self.worker
         service, port = self._new_service()
-        ours = f"discovery run {service} --port {port} --token-file {self._token_file} --"
+        ours = self._run_command(service, port)
         theirs = f"{sys.executable} -m harness.bench.consul_run {CONSUL_URL} {service} {port} plain"
         # In the other order, the death of ours would send SIGTERM to theirs, which would then tell Consul.
         process = host.start(f"exec {theirs} {ours} {HTTPD} {port}", "victims.log")
-        victim = Victim(service, host, time.monotonic(), lambda: descendants(process.pid))
+        victim = Victim(service, port, host, time.monotonic(), lambda: descendants(process.pid))
         self.wait_listed(victim)  # wrappers that start together would delay each other's first heartbeats
         return victim
 
@@ -142,6 +163,28 @@ class Site:
         both = {victim.host.address, self.witness.address}
         for system in SYSTEMS:
             eventually(lambda: self._resolve(system, victim) == both, TIMEOUT_S, f"{victim.service}.{system.domain}")  # noqa: B023
+
+    @contextlib.contextmanager
+    def calling(self, victim: Victim) -> Iterator[None]:
+        """Call the victim from the witness during the block, on new connections, even if earlier calls hang."""
+        stop = threading.Event()
+
+        def call() -> None:
+            connection = http.client.HTTPConnection(victim.host.address, victim.port, timeout=steady_calls.TIMEOUT_S)
+            with contextlib.closing(connection), contextlib.suppress(OSError):
+                connection.request("GET", CHECK_PATH)
+                connection.getresponse().read()
+
+        def call_steadily() -> None:
+            with inside(self.witness):
+                while not stop.wait(1 / CALLS_PER_S):
+                    threading.Thread(target=call).start()
+
+        threading.Thread(target=call_steadily).start()
+        try:
+            yield
+        finally:
+            stop.set()
 
     def time_removal(self, victim: Victim, died: float) -> Trial:
         """Wait until both systems answer with only the witness, and return how long each took."""
@@ -190,21 +233,28 @@ def running_site(folder: Path) -> Iterator[Site]:
 
 
 class Event(NamedTuple):
-    """A row of the table: what happens, and how each system notices it."""
+    """A row of the table: what happens, and how each system notices it. A victim with a goal gets calls."""
 
     name: str
     ours: str
     theirs: str
+    goal_s: float = 0
 
 
-CHECK, TTL = "1 failed check", f"TTL of {TTL_S} s"
+CHECK, TTL, QUEUE = "1 failed check", f"TTL of {TTL_S} s", "accept queue"
 SIGNALS: dict[Event, tuple[Callable[[Site], Victim], signal.Signals]] = {
     Event("Container killed", "container tracker", CHECK): (Site.container, signal.SIGKILL),
-    Event("Container frozen", "3 failed checks", CHECK): (Site.container, signal.SIGSTOP),
+    Event("Container frozen", CHECK, CHECK): (Site.container, signal.SIGSTOP),
     Event("Process with a check killed", "closed port", CHECK): (Site.checked_process, signal.SIGKILL),
     Event("Process with a check frozen", CHECK, CHECK): (Site.checked_process, signal.SIGSTOP),
     Event("Process with heartbeats killed", "closed port", TTL): (Site.renewing_process, signal.SIGKILL),
     Event("Process with heartbeats frozen", TTL, TTL): (Site.renewing_process, signal.SIGSTOP),
+    Event("Called process deadlocked", QUEUE, CHECK, goal_s=2): (Site.deadlocking_process, signal.SIGUSR1),
+    Event("Called process frozen", QUEUE, TTL, goal_s=2): (Site.renewing_process, signal.SIGSTOP),
+    Event("Called container frozen", QUEUE, CHECK, goal_s=5): (
+        partial(Site.container, has_check=False),
+        signal.SIGSTOP,
+    ),
 }
 EDGE_LOST = Event("Host of an edge lost", "TCP probes", "gossip")
 LEADER_LOST = Event("Host of the leader lost", "election, TCP probes", "election, gossip")
@@ -214,14 +264,15 @@ def signal_victims(site: Site, events: list[Event]) -> Iterator[tuple[Event, Tri
     """Start the victims of all events, and signal them within one interval, at evenly spread phases of their timers."""
 
     def trial(event: Event, victim: Victim, pids: list[int], phase_s: float) -> tuple[Event, Trial]:
-        time.sleep((victim.started + phase_s - time.monotonic()) % INTERVAL_S)
-        site.wait_listed(victim)
-        _, number = SIGNALS[event]
-        died = time.monotonic()
-        for pid in pids:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, number)
-        return event, site.time_removal(victim, died)
+        with site.calling(victim) if event.goal_s else contextlib.nullcontext():
+            time.sleep((victim.started + phase_s - time.monotonic()) % INTERVAL_S)
+            site.wait_listed(victim)
+            _, number = SIGNALS[event]
+            died = time.monotonic()
+            for pid in pids:
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, number)
+            return event, site.time_removal(victim, died)
 
     plans = []
     for event in events:
@@ -229,9 +280,8 @@ def signal_victims(site: Site, events: list[Event]) -> Iterator[tuple[Event, Tri
         start, _ = SIGNALS[event]
         victims = [start(site) for _ in range(VICTIMS)]
         for index, victim in enumerate(victims):
+            site.wait_listed(victim)  # only then do all its processes exist
             plans.append((event, victim, victim.pids(), (index + random.random()) * INTERVAL_S / VICTIMS))
-    for _, victim, _, _ in plans:
-        site.wait_listed(victim)
     with ThreadPoolExecutor(len(SIGNALS) * VICTIMS) as pool:
         yield from pool.map(lambda plan: trial(*plan), plans)
 
@@ -284,6 +334,9 @@ def main() -> None:
             report.table("Dead time", *cells)
             report.row("Dead time", *cells.values())
             report.headline(cells)
+            if event.goal_s:
+                slowest = Range.of([max(trial[OURS] for trial in results)])
+                report.check_goal(f"{event.name}: seconds for the slowest victim", slowest, event.goal_s)
 
 
 if __name__ == "__main__":
