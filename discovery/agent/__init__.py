@@ -13,7 +13,7 @@ register only once, so the agent must repair the registry if a fault makes it lo
 - :mod:`.client_tokens` keeps the proof that the client of an entry was allowed to register it.
 - :mod:`.reconciler` sends the corrections, and registers what the service files define.
 - :mod:`.service` connects these parts, and starts their tasks.
-- :mod:`.port_watch` reports the instances whose ports have closed. :mod:`.closed_ports` decides which those are.
+- :mod:`.port_watch` reports the instances whose ports fail. :mod:`.closed_ports` decides which have closed.
 - :mod:`.loop` keeps the agent itself registered.
 
 See ``docs/guides/agents.md`` and ``docs/guides/service-files.md``.

@@ -1,6 +1,6 @@
-"""Calls by name from another host while providers are killed. The cluster has the defaults of init and join.
+"""Calls by name from another host while providers are killed or frozen. The cluster has the defaults of init and join.
 
-Every lease and check interval is longer than the test, so only the closed port can take a provider out of DNS.
+Every lease and check interval is longer than the test, so only the state of its port can take a provider out of DNS.
 """
 
 from __future__ import annotations
@@ -49,6 +49,11 @@ def call(caller, address, port):
         return str(error)
 
 
+def knock(caller, address, port):
+    with in_namespace(caller.network.names[caller.number]):
+        socket.create_connection((address, port), 10).close()
+
+
 def lookup(caller, service):
     with in_namespace(caller.network.names[caller.number]):
         return query_dns(("127.0.0.1", DNS_PORT), f"{service}.default.svc.cluster.local").addresses
@@ -62,6 +67,12 @@ def wait_for_calls(caller, expected, services=PORTS):
     for service in services:
         what = f"calls from {caller.name} to {service} to reach {expected}"
         eventually(lambda service=service: responders(caller, service) == expected, WAIT_S, what)
+
+
+def wait_for_answers(caller, expected):
+    eventually(
+        lambda: all(list(lookup(caller, name)) == expected for name in PORTS), WAIT_S, f"the DNS of {caller.name}"
+    )
 
 
 def keep_calling(caller, expected):
@@ -100,7 +111,7 @@ def add_service_file(host, token):
     host.output("discovery upgrade")
 
 
-def test_calls_avoid_a_killed_provider_until_it_returns(tmp_path):
+def test_calls_avoid_a_killed_or_frozen_provider_until_it_returns(tmp_path):
     with machines(tmp_path, ["n1", "w1"]) as (node, edge):
         joined = edge.output(join_commands(node.output("discovery init"))[1])
         token = node.output("discovery tokens create apps --allow register:default").strip()
@@ -119,18 +130,29 @@ def test_calls_avoid_a_killed_provider_until_it_returns(tmp_path):
             start_provider(victim)
             wait_for_calls(caller, EVERYONE)
 
+            # The calls to a frozen provider wait in the kernel, so one must come first.
+            victim.output("kill -STOP $(cat provider.pid)")
+            for port in PORTS.values():
+                knock(caller, victim.address, port)
+            wait_for_answers(caller, [caller.address])
+            victim.output("discovery upgrade")
+            keep_calling(caller, {caller.name})
+            victim.output("kill -CONT $(cat provider.pid)")
+            wait_for_calls(caller, EVERYONE)
+
         # During a cut, the host's own callers avoid the provider. The others learn of it afterwards.
         edge.network.isolate(edge.number)
         kill_provider(edge)
-        eventually(lambda: all(list(lookup(edge, name)) == [node.address] for name in PORTS), WAIT_S, "the edge's DNS")
+        wait_for_answers(edge, [node.address])
         edge.network.heal()
         path = "discovery instances permanent --json"
         eventually(lambda: re.search(r'"suspect": ?"port"', node.output(path)), WAIT_S, "the delivery")
         wait_for_calls(node, {node.name})
 
-        # No mark outlives the daemon that would have to clear it.
-        stop = re.search(r"\bkill \d+", joined)[0]
-        edge.output(stop)
-        eventually(lambda: "refused" in call(edge, "127.0.0.1", 8500), WAIT_S, "the edge to stop")
+        # A dead provider stays out while its daemon is away, and returns with it.
+        edge.output(re.search(r"\bkill \d+", joined)[0])
+        eventually(lambda: "port_unconfirmed" in node.output(path), WAIT_S, "the edge to fail")
+        assert responders(node, "permanent") == {node.name}
         start_provider(edge)
+        edge.start("discovery edge --config /etc/discovery/discovery.toml --ca-file /etc/discovery/ca.pem", "edge.log")
         wait_for_calls(node, EVERYONE, ["permanent"])

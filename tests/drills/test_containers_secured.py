@@ -24,6 +24,8 @@ from harness.waiting import eventually
 
 pytestmark = pytest.mark.system
 
+SLOW_TO_FAIL = {"discovery.check.http": "80/id", "discovery.check.interval": "2s", "discovery.check.fall": "10"}
+
 
 @pytest.fixture(scope="module")
 def hosts(tmp_path_factory) -> Iterator[list[Host]]:
@@ -92,6 +94,39 @@ def test_frozen_container_with_a_check_label_leaves_dns(hosts, number):
     assert host.run(f"busybox wget -Y off -qO- http://{address}/id").strip() == name
     container.stop()
     container.remove()
+
+
+@pytest.mark.parametrize(
+    ("number", "mark", "labels"),
+    [
+        pytest.param(3, "queue", {}, id="docker"),
+        pytest.param(1, "queue", {"discovery.port": "80"}, id="podman", marks=pytest.mark.long),
+        pytest.param(0, "probe", SLOW_TO_FAIL, id="check", marks=pytest.mark.long),
+    ],
+)
+def test_frozen_replica_is_suspect_until_it_runs_again(hosts, number, mark, labels):
+    host = hosts[number]
+    name = f"replicas{number}"
+    labels = {"discovery.service": name, **labels}
+    server = "hostname >/www/id; exec httpd -f -h /www"
+    frozen, other = [host.engine.run(f"{name}-{each}", "sh", "-c", server, labels=labels) for each in "ab"]
+    both = sorted([frozen.address(), other.address()])
+    call = f"timeout 5 busybox wget -Y off -qO- http://{frozen.address()}/id"
+    eventually(lambda: sorted(host.resolve(f"{name}.default")) == both, TIMEOUT_S, "both replicas")
+    identity = eventually(lambda: host.machine.shell(call).stdout, TIMEOUT_S, "the server")
+
+    frozen.kill(signal.SIGSTOP)
+    host.machine.shell(f"busybox nc -w 1 {frozen.address()} 80 </dev/null")
+    eventually(lambda: f'"{mark}"' in host.run(f"discovery instances {name} --json"), TIMEOUT_S, "the mark")
+    eventually(lambda: host.resolve(f"{name}.default") == [other.address()], TIMEOUT_S, "the other replica")
+    assert "not_ready" not in host.run(f"discovery instances {name}")
+
+    frozen.kill(signal.SIGCONT)
+    eventually(lambda: sorted(host.resolve(f"{name}.default")) == both, TIMEOUT_S, "the replica's return")
+    assert host.machine.shell(call).stdout == identity
+    for container in (frozen, other):
+        container.kill(signal.SIGKILL)
+        container.remove()
 
 
 def test_container_on_the_edge_resolves_containers_of_both_engines_until_they_are_killed(hosts):

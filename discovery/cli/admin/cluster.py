@@ -232,7 +232,7 @@ def leader(to: str | None, as_json: bool, client: Client) -> None:
 @click.option(
     "--suspects/--no-suspects",
     default=None,
-    help="Leave instances out of answers while their host is silent or their port is closed",
+    help="Leave instances out of answers while their host is silent or their port fails",
 )
 @click.option(
     "--service-addresses/--no-service-addresses",
