@@ -113,6 +113,10 @@ PRIVATE_PROJECTS: Final = 15
 """Agents report their environment, the services of their containers, and the source addresses of their projects."""
 DOUBTS: Final = 15
 """The mark of a port can rest on weaker evidence than a refusal. A refusal stays marked while its agent is away."""
+MARK_HISTORY: Final = 15
+"""A suspect has the time of its first mark, and each change of marks is an event."""
+AWAY: Final = 15
+"""The state remembers the services whose instances were removed during the maintenance of their host."""
 LEVEL: Final = 15
 """The highest level that this version supports."""
 

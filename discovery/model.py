@@ -312,13 +312,19 @@ class Verdict(msgspec.Struct, frozen=True, array_like=True):
 
 
 class InstanceRecord(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """A stored instance: its specification, lease ID (0 if permanent) and revisions."""
+    """A stored instance: its specification, lease ID (0 if permanent) and revisions.
+
+    Args:
+        marked_ms: since when it has been suspect without a break, in Unix ms of the leader's wall clock. It is 0
+            without a mark, and for one from before feature level 15.
+    """
 
     spec: Instance
     lease: int
     create_revision: int
     mod_revision: int
     version: int
+    marked_ms: int = 0
 
 
 class Policy(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -526,6 +532,7 @@ EventKind = Literal[
     "drained",
     "braked",
 ]
+MarkEventKind = Literal["suspect", "cleared"]
 
 
 class Event(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -534,12 +541,13 @@ class Event(msgspec.Struct, frozen=True, gc=False, array_like=True):
     Args:
         time_ms: log time in Unix ms.
         last_heartbeat_ms: Unix ms of the last heartbeat known to the leader, or ``None``.
+        detail: free text. For a :data:`MarkEventKind`, the :data:`Suspicion` that starts or ends.
         planned: whether somebody asked for a removal; ``None`` for other events, and below feature level 14.
         is_new_process: the client registered without naming an earlier lease. Only a restored history records this,
             because there an agent may put back the drains of the process before.
     """
 
-    kind: EventKind
+    kind: EventKind | MarkEventKind
     namespace: str
     service: str
     id: str
@@ -584,7 +592,7 @@ def canonical_record(record: InstanceRecord) -> Any:
     else may encode the record itself, because decoders ignore trailing fields that they do not know.
     """
     spec = record.spec
-    if spec.doubt:
+    if spec.doubt or record.marked_ms:
         return record
     if spec.declared or spec.status_is_reported or spec.marks:
         fields = astuple(spec)[:_MARKED_INSTANCE_FIELDS]
@@ -599,7 +607,7 @@ def canonical_record(record: InstanceRecord) -> Any:
     else:
         before_checks = astuple(spec)[: _BASIC_INSTANCE_FIELDS - 1]
         fields = (*before_checks, canonical_checks(spec.checks))
-    return fields, *astuple(record)[1:]
+    return fields, record.lease, record.create_revision, record.mod_revision, record.version
 
 
 def canonical_settings(record: ServiceRecord) -> Any:

@@ -73,7 +73,7 @@ def _level(call: Call) -> int:
 
 async def _send_state(call: Call) -> web.StreamResponse:
     files = call.app.watches.files
-    file = files.open(call.store, _is_old_edge(call))
+    file = files.open(call.store, _level(call))
     try:
         headers = {**call.read_headers(file.revision), REVISION: str(file.revision), ZONE: call.app.zone}
         response = call.app.stream(edge_frames.STATE_TYPE, headers | _policy_header(call))

@@ -7,6 +7,7 @@ import itertools
 import re
 import time
 from collections.abc import Sequence
+from operator import itemgetter
 from typing import Final
 
 from aiohttp import web
@@ -30,7 +31,7 @@ from discovery.raft.protocol.types import MemberStatus
 from discovery.registry.metrics import conditions_of
 from discovery.registry.topics import index_of
 
-EVENTS_QUERY: Final = frozenset({"namespace", "service", "id", "site", "since", "limit"})
+EVENTS_QUERY: Final = frozenset({"namespace", "service", "id", "site", "since", "limit", "marks"})
 RESOLVE_QUERY: Final = frozenset({"name", "type", "client"})
 READY_FOR: Final = ("dns", "reads", "writes")
 SUSPECTS_LISTED_MAX: Final = 20
@@ -42,7 +43,10 @@ _NAME_CHARS_MAX: Final = 1024  # presentation format with escapes; the resolver 
 
 
 async def events(call: Call) -> web.StreamResponse:
-    """List instance events. ``since`` selects those after a revision, ``limit`` the most recent ones."""
+    """List instance events. ``since`` selects those after a revision, ``limit`` the most recent ones.
+
+    ``marks`` adds the starts and ends of marks. The limit applies to them separately, so they displace no other event.
+    """
     since, namespace, service = call.number("since"), call.name_option("namespace"), call.name_option("service")
     limit = codec.decimal("limit", call.option("limit") or str(limits.EVENTS_MAX), 1, limits.EVENTS_MAX)
     store = call.store
@@ -50,7 +54,17 @@ async def events(call: Call) -> web.StreamResponse:
         await blocking.wait_for_revision(call, since, limits.AHEAD_S_MAX)
         store = call.store
     index, revision = index_of(store, topics.events(call)), store.revision
-    candidates = store.events(since, namespace, service)
+    lifecycle = store.events(since, namespace, service)
+    marks = store.mark_events(since or 0) if call.flag("marks") else []
+    marks = [event for event in marks if namespace in (None, event.namespace) and service in (None, event.service)]
+    items = await _last_events(call, _selected(call, lifecycle), limit)
+    items += await _last_events(call, _selected(call, marks), limit)
+    items.sort(key=itemgetter("revision"))
+    return call.read_response({"events": items}, index, revision)
+
+
+def _selected(call: Call, candidates: list[Event]) -> list[Event]:
+    """Return the events that match ``?site=`` and ``?id=``."""
     if (site := call.option("site")) is not None:
         site = codec.ascii_lower(site)
         codec.reject_all(validation.site(site))
@@ -59,8 +73,7 @@ async def events(call: Call) -> web.StreamResponse:
     if (text := call.option("id")) is not None:
         ids = set(text.split(","))
         candidates = [event for event in candidates if event.id in ids]
-    items = await _last_events(call, candidates, limit)
-    return call.read_response({"events": items}, index, revision)
+    return candidates
 
 
 async def _last_events(call: Call, candidates: Sequence[Event], limit: int) -> list[views.EventView]:

@@ -14,9 +14,10 @@ from discovery.api.request.context import Call
 from discovery.api.request.pagination import SLICE, in_slices
 from discovery.api.schema import views
 from discovery.command import Dismiss
-from discovery.model import OWN_SERVICE, STATUSES
-from discovery.registry.outages import STATES, ServiceHealth, Survey, is_surveyed
+from discovery.model import OWN_SERVICE
+from discovery.registry.outages import COUNTED, STATES, ServiceHealth, Survey, failed_suspects, is_surveyed
 from discovery.store import Store
+from discovery.store.tables.instance_index import Names
 
 
 class Outage(msgspec.Struct):
@@ -26,6 +27,8 @@ class Outage(msgspec.Struct):
         lost: the instances that expired or crashed, and have not been replaced.
         lost_until: when they stop counting; null if there are none.
         crashes: the crashes in a row if the service is in a crash loop, otherwise 0.
+        suspect: the ready instances that have been suspect for 10 s. They count as failed, and are not in ``ready``.
+        maintenance_hosts: the hosts in maintenance on which it has instances, or had some during that maintenance.
     """
 
     namespace: str
@@ -38,6 +41,8 @@ class Outage(msgspec.Struct):
     lost: int
     lost_until: str | None
     crashes: int
+    suspect: int
+    maintenance_hosts: list[str]
 
 
 class Outages(msgspec.Struct):
@@ -53,9 +58,14 @@ class Outages(msgspec.Struct):
     is_partial: bool
 
 
+def suspects_now(call: Call) -> set[Names]:
+    """Return the instances whose marks have outlasted a reload."""
+    return failed_suspects(call.registry.store, call.registry.status().level, time.time_ns() // 1_000_000)
+
+
 async def _survey(call: Call, store: Store) -> Survey:
     """Examine the services that can have an outage and that the client may read, pausing between slices."""
-    survey = Survey(time.time_ns() // 1_000_000, store.impaired)
+    survey = Survey(store, time.time_ns() // 1_000_000, suspects_now(call))
     for number, (service, loss) in enumerate(store.services_with_losses(), 1):
         if is_surveyed(service.namespace, service.name) and call.can_read(service.namespace, service.name):
             survey.add(service, loss, store.crashes(service.namespace, service.name))
@@ -98,10 +108,11 @@ def _view(health: ServiceHealth) -> Outage:
         health.namespace,
         health.service,
         health.state,
-        **{status: health.counts.get(status, 0) for status in STATUSES},
+        **{status: health.counts.get(status, 0) for status in COUNTED},
         lost=loss.count if loss else 0,
         lost_until=views.timestamp(loss.until_ms) if loss else None,
         crashes=health.loop.count if health.loop else 0,
+        maintenance_hosts=health.maintenance_hosts,
     )
 
 

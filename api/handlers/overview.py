@@ -13,7 +13,7 @@ import msgspec
 from aiohttp import web
 
 from discovery import limits
-from discovery.api.handlers import audit, instances, topics
+from discovery.api.handlers import audit, instances, outages, topics
 from discovery.api.handlers.instance_search import can_read_agents, service_address, service_at
 from discovery.api.http import read_budget
 from discovery.api.request.context import Call
@@ -30,7 +30,7 @@ from discovery.api.request.listing import (
 )
 from discovery.api.request.listing_cache import SharedListing, keep
 from discovery.api.request.pagination import PAGE_QUERY, SCAN_STEP, in_slices, page_of, take_page
-from discovery.api.request.search import Row, Search
+from discovery.api.request.search import FailedSuspect, Row, Search, row_of, state_of
 from discovery.api.schema import codec, views
 from discovery.model import OWN_SERVICE, Event, InstanceRecord
 from discovery.naming import sites
@@ -194,7 +194,7 @@ async def _listing(call: Call, search: Search) -> AsyncIterator[Listing]:
         differences = call.app.view.changes() if call.edition else []
         in_view = {(change.namespace, change.service, change.name) for change in differences}
         budget = read_budget.current()
-        for _ in shared.listing.refresh(store, failures, call.store, in_view):
+        for _ in shared.listing.refresh(store, failures, outages.suspects_now(call), call.store, in_view):
             if not budget.has_time():
                 await read_budget.pause()
         if store is call.registry.store:
@@ -330,6 +330,7 @@ def _instance_view(call: Call, record: InstanceRecord) -> views.InstanceView:
     """Return an instance without its remaining lease time, so that the response does not wait for the leader."""
     view = views.instance(record, call.store.brief_lease(record.lease), None, call.app.zone)
     view.consul = call.app.consul_view(record.spec, call.store) or msgspec.UNSET
+    view.has_failed = isinstance(record, FailedSuspect) or msgspec.UNSET
     return view
 
 
@@ -364,6 +365,7 @@ async def _on_host(call: Call, host: str) -> list[InstanceRecord]:
     address = _agent_addresses(call).get(host, "")
     mirrored = [(consul_names.NAMESPACE, *names) for names in store.mirrored_nodes.get(host, ())]
     candidates = {(*OWN_SERVICE, host), *store.names_at(host.lower(), address), *mirrored}
+    suspects = outages.suspects_now(call)
     first: list[tuple[bool, tuple[str, ...], InstanceRecord]] = []
     async for names in in_slices(candidates):
         record = store.instance(*names)
@@ -374,7 +376,8 @@ async def _on_host(call: Call, host: str) -> list[InstanceRecord]:
         named = host_named_by(record.spec)
         is_on_host = named == host if named else address in record.spec.addresses
         if is_on_host:
-            insort(first, (record.spec.status == "ready", names, record))
+            row = row_of(record, suspects)
+            insort(first, (state_of(row) in ("passing", "warning"), names, row))
             del first[limit:]
     records, _ = await take_page([record for _, _, record in first], limit, lambda record: record.spec.id, _row_weight)
     return records

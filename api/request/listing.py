@@ -17,7 +17,7 @@ import msgspec
 from discovery.access import mesh
 from discovery.access.acl import Access, AccessTarget
 from discovery.api.request.counts import add_counts
-from discovery.api.request.search import Row, Search, State, state_of
+from discovery.api.request.search import Row, Search, State, row_of, state_of
 from discovery.model import OWN_SERVICE, Event, Instance, InstanceRecord
 from discovery.naming import sites
 from discovery.reserved_keys import consul_names
@@ -101,7 +101,7 @@ def _row_place(row: Row) -> str:
     """Put the failures first, from the newest, and then the critical instances."""
     if isinstance(row, Event):
         return f"0{_REVISION_MAX - row.revision:020}{_natural(row.id)}"
-    rank = 1 if row.spec.status == "not_ready" else 2
+    rank = 1 if state_of(row) == "critical" else 2
     return f"{rank}{_natural(row.spec.id)}"
 
 
@@ -145,14 +145,15 @@ class HostTally:
         self.critical_named: Final = Counter[str]()
         self.critical_addressed: Final = Counter[str]()
 
-    def count(self, spec: Instance, step: int) -> None:
+    def count(self, row: InstanceRecord, step: int) -> None:
         """Count an instance as added (1) or removed (-1)."""
+        spec = row.spec
         if sites.is_mirror(spec.namespace):  # another site may use the same names and addresses
             return
         host = host_named_by(spec)
         keys = (host,) if host else spec.addresses
         add_counts(self.named if host else self.addressed, keys, step)
-        if spec.status == "not_ready":
+        if state_of(row) == "critical":
             add_counts(self.critical_named if host else self.critical_addressed, keys, step)
 
 
@@ -171,8 +172,9 @@ class ServiceTally:
         self.bare: Final = Counter[str]()
         self.mixed: Final = Counter[str]()
 
-    def count(self, spec: Instance, step: int) -> None:
+    def count(self, row: InstanceRecord, step: int) -> None:
         """Count an instance as added (1) or removed (-1)."""
+        spec = row.spec
         add_counts(self.tags, spec.tags, step)
         names = [port.name or "" for port in spec.ports if port.name != mesh.METRICS_PORT]
         in_mesh = [name.startswith(mesh.PORT_PREFIX) for name in names]
@@ -206,6 +208,7 @@ class Listing:
         self._order: Final[list[str]] = []
         self._other_names: Final[dict[str, str]] = {}  # under which the rows of a service were searched
         self._failures: Failures = {}
+        self._suspects: set[Names] = set()
         self._in_view: set[Names] = set()
         self._revision = -1
 
@@ -213,7 +216,7 @@ class Listing:
     def size(self) -> int:
         """The estimated memory, in bytes."""
         rows: int = sum(msgspec.structs.astuple(self.totals))
-        entries = rows + sum(map(len, self._failures.values())) + len(self._other_names)
+        entries = rows + len(self._suspects) + sum(map(len, self._failures.values())) + len(self._other_names)
         return _ROW_BYTES * entries + _SERVICE_BYTES * len(self.services)
 
     def services_from(self, start: str) -> Iterator[ListedService]:
@@ -225,19 +228,24 @@ class Listing:
         """Return whether the change log has all that the listing lacks. Otherwise only a new one can be refreshed."""
         return self._revision >= store.floor
 
-    def refresh(self, store: Store, failures: Failures, view: Store, in_view: set[Names]) -> Steps:
+    def refresh(
+        self, store: Store, failures: Failures, suspects: set[Names], view: Store, in_view: set[Names]
+    ) -> Steps:
         """Catch up with the state. What changes between two steps is included by the next refresh at the latest.
 
         Args:
             failures: the rows for instances that are not registered.
+            suspects: those whose marks have outlasted a reload. Time adds to them, which the change log does not show.
             view: what the client reads, which differs from ``store`` in the instances ``in_view``.
         """
         revision = store.revision
         changed = list(self._in_view)  # the last refresh took these rows from the view
+        changed += self._suspects ^ suspects
         former = self._failures
         is_new = not self.can_follow(store)
         groups = [] if is_new else store.changes_since(self._revision)
         self._failures = failures
+        self._suspects = suspects
         self._in_view = in_view
         self._revision = -1  # if the caller gives up halfway, the listing must not be used again
         if is_new:
@@ -291,6 +299,8 @@ class Listing:
 
         for number, id in enumerate(ids, 1):
             row = instances.get(id) or failed.get(id)
+            if self._suspects and isinstance(row, InstanceRecord):
+                row = row_of(row, self._suspects)
             wanted = search.without(_consul_id(store, name, id)) if original_name else search
             if row is not None and wanted.matches(row):
                 self._put(service, id, row)
@@ -313,7 +323,7 @@ class Listing:
         service.counts.add(state, step)
         self.totals.add(state, step)
         if isinstance(row, InstanceRecord) and not self._search:
-            self.tally.count(row.spec, step)
+            self.tally.count(row, step)
 
     def _place(self, key: str, service: ListedService, *, is_listed: bool) -> None:
         if self.services.pop(key, None) is not None:

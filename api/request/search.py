@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
 from typing import Final, Literal
 
 import msgspec
 
 from discovery.model import Event, InstanceRecord
+from discovery.store.tables.instance_index import Names
 
 Row = InstanceRecord | Event
 """A registered instance, or the event with which one has failed."""
@@ -21,10 +23,24 @@ _FAILURE_WORDS: Final = {  # as api/ui/events.js shows them
 }
 
 
+class FailedSuspect(InstanceRecord, frozen=True, gc=False):
+    """A ready instance whose mark has outlasted a reload (:func:`discovery.registry.outages.failed_suspects`)."""
+
+
+def row_of(record: InstanceRecord, suspects: Container[Names]) -> InstanceRecord:
+    """Return a record as a :class:`FailedSuspect` if it is ready and among these suspects."""
+    spec = record.spec
+    if spec.status == "ready" and (spec.namespace, spec.service, spec.id) in suspects:
+        return FailedSuspect(*msgspec.structs.astuple(record))
+    return record
+
+
 def state_of(row: Row) -> State:
-    """Return the state that the web UI shows. ``warning`` is for a ready instance that warns or is suspect."""
+    """Return the state that the web UI shows. ``warning`` is for a ready instance that warns or is newly suspect."""
     if isinstance(row, Event):
         return "failed"
+    if isinstance(row, FailedSuspect):
+        return "critical"
     spec = row.spec
     if spec.status == "ready":
         return "warning" if spec.warning or spec.marks else "passing"

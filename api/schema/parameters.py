@@ -67,6 +67,7 @@ QUERY: Final[dict[str, tuple[Schema, str]]] = {
     "lease": ({"type": "string", "pattern": LEASE_PATTERN}, "The lease that the instance or key is attached to"),
     "limit": (_number(1, limits.LIST_LIMIT_MAX), "Maximum number of items"),
     "locality": (_TEXT, "Select for a client in this REGION or REGION/ZONE, instead of at this agent's position"),
+    "marks": (_FLAG, "Add the events `suspect` and `cleared`, for the start and the end of a mark"),
     "meta": (_TEXT, "Only instances whose metadata contains KEY=VALUE"),
     "name": (_TEXT, "The DNS name to resolve, or the start of the name in an audit record"),
     "namespace": (NAMESPACE_SCHEMA, "Only this namespace"),

@@ -10,7 +10,7 @@ import hashlib
 import ipaddress
 from collections.abc import Iterable, Mapping
 from functools import lru_cache
-from typing import Any, Final, NotRequired, TypedDict
+from typing import Any, Final, NotRequired, TypedDict, cast
 
 import msgspec
 
@@ -26,6 +26,7 @@ from discovery.model import (
     InstanceRecord,
     KeyRecord,
     Lease,
+    MarkEventKind,
     Mirror,
     Policy,
     Port,
@@ -39,6 +40,7 @@ from discovery.model import (
 )
 from discovery.naming import sites
 from discovery.reserved_keys.service_addresses import AddressRecord
+from discovery.traffic import marks
 
 
 def host_label(spec: Instance) -> str:
@@ -131,6 +133,7 @@ class InstanceView(msgspec.Struct, gc=False):
     ``local`` is present if a client on the host of its Consul node has registered it.
     ``holds`` is present if an operator has set any, and ``own_status`` is then the status without them.
     ``suspect`` is present while its ``host`` does not respond, or its ``port`` has closed.
+    ``has_failed`` is present in an overview if it has been suspect for long enough to count as failed.
     ``consul`` and ``service_address`` are present only if the query parameter of that name asks for them.
     """
 
@@ -164,6 +167,7 @@ class InstanceView(msgspec.Struct, gc=False):
     notes: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     consul: ConsulView | msgspec.UnsetType = msgspec.UNSET
     service_address: str | msgspec.UnsetType = msgspec.UNSET
+    has_failed: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 def ttl_notes(dns_ttl: int, zone_ttl: int) -> tuple[str, ...]:
@@ -379,9 +383,12 @@ def timestamp(milliseconds: int | None) -> str | None:
 
 
 class EventView(TypedDict):
-    """An instance event. Times are in RFC 3339 format."""
+    """An instance event. Times are in RFC 3339 format.
 
-    kind: EventKind
+    Only the kinds ``suspect`` and ``cleared`` have the member ``suspect``, with the reason that starts or ends.
+    """
+
+    kind: EventKind | MarkEventKind
     namespace: str
     service: str
     id: str
@@ -391,11 +398,12 @@ class EventView(TypedDict):
     last_heartbeat: str | None
     detail: str
     planned: bool | None
+    suspect: NotRequired[Suspicion]
 
 
 def event(record: Event) -> EventView:
     """Return the view of an event."""
-    return {
+    view: EventView = {
         "kind": record.kind,
         "namespace": record.namespace,
         "service": record.service,
@@ -407,6 +415,11 @@ def event(record: Event) -> EventView:
         "detail": record.detail,
         "planned": record.planned,
     }
+    if record.kind in ("suspect", "cleared"):
+        view["suspect"] = cast("Suspicion", record.detail)
+        reason = marks.REASONS.get(view["suspect"], record.detail)  # an edge may follow a newer cluster
+        view["detail"] = reason if record.kind == "suspect" else f"ended: {reason}"
+    return view
 
 
 def page(name: str, items: list[Any], next_after: str | None, revision: int) -> Mapping[str, Any]:

@@ -6,6 +6,7 @@ import { queryOf } from "./registry.js";
 import { hashOf } from "./route.js";
 
 const EVENTS_MAX = 500;
+const MARK_EVENTS_MAX = 100; // in addition, and fewer than the lines, so that they cannot fill the log
 const LINES = 200;
 const FAILURES = new Set(["expired", "container_died", "check_failed"]);
 
@@ -19,6 +20,8 @@ const LABELS = {
   check_failed: "failed its check",
   revoked: "revoked",
   braked: "held by the brake",
+  suspect: "suspect",
+  cleared: "no longer suspect",
 };
 
 /** The IDs of the cluster's nodes; `null` until they are known. */
@@ -63,13 +66,14 @@ export class Events {
     const since = this.#position?.scope === scope ? this.#position.revision : 0;
     const position = { scope, revision: 0 }; // after an error, the next load starts again
     this.#position = position;
-    const query = { ...queryOf(scope), limit: EVENTS_MAX };
+    const query = { ...queryOf(scope), limit: EVENTS_MAX, marks: true };
     if (since) query.since = since;
     const response = await open(`api/v1/events?${new URLSearchParams(query)}`);
     const { events } = await response.json();
     if (position !== this.#position) return false; // it was reset during the request
     position.revision = Number(response.headers.get("X-Registry-Revision"));
-    this.all = [...(since ? this.all : []), ...events].slice(-EVENTS_MAX);
+    const { marks = [], others = [] } = Object.groupBy([...(since ? this.all : []), ...events], (event) => (event.suspect ? "marks" : "others"));
+    this.all = [...others.slice(-EVENTS_MAX), ...marks.slice(-MARK_EVENTS_MAX)].sort((first, second) => first.revision - second.revision);
     return events.some(isFailure);
   }
 
@@ -113,7 +117,8 @@ function lineOf(event) {
   const link = element("a.subject");
   link.href = hashOf(`${event.namespace}/${event.service}`);
   const line = element("li.event", element("time"), element("p", link, " ", element("span.kind")), element("p.reason"));
-  line.classList.toggle("registration", event.kind === "registered");
+  line.classList.toggle("registration", event.kind === "registered" || event.kind === "cleared");
+  line.classList.toggle("suspect", event.kind === "suspect");
   return line;
 }
 

@@ -104,7 +104,7 @@ export class InstanceDialog {
     const name = this.#name;
     const query = queryOf(name);
     if (!this.#dialog.open || !query.id) return;
-    const { events } = await fetchJson(`api/v1/events?${new URLSearchParams({ ...query, limit: EVENTS })}`);
+    const { events } = await fetchJson(`api/v1/events?${new URLSearchParams({ ...query, limit: EVENTS, marks: true })}`);
     if (name === this.#name) this.#events = events.reverse();
   }
 
@@ -154,7 +154,7 @@ export class InstanceDialog {
 }
 
 function headlineOf(item) {
-  const state = { critical: "critical, not ready", warning: item.suspect ? "ready, but suspect" : "ready with a warning" }[stateOf(item)] ?? item.status;
+  const state = { critical: item.has_failed ? "critical, suspect" : "critical, not ready", warning: item.suspect ? "ready, but suspect" : "ready with a warning" }[stateOf(item)] ?? item.status;
   const seconds = remaining(item);
   if (!item.lease) return `${state}, no expiry`;
   const left = seconds === null ? "" : `; ${span(Math.ceil(seconds))} left`;

@@ -42,7 +42,7 @@ export function fill(target, row) {
 /** Name the state of an instance. */
 export function nameOf(instance) {
   const state = stateOf(instance);
-  if (state === "warning" && instance.suspect) return "suspect";
+  if (instance.status === "ready" && instance.suspect) return "suspect";
   return state === "drained" ? instance.status : state;
 }
 

@@ -198,7 +198,8 @@ const loadCluster = serialized(async () => {
     members.ids = new Set(current.members.map((member) => member.id));
     [link.unreachable, link.at] = [false, now()];
     const isBehind = current.revision > registry.screen?.top.revision; // the watch does not report service addresses
-    if (registry.error || registry.missing || isBehind) followChanges(); // failures get too old without a change
+    const isAging = registry.missing || (registry.warning && current.suspects?.count); // failures get too old, and suspects fail, without a change
+    if (registry.error || isAging || isBehind) followChanges();
     if (link.live) {
       loadEvents();
       loadOutages();

@@ -11,8 +11,11 @@ const NOTHING = { services: [], instances: [], failures: [] };
 
 const STATES = { ready: "ready", not_ready: "critical", draining: "drained", maintenance: "drained" };
 
-/** Return the state of an instance: ready, warning (a check warns, or it is suspect), critical or drained. */
-export const stateOf = (instance) => (instance.status === "ready" && (instance.warning || instance.suspect) ? "warning" : STATES[instance.status]);
+/** Return the state of an instance: ready, warning (a check warns, or it is newly suspect), critical or drained. */
+export function stateOf(instance) {
+  if (instance.has_failed) return "critical";
+  return instance.status === "ready" && (instance.warning || instance.suspect) ? "warning" : STATES[instance.status];
+}
 
 /** Return NAMESPACE/SERVICE for an instance, an event or an outage. */
 export const serviceKeyOf = ({ namespace, service }) => `${namespace}/${service}`;
@@ -191,7 +194,8 @@ export class Registry {
     // The overviews with settings come last, so that their entries count.
     const listed = [top, sidebar, table, chosen, dialog].flatMap((page) => page.services);
     const summaries = new Map(listed.map((each) => [`${each.namespace}/${each.name}`, each]));
-    for (const [key, { namespace, service: name, state, not_ready: critical, draining, maintenance }] of outages) {
+    for (const [key, { namespace, service: name, state, not_ready: unready, suspect = 0, draining, maintenance }] of outages) {
+      const critical = unready + suspect;
       if (state === "down" && !summaries.has(key)) summaries.set(key, { namespace, name, counts: { critical, drained: draining + maintenance } });
     }
     const instances = Map.groupBy([...table.instances, ...dialog.instances], serviceKeyOf);

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Hashable, Iterator, Mapping, Sequence
 from typing import Final
 
-from discovery import limits
+from discovery import feature_levels, limits
 from discovery.access.token_lifecycle import secrets_of
 from discovery.api.watch import encoding
 from discovery.api.watch.encoding import Chunk, Format
@@ -161,10 +161,11 @@ class StateFiles:
         self._now: Final = now
         self._files: list[StateFile] = []
 
-    def open(self, store: Store, downgraded: bool) -> StateFile:
-        """Return a recent file. The caller must :meth:`close` it. Raises Overloaded."""
+    def open(self, store: Store, level: int) -> StateFile:
+        """Return a recent file for an edge of a feature level. The caller must :meth:`close` it. Raises Overloaded."""
         self._prune()
-        convert = _converter(store, downgraded)
+        convert = _converter(store, downgraded=level < edge_frames.RECORDS_LEVEL)
+        convert = convert._replace(hides_mark_log=level < feature_levels.MARK_HISTORY)
         newest = next((file for file in reversed(self._files) if file.convert == convert), None)
         resumable = newest is not None and newest.history == store.history and newest.revision >= store.floor
         if newest is None or not resumable or not self._is_recent(newest):

@@ -349,8 +349,8 @@ groups:
       - alert: DiscoveryServiceDegraded
         expr: |
           max by (job, namespace, service) (
-            sum without (status) (discovery_service_instances{status=~"not_ready|lost"})
-              / sum without (status) (discovery_service_instances{status=~"ready|not_ready|lost"})
+            sum without (status) (discovery_service_instances{status=~"not_ready|suspect|lost"})
+              / sum without (status) (discovery_service_instances{status=~"ready|not_ready|suspect|lost"})
             and ignoring (state) discovery_service_state{state="degraded"}
             and on (job, instance) discovery:newest_node
           ) > 0.33

@@ -3,25 +3,31 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Set
 from typing import Final, Literal
 
 import msgspec
 
-from discovery import limits
-from discovery.model import DRILL_NAMESPACE, OWN_SERVICE, STATUSES
+from discovery import feature_levels, limits
+from discovery.model import DRILL_NAMESPACE, OWN_SERVICE, STATUSES, Instance
 from discovery.naming import sites
+from discovery.store import Store
 from discovery.store.tables.catalog import ServiceState
 from discovery.store.tables.instance_index import Names
 from discovery.store.tables.losses import Crashes, Loss
 
 State = Literal["down", "degraded", "drained", "ok"]
 STATES: Final[tuple[State, ...]] = ("down", "degraded", "drained", "ok")  # from worst to best
+COUNTED: Final = (*STATUSES, "suspect")  # a suspect that counts as failed is not among the ready instances
 _ESCAPES: Final = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
 
 
 class ServiceHealth(msgspec.Struct, frozen=True, gc=False):
-    """The state of a service, its instances by status, its loss if that still counts, and any crash loop."""
+    """The state of a service, its instances by status, its loss if that still counts, and any crash loop.
+
+    Args:
+        maintenance_hosts: the hosts in maintenance on which it has or had instances, sorted.
+    """
 
     namespace: str
     service: str
@@ -29,6 +35,7 @@ class ServiceHealth(msgspec.Struct, frozen=True, gc=False):
     counts: Mapping[str, int]
     loss: Loss | None
     loop: Crashes | None
+    maintenance_hosts: list[str]
 
 
 def is_surveyed(namespace: str, service: str) -> bool:
@@ -36,15 +43,34 @@ def is_surveyed(namespace: str, service: str) -> bool:
     return (namespace, service) != OWN_SERVICE and namespace != DRILL_NAMESPACE and not sites.is_mirror(namespace)
 
 
+def failed_suspects(store: Store, level: int, now_ms: int) -> set[Names]:
+    """Return the instances that have been suspect for longer than a reload takes. Those that are ready count as failed.
+
+    ``store`` must be the replicated state, because the marks that an agent adds to its own view have no time.
+    """
+    if level < feature_levels.MARK_HISTORY:
+        return set()
+    failed = set()
+    for names in store.suspects:
+        record = store.instance(*names)
+        if record is not None and now_ms - record.marked_ms >= limits.SUSPECT_FAILED_MS:
+            failed.add(names)
+    return failed
+
+
 class Survey:
     """The number of services in each state, and the health of the worst ``limits.SURVEY_SERVICES_MAX``.
 
     Args:
-        impaired: a live view that includes all instances that are not ready.
+        suspects: the result of :func:`failed_suspects`.
     """
 
-    def __init__(self, now_ms: int, impaired: Collection[Names]) -> None:
-        self._impaired = impaired
+    def __init__(self, store: Store, now_ms: int, suspects: Set[Names] = frozenset()) -> None:
+        self._store = store
+        self._impaired = store.impaired  # a live view
+        self._suspects: dict[tuple[str, str], list[str]] = {}
+        for namespace, service, id in suspects:
+            self._suspects.setdefault((namespace, service), []).append(id)
         self._added: set[tuple[str, str]] = set()
         self._populated: Counter[str] = Counter()  # the added services with instances, by namespace
         self._now_ms = now_ms
@@ -52,39 +78,54 @@ class Survey:
         self._kept: dict[State, list[ServiceHealth]] = {state: [] for state in STATES}
 
     def add(self, service: ServiceState, loss: Loss | None, crashes: Crashes | None = None) -> None:
-        """Count a service once. Only one with instances that are not ready takes more than constant time."""
-        if (service.namespace, service.name) in self._added:
+        """Count a service once. Only one with instances that are not ready or suspect takes more than constant time."""
+        key = (service.namespace, service.name)
+        if key in self._added:
             return
-        self._added.add((service.namespace, service.name))
+        self._added.add(key)
         if service.instances:
             self._populated[service.namespace] += 1
         if loss is not None and loss.until_ms <= self._now_ms:
             loss = None
-        if not (service.instances or loss):
+        hosts = set(self._store.away_with(*key))
+        if not (service.instances or loss or hosts):
             return
+
         counts = {"ready": service.ready}
-        if service.ready < len(service.instances):
-            counts |= self._count_unready(service)
-        state: State = "ok" if service.ready else "drained"
-        if loss or "not_ready" in counts:
+        for spec in self._unready(service):
+            counts[spec.status] = counts.get(spec.status, 0) + 1
+            if spec.status == "maintenance":
+                hosts.update(self._store.maintenance_over(spec))
+        if suspects := self._count_suspects(service):
+            counts["suspect"] = suspects
+            counts["ready"] -= suspects
+
+        state: State = "ok" if counts["ready"] else "drained"
+        if loss or suspects or "not_ready" in counts:
             serves_unready = service.record is not None and service.record.spec.publish_not_ready
-            state = "degraded" if service.ready or (serves_unready and "not_ready" in counts) else "down"
+            state = "degraded" if counts["ready"] or (serves_unready and "not_ready" in counts) else "down"
         loop = crashes if crashes is not None and crashes.is_loop(self._now_ms) else None
         if loop and state == "ok":
             state = "degraded"
         self.totals[state] += 1
         if len(self._kept[state]) < limits.SURVEY_SERVICES_MAX:
-            self._kept[state].append(ServiceHealth(service.namespace, service.name, state, counts, loss, loop))
+            self._kept[state].append(ServiceHealth(*key, state, counts, loss, loop, sorted(hosts)))
 
-    def _count_unready(self, service: ServiceState) -> dict[str, int]:
+    def _unready(self, service: ServiceState) -> list[Instance]:
+        if service.ready == len(service.instances):
+            return []
         ids: Iterable[str] = service.instances
         if len(self._impaired) < len(service.instances):
             ids = [
                 id for namespace, name, id in self._impaired if namespace == service.namespace and name == service.name
             ]
         records = map(service.instances.get, ids)  # after a restore, the view is that of the former state
-        statuses = [record.spec.status for record in records if record is not None]
-        return Counter([status for status in statuses if status != "ready"])
+        return [record.spec for record in records if record is not None and record.spec.status != "ready"]
+
+    def _count_suspects(self, service: ServiceState) -> int:
+        """Count only the ready ones: a drained suspect is no outage, and one that is not ready has failed already."""
+        records = map(service.instances.get, self._suspects.get((service.namespace, service.name), ()))
+        return sum(record is not None and record.spec.status == "ready" for record in records)
 
     @property
     def is_full(self) -> bool:
@@ -114,7 +155,7 @@ class Survey:
                 yield f'discovery_service_state{{{_labels(health)},state="{health.state}"}} 1\n'
         yield _header("discovery_service_instances", "Instances by status.")
         for health in worst:
-            for status in filter(health.counts.__contains__, STATUSES):
+            for status in filter(health.counts.__contains__, COUNTED):
                 yield f'discovery_service_instances{{{_labels(health)},status="{status}"}} {health.counts[status]}\n'
             if health.loss:
                 yield f'discovery_service_instances{{{_labels(health)},status="lost"}} {health.loss.count}\n'

@@ -9,6 +9,7 @@ from discovery.store.snapshot import reader
 from discovery.store.snapshot.backup import restored_serial
 from discovery.store.store import Store
 from discovery.store.tables.changelog import ChangeLog, EventLog
+from discovery.store.tables.mark_log import MarkLog
 
 
 def with_new_history(store: Store, history: str, now_ms: int) -> Store:
@@ -22,6 +23,7 @@ def with_new_history(store: Store, history: str, now_ms: int) -> Store:
     tables.history, tables.revision, tables.base = history, revision, revision
     tables.serial = restored_serial(tables.serial, now_ms) + restore.STEP
     tables.log, tables.events, tables.staged = ChangeLog(revision), EventLog(), None
+    tables.mark_log = MarkLog()
     tables.events.floor = tables.catalog.changed = tables.keys.changed = revision
     leases = tables.leases.records
     for lease_id, lease in leases.items():

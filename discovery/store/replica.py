@@ -34,6 +34,7 @@ class SideData(msgspec.Struct, frozen=True, gc=False, array_like=True):
     Args:
         events_floor: events up to this revision have been dropped.
         granted: those of the leases that a client granted separately.
+        mark_events: an edge below feature level 15 ignores them.
     """
 
     leases: tuple[LeaseTtl, ...] = ()
@@ -41,6 +42,7 @@ class SideData(msgspec.Struct, frozen=True, gc=False, array_like=True):
     events: tuple[Event, ...] = ()
     events_floor: int = 0
     granted: tuple[int, ...] = ()
+    mark_events: tuple[Event, ...] = ()
 
 
 def side_data(tables: Tables, groups: Sequence[Group]) -> SideData:
@@ -57,7 +59,15 @@ def side_data(tables: Tables, groups: Sequence[Group]) -> SideData:
                 leases[record.lease] = tables.leases.records[record.lease].ttl_ms
     held = tuple((*key, held) for key, held in brakes.items())
     granted = tuple(lease for lease in leases if not tables.leases.records[lease].implicit)
-    return SideData(tuple(leases.items()), held, _events(tables, groups), tables.events.floor, granted)
+    events = _events(tables, groups)
+    return SideData(tuple(leases.items()), held, events, tables.events.floor, granted, _mark_events(tables, groups))
+
+
+def _mark_events(tables: Tables, groups: Sequence[Group]) -> tuple[Event, ...]:
+    if not groups:
+        return ()
+    later = tables.mark_log.since(groups[0].revision - 1)
+    return tuple(event for event in later if event.revision <= groups[-1].revision)
 
 
 def _events(tables: Tables, groups: Sequence[Group]) -> tuple[Event, ...]:
@@ -90,6 +100,7 @@ def follow(tables: Tables, groups: Iterable[Group], side: SideData) -> list[Grou
     if side.events_floor > tables.revision:
         tables.events.floor = side.events_floor
     tables.events.extend(list(side.events))
+    tables.mark_log.extend(side.mark_events)
     applier = _Applier(tables, {lease: None for lease, _ in side.leases})
     applied = [applier.apply_group(group) for group in groups]
     for lease in applier.detached:

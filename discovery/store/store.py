@@ -446,7 +446,7 @@ class Store:
         return (record for names in self._tables.catalog.configured if (record := self.service(*names)))
 
     def services_with_losses(self) -> Iterator[tuple[ServiceState, Loss | None]]:
-        """Yield the services with a loss, crashes or :attr:`impaired` instances, also if only a loss is left.
+        """Yield the services with a loss, crashes or :attr:`impaired` instances, and those that are away with a host.
 
         Commands may be applied between two items. The states are live and must not be modified. Edges do not have the
         losses.
@@ -454,12 +454,12 @@ class Store:
         table = self._tables.catalog
         losses = self._tables.losses
         impaired = {(namespace, service) for namespace, service, _ in table.impaired}
-        for key in sorted(impaired.union(losses.services, losses.crashes)):
+        for key in sorted(impaired.union(losses.services, losses.crashes, losses.away)):
             state = table.find(*key)
             loss = losses.services.get(key)
             if state is not None:
                 yield state, loss
-            elif loss is not None:
+            elif loss is not None or key in losses.away:
                 yield ServiceState(*key, None, {}), loss
 
     def service_states(self, namespace: str) -> list[ServiceState]:
@@ -475,6 +475,14 @@ class Store:
     def crashes(self, namespace: str, service: str) -> Crashes | None:
         """Return the latest crashes of a service, which may no longer count. Edges do not have them."""
         return self._tables.losses.crashes.get((namespace, service))
+
+    def away_with(self, namespace: str, service: str) -> tuple[str, ...]:
+        """Return the hosts during whose maintenance a service's instances were removed. Edges do not have them."""
+        return self._tables.losses.away.get((namespace, service), ())
+
+    def maintenance_over(self, spec: Instance) -> list[str]:
+        """Return the hosts whose maintenance covers an instance."""
+        return self._tables.keys.holds.hosts_over(spec)
 
     # Key and lease reads
 
@@ -592,6 +600,10 @@ class Store:
             Compacted: events after ``since`` have been dropped.
         """
         return self._tables.events.find(since, namespace, service)
+
+    def mark_events(self, since: int = 0) -> list[Event]:
+        """Return the recent starts and ends of marks after a revision, oldest first."""
+        return self._tables.mark_log.since(since)
 
     @property
     def audit(self) -> AuditTrail:

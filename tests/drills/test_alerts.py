@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import socket
 import subprocess
 import sys
 import time
@@ -17,13 +18,14 @@ from harness.cluster.cli import run_cli
 from harness.cluster.nodes import free_port
 from harness.cluster.prometheus import QUIET_S, Prometheus, scraping
 from harness.cluster.secured import SecuredCluster, secured_cluster
-from harness.waiting import eventually
+from harness.waiting import eventually, throughout
 
 pytestmark = pytest.mark.long
 
 DEPLOY: Final = Path(__file__).parents[2] / "deploy"
 DRAIN: Final = {"status": "draining"}
 MINUTE_S: Final = 60
+RELOAD_S: Final = 3  # for which a reload keeps the port closed
 
 
 @pytest.fixture
@@ -131,6 +133,72 @@ def test_outages_fire_within_a_minute_and_fill_the_dashboard(site: SecuredCluste
     assert b"discovery_service_" not in edge.request("GET", "/metrics").body
     assert "dismissed" in run_cli("service", "dismiss", "web", env=site.environment(edge)).stdout
     eventually(lambda: not set(prometheus.firing()) & set(expected), MINUTE_S, "the end of the alerts")
+
+
+def mark_events(site: SecuredCluster, host: Any) -> list[str]:
+    output = run_cli("events", "mail", "--json", env=site.environment(host)).stdout
+    return [f"{each['kind']} {each['suspect']}" for each in json.loads(output)["events"] if "suspect" in each]
+
+
+@pytest.mark.timeout(600)
+def test_closed_port_of_a_permanent_instance_fires_but_a_reload_does_not(
+    site: SecuredCluster, prometheus: Prometheus
+) -> None:
+    edge = site.edge
+    address = ("127.0.0.1", free_port())
+    with socket.create_server(address):
+        options = ("--address", address[0], "--port", str(address[1]), "--ttl", "none")
+        run_cli("register", "mail", *options, env=site.environment(edge))
+        throughout(lambda: not mark_events(site, edge), 2, "no mark while the host sees the open port")
+
+    eventually(lambda: mark_events(site, edge) == ["suspect port"], MINUTE_S, "the mark during the reload")
+    throughout(lambda: not down(edge), RELOAD_S, "no outage during the reload")
+    with socket.create_server(address):
+        time.sleep(QUIET_S)
+        assert mark_events(site, edge) == ["suspect port", "cleared port"]
+        assert prometheus.query('discovery_service_instances{service="mail",status="ready"} == 1')
+        assert prometheus.query("max_over_time(ALERTS{service='mail'}[1h])") == []  # not even pending
+
+    closed_at = time.monotonic()
+    eventually(lambda: prometheus.firing() == ["DiscoveryServiceDown mail"], 2 * MINUTE_S, "the alert")
+    print(f"the alert fired after {time.monotonic() - closed_at:.0f} s")
+    print(run_cli("status", code=None).stdout, run_cli("events", "mail").stdout)
+
+    # The alert continues through a restart of every host, and all of them keep the same history.
+    started = [sample["value"][1] for sample in prometheus.query("ALERTS_FOR_STATE{service='mail'}")]
+    for host in (*site.nodes, edge):
+        host.terminate()
+        host.start().wait_ready()
+        assert down(host) == ["mail"]
+    time.sleep(QUIET_S)
+    assert [sample["value"][1] for sample in prometheus.query("ALERTS_FOR_STATE{service='mail'}")] == started
+    assert mark_events(site, edge)[:3] == ["suspect port", "cleared port", "suspect port"]
+    assert mark_events(site, site.node) == mark_events(site, edge)
+
+    with socket.create_server(address):
+        eventually(lambda: not prometheus.firing(), MINUTE_S, "the end of the alert")
+
+
+@pytest.mark.timeout(600)
+def test_service_that_is_away_with_its_host_is_named_and_raises_no_alert(
+    site: SecuredCluster, prometheus: Prometheus
+) -> None:
+    assert site.edge.request("PUT", "/v1/agent/service/register", {"Name": "cache", "Port": 6379}).status == 200
+    body = {"address": "10.0.0.7", "ttl": "10s"}
+    assert site.edge.request("PUT", "namespaces/default/services/db/instances/only", body).status == 201
+    run_cli("maintenance", "on", "--host", "e1")
+    site.edge.kill()
+    time.sleep(QUIET_S)
+    assert site.node.request("GET", "namespaces/default/services/db/instances/only").status == 404
+
+    for node in site.nodes:
+        node.terminate()
+        node.start().wait_ready()
+        outages = node.request("GET", "outages").json()["services"]
+        assert [each["service"] for each in outages] == ["cache", "db"]
+        assert [each["maintenance_hosts"] for each in outages] == [["e1"], ["e1"]]
+    print(run_cli("status", code=None).stdout)
+    assert prometheus.firing("max_over_time({}[1h])") == []
 
 
 def test_status_on_an_edge_names_its_revoked_token(tmp_path: Path) -> None:

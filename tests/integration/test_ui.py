@@ -511,6 +511,13 @@ def test_ui_and_command_line_show_a_closed_port(page: Any, node: Node) -> None:
     page.locator("#instance-facts", has_text="It gets no traffic while others can take it").wait_for()
     assert "is suspect, because its port has closed" in run_cli("instances", "marked", "--server", node.url).stdout
     assert run_cli("resolve", "marked", "--server", node.url).stdout.split()[4:] == ["127.0.0.2"]
+    page.keyboard.press("Escape")
+    page.locator("#events .event", has_text="its port has closed").wait_for()
+
+    page.locator("#summary", has_text="1 critical").wait_for()
+    assert row(page, "closing").get_attribute("data-status") == "critical"
+    node.request("DELETE", "namespaces/default/services/marked/instances/open")
+    page.locator("#down", has_text="No ready instance in marked").wait_for()
 
 
 def test_container_is_shown_and_found_by_the_addresses_that_callers_see(page: Any, node: Node) -> None:

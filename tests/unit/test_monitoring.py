@@ -80,12 +80,12 @@ MAINTENANCE: Final = {'discovery_host_maintenance{host="e1"}': "1x30"}
 CUT_OFF: Final = {"discovery_raft_applied_index": "4000x30", "discovery_raft_commit_index": "4000x30"}
 
 
-def degraded(ready: int) -> dict[str, str]:
-    """Return the series of a service that has lost one instance."""
+def degraded(ready: int, status: str = "lost") -> dict[str, str]:
+    """Return the series of a service with one failed instance."""
     return {
         WEB.format("state", 'state="degraded"'): "1x30",
         WEB.format("instances", 'status="ready"'): f"{ready}x30",
-        WEB.format("instances", 'status="lost"'): "1x30",
+        WEB.format("instances", f'status="{status}"'): "1x30",
     }
 
 
@@ -96,6 +96,7 @@ CASES: Final[dict[str, tuple[dict[str, Mapping[str, str]], set[str]]]] = {
     "service is down on a stale node only": ({"n1": DOWN | CUT_OFF}, set()),
     "service is down except on a stale node": (on(NODES, DOWN) | {"n1": CUT_OFF}, {"ServiceDown"}),
     "a third has failed": (on(NODES, degraded(ready=2)), {"ServiceDegraded"}),
+    "a third is suspect": (on(NODES, degraded(ready=2, status="suspect")), {"ServiceDegraded"}),
     "crash loop": (on(NODES, DOWN | LOOP), {"ServiceCrashLoop"}),
     "crash loop of one replica": (on(NODES, degraded(ready=2) | PARTIAL_LOOP), {"ServiceCrashLoop"}),
     "outage during that loop": (on(NODES, DOWN | PARTIAL_LOOP), {"ServiceCrashLoop", "ServiceDown"}),

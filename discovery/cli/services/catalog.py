@@ -418,7 +418,7 @@ def events(
     as_json: bool,
     client: http.Client,
 ) -> None:
-    """Show recent registrations, expiries and other events.
+    """Show recent registrations, expiries, suspects and other events.
 
     Without a namespace, SERVICE matches in every namespace. NAMESPACE/SERVICE/ID selects one instance.
     """
@@ -429,7 +429,9 @@ def events(
     if service and is_qualified(service):
         (namespace, service), instance_id = targets.instance_or_service(service, None, namespace)
     revision, start = since
-    body = options.read(client, http.path("events"), namespace=namespace, service=service, since=revision)
+    query = {"namespace": namespace, "service": service, "since": revision}
+    response = options.get_narrowed(client, http.path("events"), {"marks": "true"}, **query)  # since release 0.11.0
+    body = output.require_success(response).json()
     body["events"] = [
         event
         for event in body["events"]

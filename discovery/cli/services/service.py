@@ -501,11 +501,14 @@ def dismiss(name: str, namespace: str, as_json: bool, client: http.Client) -> No
     listed = output.require_success(before).json()
     lost = {f"{each['namespace']}/{each['service']}": each["lost"] for each in listed["services"]}
     looping = {f"{each['namespace']}/{each['service']}" for each in listed["services"] if each.get("crashes")}
+    away = {f"{each['namespace']}/{each['service']}" for each in listed["services"] if each.get("maintenance_hosts")}
     is_complete = len(lost) == listed["down"] + listed["degraded"] + listed["drained"]
     if as_json:
         output.print_json({"dismissed": str(target)})
     elif str(target) in looping:
         click.echo(f"dismissed the crashes of {target}")
+    elif str(target) in away and not lost[str(target)]:
+        click.echo(f"dismissed the instances of {target} that were removed during the maintenance of their host")
     elif is_complete and not lost.get(str(target)):
         output.note(f"nothing to dismiss: {target} has no lost instances; see `discovery explain {target}`")
     else:

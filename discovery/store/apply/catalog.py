@@ -605,14 +605,17 @@ def delete_service(ctx: ApplyContext, command: DeleteService) -> Result:
 
 
 def dismiss(ctx: ApplyContext, command: Dismiss) -> Result:
-    """Forget the lost instances and the crashes of a service. Having none is not an error."""
+    """Forget the lost instances and the crashes of a service, and that it is away. Having none is not an error."""
     key = (command.namespace, command.service)
     losses = ctx.tables.losses
     if loss := losses.services.get(key):
         ctx.audit("status", "dismissed", "/".join(key), f"lost instances: {loss.count}")
     elif crashes := losses.crashes.get(key):
         ctx.audit("status", "dismissed", "/".join(key), f"crashes: {crashes.count}")
+    elif hosts := losses.away.get(key):
+        ctx.audit("status", "dismissed", "/".join(key), f"hosts in maintenance: {len(hosts)}")
     losses.forget(key)
+    losses.away.pop(key, None)
     return ctx.written()
 
 

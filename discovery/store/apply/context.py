@@ -35,6 +35,7 @@ from discovery.model import (
     KeyRecord,
     Lease,
     Mark,
+    MarkEventKind,
     Service,
     ServiceRecord,
     lease_text,
@@ -88,6 +89,7 @@ class ApplyContext:
         "_hold_keys",
         "_leases",
         "_ledger",
+        "_mark_events",
         "_published_brakes",
         "_touches_answers",
         "_touches_dns",
@@ -125,6 +127,7 @@ class ApplyContext:
         self._leases = tables.leases
         self._changes: list[Change] = []
         self._events: list[Event] = []
+        self._mark_events: list[Event] = []
         self._detached: dict[int, None] = {}  # leases that lost an instance or key in this command
         self._published_brakes: set[tuple[str, str]] = set()
         self._touches_dns = False
@@ -171,6 +174,8 @@ class ApplyContext:
             self._ledger.add(("services", spec.namespace, ""), spec.service, self.owner)
         if kind == "updated":
             self._audit_status(spec)
+        if spec.marks or self._catalog.suspects:
+            record = self._record_marks(record)
         before, after = self._catalog.put_instance(record)
         self.tables.departures.on_registration(spec)
         is_replacement = False
@@ -222,6 +227,8 @@ class ApplyContext:
         if self.level >= feature_levels.LOSSES:
             is_lost = not is_planned and not self._is_out_of_service(spec, kind, detail)
             self._record_loss(record, kind, last_heartbeat_ms, is_lost=is_lost)
+        if self.level >= feature_levels.AWAY and (hosts := self.tables.keys.holds.hosts_over(spec)):
+            self.tables.losses.add_away((spec.namespace, spec.service), hosts)
 
         names = (spec.namespace, spec.service, spec.id)
         if self.level < feature_levels.HOLDS:
@@ -252,6 +259,12 @@ class ApplyContext:
 
     def _follow_hold_keys(self) -> None:
         """Serve what the changed holds imply. Any command that writes or removes keys may have changed them."""
+        has_ended_maintenance = any(
+            key not in self.tables.keys.records and len(consul_names.parts(key, core_keys.HOLDS)) == 1
+            for key in self._hold_keys
+        )
+        if has_ended_maintenance:
+            self.tables.losses.keep_away(self.tables.keys.holds.hosts.keys())
         for record in intents.affected_by(self.tables, self._hold_keys):
             own = self.own(record.spec)
             intent = intents.find(self.tables, intents.names_of(own))
@@ -362,18 +375,39 @@ class ApplyContext:
     def put_marks(self, record: InstanceRecord, spec: Instance) -> InstanceRecord:
         """Store ``spec``, which differs from the record at most in its marks, and return the new record.
 
-        The instance gets a new revision, for its watchers. It keeps its version, and has no event. Brakes, losses,
-        departures and quotas are not affected.
+        The instance gets a new revision, for its watchers. It keeps its version, and has no lifecycle event. Brakes,
+        losses, departures and quotas are not affected.
         """
         if (spec.marks, spec.doubt) == (record.spec.marks, record.spec.doubt):
             return record
-        record = msgspec.structs.replace(record, spec=spec, mod_revision=self.revision)
+        record = self._record_marks(msgspec.structs.replace(record, spec=spec, mod_revision=self.revision))
         self._catalog.put_instance(record)
         if record.lease:
             self._leases.attach(record.lease, spec)
         self._changes.append(Change("put", "instance", spec.namespace, spec.service, spec.id, record))
         self._touches_answers = True
         return record
+
+    def _record_marks(self, record: InstanceRecord) -> InstanceRecord:
+        """Log how the marks of a record differ from the stored ones, and return it with the time of its first mark."""
+        if self.level < feature_levels.MARK_HISTORY:
+            return record
+        spec = record.spec
+        old = self._catalog.instance(spec.namespace, spec.service, spec.id)
+        before = "" if old is None else old.spec.suspect
+        if spec.suspect != before:
+            kind: MarkEventKind = "suspect" if spec.suspect else "cleared"
+            detail = spec.suspect or before
+            event = Event(kind, *intents.names_of(spec), self.revision, self.wall_ms, self._actor, detail=detail)
+            self._mark_events.append(event)
+
+        if not spec.marks:
+            marked_ms = 0
+        elif old is not None and before:
+            marked_ms = old.marked_ms
+        else:
+            marked_ms = self.wall_ms
+        return msgspec.structs.replace(record, marked_ms=marked_ms)
 
     def unmark(self, host: str, *ended: Mark) -> None:
         """End some kinds of marks on one host."""
@@ -596,6 +630,8 @@ class ApplyContext:
         group = Group(self.revision, tables.serial + self._touches_dns, self.time_ms, tuple(self._changes))
         if self._events:
             tables.events.extend(self._events)
+        if self._mark_events:
+            tables.mark_log.extend(self._mark_events)
         tables.commit(group)
         return group
 

@@ -368,7 +368,8 @@ def _drop_marks(fresh: Tables, level: int) -> None:
         spec = marks.unmarked(record.spec)
         fresh.catalog.unindex_instance(record.spec)
         fresh.catalog.index_instance(spec)
-        fresh.catalog.namespaces[spec.namespace].services[spec.service].instances[spec.id] = replace(record, spec=spec)
+        service = fresh.catalog.namespaces[spec.namespace].services[spec.service]
+        service.instances[spec.id] = replace(record, spec=spec, marked_ms=0)
         if record.lease:
             fresh.leases.attach(record.lease, spec)
     if level >= feature_levels.MARKS and fresh.keys.suspect_hosts:

@@ -116,6 +116,8 @@ class Loader:
             "crashes": self.tables.losses.load_crashes,
             "lost": self.tables.losses.load_instances,
             "arrivals": self.tables.arrivals.load,
+            "away": self.tables.losses.away.update,
+            "marks": self.tables.mark_log.extend,
         }
 
     def load_rows(self, section: str, raw: msgspec.Raw) -> None:
@@ -210,7 +212,7 @@ class Loader:
         lease = self.lease_ids[row.lease] if row.lease else 0
         changed = row.mod_revision
         created = changed if row.create_revision == changed else row.create_revision
-        return InstanceRecord(spec, lease, created, changed, row.version)
+        return InstanceRecord(spec, lease, created, changed, row.version, row.marked_ms)
 
     def _keys(self, rows: list[KeyRow]) -> None:
         for key, record in rows:

@@ -99,6 +99,7 @@ class Converter(NamedTuple):
     settings: Callable[[ServiceRecord], Any] = lambda record: record
     tokens: Callable[[list[Token]], Iterable[Any]] = lambda tokens: tokens
     hides_keys: bool = False  # leave out the keys of users, as :mod:`discovery.reserved_keys.edge_keys` describes
+    hides_mark_log: bool = False  # an edge below feature level 15 rejects that section
 
     def key(self, key: str, record: KeyRecord) -> KeyRecord:
         """Return a key's record with the converted value."""
@@ -128,6 +129,8 @@ SECTIONS: Final[dict[str, Any]] = {
     "crashes": Crashes,
     "lost": LostInstance,
     "arrivals": Arrival,
+    "away": tuple[tuple[str, str], tuple[str, ...]],  # a service, and the hosts in maintenance that it left
+    "marks": Event,
 }
 CONTENT: Final = (
     "namespaces",
@@ -152,6 +155,7 @@ NODE_ONLY: Final = frozenset(
         "crashes",
         "lost",
         "arrivals",
+        "away",
         "staged",
         "owners",
         "revocations",
@@ -199,6 +203,8 @@ class Snapshot:
         self._crashes = list(tables.losses.crashes.values())
         self._lost = list(tables.losses.instances.values())
         self._arrivals = tables.arrivals.rows()
+        self._away = list(tables.losses.away.items())
+        self._mark_events = tables.mark_log.since(0)
         self._tokens = [tables.tokens[name] for name in sorted(tables.tokens)]
         self._revocations = list(tables.revocations)
         self._brakes: list[BrakeRow] = [
@@ -370,6 +376,8 @@ class Snapshot:
             "crashes": self._crashes,
             "lost": self._lost,
             "arrivals": self._arrivals,
+            "away": self._away,
+            "marks": () if convert is not None and convert.hides_mark_log else self._mark_events,
         }
 
 

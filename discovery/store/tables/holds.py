@@ -60,10 +60,14 @@ class Holds:
             if not self.lapsing_by_owner[intent.owner]:
                 del self.lapsing_by_owner[intent.owner]
 
-    def serve(self, spec: Instance, intent: Intent) -> Instance:
-        """Return an instance as it is served under its intent and that of its host."""
+    def hosts_over(self, spec: Instance) -> list[str]:
+        """Return the hosts whose maintenance covers an instance, in no particular order."""
         # An instance that names no host may have the address of any.
         hosts = self.hosts.keys() & {spec.agent.lower()} if spec.agent else self.hosts
-        if any(holds.is_on_host(spec, host, self.hosts[host].address) for host in hosts):
+        return [host for host in hosts if holds.is_on_host(spec, host, self.hosts[host].address)]
+
+    def serve(self, spec: Instance, intent: Intent) -> Instance:
+        """Return an instance as it is served under its intent and that of its host."""
+        if self.hosts_over(spec):
             intent = intent.adding("host_maintenance")
         return holds.served(spec, intent)

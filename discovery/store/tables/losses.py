@@ -5,11 +5,15 @@ those of the leader's wall clock, in Unix ms. Readers ignore a loss that has end
 
 A restart ends a loss, so feature level 14 also counts each service's *crashes*, which a registration does not reset. It
 remembers the latest lost instances too, because their clients may yet report that the stop was planned.
+
+An instance that is removed during the maintenance of its host is not lost. From feature level 15, its service is *away*
+with that host until the maintenance ends.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Collection, Set
 
 import msgspec
 from msgspec.structs import astuple, replace
@@ -76,12 +80,13 @@ class LostInstance(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class Losses:
     """The losses and crashes of at most ``limits.LOSSES_MAX`` services. Each table has its oldest entry first."""
 
-    __slots__ = ("crashes", "instances", "services")
+    __slots__ = ("away", "crashes", "instances", "services")
 
     def __init__(self) -> None:
         self.services: dict[ServiceKey, Loss] = {}
         self.crashes: dict[ServiceKey, Crashes] = {}
         self.instances: OrderedDict[tuple[ServiceKey, str], LostInstance] = OrderedDict()
+        self.away: dict[ServiceKey, tuple[str, ...]] = {}  # sorted hosts
 
     def load(self, rows: list[Loss]) -> None:
         """Add the losses of a snapshot."""
@@ -174,6 +179,19 @@ class Losses:
             del self.services[key]
         else:
             self.services[key] = replace(loss, count=loss.count - 1)
+
+    def add_away(self, key: ServiceKey, hosts: Collection[str]) -> None:
+        """Remember that an instance of a service was removed during the maintenance of these hosts."""
+        self.away[key] = tuple(sorted({*self.away.get(key, ()), *hosts}))
+        if len(self.away) > limits.LOSSES_MAX:
+            del self.away[next(iter(self.away))]
+
+    def keep_away(self, in_maintenance: Set[str]) -> None:
+        """Forget the hosts whose maintenance has ended."""
+        for key, hosts in list(self.away.items()):
+            self.away[key] = tuple(host for host in hosts if host in in_maintenance)
+            if not self.away[key]:
+                del self.away[key]
 
     def forget(self, key: ServiceKey) -> None:
         """Drop the loss and the crashes of a service."""

@@ -19,6 +19,7 @@ from discovery.store.tables.keyspace import Keyspace
 from discovery.store.tables.leases import Leases
 from discovery.store.tables.ledger import Ledger
 from discovery.store.tables.losses import Losses
+from discovery.store.tables.mark_log import MarkLog
 
 Revocation = tuple[str, int]
 """The name and ``created_ms`` of a token. They stay the same in a rotation, but not if the name is used again."""
@@ -88,6 +89,7 @@ class Tables:
         "ledger",
         "log",
         "losses",
+        "mark_log",
         "revision",
         "revocations",
         "serial",
@@ -112,6 +114,7 @@ class Tables:
         self.arrivals = Arrivals()
         self.log = ChangeLog()
         self.events = EventLog()
+        self.mark_log = MarkLog()
         self.audit = AuditTrail()
         self.ledger = Ledger()
         self.idempotency = IdempotencyTable(self.ledger)

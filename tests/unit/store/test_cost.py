@@ -65,7 +65,7 @@ class Timed:
 
 
 @pytest.mark.long
-def test_instance_takes_at_most_669_bytes(commands):
+def test_instance_takes_at_most_685_bytes(commands):
     """This covers record, lease and indexes. The bounded logs are measured separately, since they do not scale."""
     gc.collect()
     tracemalloc.start()
@@ -83,7 +83,7 @@ def test_instance_takes_at_most_669_bytes(commands):
     finally:
         tracemalloc.stop()
     print(f"bytes per instance: {bare / INSTANCES:.0f}, with the full logs {total / INSTANCES:.0f}")
-    assert bare / INSTANCES <= 669
+    assert bare / INSTANCES <= 685
     assert (total - bare) <= 8 * 1024 * 1024
 
 

@@ -48,6 +48,10 @@ def mark(log):
     log(closed(log))
 
 
+def history(store):
+    return [f"{event.id} {event.kind} {event.detail}" for event in store.mark_events()]
+
+
 @pytest.fixture
 def log(new_log):
     log = new_log()
@@ -91,7 +95,7 @@ def test_doubt_is_an_ordinary_mark_for_an_older_edge_and_needs_newer_nodes(log):
     assert c.level_of(report(log, "port")) == feature_levels.MARKS
 
 
-def test_mark_changes_only_the_marks_and_the_revision(log):
+def test_mark_changes_only_the_marks_their_time_and_the_revision(log):
     log(register(ttl_ms=15_000))
     store = log.store
     before = stored(log)
@@ -102,7 +106,9 @@ def test_mark_changes_only_the_marks_and_the_revision(log):
 
     mark(log)
 
-    assert stored(log) == replace(before, spec=replace(WEB, marks=BOTH), mod_revision=store.revision)
+    assert stored(log) == replace(
+        before, spec=replace(WEB, marks=BOTH), mod_revision=store.revision, marked_ms=log.time_ms
+    )
     assert store.lease(before.lease) == lease
     assert store.events() == events
     assert list(store.audit.records()) == audit
@@ -134,12 +140,16 @@ def test_mark_changes_only_the_marks_and_the_revision(log):
 )
 def test_marks_that_are_left_after_a_command(log, command, left):
     mark(log)
+    marked_ms = log.time_ms
+    log.time_ms += 1
 
     assert isinstance(log(command), c.Written)
 
     loaded = Store.load(log.store.snapshot().chunks())
     assert stored(log).spec.marks == left
     assert (NAMES in log.store.suspects) == bool(left)
+    assert loaded.instance(*NAMES).marked_ms == (marked_ms if left else 0)
+    assert loaded.mark_events()[-1].kind == ("suspect" if left else "cleared")
     assert loaded.digest() == log.store.digest()
     assert loaded.suspects == log.store.suspects
     assert loaded.suspect_hosts == log.store.suspect_hosts
@@ -166,6 +176,7 @@ def test_edge_follows_marks(log):
 
     assert edge.instance(*NAMES) == stored(log)
     assert edge.suspects == {NAMES}
+    assert history(edge) == ["a suspect host"]
     assert edge.suspect_hosts == log.store.suspect_hosts
 
 
@@ -225,6 +236,7 @@ def test_restore_brings_back_no_marks(log):
 
     assert log.store.history == "h2"
     assert stored(log).spec == WEB
+    assert stored(log).marked_ms == 0
     assert not log.store.suspects
     assert not log.store.suspect_hosts
     assert Store.load(log.store.snapshot().chunks()).digest() == log.store.digest()
@@ -304,3 +316,35 @@ def test_ports_of_one_command_are_bounded(log, refused):
 
 def test_return_of_an_unmarked_host_changes_nothing(log):
     assert not log(c.MarkHost("e1", False, log.store.revision)).changed
+
+
+def test_each_change_of_the_reason_is_an_event(log):
+    log(closed(log))
+    log(c.Revoke(AGENT_LEASE))
+    log(register(tags=("v2",)))
+
+    assert history(log.store) == ["a suspect port", "a suspect port_unconfirmed", "a cleared port_unconfirmed"]
+
+
+def test_flapping_mark_displaces_only_its_own_events(log, monkeypatch):
+    monkeypatch.setattr(limits, "MARK_EVENTS_PER_INSTANCE_MAX", 2)
+    monkeypatch.setattr(limits, "MARK_EVENTS_MAX", 4)
+    log(register(id="b", host="e2"))
+    log(c.MarkHost("e2", True, log.store.revision))
+
+    for _ in range(5):
+        log(c.MarkHost("e1", True, log.store.revision))
+        log(c.MarkHost("e1", False))
+
+    assert history(log.store) == ["b suspect host", "a suspect host", "a cleared host"]
+
+
+def test_silent_host_with_many_instances_does_not_displace_a_closed_port(log, monkeypatch):
+    monkeypatch.setattr(limits, "MARK_EVENTS_MAX", 3)
+    for id in "bcdef":
+        log(register(id=id, host="e2"))
+    log(closed(log))
+
+    log(c.MarkHost("e2", True, log.store.revision))
+
+    assert history(log.store) == ["a suspect port", "e suspect host", "f suspect host"]

@@ -345,6 +345,7 @@ def readable_state(store):
         "names": [(name, store.services(name)) for name in store.namespaces()],
         "tokens": store.tokens(),
         "events": store.events(store.floor),
+        "mark events": store.mark_events(store.floor),
     }
 
 

@@ -8,8 +8,10 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from discovery import limits
-from discovery.command import PutToken
+from discovery.command import MarkHost, MarkPorts, PortState, PutToken
+from discovery.feed import edge_frames
 from discovery.security import tokens
+from discovery.store import Store
 from harness.api.server import serving
 
 
@@ -132,3 +134,122 @@ async def test_client_says_whether_a_removal_was_planned(client):
     assert await series(client, "service_state") == {"shop cart down": 1}
     events = (await client.request("GET", "/api/v1/events")).json["events"]
     assert events[-1]["planned"] is False
+
+
+@pytest.fixture
+async def mail(client, agent_scope):
+    """Register the only instance of default/mail on the host w1, and return its path."""
+    await client.request("PUT", "/api/v1/agents/w1", {"address": "10.0.0.7"})
+    path = "/api/v1/namespaces/default/services/mail/instances/a"
+    await client.request("PUT", path, {"address": "10.0.0.7", "host": "w1"})
+    return path
+
+
+@pytest.fixture
+def pass_reload(monkeypatch):
+    """Return a function after which every mark has outlasted a reload, without a change of the state."""
+    monkeypatch.setattr(limits, "SUSPECT_FAILED_MS", 3_600_000)
+    return lambda: monkeypatch.setattr(limits, "SUSPECT_FAILED_MS", -3_600_000)
+
+
+def close_port(registry):
+    revision = registry.store.instance("default", "mail", "a").mod_revision
+    registry.apply(MarkPorts("w1", (PortState("default", "mail", "a", revision, True),)))
+
+
+async def get(client, path):
+    response = await client.request("GET", f"/api/v1/{path}")
+    assert response.status == 200, response.body
+    return response.json
+
+
+async def outages(client):
+    return (await get(client, "outages"))["services"]
+
+
+async def test_suspect_counts_as_failed_once_its_mark_has_outlasted_a_reload(client, registry, mail, pass_reload):
+    close_port(registry)
+    assert await outages(client) == []
+    assert await series(client, "service_instances") == {"default mail ready": 1}
+
+    pass_reload()
+
+    [outage] = await outages(client)
+    assert outage["state"] == "down"
+    assert outage["ready"] == 0
+    assert outage["suspect"] == 1
+    assert await series(client, "service_instances") == {"default mail ready": 0, "default mail suspect": 1}
+    await add(client, "default/mail", id="b")
+    assert await series(client, "service_state") == {"default mail degraded": 1}
+
+
+async def test_overview_shows_a_suspect_as_critical_after_a_reload(client, registry, mail, pass_reload):
+    close_port(registry)
+    assert (await get(client, "instances?overview=instances"))["totals"]["warning"] == 1
+
+    pass_reload()
+
+    overview = await get(client, "instances?overview=instances")
+    assert overview["totals"] == {"passing": 0, "warning": 0, "critical": 1, "drained": 0, "failed": 0}
+    assert overview["instances"][0]["has_failed"]
+    assert (await get(client, "instances?overview=instances&search=status:critical"))["instances"]
+    assert (await get(client, "instances?overview=hosts"))["critical_hosts"] == {"w1": 1}
+    assert "has_failed" not in (await client.request("GET", mail)).json
+
+
+@pytest.mark.parametrize("status", ["draining", "maintenance"])
+async def test_suspect_that_is_out_of_service_is_no_outage(client, registry, mail, pass_reload, status):
+    close_port(registry)
+    await client.request("PUT", f"{mail}/status", {"status": status})
+
+    pass_reload()
+
+    [outage] = await outages(client)
+    assert outage["state"] == "drained"
+    assert outage["suspect"] == 0
+    assert (await get(client, "instances?overview=instances"))["totals"]["critical"] == 0
+
+
+async def test_only_readers_that_ask_get_the_events_of_marks(client, registry, mail):
+    before = (await get(client, "events"))["events"]
+    registry.apply(MarkHost("w1", True, registry.store.revision))
+    registry.apply(MarkHost("w1", False))
+
+    assert (await get(client, "events"))["events"] == before
+    registered, started, ended = (await get(client, "events?marks=true&service=mail"))["events"]
+    assert started["kind"] == "suspect"
+    assert started["detail"] == "its host does not respond"
+    assert ended["kind"] == "cleared"
+    assert ended["suspect"] == "host"
+    assert (await get(client, "events?marks=true&limit=1"))["events"] == [registered, ended]
+    assert (await get(client, f"events?marks=true&since={started['revision']}"))["events"] == [ended]
+    assert (await get(client, "events?marks=true&service=other"))["events"] == []
+
+
+@pytest.mark.parametrize(("level", "count"), [(14, 0), (15, 1)])
+async def test_state_for_an_older_edge_has_no_events_of_marks(client, registry, mail, level, count):
+    close_port(registry)
+
+    response = await client.request("GET", "/api/v1/feed", headers={edge_frames.LEVEL_HEADER: str(level)})
+
+    assert len(edge_frames.unpack([response.body]).mark_events()) == count
+
+
+@pytest.mark.parametrize("end", ["hosts/w1/maintenance", "namespaces/default/services/mail/lost"])
+async def test_service_that_is_away_with_its_host_is_listed_until(client, registry, mail, end):
+    await client.request("PUT", "/api/v1/hosts/w1/maintenance", {})
+    [outage] = await outages(client)
+    assert outage["maintenance_hosts"] == ["w1"]
+
+    await client.request("DELETE", f"{mail}?reason=container_died")
+
+    [outage] = await outages(client)
+    assert outage["state"] == "drained"
+    assert outage["maintenance"] == 0
+    assert outage["maintenance_hosts"] == ["w1"]
+    assert await series(client, "service_state") == {"default mail drained": 1}
+    assert Store.load(registry.store.snapshot().chunks()).away_with("default", "mail") == ("w1",)
+
+    await client.request("DELETE", f"/api/v1/{end}")
+
+    assert await outages(client) == []

@@ -182,9 +182,9 @@ async def test_listing_shows_the_view_of_a_host_only_to_its_readers(client, regi
     view = store.layered([Change("delete", "instance", "n", "a", "stopped", None)], {})
     shared = Listing((), Search(), acl.FULL)
 
-    list(shared.refresh(store, {}, view, {("n", "a", "stopped")}))
+    list(shared.refresh(store, {}, set(), view, {("n", "a", "stopped")}))
     assert shared.totals.passing == 0
-    list(shared.refresh(store, {}, store, set()))
+    list(shared.refresh(store, {}, set(), store, set()))
     assert shared.totals.passing == 1
 
 

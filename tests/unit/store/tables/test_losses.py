@@ -19,7 +19,7 @@ def expire(log, id="web-0", last_heartbeat_ms=None):
 
 
 def state(log, after_ms=0):
-    survey = Survey(log.time_ms + after_ms, log.store.impaired)
+    survey = Survey(log.store, log.time_ms + after_ms)
     for service, loss in log.store.services_with_losses():
         survey.add(service, loss, log.store.crashes(service.namespace, service.name))
     for service in log.store.service_states("default"):
