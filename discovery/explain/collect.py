@@ -52,6 +52,8 @@ _CONSUL_TYPES: Final = {
 }
 RESOLV_CONF: Final = Path("/etc/resolv.conf")
 LOOKUP_TIMEOUT_S: Final = 3.0
+BRIEF_LOOKUP_TIMEOUT_S: Final = 1.5  # lets a resolver with "timeout:1" try its second name server
+SIDE_LOOKUP_TIMEOUT_S: Final = 0.5
 
 Resolver = Callable[[str], Iterable[str]]
 """Returns the addresses of a name. Raises OSError."""
@@ -391,11 +393,10 @@ class Collector:
         if is_name(found.namespace) and is_name(found.service) and not facts.other_site:
             query = {"namespace": found.namespace, "service": found.service, "limit": EVENTS_MAX}
             facts.events = self._list(http.path("events"), "events", **query)
-            self._crashes()
-            held = self._list(http.path("holds"), "instances")
-            facts.holds = [
-                each for each in held if (each["namespace"], each["service"]) == (found.namespace, found.service)
-            ]
+            held = self._get(http.path("holds")) or {}
+            name = (found.namespace, found.service)
+            facts.holds = [each for each in held.get("instances", ()) if (each["namespace"], each["service"]) == name]
+            self._outage(has_held_hosts=bool(held.get("hosts")))
         if found.instance:
             names = [instance["dns"][1] for instance in facts.instances if instances.is_named(facts, instance)]
             facts.target = replace(found, name=names[0] if names else f"{found.instance.lower()}.{found.name}")
@@ -407,16 +408,20 @@ class Collector:
         if facts.may_get_service_address or any(PROJECT in each["meta"] for each in facts.instances):
             facts.overlay = self._get(http.path("overlay"))
 
-    def _crashes(self) -> None:
-        """Ask whether a service that has had a failure is in a crash loop. An edge forwards the question."""
+    def _outage(self, *, has_held_hosts: bool) -> None:
+        """Ask whether the service is in a crash loop, or away with a host. An edge forwards the question."""
         facts = self._facts
         has_failed = any(event.get("planned") is False for event in facts.events)
-        if not (has_failed and (facts.cluster or {}).get("leader")):
+        may_be_away = has_held_hosts and not (facts.service or {}).get("ready")
+        if not ((has_failed or may_be_away) and (facts.cluster or {}).get("leader")):
             return
         with contextlib.suppress(Unreachable):  # the edge may have lost its link just now
             for outage in self._list(http.path("outages"), "services"):
                 if f"{outage['namespace']}/{outage['service']}" == facts.target.path:
                     facts.crashes = outage.get("crashes", 0)
+                    facts.maintenance_hosts = outage.get("maintenance_hosts", [])
+                    is_deliberate = bool(facts.maintenance_hosts) and outage["state"] == "drained"
+                    facts.is_away = is_deliberate and not facts.instances
 
     def _find_service(self) -> None:
         """Read the service. Its name may stand for the label that the Consul API derived."""
@@ -607,6 +612,13 @@ def _check_result(check: Json) -> Json:
 def system_resolver(name: str) -> list[str]:
     """Resolve a name as other programs on this host do."""
     return [str(entry[4][0]) for entry in socket.getaddrinfo(name.encode(), None, type=socket.SOCK_STREAM)]
+
+
+def lookup_timeout_s(facts: Facts, *, is_thorough: bool) -> float:
+    """Return how long to wait for this host's resolver. It hardly matters if the cluster itself has no answer."""
+    if is_thorough or facts.target.kind == "outside":
+        return LOOKUP_TIMEOUT_S
+    return BRIEF_LOOKUP_TIMEOUT_S if facts.answers else SIDE_LOOKUP_TIMEOUT_S
 
 
 def inspect_host(facts: Facts, resolver: Resolver, timeout_s: float = LOOKUP_TIMEOUT_S) -> Host:

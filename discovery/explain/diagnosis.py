@@ -20,6 +20,7 @@ from discovery.explain import (
     policy,
     projects,
     service_address,
+    suspects,
 )
 from discovery.explain.calls import MeshReport
 from discovery.explain.facts import Facts, Finding, Host, Json
@@ -34,7 +35,12 @@ from discovery.reserved_keys import consul_names
 REMOVALS_MAX: Final = 5
 CONDITIONS_MAX: Final = 5
 _SEVERITIES: Final = ("error", "warning", "note")
-_IN_VERDICT: Final = ("probe_failed", "edge_token", "service_address_refuses")
+_IN_VERDICT: Final = (
+    "probe_failed",
+    "edge_token",
+    "service_address_refuses",
+    *(f"suspect_{mark}" for mark in suspects.REASONS),
+)
 _REGISTERING: Final = frozenset({"engine", "tracker", "registration", "container_labels", "service_files"})
 _CAUSES: Final = {
     "draining": ("draining", "Run: discovery undrain {instance}"),
@@ -43,14 +49,10 @@ _CAUSES: Final = {
     "consul_maintenance": ("in maintenance", "On its host, run: consul maint -disable -service=SERVICE_ID"),
     "node_maintenance": ("on a node in maintenance", "On that host, run: consul maint -disable"),
     "agent_failed": ("on a failed agent", "Start the node or edge on that host. discovery status lists the agents."),
-    "suspect_host": (
-        "suspect, because their hosts do not respond",
-        "Check the host's power and network. discovery status names it. The mark ends when the host responds.",
-    ),
-    "suspect_port": (
-        "suspect, because their ports have closed",
-        "Start the process again, or deregister the instance. The mark ends when the port opens.",
-    ),
+    **{
+        f"suspect_{mark}": (f"suspect, each because {reason}", suspects.REMEDIES[mark])
+        for mark, reason in suspects.REASONS.items()
+    },
     "undelivered": (
         "declared on this host, but not delivered to the cluster yet",
         "Only callers on this host get it until the agent reaches a leader. Run discovery status.",
@@ -121,6 +123,7 @@ def diagnose(facts: Facts) -> Explanation:
     names = _similar(facts)
     findings = [*_about_server(facts), *_about_name(facts, resolves, names), *_about_source(facts)]
     findings += [*_about_settings(facts), *_about_instances(facts, reports, resolves)]
+    findings += _about_maintenance(facts)
     findings += _about_crashes(facts)
     findings += _about_failed_container(facts)
     findings += _about_holds(facts)
@@ -139,7 +142,7 @@ def diagnose(facts: Facts) -> Explanation:
         findings = [finding for finding in findings if finding.code not in repeated]
     else:
         mesh_report, about_calls = calls.diagnose(facts)
-    if any(finding.code in ("no_service", "all_removed") for finding in findings):  # these say more
+    if any(finding.code in ("no_service", "all_removed") for finding in findings) or facts.is_away:  # these say more
         about_calls = [finding for finding in about_calls if finding.code not in ("no_service", "no_mesh_port")]
     findings = [*about_calls, *findings] if facts.caller else [*findings, *about_calls]
     findings.sort(key=lambda finding: _SEVERITIES.index(finding.severity))
@@ -330,7 +333,8 @@ def _about_name(facts: Facts, resolves: bool | None, names: list[str]) -> Iterat
         remedy = f"{guess}GET /v1/{command} lists them."
         yield Finding("error", f"no_{target.kind}", f"There is no {noun} {target.subject}.", remedy)
     elif facts.service_missing or (facts.service and not facts.service["instances"] and _is_headless(facts)):
-        yield _no_instances(facts, guess)
+        if not facts.is_away:
+            yield _no_instances(facts, guess)
     elif facts.service and facts.instances_complete and _is_headless(facts):
         yield from _no_match(facts)
 
@@ -363,6 +367,17 @@ def _outside(facts: Facts, resolves: bool | None) -> Finding:
     return Finding("error", "outside", f"{message}, and this host's resolver fails ({lookup.error}).", remedy)
 
 
+def _about_maintenance(facts: Facts) -> Iterator[Finding]:
+    """Yield the hosts in maintenance on which the service had instances, unless a registered one shows that."""
+    hosts = facts.maintenance_hosts
+    if not hosts or any("host_maintenance" in each.get("holds", ()) for each in facts.instances):
+        return
+    message = f"The service {facts.target.path} {holds.describe_absence(hosts, is_partly=not facts.is_away)}."
+    command = holds.end_command("host_maintenance", {"host": hosts[0]})
+    remedy = f"Once the host and the service run again, run: {command}"
+    yield Finding("error" if facts.is_away else "warning", "host_maintenance", message, remedy)
+
+
 def _about_crashes(facts: Facts) -> Iterator[Finding]:
     if not facts.crashes:
         return
@@ -378,7 +393,7 @@ def _about_crashes(facts: Facts) -> Iterator[Finding]:
 
 def _about_failed_container(facts: Facts) -> Iterator[Finding]:
     """Yield the cause of a crash that the cluster itself can bring about."""
-    removals = [] if facts.instances else instances.removals(facts)
+    removals = [] if facts.instances or facts.is_away else instances.removals(facts)
     if removals and removals[0]["kind"] == "container_died" and removals[0].get("planned") is False:
         message = (
             'If the log of the last container says "Cannot assign requested address", its server may bind to the '

@@ -84,6 +84,8 @@ class Facts:
         instances: those of the service; only a sample if ``instances_complete`` is false.
         results: the check results by instance ID.
         crashes: the crashes in a row, if the service is in a crash loop.
+        maintenance_hosts: the hosts in maintenance that have, or had, instances of the service.
+        is_away: those hosts are the only reason why it has no instances.
         subject: the Consul node or prepared query. ``subject_missing`` confirms that it does not exist.
         known_names: the services (``NAMESPACE/SERVICE``), nodes or queries among which to look for similar names.
         source: the alias or static record that answers for the name.
@@ -126,6 +128,8 @@ class Facts:
     results: dict[str, Json] = field(default_factory=dict)
     events: list[Json] = field(default_factory=list)
     crashes: int = 0
+    maintenance_hosts: list[str] = field(default_factory=list)
+    is_away: bool = False
     holds: list[Json] = field(default_factory=list)  # those of the service, also without an instance
     subject: Json | None = None
     subject_missing: bool = False

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
+
+from discovery.explain.host_diagnosis import brief
 
 _COMMANDS: Final = {
     "drain": "discovery undrain {namespace}/{service}/{id}",
@@ -27,3 +29,11 @@ def describe(instance: Mapping[str, Any]) -> str:
     """Name the holds of an instance, or of an item of ``/api/v1/holds``."""
     names = (f"weight {instance['weight']}" if kind == "weight" else kind for kind in instance["holds"])
     return ", ".join(names).replace("_", " ")
+
+
+def describe_absence(hosts: Sequence[str], *, is_partly: bool) -> str:
+    """Complete a sentence about a service that has, or had, instances on these hosts in maintenance."""
+    subject = "has instances that are away" if is_partly else "is away"
+    if len(hosts) == 1:
+        return f"{subject} with the host {hosts[0]}, which is in maintenance"
+    return f"{subject} with the hosts {brief(hosts)}, which are in maintenance"

@@ -24,6 +24,11 @@ def brief(items: Iterable[str]) -> str:
     return ", ".join(everything[:_ITEMS_MAX]) + more
 
 
+def is_about_resolver(finding: Finding) -> bool:
+    """Return whether a finding comes from :func:`diagnose`."""
+    return finding.code.startswith("resolver_") or finding.code in ("search_domain", "ndots", "search_order")
+
+
 def diagnose(facts: Facts) -> Iterator[Finding]:
     """Yield the findings about this host's resolver, for a name in our zones."""
     host = facts.host

@@ -11,6 +11,7 @@ from typing import Final
 
 from discovery.client.instance import Instance, reach_of
 from discovery.dns.protocol import name as dns_name
+from discovery.explain import suspects
 from discovery.explain.facts import Facts, Json
 from discovery.explain.target import Target
 from discovery.naming import sites
@@ -22,7 +23,6 @@ LISTED_MAX: Final = 20
 REMOVALS: Final = frozenset({"expired", "revoked", "container_died", "check_failed", "drained", "deregistered"})
 _PRIORITY: Final = {"not_ready": 0, "maintenance": 1, "draining": 2, "ready": 3}
 _EXCLUSIONS: Final = {"split": "no_share", "priority": "standby", "locality": "farther_tier"}
-_MARKS: Final = {"host": "its host does not respond", "port": "its port has closed"}
 
 
 @dataclass(frozen=True)
@@ -238,7 +238,8 @@ def why(instance: Json, result: Json, events: list[Json]) -> tuple[str, str]:
         return _why_in_source(instance)
     held = instance.get("holds", ())
     if "host_maintenance" in held:
-        return "host_maintenance", "is on a host in maintenance"
+        host = instance.get("host") or instance.get("node")
+        return "host_maintenance", f"is on a host in maintenance ({host})" if host else "is on a host in maintenance"
     if "maintenance" in held:
         return "maintenance", "is in maintenance"
     if status == "draining":
@@ -247,9 +248,9 @@ def why(instance: Json, result: Json, events: list[Json]) -> tuple[str, str]:
         return _why_in_maintenance(checks)
     if status != "ready":
         return _why_not_ready(instance, checks, failing, events)
-    mark = instance.get("suspect")
-    if mark in _MARKS:
-        return f"suspect_{mark}", f"is suspect, because {_MARKS[mark]}"
+    mark = instance.get("suspect", "")
+    if mark in suspects.REASONS:
+        return f"suspect_{mark}", f"is suspect, because {suspects.REASONS[mark]}"
     if result.get("braked"):
         return "braked", "has an expired lease, but min_healthy keeps it"
     if failing:

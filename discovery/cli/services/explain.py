@@ -97,6 +97,7 @@ Examples:
     help="Apply the policy for a client in this locality; implies --skip-resolver  [default: that of the agent]",
 )
 @click.option("--skip-resolver", is_flag=True, help="Do not examine or query this host's resolver")
+@click.option("--verbose", is_flag=True, help="Wait longer for this host's resolver, and print all details about it")
 @options.client
 def explain(
     name: tuple[str, int],
@@ -105,15 +106,17 @@ def explain(
     from_host: str,
     from_locality: str,
     skip_resolver: bool,
+    verbose: bool,
     as_json: bool,
     client: Client,
 ) -> None:
     """Explain why a service is down, or how a name resolves.
 
     NAME is a short name (web, web.default, default/web), a full name, an alias, a Consul name or any other DNS name.
-    The result lists the instances with their checks, the rules that chose among them, recent removals and similar
-    names, and tells whether this host's resolver reaches the cluster. Exits with 0 if the name resolves, and otherwise
-    with 1. With --from SERVICE or HOST, it exits with 0 if that caller may call NAME, or NAME:PORT.
+    The result starts with the cause and its remedy. It then lists the instances with their checks, the rules that
+    chose among them, recent removals and similar names. It also tells whether this host's resolver reaches the cluster.
+    Exits with 0 if the name resolves, and otherwise with 1. With --from SERVICE or HOST, it exits with 0 if that caller
+    may call NAME, or NAME:PORT.
     """
     client_ip, caller = origin
     position = Position(from_host, from_locality) if from_host or from_locality else None
@@ -122,10 +125,11 @@ def explain(
     facts = Collector(get, client_ip, position, caller).collect(text, inputs.name(namespace))
     facts.typed_port = port
     if not skip_resolver and client_ip is None and position is None and not caller:
-        facts.host = collect.inspect_host(facts, collect.system_resolver)
+        timeout_s = collect.lookup_timeout_s(facts, is_thorough=verbose)
+        facts.host = collect.inspect_host(facts, collect.system_resolver, timeout_s)
     facts.refusal_note = output.refusal_note()
     explanation = diagnosis.diagnose(facts)
-    output.show(dataclasses.asdict(explanation), explain_text.render(explanation), as_json)
+    output.show(dataclasses.asdict(explanation), explain_text.render(explanation, verbose=verbose), as_json)
     report = explanation.call or explanation.mesh
     if not (report.may_call if caller and report else explanation.resolves):
         sys.exit(1)

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import textwrap
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from discovery.cli.common import output
 from discovery.explain import policy
 from discovery.explain.diagnosis import Explanation
-from discovery.explain.facts import Host, Json
-from discovery.explain.host_diagnosis import brief
+from discovery.explain.facts import Finding, Host, Json
+from discovery.explain.host_diagnosis import brief, is_about_resolver
 from discovery.explain.instances import InstanceReport, has_failed_probe
 from discovery.text import printable
 
@@ -26,9 +26,12 @@ class _TableRow(str):
     __slots__ = ()
 
 
-def render(explanation: Explanation) -> str:
-    """Return the verdict, followed by each section that has content."""
+def render(explanation: Explanation, *, verbose: bool = False) -> str:
+    """Return the verdict and the findings, followed by each section of details that has content."""
+    shows_resolver = verbose or explanation.kind == "outside"
+    findings = explanation.findings if shows_resolver else _without_resolver_details(explanation)
     sections = {
+        "Findings": _findings(findings),
         f"DNS answer of {explanation.server}": _answers(explanation),
         _selection_heading(explanation): _selection(explanation),
         _instances_heading(explanation): _instances(explanation),
@@ -36,8 +39,7 @@ def render(explanation: Explanation) -> str:
         "Other sites": _sites(explanation),
         "Recently removed": _removals(explanation),
         "Similar names": iter(explanation.similar),
-        "This host": _host(explanation.resolver),
-        "Findings": _findings(explanation),
+        "This host": _host(explanation.resolver if shows_resolver else None),
     }
     blocks = [_line(explanation.verdict)]
     for heading, content in sections.items():
@@ -160,8 +162,18 @@ def _host(host: Host | None) -> Iterator[str]:
         yield f"{lookup.name}: {brief(lookup.addresses) or lookup.error}"
 
 
-def _findings(explanation: Explanation) -> Iterator[str]:
-    for finding in explanation.findings:
+def _without_resolver_details(explanation: Explanation) -> list[Finding]:
+    """Return the findings with at most one about this host's resolver, which can be the cause only of a good name."""
+    about_resolver = [each for each in explanation.findings if is_about_resolver(each)]
+    omitted = about_resolver[1:] if explanation.resolves else about_resolver
+    findings = [each for each in explanation.findings if each not in omitted]
+    if any(each.severity == "warning" for each in omitted):
+        findings.append(Finding("note", "resolver_more", "--verbose has more findings about this host's resolver."))
+    return findings
+
+
+def _findings(findings: Iterable[Finding]) -> Iterator[str]:
+    for finding in findings:
         yield f"{finding.severity}: {finding.message}"
         if finding.remedy:
             yield f"  {finding.remedy}"

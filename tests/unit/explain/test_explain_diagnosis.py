@@ -17,6 +17,7 @@ from discovery.explain.instances import why
 from discovery.model import STATUSES
 from discovery.syntax import resolv_conf
 from discovery.system import netlink
+from discovery.traffic import marks
 
 ZONE = "cluster.local"
 WEB = f"web.default.svc.{ZONE}"
@@ -403,3 +404,41 @@ def test_host_behind_a_load_balancer_is_told_to_use_its_edge(monkeypatch, tmp_pa
 
     assert [server.host for server, _ in facts.host.dns_failures] == ["e1"]
     assert any('"DNS=127.0.0.1:8600"' in finding.remedy for finding in diagnose(facts).findings)
+
+
+@pytest.mark.parametrize(("mark", "reason"), marks.REASONS.items())
+def test_each_mark_is_in_the_verdict_and_has_a_remedy(mark, reason):
+    explanation = diagnose(facts_of(instance(suspect=mark)))
+    [finding] = explanation.findings
+    assert f"Instance a is suspect, because {reason}" in explanation.verdict
+    assert finding.code == f"suspect_{mark}"
+    assert finding.remedy
+
+
+def test_maintenance_of_a_host_does_not_hide_another_cause():
+    assert codes(facts_of(maintenance_hosts=["w1"])) == ["no_service", "host_maintenance"]
+
+
+def test_text_starts_with_the_cause_and_leaves_the_resolver_to_verbose():
+    resolver = Host(("192.0.2.1",), name=FAILED, short=FAILED, control=FAILED)
+    explanation = diagnose(facts_of(instance(status="draining"), name="web", host=resolver))
+
+    text = explain_text.render(explanation)
+
+    assert text.split("\n\n")[1].startswith("Findings:\n  error: Instance a is draining\n    Run: discovery undrain")
+    assert "192.0.2.1" not in text
+    assert "--verbose" in text
+    assert "/etc/resolv.conf has 192.0.2.1" in explain_text.render(explanation, verbose=True)
+
+
+def test_resolver_keeps_its_finding_if_it_is_the_cause():
+    resolver = Host(("192.0.2.1",), name=FAILED, short=FAILED, control=FAILED)
+    text = explain_text.render(diagnose(facts_of(instance(), name="web", host=resolver)))
+    assert "/etc/resolv.conf has 192.0.2.1" in text
+    assert "search domain" not in text
+
+
+def test_resolver_gets_little_time_if_the_cluster_has_no_answer():
+    without_answer = collect.lookup_timeout_s(facts_of(), is_thorough=False)
+    with_answer = collect.lookup_timeout_s(facts_of(instance()), is_thorough=False)
+    assert without_answer < with_answer < collect.lookup_timeout_s(facts_of(), is_thorough=True)
