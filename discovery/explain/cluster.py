@@ -9,6 +9,7 @@ terms (eviction brake, feature level) are defined in docs/concepts.md.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any, Final, Literal
@@ -43,6 +44,7 @@ SUMMARY_NO_LEADER: Final = "BROKEN: writes fail, leases do not expire, and DNS s
 SUMMARY_PARTITIONED: Final = "BROKEN as seen from this host, which cannot reach most nodes"
 SUMMARY_CUT_OFF: Final = "BROKEN as seen from this host, whose edge is cut off"
 SUMMARY_LEADERLESS_NODES: Final = "BROKEN as seen from this host, which reaches only nodes without a leader"
+_AWAY: Final = "away for maintenance"
 RECOVER_REMEDY: Final = (
     "If a majority is lost permanently, stop all survivors, run `discovery recover --data-dir DIR` on the one with the "
     "highest revision only, start it, and add the others again with empty data directories. In Kubernetes, keep that "
@@ -225,10 +227,34 @@ def diagnose(view: ClusterView) -> list[Finding]:
 
 
 def summarize(view: ClusterView, findings: Sequence[Finding]) -> str:
-    """Summarize the cluster's health in one line."""
+    """Summarize the cluster and its services in one line. It lacks the word "healthy" while one is down or away."""
+    counts = _count_outages(view.outages)
+    services = ", ".join(_describe_services(count, state) for state, count in counts.items() if count)
     problems = [finding for finding in findings if finding.kind == "problem"]
-    if not problems:
-        return "healthy" + (f", with {_plural(len(findings), 'piece')} of advice" if findings else "")
+    advice = f", with {_plural(len(findings), 'piece')} of advice" if findings else ""
+    if problems:
+        parts = [_summarize_problems(view, problems), services]
+    elif counts["down"] or counts[_AWAY]:
+        parts = [services, f"the cluster itself works{advice}"]
+    else:
+        parts = [f"healthy{advice}", services]
+    return "; ".join(filter(None, parts))
+
+
+def _count_outages(outages: Mapping[str, Any] | None) -> Counter[str]:
+    """Count the services in each state, worst first. The server counts those that are away as drained."""
+    if outages is None:
+        return Counter()
+    away = sum(1 for each in outages["services"] if each["state"] == "drained" and each.get("maintenance_hosts"))
+    drained = outages["drained"] - away
+    return Counter({"down": outages["down"], _AWAY: away, "degraded": outages["degraded"], "drained": drained})
+
+
+def _describe_services(count: int, state: str) -> str:
+    return f"1 service is {state}" if count == 1 else f"{count:,} services are {state}"
+
+
+def _summarize_problems(view: ClusterView, problems: Sequence[Finding]) -> str:
     if view.reachable and not view.bootstrapped:
         return "this node is not a member yet" if _peers_with_data(view) else "not bootstrapped yet"
     if view.has_leader:
@@ -842,7 +868,7 @@ def _check_suspect_hosts(view: ClusterView) -> Iterator[Finding]:
     """Report suspect hosts as advice. One that stays away fails within seconds, which is a problem."""
     for agent in view.agents:
         if agent.get("suspect") and agent["status"] == "alive":
-            what = "is suspect: its host does not respond, so its instances get no traffic while others can take it"
+            what = "is suspect: its host does not respond, so its instances get no traffic where enough others remain"
             yield Finding("advice", agent["name"], what, "check its power and network; this ends once it responds")
 
 

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import queue
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import TypeVar
+
+_Result = TypeVar("_Result")
 
 
 def run_each(action: Callable[[str], None], names: Iterable[str], timeout_s: float) -> None:
@@ -18,3 +22,23 @@ def run_each(action: Callable[[str], None], names: Iterable[str], timeout_s: flo
         thread.start()
     for thread in threads:
         thread.join(max(deadline - time.monotonic(), 0))
+
+
+def as_completed(action: Callable[[str], _Result], names: Sequence[str]) -> Iterator[_Result]:
+    """Start ``action`` for all names now, and return the results as they arrive. The caller need not wait for all."""
+    finished: queue.SimpleQueue[tuple[_Result] | Exception] = queue.SimpleQueue()
+
+    def run(name: str) -> None:
+        try:
+            finished.put((action(name),))
+        except Exception as error:  # the caller's thread raises it
+            finished.put(error)
+
+    def next_result() -> _Result:
+        outcome = finished.get()
+        if isinstance(outcome, Exception):
+            raise outcome
+        return outcome[0]
+
+    run_each(run, names, timeout_s=0)
+    return (next_result() for _ in names)

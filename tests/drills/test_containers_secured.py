@@ -145,8 +145,8 @@ def test_container_on_the_edge_resolves_containers_of_both_engines_until_they_ar
 
         container.kill()
         wait_until_everywhere(hosts, f"{service}.default", [])
-    verdict = "\nhealthy; 3 services are down\n"
-    eventually(lambda: n1.run("discovery status").endswith(verdict), TIMEOUT_S, "a healthy cluster")
+    verdict = "3 services are down; the cluster itself works\n"
+    eventually(lambda: n1.run("discovery status").startswith(verdict), TIMEOUT_S, "a healthy cluster")
 
 
 def test_setup_prints_the_setting_of_its_engine_and_a_warning(hosts):

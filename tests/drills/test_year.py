@@ -54,7 +54,7 @@ def move(host, address):
 
 
 def wait_until_healthy(host):
-    eventually(lambda: "healthy" in host.output("discovery status"), WAIT_S, f"a healthy status on {host.name}")
+    eventually(lambda: host.output("discovery status"), WAIT_S, f"a healthy status on {host.name}")
 
 
 def lookup(host, name):

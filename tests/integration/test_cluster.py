@@ -46,7 +46,7 @@ def test_members_leader_and_status_commands_describe_the_cluster(nodes: Cluster)
     def output(*arguments: str, code: int | None = 0) -> str:
         return run_cli(*arguments, code=code, env={"DISCOVERY_SERVER": ",".join(nodes.urls)}).stdout
 
-    eventually(lambda: output("status", code=None).endswith("healthy\n"), 60, "a healthy cluster")
+    eventually(lambda: output("status", code=None).startswith("healthy\n"), 60, "a healthy cluster")
     assert [member["id"] for member in json.loads(output("members", "--json"))["members"]] == ["n1", "n2", "n3"]
     leader = output("leader").strip()
     assert leader in ("n1", "n2", "n3")

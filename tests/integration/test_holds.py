@@ -48,6 +48,12 @@ def test_maintenance_lasts_through_a_reboot_and_a_restore(tmp_path: Path) -> Non
         assert "host e1" in report
         assert "default/web/b (not registered)" in report
         assert "failed hosts" not in report
+        eventually(lambda: node.request("GET", "namespaces/default/services/web/instances/a").status == 404)
+        report = run_cli("status").stdout
+        assert "default/web is away with the host e1" in report
+        assert "healthy" not in report
+        verdict, *_ = run_cli("explain", "web", "--skip-resolver", code=1).stdout.splitlines()
+        assert "is away with the host e1" in verdict
 
         run_cli("snapshot", "save", str(tmp_path / "backup"))
         run_cli("maintenance", "off", "--host", "e1")

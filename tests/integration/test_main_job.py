@@ -19,7 +19,7 @@ def resolves(secured: SecuredCluster, service: str, *addresses: str) -> bool:
 
 
 def test_status_is_healthy_and_a_write_needs_a_token(secured: SecuredCluster) -> None:
-    eventually(lambda: run_cli("status", code=None).stdout.endswith("healthy\n"), 60, "a healthy cluster")
+    eventually(lambda: run_cli("status", code=None).stdout.startswith("healthy\n"), 60, "a healthy cluster")
     assert secured.node.url.startswith("https://")
     assert secured.node.request("PUT", "kv/anonymous", b"1", token="").status == 401
 

@@ -255,10 +255,16 @@ def settings(as_json: bool, client: Client, **values: Any) -> None:
 
 def fetch_agents(node: Client, cluster: Mapping[str, Any]) -> Sequence[Mapping[str, Any]] | None:
     """Return the agents, or ``None`` if the cluster has none yet or the server cannot list them."""
-    if (cluster.get("level") or 0) < feature_levels.AGENTS:
+    if (cluster.get("level") or 0) < feature_levels.AGENTS or is_edge_without_leader(cluster):
         return None
     body = options.read_optional(node, f"{API}agents")
     return body["agents"] if body else None
+
+
+def is_edge_without_leader(cluster: Mapping[str, Any]) -> bool:
+    """Return whether a cluster status is that of an edge whose forwarded requests would probably time out."""
+    is_member = any(member["id"] == cluster["node"] for member in cluster["members"])
+    return not (is_member or cluster["leader"])
 
 
 def stranding_warnings(id: str, client: Client) -> list[str]:

@@ -2,42 +2,46 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import shutil
+import socket
 import sys
 import time
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, cast
+from urllib.parse import urlsplit
 
 import click
 import msgspec
 
 from discovery import feature_levels, limits
 from discovery.access import host_tokens
-from discovery.cli.admin.cluster import edge_table, fetch_agents
+from discovery.cli.admin.cluster import edge_table, fetch_agents, is_edge_without_leader
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Command
 from discovery.cli.setup.layout import default_layout
 from discovery.client.http import API, Client, Response, Unreachable
+from discovery.client.protocol import CONNECT_TIMEOUT_S
 from discovery.errors import ConfigError
-from discovery.explain import holds
+from discovery.explain import holds, suspects
 from discovery.explain.cluster import ClusterView, Finding, NodeReport, Samples, diagnose, summarize
 from discovery.explain.obstacles import Fleet
 from discovery.model import CONTAINER_ID
 from discovery.retry import server_list
-from discovery.system import dns_probe
+from discovery.system import dns_probe, threads
 
 if TYPE_CHECKING:
     from discovery.cli.setup.firewall.check import Blocked
 
 PATH: Final = f"{API}cluster"
 NODE_TIMEOUT_S: Final = 3.0  # per request, so that a hung node does not delay the report
+HANDSHAKE_TIMEOUT_S: Final = 1.0  # for TCP alone, and only once the edge has given up on the nodes
 CONNECTIONS_PER_MEMBER: Final = 5  # a load balancer that chooses at random then rarely misses one
 OUTAGE_STATES: Final = ("down", "degraded", "drained")
-SUSPECT_REASONS: Final = {"host": "its host does not respond", "port": "its port has closed"}
 ROWS_MAX: Final = 20  # services or hosts in the text; --json has more
 INSTANCE_PAGES_MAX: Final = 10
 FIREWALL_REMEDY: Final = "run the firewall commands below; --json has them in firewall_commands"
@@ -51,11 +55,12 @@ Gives advice about containers that do not use their host's name server. Run as r
 prints the commands for any rules that the host's firewall lacks, checks the engine's setting, and looks for labeled
 containers that nothing registers.
 
-Also lists the services that are down, degraded or drained, the suspect instances, and the hosts that have failed.
+The first line is the verdict. Below it are the services that are down, degraded, drained or away with a host in
+maintenance, then the suspect instances, the findings and the hosts.
 Gives advice if calls cannot reach the containers of another host, or if one service of a project has volumes on
 several hosts. Services do not affect the exit code.
 
-Exit codes: 0 healthy, with or without advice; 1 there is a problem, or no server is reachable.
+Exit codes: 0 the cluster itself works, with or without advice; 1 there is a problem, or no server is reachable.
 
 \b
 During a rolling upgrade:
@@ -69,11 +74,7 @@ LABEL: Final = re.compile(r'(\w+)="((?:[^"\\]|\\.)*)"')
 @options.client
 def status(as_json: bool, client: Client) -> None:
     """Check the cluster's health, and list services that are down."""
-    response = options.get_cluster(client)
-    cluster = response.json()
-    timeout_s = min(client.timeout_s, NODE_TIMEOUT_S)
-    balancer = _balancer(cluster, response.server, client.server_list.configured)
-    view = _collect_view(cluster, response.server, cast(str, client.token), timeout_s, balancer)
+    view = _best_view(client)
     host, blocked = _check_firewall(view)
     findings = [*diagnose(view), *_advice_for_this_host(view, client)]
     commands: list[str] = []
@@ -88,11 +89,54 @@ def status(as_json: bool, client: Client) -> None:
 # Collecting reports
 
 
+def _best_view(client: Client) -> ClusterView:
+    """Build the view from a server that knows a leader, or else from the first that responds."""
+    timeout_s = min(client.timeout_s, NODE_TIMEOUT_S)
+    token = cast(str, client.token)
+    configured = client.server_list.configured
+    # The members are probed while the other servers are still being asked, so that their timeouts do not add up.
+    for response in options.cluster_views(client):
+        cluster = response.json()
+        if _is_isolated_edge(cluster, response.server, configured):
+            nodes = [NodeReport(each["id"], each.get("http") or "", "timed out") for each in cluster["members"]]
+            nodes.append(_probe_node(cluster["node"], response.server, token, timeout_s))
+            if (view := ClusterView(cluster, nodes)).cut_off_edge:
+                return _with_holds(view, response.server, token, timeout_s)
+        balancer = _balancer(cluster, response.server, configured)
+        view = _collect_view(cluster, response.server, token, timeout_s, balancer)
+        if view.cluster["leader"]:
+            break
+    return view
+
+
+def _is_isolated_edge(cluster: Mapping[str, Any], server: str, configured: Sequence[str]) -> bool:
+    """Return whether an edge has lost the nodes, and all other servers are silent to this host too.
+
+    An edge behind a slow link reports a lag instead, and the nodes then get their full timeouts.
+    """
+    is_lagging = any(condition["name"] == "lag" for condition in cluster.get("conditions", ()))
+    if is_lagging or not is_edge_without_leader(cluster):
+        return False
+    urls = {*configured, *(member.get("http") or "" for member in cluster["members"])} - {server, ""}
+    responsive: list[str] = []
+
+    def connect(url: str) -> None:
+        parts = urlsplit(url)
+        with contextlib.suppress(OSError, ValueError):
+            with contextlib.suppress(ConnectionRefusedError):  # a refusal is a response too
+                port = parts.port or (443 if parts.scheme == "https" else 80)
+                socket.create_connection((parts.hostname, port), HANDSHAKE_TIMEOUT_S).close()
+            responsive.append(url)
+
+    threads.run_each(connect, urls, HANDSHAKE_TIMEOUT_S)
+    return not responsive
+
+
 def _advice_for_this_host(view: ClusterView, client: Client) -> list[Finding]:
     """Return what only a command on a host of containers can see, such as the engines' settings."""
     layout = default_layout(is_root=True, environ=os.environ)
     has_engine = shutil.which("docker") or shutil.which("podman")
-    if not (has_engine and os.access(layout.config, os.R_OK)):
+    if view.cut_off_edge or not (has_engine and os.access(layout.config, os.R_OK)):
         return []
     from discovery.cli.setup import containers  # imported late, because it is slow to load
 
@@ -145,6 +189,13 @@ def _collect_view(
                 return _collect_view(report.cluster, report.url, token, timeout_s, balancer)
 
     level = cluster.get("level") or 0
+    probed = ClusterView(cluster, nodes)
+    if probed.cut_off_edge:  # it would forward most of the reads below, and each would time out
+        members = [report.url for report in nodes if report.id in probed.leaderless_members]
+        if not members:
+            return _with_holds(probed, server, token, timeout_s)
+        server = members[0]
+
     with Client([server], token, timeout_s) as node:
         all_agents = fetch_agents(node, cluster) or ()
         lists_tokens = all_agents and token and not host_tokens.is_of_edge(token)  # an edge's token may not
@@ -154,10 +205,9 @@ def _collect_view(
         fleet = Fleet(all_agents)
         instances = _fetch_ready_instances(node) if fleet.may_have_obstacles else []
         settings = options.read_optional(node, f"{API}settings") if fleet.has_private_projects else None
-        held = options.read_optional(node, f"{API}holds") if level >= feature_levels.HOLDS else None
 
     name_servers = dns_probe.name_servers(_agents_to_query(cluster, all_agents, balancer))
-    return ClusterView(
+    view = ClusterView(
         cluster=cluster,
         nodes=nodes,
         agents=all_agents,
@@ -165,10 +215,18 @@ def _collect_view(
         syncs=syncs,
         outages=outages,
         instances=instances,
-        holds=held,
         settings=settings,
         dns_failures=dns_probe.failures(name_servers, timeout_s),
     )
+    return _with_holds(view, server, token, timeout_s)
+
+
+def _with_holds(view: ClusterView, server: str, token: str, timeout_s: float) -> ClusterView:
+    """Add the holds, which even a cut-off edge can list."""
+    if (view.cluster.get("level") or 0) < feature_levels.HOLDS:
+        return view
+    with Client([server], token, timeout_s) as node:
+        return msgspec.structs.replace(view, holds=options.read_optional(node, f"{API}holds"))
 
 
 def _agents_to_query(
@@ -208,8 +266,8 @@ def _probe_members(
     if balancer:
         reports = _probe_through(balancer, cluster["members"], token, timeout_s)
     else:
-        with ThreadPoolExecutor(limits.PEERS_MAX) as threads:
-            reports = list(threads.map(probe, cluster["members"]))
+        with ThreadPoolExecutor(limits.PEERS_MAX) as pool:
+            reports = list(pool.map(probe, cluster["members"]))
     if cluster["node"] not in [report.id for report in reports]:
         # An edge comes last: if the members have timed out because of a new cut, it has noticed the cut by now.
         reports.append(probe({"id": cluster["node"]}))
@@ -223,15 +281,16 @@ def _probe_through(
     ids = [str(member["id"]) for member in members]
     found: dict[str, NodeReport] = {}
     reason = f"no connection to {balancer} has led to it"
-    deadline = time.monotonic() + timeout_s
-    with ThreadPoolExecutor(limits.PEERS_MAX) as threads:
+    started = time.monotonic()
+    with ThreadPoolExecutor(limits.PEERS_MAX) as pool:
         for _ in range(CONNECTIONS_PER_MEMBER):
-            for report in threads.map(lambda _: _probe_node("", balancer, token, timeout_s), ids):
+            for report in pool.map(lambda _: _probe_node("", balancer, token, timeout_s), ids):
                 if report.error:
                     reason = report.error
                 else:
                     found[report.id] = report
-            if found.keys() >= set(ids) or time.monotonic() >= deadline:
+            patience_s = timeout_s if found else min(timeout_s, CONNECT_TIMEOUT_S)  # it may be cut off itself
+            if found.keys() >= set(ids) or time.monotonic() - started >= patience_s:
                 break
     return [found.get(id) or NodeReport(id, balancer, reason, is_missed=bool(found)) for id in ids]
 
@@ -246,8 +305,10 @@ def _probe_node(id: str, url: str, token: str, timeout_s: float) -> NodeReport:
             response = node.get(PATH)
             metrics = node.get("/metrics")
             cluster = response.json() if response.ok else {}
-            quotas = _fetch_list(node, "quotas") if b"discovery_quota_limit" in metrics.body else ()  # 0.1.0 has none
-            tokens = _fetch_list(node, "tokens", "?limit=10000") if TOKENS_DUE.search(metrics.body) else ()
+            can_list = not (cluster and is_edge_without_leader(cluster))
+            has_quotas = b"discovery_quota_limit" in metrics.body  # 0.1.0 has none
+            quotas = _fetch_list(node, "quotas") if can_list and has_quotas else ()
+            tokens = _fetch_list(node, "tokens", "?limit=10000") if can_list and TOKENS_DUE.search(metrics.body) else ()
     except (Unreachable, ValueError) as error:  # ValueError: the server is not a discovery node
         return NodeReport(id, url, str(error).rpartition("\n")[2].strip())
     id = id or ready.headers.get("x-registry-node", "")
@@ -316,25 +377,25 @@ def _to_json(view: ClusterView, findings: Sequence[Finding], firewall_commands: 
 
 
 def _format_status(view: ClusterView, findings: Sequence[Finding], firewall_commands: Sequence[str]) -> str:
-    cluster = view.cluster
-    pairs = [(name, cluster[name]) for name in ("node", "leader", "term", "revision", "history")]
-    pairs += [("level", cluster.get("level")), ("backup", _newest_backup(view))]
-    parts = [output.fields(pairs), _node_table(view)]
-    parts += [*edge_table(view.agents), *_format_outages(view), *_format_suspects(view)]
-    parts += [*_format_holds(view), *_format_failed_hosts(view)]
+    """Format the report with the most urgent first: the verdict, the affected services, the findings, the hosts."""
+    parts = [summarize(view, findings), *_format_outages(view), *_format_suspects(view)]
     if findings:
         parts.append("\n".join(map(_format_finding, findings)))
     if firewall_commands:
         parts.append("\n  ".join(["For this host's firewall, run:", *firewall_commands]))
-    verdict = summarize(view, findings)
-    if down := view.outages and view.outages["down"]:
-        verdict += "; 1 service is down" if down == 1 else f"; {down:,} services are down"
-    return "\n\n".join([*parts, verdict])
+    parts += [*_format_failed_hosts(view), *_format_holds(view), _node_table(view), *edge_table(view.agents)]
+
+    cluster = view.cluster
+    pairs = [(name, cluster[name]) for name in ("node", "leader", "term", "revision", "history")]
+    pairs += [("level", cluster.get("level")), ("backup", _newest_backup(view))]
+    return "\n\n".join([*parts, output.fields(pairs)])
 
 
 def _format_outages(view: ClusterView) -> list[str]:
     """Format the worst services and the next commands, and say what cannot be checked."""
     level = view.cluster.get("level") or 0
+    if view.outages is None and view.cut_off_edge:
+        return ["services: not checked, because this edge is cut off"]
     if view.outages is None:
         remedy = "check its link to the leader, or use --server with another node (0.9.0 or later)"
         failure = f"services: not checked, because this server did not list them\n-> {remedy}"
@@ -352,7 +413,7 @@ def _format_outages(view: ClusterView) -> list[str]:
         return notes
     names = [f"{each['namespace']}/{each['service']}" for each in shown]
     rows = [
-        (name, each["state"], each["ready"], each["not_ready"], each["lost"])
+        (name, each["state"], each["ready"], each.get("suspect"), each["not_ready"], each["lost"])
         for name, each in zip(names, shown, strict=True)
     ]
     summary = ", ".join(f"{total:,} {state}" for state, total in totals.items() if total)
@@ -362,6 +423,9 @@ def _format_outages(view: ClusterView) -> list[str]:
     for name, each in zip(names, shown, strict=True):
         if crashes := each.get("crashes"):
             lines.append(output.row([f"{name} is in a crash loop: it has crashed {crashes:,} times in a row"]))
+        if hosts := each.get("maintenance_hosts"):
+            absence = holds.describe_absence(hosts, is_partly=each["state"] != "drained")
+            lines.append(output.row([f"{name} {absence}"]))
     lines.append(output.row([f"-> run `discovery explain {names[0]}` for the cause"]))
     if lost := next((name for name, each in zip(names, shown, strict=True) if each["lost"]), None):
         lines.append(output.row([f"-> if lost instances will not come back, run `discovery service dismiss {lost}`"]))
@@ -369,16 +433,19 @@ def _format_outages(view: ClusterView) -> list[str]:
 
 
 def _format_suspects(view: ClusterView) -> list[str]:
-    suspects = view.cluster.get("suspects")  # absent before release 0.10.0
-    if not (suspects and suspects["instances"]):
+    summary = view.cluster.get("suspects")  # absent before release 0.10.0
+    if not (summary and summary["instances"]):
         return []
-    shown = suspects["instances"]
-    rows = [(output.instance_name(each), SUSPECT_REASONS.get(each["suspect"], each["suspect"])) for each in shown]
-    lines = [f"suspect instances: {suspects['count']:,}", output.table(("INSTANCE", "REASON"), rows)]
-    if more := suspects["count"] - len(shown):
+    shown = summary["instances"]
+    rows = [(output.instance_name(each), suspects.REASONS.get(each["suspect"], each["suspect"])) for each in shown]
+    lines = [f"suspect instances: {summary['count']:,}", output.table(("INSTANCE", "REASON"), rows)]
+    if more := summary["count"] - len(shown):
         lines.append(f"and {more:,} more")
+    for mark, remedy in suspects.REMEDIES.items():
+        if first := next((each for each in shown if each["suspect"] == mark), None):
+            lines.append(output.row([f"-> {output.instance_name(first)}: {remedy}"]))
     service = f"{shown[0]['namespace']}/{shown[0]['service']}"
-    lines.append(output.row([f"-> check the process or the host; `discovery explain {service}` shows the effect"]))
+    lines.append(output.row([f"-> `discovery explain {service}` shows which of them still get traffic"]))
     return ["\n".join(lines)]
 
 
@@ -424,7 +491,7 @@ def _newest_backup(view: ClusterView) -> str | None:
 
 
 HEADINGS: Final = ("NODE", "ROLE", "READY", "REVISION", "VERSION", "API")
-SERVICE_HEADINGS: Final = ("SERVICE", "STATE", "READY", "NOT READY", "LOST")
+SERVICE_HEADINGS: Final = ("SERVICE", "STATE", "READY", "SUSPECT", "NOT READY", "LOST")
 
 
 def _node_table(view: ClusterView) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
 import os
 import threading
 import time
@@ -24,7 +25,7 @@ from discovery.client.login import Login
 from discovery.client.servers import to_list
 from discovery.security import client_tls
 from discovery.syntax import inputs
-from discovery.system import own_address, user_files
+from discovery.system import own_address, threads, user_files
 
 Callback = TypeVar("Callback", bound=Callable[..., Any])
 
@@ -413,24 +414,50 @@ def write(client: Client, method: str, path: str, body: object = None) -> Any:
 
 
 def get_cluster(client: Client) -> Response:
-    """Return the cluster status from the first server that knows a leader, or from any server if none does.
+    """Return the cluster status from a server that knows a leader, or from any server if none does.
 
     A partitioned node reports its peers as dead, so its view is the last resort.
     """
-    fallback: Response | None = None
+    *_, best = cluster_views(client)
+    return best
+
+
+def cluster_views(client: Client) -> Iterator[Response]:
+    """Yield the first cluster status that arrives and, if it has no leader, the first that has one. Exit without any.
+
+    Unless the first server knows a leader, all others are asked at once, also while the caller handles a status.
+    """
+    first, *others = client.server_list.configured
+    own = _ask_for_cluster(client, first)
+    has_leader = isinstance(own, Response) and own.ok and own.json()["leader"]
+    later = threads.as_completed(functools.partial(_ask_for_cluster, client), () if has_leader else others)
+
+    has_yielded = False
+    refusal: Response | None = None
     reasons = []
-    for server in client.server_list.configured:
-        with Client([server], client.token, client.timeout_s) as node:
-            try:
-                response = node.send("GET", f"{API}cluster", failover_on=frozenset())
-            except Unreachable as error:
-                reasons.append(str(error).partition("\n")[2])
-                continue
-        if response.ok and response.json()["leader"]:
-            return response
-        # A node's 401 says more than the 503 of an edge that cannot verify the token.
-        if fallback is None or (not fallback.ok and (response.ok or response.status == 401)):
-            fallback = response
-    if fallback is None:
-        output.fail("\n".join(["no server answered", *reasons]))
-    return output.require_success(fallback)
+    for result in itertools.chain([own], later):
+        if isinstance(result, Unreachable):
+            reasons.append(str(result).partition("\n")[2])
+        elif not result.ok:
+            # A node's 401 says more than the 503 of an edge that cannot verify the token.
+            if refusal is None or result.status == HTTPStatus.UNAUTHORIZED:
+                refusal = result
+        elif result.json()["leader"]:
+            yield result
+            return
+        elif not has_yielded:
+            has_yielded = True
+            yield result
+    if has_yielded:
+        return
+    if refusal is not None:
+        output.require_success(refusal)
+    output.fail("\n".join(["no server answered", *reasons]))
+
+
+def _ask_for_cluster(client: Client, server: str) -> Response | Unreachable:
+    with Client([server], client.token, client.timeout_s) as node:
+        try:
+            return node.send("GET", f"{API}cluster", failover_on=frozenset())
+        except Unreachable as error:
+            return error

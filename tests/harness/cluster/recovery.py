@@ -27,7 +27,7 @@ def wait_for_status(node: Node, summary: str, code: int = 0) -> str:
 
     def matching_output() -> str:
         result = run_cli("status", "--server", node.url, code=None)
-        if result.exit_code != code or not result.stdout.strip().rpartition("\n")[2].startswith(summary):
+        if result.exit_code != code or not result.stdout.startswith(summary):
             raise OSError(result.output)  # a timeout shows it
         return result.output
 

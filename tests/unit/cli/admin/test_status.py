@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
-from collections.abc import Callable
+import socket
+from collections.abc import Callable, Iterator
 from email.utils import formatdate
 from typing import Any
 
 import pytest
 from click.testing import CliRunner, Result
 
+from discovery.cli.admin import status
 from discovery.cli.root import group
+from discovery.traffic import marks
 from harness.fakes import http_server
 
 METRICS = b"""# TYPE discovery_dns_stale gauge
@@ -66,7 +70,7 @@ def test_status_probes_every_node_and_prints_remedies(
     assert "problem  n2 is not ready (dns_workers): worker 1 is behind\n" in result.stdout
     assert "problem  n3 is down: http://127.0.0.1:1: Connection refused\n         -> start it" in result.stdout
     assert "advice   n1 gets no response from the DNS upstream 10.0.0.53:53" in result.stdout
-    assert result.stdout.endswith("\nrunning, but needs attention: 3 problems\n")
+    assert result.stdout.startswith("running, but needs attention: 3 problems\n")
     assert [request.path for request in second_server.requests] == ["/readyz", "/api/v1/cluster", "/metrics"]
 
 
@@ -111,7 +115,7 @@ def test_status_checks_an_edge_but_does_not_list_it_as_a_node(
     assert result.exit_code == (not ready), result.output
     assert json.loads(result.stdout)["ready"] is ready
     queue_probe(server, edge_view, first=True)
-    table = cli("status").stdout.split("\n\n")[1]
+    table = cli("status").stdout.split("\n\n")[-2]
     assert [line.split()[0] for line in table.splitlines()] == ["NODE", "n2"]
 
 
@@ -169,9 +173,11 @@ def test_status_lists_down_services_and_failing_syncs_without_failing(
     result = cli("status")
     assert result.exit_code == 0, result.output
     assert "has a failing sync, consul/old: cannot write web\n         -> run `discovery sync status`" in result.stdout
-    assert result.stdout.endswith("advice; 1 service is down\n")
-    assert "services: 1 down, 3 degraded, 1 drained\n" in result.stdout
-    assert "shop/cart  down   0      0          2\nand 4 more" in result.stdout
+    verdict, services, *_ = result.stdout.split("\n\n")
+    assert verdict.startswith("1 service is down, 3 services are degraded, 1 service is drained; the cluster itself")
+    assert "healthy" not in result.stdout
+    assert services.startswith("services: 1 down, 3 degraded, 1 drained\n")
+    assert "shop/cart  down   0      -        0          2\nand 4 more" in result.stdout
     assert "shop/cart is in a crash loop: it has crashed 8 times" in result.stdout
     assert "`discovery explain shop/cart`" in result.stdout
     assert "`discovery service dismiss shop/cart`" in result.stdout
@@ -193,10 +199,75 @@ def test_status_says_what_it_cannot_check_during_an_upgrade(cli, server, cluster
     assert line in cli("status").stdout
 
 
-def test_suspect_instances_are_listed_and_keep_the_exit_code(cli, server, cluster_status):
-    suspect = {"namespace": "shop", "service": "web", "id": "a", "suspect": "port"}
+@pytest.mark.parametrize(("mark", "reason"), marks.REASONS.items())
+def test_suspect_instances_are_listed_and_keep_the_exit_code(cli, server, cluster_status, mark, reason):
+    suspect = {"namespace": "shop", "service": "web", "id": "a", "suspect": mark}
     alone = cluster_status | {"leader": "n1", "members": cluster_status["members"][:1]}
     queue_probe(server, alone | {"suspects": {"count": 3, "instances": [suspect]}}, first=True)
     result = cli("status")
     assert result.exit_code == 0
-    assert "shop/web/a  its port has closed\nand 2 more\n" in result.stdout
+    assert f"shop/web/a  {reason}\nand 2 more\n-> shop/web/a: " in result.stdout
+
+
+def test_service_that_is_away_with_its_host_is_named(cli, server, cluster_status):
+    alone = cluster_status | {"leader": "n1", "level": 13, "members": cluster_status["members"][:1]}
+    counts = {"ready": 0, "suspect": 0, "not_ready": 0, "lost": 0}
+    db = {"namespace": "default", "service": "db", "state": "drained", "maintenance_hosts": ["w1"], **counts}
+    probe = [(200, alone), (200, {}), (200, alone), (200, METRICS)]
+    lists = [{"agents": []}, {"syncs": []}, {"services": [db], "down": 0, "degraded": 0, "drained": 1}]
+    server.respond_with(*probe, *((200, body) for body in lists))
+
+    result = cli("status")
+
+    assert result.exit_code == 0
+    assert result.stdout.startswith("1 service is away for maintenance; the cluster itself works")
+    assert "default/db is away with the host w1, which is in maintenance" in result.stdout
+
+
+@pytest.fixture
+def silent_url() -> Iterator[str]:
+    """Return the URL of a port that drops new connections, because its accept queue is full."""
+    with socket.create_server(("127.0.0.1", 0), backlog=0) as listener:
+        address = listener.getsockname()
+        with contextlib.closing(socket.create_connection(address)):
+            yield f"http://127.0.0.1:{address[1]}"
+
+
+def queue_cut_off_edge(
+    server: http_server.Server, cluster_status: dict[str, Any], node_url: str, **fields: Any
+) -> None:
+    members = [cluster_status["members"][0] | {"http": node_url}]
+    edge = cluster_status | {"node": "e1", "leader": None, "level": 14, "members": members}
+    not_ready = {"errors": [{"field": "leader", "rule": "no contact with a node that has a leader for 9 s"}]}
+    probe = [(503, not_ready), (200, edge), (200, b"discovery_quota_limit 1\n")]
+    server.respond_with((200, edge | fields), *probe, (200, {"hosts": [], "instances": []}))
+
+
+@pytest.mark.parametrize("is_silent", [True, False])
+def test_cut_off_edge_is_asked_nothing_that_it_would_forward(
+    cli, server, cluster_status, silent_url, monkeypatch, is_silent
+):
+    monkeypatch.setattr(status, "HANDSHAKE_TIMEOUT_S", 0.1)
+    queue_cut_off_edge(server, cluster_status, silent_url if is_silent else "http://127.0.0.1:1")
+
+    result = cli("status")
+
+    assert result.exit_code == 1
+    assert result.stdout.startswith("BROKEN as seen from this host, whose edge is cut off")
+    assert {each.path for each in server.requests} == {"/api/v1/cluster", "/readyz", "/metrics", "/api/v1/holds"}
+
+
+@pytest.mark.parametrize(("conditions", "probed"), [([], ["e1"]), ([{"name": "lag"}], ["n1", "e1"])])
+def test_silent_nodes_get_their_full_timeout_only_behind_a_slow_link(
+    cli, server, cluster_status, silent_url, monkeypatch, conditions, probed
+):
+    ids = []
+    probe_node = status._probe_node
+    monkeypatch.setattr(status, "_probe_node", lambda id, *rest: ids.append(id) or probe_node(id, *rest))
+    monkeypatch.setattr(status, "HANDSHAKE_TIMEOUT_S", 0.1)
+    monkeypatch.setattr("discovery.client.http.CONNECT_TIMEOUT_S", 0.5)
+    queue_cut_off_edge(server, cluster_status, silent_url, conditions=conditions)
+
+    cli("status")
+
+    assert ids == probed
