@@ -402,7 +402,8 @@ class Host:
     def _believed(self, record: InstanceRecord) -> InstanceRecord:
         """Return an instance with the marks that count on this host. It is the same object if they are the same."""
         spec = marks.believed(record.spec, self.record.agent, is_stale=self._was_stale)
-        finding = self._port_finding(entries.location_of(spec))
+        is_here = marks.host_of(spec) == self.record.agent  # a container may claim the ID of another host's instance
+        finding = self._port_finding(entries.location_of(spec)) if is_here else None
         if finding or self._was_stale:
             spec = marks.with_port_finding(spec, finding)
         return record if spec is record.spec else replace(record, spec=spec)

@@ -143,7 +143,10 @@ class PortWatch:
         if not self._ports.endpoints:
             return
         lengths = listeners.listening(self._ports.endpoints)
-        self._stalled = self._queues.observe(lengths, lambda endpoint: listeners.waiting(endpoint[1]), now)
+        if any(lengths.values()):  # each of those queues may cost a list
+            self._stalled = await asyncio.to_thread(self._queues.observe, lengths, listeners.waiting, now)
+        else:
+            self._stalled = self._queues.observe(lengths, listeners.waiting, now)
         due = self._ports.listed(lengths.keys(), now)
         if not due:
             return

@@ -3,7 +3,8 @@
 The kernel completes the handshake of a call and puts the connection in the port's *accept queue*, even if the process
 is frozen or deadlocked. The length of that queue is cheap to read, but does not tell a stalled server from a busy one
 that accepts as fast as calls arrive. If a queue does not shrink, its connections are therefore listed twice. The port
-is *stalled* if all of the first list still wait in the second.
+is *stalled* if all of the first list still wait in the second. A connection that its caller resets leaves the list too,
+but still counts in the length.
 
 Times are seconds of a monotonic clock.
 """
@@ -33,7 +34,9 @@ class _Queue(msgspec.Struct, gc=False):
     Args:
         since_s: when the server last accepted a connection, or the queue was last empty.
         waiting: the connections in the list at ``listed_s``, if there was one since then.
-        is_paused: a second list has confirmed that the server accepts nothing.
+        unlisted: how many more connections the queue had then.
+        comparisons: the later lists in a row that have shown no accepted connection.
+        is_paused: those have confirmed that the server accepts nothing.
         allowed_s: how long this pause may last.
         resumed_s: when the last pause of at least ``STALL_S`` ended.
     """
@@ -42,6 +45,8 @@ class _Queue(msgspec.Struct, gc=False):
     length: int = 0
     waiting: Set[bytes] | None = None
     listed_s: float = -math.inf
+    unlisted: int = 0
+    comparisons: int = 0
     is_paused: bool = False
     allowed_s: float = STALL_S
     resumed_s: float = -math.inf
@@ -56,6 +61,7 @@ class _Queue(msgspec.Struct, gc=False):
             self.allowed_s = STALL_S
         self.since_s = now
         self.waiting = None
+        self.comparisons = 0
         self.is_paused = False
 
     def is_due(self, now: float) -> bool:
@@ -64,15 +70,19 @@ class _Queue(msgspec.Struct, gc=False):
 
     def compare(self, waiting: Set[bytes], now: float) -> None:
         """Note a list of the connections."""
+        unlisted = max(0, self.length - len(waiting))
         if self.waiting is not None:
-            all_still_wait = bool(self.waiting) and self.waiting <= waiting
-            # A connection that its caller resets leaves the list, but not the queue.
-            were_only_reset = self.is_paused and waiting <= self.waiting
-            if all_still_wait or were_only_reset:
-                self.is_paused = True
-            else:
+            gone = len(self.waiting - waiting)
+            resets = unlisted - self.unlisted
+            if gone > resets:
                 self.restart(now)
+            else:
+                self.comparisons += 1
+                # If none is left, a fast server may have emptied the queue just after its length was read.
+                some_still_wait = gone < len(self.waiting)
+                self.is_paused = some_still_wait or self.comparisons > 1
         self.waiting = waiting
+        self.unlisted = unlisted
         self.listed_s = now
 
     @property

@@ -29,7 +29,7 @@ _LISTENING: Final = 1 << 10  # TCP_LISTEN, in a mask of states
 _CONNECTED: Final = 1 << 1 | 1 << 8  # TCP_ESTABLISHED, and TCP_CLOSE_WAIT for a caller that has given up
 _REQUEST: Final = struct.Struct("=BBxxI2s46x")  # struct inet_diag_req_v2: family, protocol, states, local port
 _LISTENER: Final = struct.Struct("=4x2s2x16s32xI12x")  # struct inet_diag_msg: local port and address, queue length
-_CONNECTION: Final = struct.Struct("=44x8s16xI")  # the same: cookie, inode
+_CONNECTION: Final = struct.Struct("=8x16s20x8s16xI")  # the same: local address, cookie, inode
 _IPV4_MAPPED: Final = bytes(10) + b"\xff\xff"
 _ANY_IPV4: Final = "0.0.0.0"  # noqa: S104
 _ANY_IPV6: Final = "::"
@@ -54,18 +54,24 @@ def listening(endpoints: Collection[Endpoint]) -> dict[Endpoint, int]:
     return found
 
 
-def waiting(port: int) -> set[bytes]:
-    """Return an ID for each connection in the accept queues of a port. Raises OSError.
+def waiting(endpoint: Endpoint) -> set[bytes]:
+    """Return an ID for each connection in the accept queues that serve an endpoint. Raises OSError.
 
     This takes milliseconds, because the kernel visits all connections.
     """
+    address, port = endpoint
+    bound = {each for family, data in _dump(_LISTENING, port) for each, _ in _parse(family, data)}
+    has_own_socket = endpoint in bound  # a socket on all addresses has one queue for them
     found = set()
-    for _, data in _dump(_CONNECTED, port):
+    for family, data in _dump(_CONNECTED, port):
         for kind, payload in netlink.messages(data):
-            if kind == _SOCK_DIAG_BY_FAMILY:
-                cookie, inode = _CONNECTION.unpack_from(payload)
-                if not inode:  # accepting a connection gives it a file
-                    found.add(cookie)
+            if kind != _SOCK_DIAG_BY_FAMILY:
+                continue
+            local, cookie, inode = _CONNECTION.unpack_from(payload)
+            if inode:  # accepting a connection gives it a file
+                continue
+            if not has_own_socket or _address(family, local) == address:
+                found.add(cookie)
     return found
 
 
@@ -85,16 +91,19 @@ def _parse(family: int, data: bytes) -> tuple[tuple[Endpoint, int], ...]:
             continue
         port_bytes, address, length = _LISTENER.unpack_from(payload)
         port = int.from_bytes(port_bytes)
-        if family == socket.AF_INET:
-            bound.append(((socket.inet_ntoa(address[:4]), port), length))
-        elif address.startswith(_IPV4_MAPPED):  # as Java binds an IPv4 address
-            bound.append(((socket.inet_ntoa(address[-4:]), port), length))
-        else:
-            bound.append(((socket.inet_ntop(family, address), port), length))
-            is_wildcard = not any(address)
-            if is_wildcard and _is_dual_stack(payload):
-                bound.append(((_ANY_IPV4, port), length))
+        text = _address(family, address)
+        bound.append(((text, port), length))
+        if text == _ANY_IPV6 and _is_dual_stack(payload):
+            bound.append(((_ANY_IPV4, port), length))
     return tuple(bound)
+
+
+def _address(family: int, packed: bytes) -> str:
+    if family == socket.AF_INET:
+        return socket.inet_ntoa(packed[:4])
+    if packed.startswith(_IPV4_MAPPED):  # as Java binds an IPv4 address
+        return socket.inet_ntoa(packed[-4:])
+    return socket.inet_ntop(family, packed)
 
 
 def _is_dual_stack(payload: bytes) -> bool:

@@ -274,7 +274,8 @@ def decide(
     in_split = {key: count for key, count in counts.items() if key.tags}
     eligible = in_split or counts  # a split that would leave no instance is skipped
     priority = min(key.priority for key in eligible)
-    served = _tags_with_traffic(eligible, priority, min_healthy_ppm) if in_split else set()
+    best = {key: count for key, count in eligible.items() if key.priority == priority}
+    served = tags_with_traffic(best, min_healthy_ppm) if in_split else set()
     shares = [(tag, share) for tag, share in rules.split if tag in served]
     if not shares:
         shares = [("", limits.SPLIT_TOTAL)]
@@ -309,11 +310,10 @@ def hidden(counts: Mapping[Profile, int], min_healthy_ppm: int) -> frozenset[Pro
     return replaceable
 
 
-def _tags_with_traffic(counts: Mapping[Profile, int], priority: int, min_healthy_ppm: int) -> set[str]:
-    """Return the tags of the instances with the best priority, except those whose instances all refuse connections."""
-    best = {key: count for key, count in counts.items() if key.priority == priority}
-    dead = {key for key in hidden(best, min_healthy_ppm) if key.is_refusing}
-    return {tag for key in best.keys() - dead for tag in key.tags}
+def tags_with_traffic(counts: Mapping[Profile, int], min_healthy_ppm: int) -> set[str]:
+    """Return the tags of some instances, except those whose instances all refuse connections and can be hidden."""
+    dead = {key for key in hidden(counts, min_healthy_ppm) if key.is_refusing}
+    return {tag for key in counts.keys() - dead for tag in key.tags}
 
 
 def _with_tag(counts: Mapping[Profile, int], tag: str) -> dict[Profile, int]:
@@ -397,10 +397,17 @@ def _obstacle(counts: Mapping[Profile, int], suspects: Set[Profile], min_healthy
 
 
 def _unproven(counts: Mapping[Profile, int], suspects: Set[Profile]) -> int:
-    """Count the marks that can be wrong. The instances of a silent host share one piece of evidence."""
-    unproven = [key for key in counts if key in suspects and not key.is_refusing]
-    silent_hosts = {key.silent_host for key in unproven if key.silent_host}
-    return len(silent_hosts) + sum(counts[key] for key in unproven if not key.silent_host)
+    """Count the marks that can be wrong. The silent host with the most instances counts as one.
+
+    The result is that of counting hosts if only one is silent, or if all have equally many instances. Counting them in
+    every case would need the host in the profile of each healthy instance.
+    """
+    by_host: Counter[str] = Counter()
+    for key, count in counts.items():
+        if key in suspects and not key.is_refusing:
+            by_host[key.silent_host] += count
+    largest = max((count for host, count in by_host.items() if host), default=1)
+    return by_host.total() - largest + 1
 
 
 def _suspect_step(group: Group, counts: Mapping[Profile, int], min_healthy_ppm: int) -> Step | None:

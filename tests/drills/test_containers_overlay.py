@@ -62,6 +62,7 @@ def resolve_on(host, container, name):
     return re.findall(r"Name:.*\nAddress: (\S+)", output)
 
 
+@pytest.mark.long
 def test_caller_that_resolved_once_follows_a_recreated_provider(tmp_path):
     with hosts_with_engines(tmp_path, {"n1": docker_on(1), "worker": docker_on(1)}) as (n1, worker):
         _, join_edge = join_commands(n1.set_up("discovery init --containers --overlay"))

@@ -238,6 +238,7 @@ def has_unsent_data(host):
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.long
 def test_write_that_an_edge_gave_up_does_not_arrive_after_the_cut(site):
     edge, leader, path = site["n4"], leader_of(site), f"/api/v1/kv/{next(_names)}"
     assert as_operator(edge, "PUT", path, b"first").status == 200  # it leaves a connection open

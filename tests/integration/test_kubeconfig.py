@@ -122,6 +122,7 @@ def test_certificate_chain_and_name_are_verified(api: ApiServer, tmp_path: Path)
     check(tmp_path, api.kubeconfig(cluster={"tls-server-name": "other.invalid"}), error="Hostname mismatch")
 
 
+@pytest.mark.long
 def test_ca_without_key_identifiers_works_on_newest_python(api: ApiServer, tmp_path: Path) -> None:
     """Python 3.13 and later verify strictly by default. The chain and the name must still be checked."""
     python = CLIENTS / "newest/bin/python"

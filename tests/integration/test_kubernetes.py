@@ -321,6 +321,7 @@ def test_watch_resumes_from_a_bookmark(node: Node, api: ApiServer, ns: str, star
         assert "WARNING" not in sync.log.read_text()
 
 
+@pytest.mark.long
 def test_api_server_outage_removes_nothing(node: Node, api: ApiServer, ns: str, start: Start) -> None:
     ttl_s = 5
     headless(api, ns, "stay", "10.1.3.7")

@@ -43,10 +43,12 @@ class ClaimChecker:
         self._claims: dict[str, tuple[Sequence[Claim], Cause]] = {}
         self._probes: dict[str, dict[_Subject, asyncio.Task[None]]] = {}
         self._passing: dict[tuple[str, _Subject], bool] = {}
-        self._failed: set[tuple[str, _Subject]] = set()  # the checks that once passed, and whose last probe did not
+        self._failed: set[tuple[str, _Subject]] = (
+            set()
+        )  # the checks that counted as passing at their last, failed probe
 
     def failing(self) -> Iterator[Key]:
-        """Yield the instances with a check that has passed before, but not at its last probe."""
+        """Yield the instances that were passing a check until its last probe."""
         for container, subject in self._failed:
             claims, _ = self._claims[container]
             yield from (claim.key for claim in claims if subject[1] in claim.checks)
@@ -100,10 +102,11 @@ class ClaimChecker:
             is_starting = is_starting and not passes and delay_s < min(interval_s, _STARTING_DELAY_S_MAX)
 
             published = self._passing.get(key)
-            if passes:
-                self._failed.discard(key)
-            elif published:  # it stays after the status has changed, so that the instance does not return in between
+            # The doubt outlasts the change of the status by one probe, so that the instance does not return in between.
+            if published and not passes:
                 self._failed.add(key)
+            else:
+                self._failed.discard(key)
             contrary = 0 if passes == published else contrary + 1
             threshold = check.successes if passes else check.failures
             if published is None or contrary >= threshold:

@@ -98,6 +98,18 @@ def test_stall_outlasts_callers_that_reset_their_connections():
     assert all(server.round() for _ in range(20))
 
 
+@pytest.mark.parametrize("patience_rounds", [0, 2, 5, 10])
+def test_port_stalls_although_its_callers_soon_reset_their_connections(patience_rounds):
+    server = Server()
+    rounds = []
+
+    for _ in range(30):
+        server.reset.update(server.queue[: max(0, len(server.queue) - patience_rounds)])
+        rounds.append(server.round(calls=1))
+
+    assert all(rounds[11:])
+
+
 @pytest.mark.parametrize("request_s", [2, 3, 10])
 def test_slow_server_stalls_only_once(request_s):
     server = Server()

@@ -57,17 +57,25 @@ def test_connection_waits_until_it_is_accepted_even_if_its_caller_has_gone(addre
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     with socket.create_server((address, 0), family=family) as server:
         endpoint = server.getsockname()[:2]
-        port = endpoint[1]
         socket.create_connection(endpoint).close()
-        first = eventually(lambda: listeners.waiting(port))
+        first = eventually(lambda: listeners.waiting(endpoint))
         with socket.create_connection(endpoint):
             eventually(lambda: listeners.listening([endpoint]) == {endpoint: 2})
-            both = listeners.waiting(port)
+            both = listeners.waiting(endpoint)
 
             with server.accept()[0]:
                 assert listeners.listening([endpoint]) == {endpoint: 1}
-                assert listeners.waiting(port) == both - first
+                assert listeners.waiting(endpoint) == both - first
     assert len(both) == 2
+
+
+def test_servers_on_two_addresses_have_their_own_queues():
+    with socket.create_server(("127.0.0.1", 0)) as first:
+        port = first.getsockname()[1]
+        with socket.create_server(("127.0.0.2", port)), socket.create_connection(("127.0.0.2", port)):
+            eventually(lambda: listeners.waiting(("127.0.0.2", port)))
+
+            assert not listeners.waiting(("127.0.0.1", port))
 
 
 def test_failed_dump_is_an_error_and_not_an_empty_list():

@@ -64,6 +64,20 @@ def test_closed_port_is_no_proof_while_its_agent_is_away(weakened):
     assert selected([*specs, live("c")]) == "abc"
 
 
+@pytest.mark.parametrize("per_host", [1, 2, 5])
+@pytest.mark.parametrize(("silent_hosts", "is_hidden"), [(1, True), (2, True), (3, False)])
+def test_limit_for_silent_hosts_is_half_of_the_hosts(per_host, silent_hosts, is_hidden):
+    specs = [silent("s", f"h{host}") if host < silent_hosts else live("l", host=f"h{host}") for host in range(4)]
+
+    assert ("s" not in selected(specs * per_host)) == is_hidden
+
+
+def test_limit_for_silent_hosts_does_not_grow_with_the_instances_per_host():
+    specs = [silent("s", "h2"), silent("s", "h3"), live("l")]
+
+    assert "s" in selected(specs * 5)
+
+
 def test_closed_primary_promotes_no_standby():
     assert selected([closed("a"), live("b", priority=1)], Policy(use_priority=True)) == "a"
 

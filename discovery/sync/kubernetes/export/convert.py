@@ -240,19 +240,29 @@ def objects(
         is_legacy: yield the slices of 0.9.0, instead of one of any size for each port.
     """
     yield from _service(name, settings, instances, ports, is_legacy)
+    served = _tags_with_traffic(settings, instances)
     weights = {}
     for tag, share in settings.split:
         tagged = [instance for instance in instances if tag in instance.tags]
         yield from _service(derived_name(name, tag), settings, tagged, ports, is_legacy)
-        if share and any(instance.status == "ready" for instance in tagged):
+        if tag in served:
             weights[derived_name(name, tag)] = share, {p.name for i in tagged if i.status == "ready" for p in i.ports}
     if routes == "trafficsplits" and weights:
         spec = {"service": name, "backends": [{"service": to, "weight": share} for to, (share, _) in weights.items()]}
         yield Wanted(routes, name, {"spec": spec}, (name, *weights))
     for port in ports if routes == "httproutes" else ():
-        shares = {to: share for to, (share, served) in weights.items() if port.name in served}
+        shares = {to: share for to, (share, names) in weights.items() if port.name in names}
         if shares and port.application in _HTTP_PROTOCOLS:
             yield _http_route(name, port, shares)
+
+
+def _tags_with_traffic(settings: ExportedSettings, instances: Sequence[Instance]) -> set[str]:
+    counts: Counter[Profile] = Counter()
+    for instance in instances:
+        tags = tuple(tag for tag, share in settings.split if share and tag in instance.tags)
+        if tags and instance.status == "ready":
+            counts[instance.profile._replace(tags=tags)] += 1
+    return selection.tags_with_traffic(counts, settings.min_healthy_ppm or 0)
 
 
 def _http_route(name: str, port: Port, shares: Mapping[str, int]) -> Wanted:

@@ -32,8 +32,8 @@ async def test_first_result_decides_and_later_ones_must_repeat(monkeypatch, resu
     assert "".join(seen) == expected
 
 
-@pytest.mark.parametrize(("results", "expected"), [("+-+----+", ".x.xxxx."), ("--+", "...")])
-async def test_instance_that_has_passed_is_doubted_from_a_failed_probe_to_a_passed_one(monkeypatch, results, expected):
+@pytest.mark.parametrize(("results", "expected"), [("+-+----+", ".x.xxx.."), ("--+", "...")])
+async def test_failed_probe_is_a_doubt_until_one_passes_or_the_status_has_changed(monkeypatch, results, expected):
     remaining = list(results)
     seen = []
 

@@ -398,6 +398,15 @@ def test_route_has_only_the_tags_with_a_ready_instance(k8s: Kubernetes, routes: 
         assert (set(k8s.of("services")), k8s.endpoints(v2)[0][0]) == ({"web", v1, v2}, "10.0.0.2")
 
 
+@pytest.mark.parametrize(("mark", "tags"), [("port", ["v1"]), ("queue", ["v1", "v2"])])
+def test_canary_with_a_closed_port_leaves_the_route(k8s, mark, tags):
+    k8s.export("web", [view("10.0.0.1", tags=["v1"]), view("10.0.0.2", tags=["v2"], suspect=mark)], SPLIT)
+
+    [route] = k8s.of("httproutes").values()
+    backends = [backend["name"] for backend in route["spec"]["rules"][0]["backendRefs"]]
+    assert backends == [derived_name("web", tag) for tag in tags]
+
+
 def test_split_that_cannot_be_routed_has_a_warning(k8s: Kubernetes) -> None:
     views = [view("10.0.0.1", ports="sql=5432", tags=["v1"])]
     assert "does not apply to the port sql" in k8s.export("db", views, SPLIT).warnings[0]
