@@ -269,8 +269,13 @@ def _node_address(member: Mapping[str, Any], instance: Mapping[str, Any] | None,
         if dns is None:
             raise ClusterError(f"nodes.{node}.dns must be HOST:PORT, not {configured.dns}")
         return NodeAddress(node, url.rstrip("/"), dns)
-    port = next((entry["port"] for entry in (instance or {}).get("ports", ()) if entry["name"] == "dns"), None)
-    if instance is None or port is None:
+    if instance is None:  # a node removes its entry when it stops
+        raise ClusterError(
+            f"the cluster is not healthy: {node} at {url} is not in the catalog. "
+            f"Start it, or set nodes.{node}.dns in the --config file if it does not register itself"
+        )
+    port = next((entry["port"] for entry in instance.get("ports", ()) if entry["name"] == "dns"), None)
+    if port is None:
         raise ClusterError(
             f"the DNS address of {node} is not in the catalog: set nodes.{node}.dns in the --config file"
         )
