@@ -19,9 +19,10 @@ import msgspec
 
 STALL_S: Final = 1.0
 """How long a server may accept nothing while connections wait."""
-SLOW_STALL_S_MAX: Final = 30.0
 MEMORY_S: Final = 5.0
-"""A server that pauses again within this time is slow rather than hung. It may pause twice as long as it just did."""
+"""A server that pauses again within this time is slow rather than hung. It may pause longer than it just did."""
+SLOW_FACTOR: Final = 2
+SLOW_STALL_S_MAX: Final = 30.0
 SETTLE_S: Final = 0.3  # most queues shrink within this time, and so never cost a list
 LIST_INTERVAL_S: Final = 0.65
 
@@ -55,7 +56,8 @@ class _Queue(msgspec.Struct, gc=False):
         """Note that the server has accepted a connection, or has none to accept."""
         pause_s = now - self.since_s
         if self.is_paused and pause_s >= STALL_S:
-            self.allowed_s = min(max(self.allowed_s, 2 * pause_s), SLOW_STALL_S_MAX)
+            tolerated_s = min(SLOW_FACTOR * pause_s, SLOW_STALL_S_MAX)
+            self.allowed_s = max(self.allowed_s, tolerated_s)
             self.resumed_s = now
         elif now - self.resumed_s > MEMORY_S:
             self.allowed_s = STALL_S

@@ -24,8 +24,6 @@ from harness.waiting import eventually
 
 pytestmark = pytest.mark.system
 
-SLOW_TO_FAIL = {"discovery.check.http": "80/id", "discovery.check.interval": "2s", "discovery.check.fall": "10"}
-
 
 @pytest.fixture(scope="module")
 def hosts(tmp_path_factory) -> Iterator[list[Host]]:
@@ -96,18 +94,12 @@ def test_frozen_container_with_a_check_label_leaves_dns(hosts, number):
     container.remove()
 
 
-@pytest.mark.parametrize(
-    ("number", "mark", "labels"),
-    [
-        pytest.param(3, "queue", {}, id="docker"),
-        pytest.param(1, "queue", {"discovery.port": "80"}, id="podman", marks=pytest.mark.long),
-        pytest.param(0, "probe", SLOW_TO_FAIL, id="check", marks=pytest.mark.long),
-    ],
-)
-def test_frozen_replica_is_suspect_until_it_runs_again(hosts, number, mark, labels):
-    host = hosts[number]
-    name = f"replicas{number}"
-    labels = {"discovery.service": name, **labels}
+@pytest.mark.long
+def test_replica_is_suspect_from_its_first_failed_probe(hosts):
+    host = hosts[3]
+    name = "replicas"
+    labels = {"discovery.service": name, "discovery.check.http": "80/id"}
+    labels |= {"discovery.check.interval": "2s", "discovery.check.fall": "10"}
     server = "hostname >/www/id; exec httpd -f -h /www"
     frozen, other = [host.engine.run(f"{name}-{each}", "sh", "-c", server, labels=labels) for each in "ab"]
     both = sorted([frozen.address(), other.address()])
@@ -116,8 +108,7 @@ def test_frozen_replica_is_suspect_until_it_runs_again(hosts, number, mark, labe
     identity = eventually(lambda: host.machine.shell(call).stdout, TIMEOUT_S, "the server")
 
     frozen.kill(signal.SIGSTOP)
-    host.machine.shell(f"busybox nc -w 1 {frozen.address()} 80 </dev/null")
-    eventually(lambda: f'"{mark}"' in host.run(f"discovery instances {name} --json"), TIMEOUT_S, "the mark")
+    eventually(lambda: '"probe"' in host.run(f"discovery instances {name} --json"), TIMEOUT_S, "the mark")
     eventually(lambda: host.resolve(f"{name}.default") == [other.address()], TIMEOUT_S, "the other replica")
     assert "not_ready" not in host.run(f"discovery instances {name}")
 

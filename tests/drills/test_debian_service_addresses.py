@@ -21,6 +21,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 SCALING_FAILURES_MAX = 10  # of 1,000 calls
 OUTAGE_S = 120
 DEPLOYMENTS = 4
+PATIENT_CALLS = 20
 SPLIT_CALLS = 1000
 CANARY_CALLS = range(60, 141)  # four standard deviations
 
@@ -90,6 +91,36 @@ def test_overlapping_deployment_on_docker_fails_no_new_connection(stage, check):
     results = sum(counters, Counter())
     print(f"\ncalls during the deployments: {dict(results)}")
     assert set(results) == {replica.name for replica in replicas}
+
+
+@pytest.mark.parametrize("engine", ["docker", "podman"])
+def test_frozen_replica_gets_no_new_calls_and_keeps_its_connections(stage, engine):
+    host = {"docker": stage.docker_host, "podman": stage.podman_host}[engine]
+    caller = stage.caller_host
+    frozen = stage.start_replica(host)
+    other = stage.start_replica(stage.docker_host)
+    address = stage.wait_for_address(WITH_ADDRESS)
+    stage.wait_for_answers(address, [frozen, other])
+    pid = host.output(f"{engine} inspect --format '{{{{.State.Pid}}}}' {frozen.name}").strip()
+    patient_calls = f"for n in $(seq {PATIENT_CALLS}); do wget -qO /tmp/{engine}-$n http://{address}/ & done; wait"
+
+    host.output(f"kill -STOP {pid}")
+    caller.output(f"{caller.engine} exec --detach {PROBE} sh -c '{patient_calls}'")
+    eventually(lambda: '"queue"' in caller.output(f"discovery instances {WITH_ADDRESS} --json"), TIMEOUT_S, "the mark")
+    stage.wait_for_answers(address, [other])
+    stage.wait_for_answers(WITHOUT_ADDRESS, [other])
+
+    host.output("systemctl restart discovery")
+    throughout(lambda: set(call(caller, PROBE, address, count=10)) == {other.name}, 15, "calls after a restart")
+
+    host.output(f"kill -CONT {pid}")
+    stage.wait_for_answers(address, [frozen, other])
+
+    def answers():
+        return caller.output(f"{caller.engine} exec {PROBE} sh -c 'grep -h . /tmp/{engine}-*'").split()
+
+    eventually(lambda: len(answers()) == PATIENT_CALLS, TIMEOUT_S, "the calls that waited")
+    assert set(answers()) == {frozen.name, other.name}
 
 
 @pytest.mark.parametrize("role", ["caller", "provider"])

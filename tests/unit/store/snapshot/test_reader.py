@@ -35,7 +35,7 @@ def test_sharing_keeps_every_field_of_an_instance():
     checks = Checks("n1", (Check("tcp", 80),))
     values = ("host", 2, 3, 4, ("blue",), (("zone", "a"),), "draining", ("lan",), checks, "n1", True, True, True)
     origin = Mirror("consul/old", "n", "10.0.0.1", (("k", "v"),), "id", "Web", (MirroredCheck("c", "C", "passing"),))
-    values += ("h1", "eu/a", True, True, origin, True, Declared("ready", 1, ("drain",)), True, ("host",))
+    values += ("h1", "eu/a", True, True, origin, True, Declared("ready", 1, ("drain",)), True, ("port",), "queue")
     spec = Instance("default", "web", "a", ("10.0.0.1",), (Port("http", 80),), *values)
     assert all(getattr(spec, field.name) != field.default for field in msgspec.structs.fields(Instance))
     assert LoadInterner().instance(spec, "default", "web") == spec
