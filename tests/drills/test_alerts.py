@@ -137,7 +137,7 @@ def test_outages_fire_within_a_minute_and_fill_the_dashboard(site: SecuredCluste
 
 def mark_events(site: SecuredCluster, host: Any) -> list[str]:
     output = run_cli("events", "mail", "--json", env=site.environment(host)).stdout
-    return [f"{each['kind']} {each['suspect']}" for each in json.loads(output)["events"] if "suspect" in each]
+    return [f"{each['kind']} {each['suspect']}" for each in json.loads(output)["marks"]]
 
 
 @pytest.mark.timeout(600)

@@ -421,6 +421,7 @@ def events(
     """Show recent registrations, expiries, suspects and other events.
 
     Without a namespace, SERVICE matches in every namespace. NAMESPACE/SERVICE/ID selects one instance.
+    With --json, the starts and ends of suspect marks are in a list of their own, `marks`.
     """
     if target and service:
         raise click.UsageError("give either SERVICE or --service")
@@ -432,13 +433,16 @@ def events(
     query = {"namespace": namespace, "service": service, "since": revision}
     response = options.get_narrowed(client, http.path("events"), {"marks": "true"}, **query)  # since release 0.11.0
     body = output.require_success(response).json()
-    body["events"] = [
+    selected = [
         event
         for event in body["events"]
         if instance_id in (None, event["id"])
         and (start is None or datetime.fromisoformat(event["time"]).timestamp() >= start)
     ]
     if as_json:
+        # Scripts of earlier releases expect only registrations, updates and removals in `events`.
+        body["events"] = [event for event in selected if "suspect" not in event]
+        body["marks"] = [event for event in selected if "suspect" in event]
         output.print_json(body)
         return
     rows = [
@@ -451,6 +455,6 @@ def events(
             event["actor"],
             event["detail"],
         )
-        for event in body["events"]
+        for event in selected
     ]
     click.echo(output.table(("REVISION", "TIME", "EVENT", "INSTANCE", "LAST HEARTBEAT", "ACTOR", "DETAIL"), rows))

@@ -64,8 +64,9 @@ ROWS: list[tuple[str, str, object, str]] = [
     ("heartbeat default/web/web-0", f"PUT {WEB_0}/heartbeat", {"ttl": 10}, "renewed"),
     ("instances prod/web", "GET /api/v1/namespaces/prod/services/web/instances?service_address=true",
      {"instances": [INSTANCE]}, "INSTANCE"),
-    ("events web", "GET /api/v1/events?service=web", {"events": [EVENT]}, "expired"),
-    ("events default/web/web-0", "GET /api/v1/events?namespace=default&service=web", {"events": [EVENT]}, "expired"),
+    ("events web", "GET /api/v1/events?service=web&marks=true", {"events": [EVENT]}, "expired"),
+    ("events default/web/web-0", "GET /api/v1/events?namespace=default&service=web&marks=true",
+     {"events": [EVENT]}, "expired"),
     ("kv del a", "DELETE /api/v1/kv/a", {"deleted": 1, "revision": 10}, "deleted 1"),
     ("members list", "GET /api/v1/cluster", CLUSTER, "n2      leader"),
     ("members ls", "GET /api/v1/cluster", CLUSTER, "n2      leader"),
@@ -91,7 +92,7 @@ ROWS: list[tuple[str, str, object, str]] = [
     ("resolve web --from 10.1.0.2", "GET /api/v1/resolve?name=web&type=A&client=10.1.0.2",
      {"rcode": "NOERROR", "answers": [{"name": "web", "type": "A", "ttl": 5, "data": "10.1.0.7"}], "stale": False},
      "web 5 IN A 10.1.0.7"),
-    ("events --service web --since 41", "GET /api/v1/events?service=web&since=41", {"events": [EVENT]},
+    ("events --service web --since 41", "GET /api/v1/events?service=web&since=41&marks=true", {"events": [EVENT]},
      "43        2026-11-24T12:00:00Z  expired  default/web/web-0  -               n1     -"),
     ("kv get a/b", "GET /api/v1/kv/a/b", b"the value", "the value"),
     ("kv get --strong a%?b", "GET /api/v1/kv/a%25%3Fb?consistency=strong", b"", ""),
@@ -151,7 +152,23 @@ def test_events_since_a_duration_or_time_filters_by_age(cli, server, since: str,
     times = [(datetime.now(UTC) - timedelta(seconds=age_s)).isoformat() for age_s in (86_400, 3600, 0)]
     server.respond_with((200, {"events": [EVENT | {"revision": n, "time": at} for n, at in enumerate(times, 1)]}))
     events = json.loads(cli("events", "--since", since, "--json").stdout)["events"]
-    assert ([event["revision"] for event in events], server.requests[0].path) == (revisions, "/api/v1/events")
+    assert [event["revision"] for event in events] == revisions
+    assert server.requests[0].path == "/api/v1/events?marks=true"
+
+
+def test_events_of_marks_are_in_the_table_but_apart_for_scripts(cli, server) -> None:
+    mark = EVENT | {"kind": "suspect", "suspect": "port", "detail": "its port has closed"}
+    server.respond_with((200, {"events": [mark, EVENT]}), (200, {"events": [mark, EVENT]}))
+
+    assert "its port has closed" in cli("events").stdout
+    assert json.loads(cli("events", "--json").stdout) == {"events": [EVENT], "marks": [mark]}
+
+
+def test_events_come_without_marks_from_a_server_that_rejects_the_parameter(cli, server) -> None:
+    server.respond_with((400, {"detail": "unknown parameter"}), (200, {"events": [EVENT]}))
+
+    assert "expired" in cli("events").stdout
+    assert server.requests[-1].path == "/api/v1/events"
 
 
 def test_resolve_escapes_control_characters_from_an_old_server(cli, server) -> None:
@@ -200,7 +217,7 @@ JSON_ROWS = [
     ("services", {"services": [], "revision": 4}),
     ("instances web", {"instances": [INSTANCE], "revision": 4}),
     ("resolve web", {"rcode": "NOERROR", "answers": [{}], "stale": False}),
-    ("events", {"events": [EVENT]}),
+    ("events", {"events": [EVENT], "marks": []}),
     ("kv put a 1", {"revision": 9}),
     ("kv delete a", {"deleted": 0, "revision": 9}),
     ("kv list", {"items": [KEY], "revision": 9}),
