@@ -2,7 +2,7 @@
 
 ``make bench`` runs it. docs/internals/benchmarks.md describes the method.
 
-    bench_dead_time.py                              run everything (under 6 minutes) and print the tables
+    bench_dead_time.py                              run everything (about 7 minutes) and print the tables
     bench_dead_time.py Container Host               run only the events with these prefixes
     bench_dead_time.py Called                       run only the victims that get calls and have no check
     bench_dead_time.py --page docs/performance.md   also put the headline rows on that page
@@ -36,7 +36,7 @@ from harness.bench.runner import parse_options, program_version, progress, publi
 from harness.bench.steady_calls import CONSUL_URL
 from harness.cluster.dns_query import query_dns
 from harness.cluster.hosts import DNS_PORT, HTTP_PORT
-from harness.cluster.mesh import TIMEOUT_S, Mesh, descendants, inside, mesh_cluster
+from harness.cluster.mesh import TIMEOUT_S, Mesh, descendants, get, inside, mesh_cluster
 from harness.cluster.requirements import PROGRAM, require_client
 from harness.cluster.setup_hosts import Machine
 from harness.consul.server import Consul
@@ -46,6 +46,7 @@ from harness.waiting import eventually
 
 VICTIMS = 10  # for each event of a container or a process
 HOST_ROUNDS = 3
+LONE_ROUNDS = 5
 INTERVAL_S = 10  # the default of a container's check, and a multiple of the time between heartbeats
 REST_S = 6  # a host that returns suspects the others, and Consul needs time to refute that
 POLL_MIN_S, POLL_MAX_S = 0.01, 0.2
@@ -217,31 +218,51 @@ class Site:
         return host
 
 
+def join_with_engine(mesh: Mesh, host: Machine, engine: Engine) -> None:
+    """Add an edge that tracks the engine's containers."""
+    join = mesh.nodes[0].output("discovery tokens join --edge --containers")
+    host.output(join.strip().removesuffix(" --containers"))  # the token's permission is enough
+    mesh.edges.append(host)
+    # On a real host the tracker sees the engine's processes. The machine's PID namespace would hide them here.
+    mesh.stop_daemon(host)
+    mounts = f"mount --bind {host.folder}/etc /etc && mount --bind {host.folder}/lib /var/lib"
+    files = "--config /etc/discovery/discovery.toml --ca-file /etc/discovery/ca.pem"
+    edge = f"{PROGRAM} edge {files} --containers-engine {engine.url} --containers-host-address {host.address}"
+    engine.sandbox.start(["unshare", "--mount", "sh", "-c", f"{mounts} && exec {edge}"], "edge.log")
+    try:
+        eventually(lambda: get(host, HTTP_PORT, "/readyz").status == http.client.OK, TIMEOUT_S / 2, "the edge")
+    except TimeoutError as error:
+        raise TimeoutError(f"{error}\n{(engine.sandbox.folder / 'edge.log').read_text()}") from None
+
+
 @contextlib.contextmanager
 def running_site(folder: Path) -> Iterator[Site]:
     """Run three nodes, an edge, and an edge with Docker during the block, each beside a Consul agent."""
-    with mesh_cluster(folder, nodes=3, edges=2) as mesh, contextlib.ExitStack() as stack:
-        _, worker = mesh.edges
+    with mesh_cluster(folder, nodes=3, edges=1, spares=1) as mesh, contextlib.ExitStack() as stack:
+        (worker,) = mesh.spares
         engine = stack.enter_context(docker(mesh.network.names[worker.number]))
-        # On a real host the tracker sees the engine's processes. The edge's PID namespace would hide them here.
-        access = f"--server {OURS.url} --token-file {mesh.token('read', 'register:default')}"
-        tracker = f"agent --engine {engine.url} --host {worker.name} --host-address {worker.address} {access}"
-        engine.sandbox.start([str(PROGRAM), *tracker.split()], "tracker.log")
+        stack.callback(mesh.stop_daemon, worker)
+        join_with_engine(mesh, worker, engine)
         # A server that Consul has removed would need minutes to return for the next round.
         agents = stack.enter_context(consul_agents(mesh, autopilot={"cleanup_dead_servers": False}))
         yield Site(mesh, agents, engine)
 
 
 class Event(NamedTuple):
-    """A row of the table: what happens, and how each system notices it. A victim with a goal gets calls."""
+    """A row of the table: what happens, and how each system notices it. ``goal_s`` is 0 if it has none."""
 
     name: str
     ours: str
     theirs: str
     goal_s: float = 0
 
+    @property
+    def has_calls(self) -> bool:
+        return self.ours == QUEUE
+
 
 CHECK, TTL, QUEUE = "1 failed check", f"TTL of {TTL_S} s", "accept queue"
+LONE_CONTAINER = Event("Called container frozen", QUEUE, CHECK, goal_s=5)
 SIGNALS: dict[Event, tuple[Callable[[Site], Victim], signal.Signals]] = {
     Event("Container killed", "container tracker", CHECK): (Site.container, signal.SIGKILL),
     Event("Container frozen", CHECK, CHECK): (Site.container, signal.SIGSTOP),
@@ -251,7 +272,8 @@ SIGNALS: dict[Event, tuple[Callable[[Site], Victim], signal.Signals]] = {
     Event("Process with heartbeats frozen", TTL, TTL): (Site.renewing_process, signal.SIGSTOP),
     Event("Called process deadlocked", QUEUE, CHECK, goal_s=2): (Site.deadlocking_process, signal.SIGUSR1),
     Event("Called process frozen", QUEUE, TTL, goal_s=2): (Site.renewing_process, signal.SIGSTOP),
-    Event("Called container frozen", QUEUE, CHECK, goal_s=5): (
+    LONE_CONTAINER: (partial(Site.container, has_check=False), signal.SIGSTOP),
+    Event("Called containers frozen, ten in 10 s", QUEUE, CHECK): (
         partial(Site.container, has_check=False),
         signal.SIGSTOP,
     ),
@@ -264,7 +286,7 @@ def signal_victims(site: Site, events: list[Event]) -> Iterator[tuple[Event, Tri
     """Start the victims of all events, and signal them within one interval, at evenly spread phases of their timers."""
 
     def trial(event: Event, victim: Victim, pids: list[int], phase_s: float) -> tuple[Event, Trial]:
-        with site.calling(victim) if event.goal_s else contextlib.nullcontext():
+        with site.calling(victim) if event.has_calls else contextlib.nullcontext():
             time.sleep((victim.started + phase_s - time.monotonic()) % INTERVAL_S)
             site.wait_listed(victim)
             _, number = SIGNALS[event]
@@ -284,6 +306,20 @@ def signal_victims(site: Site, events: list[Event]) -> Iterator[tuple[Event, Tri
             plans.append((event, victim, victim.pids(), (index + random.random()) * INTERVAL_S / VICTIMS))
     with ThreadPoolExecutor(len(SIGNALS) * VICTIMS) as pool:
         yield from pool.map(lambda plan: trial(*plan), plans)
+
+
+def freeze_lone_containers(site: Site, events: list[Event]) -> Iterator[tuple[Event, Trial]]:
+    """Freeze one container at a time. The tracker limits its CPU time, so it is slower when many hang together."""
+    for index, event in enumerate(events * LONE_ROUNDS):
+        start, number = SIGNALS[event]
+        victim = start(site)
+        site.wait_listed(victim)
+        (pid,) = victim.pids()
+        with site.calling(victim):
+            time.sleep((index + random.random()) * INTERVAL_S / LONE_ROUNDS)  # at every phase of Consul's check
+            os.kill(pid, number)
+            yield event, site.time_removal(victim, time.monotonic())
+        os.kill(pid, signal.SIGKILL)
 
 
 def lose_hosts(site: Site, events: list[Event]) -> Iterator[tuple[Event, Trial]]:
@@ -318,9 +354,10 @@ def main() -> None:
         tempfile.TemporaryDirectory() as folder,
         running_site(Path(folder)) as site,
     ):
-        signaled = signal_victims(site, [event for event in trials if event in SIGNALS])
+        lone = freeze_lone_containers(site, [event for event in trials if event is LONE_CONTAINER])
+        signaled = signal_victims(site, [event for event in trials if event in SIGNALS and event is not LONE_CONTAINER])
         lost = lose_hosts(site, [event for event in trials if event not in SIGNALS])
-        for event, trial in itertools.chain(signaled, lost):
+        for event, trial in itertools.chain(lone, signaled, lost):
             progress(event.name, f"discovery {trial[OURS]:.2f} s, Consul {trial[THEIRS]:.2f} s")
             trials[event].append(trial)
         for event, results in trials.items():

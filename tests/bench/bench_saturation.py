@@ -301,6 +301,7 @@ def main() -> None:
                 if service.server.is_cpu_bound:
                     limit_cpu(service, limits)
             marks = watch_marks(mesh)
+            os.nice(-10)  # a caller that waits for a core would send its calls in bursts
             asyncio.run(saturate(all_twins))
         marks.close()
         for twins in all_twins:
