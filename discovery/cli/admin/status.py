@@ -109,13 +109,16 @@ def _best_view(client: Client) -> ClusterView:
     return view
 
 
+def _has_condition(cluster: Mapping[str, Any], name: str) -> bool:
+    return any(condition["name"] == name for condition in cluster.get("conditions", ()))
+
+
 def _is_isolated_edge(cluster: Mapping[str, Any], server: str, configured: Sequence[str]) -> bool:
     """Return whether an edge has lost the nodes, and all other servers are silent to this host too.
 
     An edge behind a slow link reports a lag instead, and the nodes then get their full timeouts.
     """
-    is_lagging = any(condition["name"] == "lag" for condition in cluster.get("conditions", ()))
-    if is_lagging or not is_edge_without_leader(cluster):
+    if _has_condition(cluster, "lag") or not is_edge_without_leader(cluster):
         return False
     urls = {*configured, *(member.get("http") or "" for member in cluster["members"])} - {server, ""}
     responsive: list[str] = []
@@ -186,7 +189,9 @@ def _collect_view(
     if not cluster["leader"]:
         for report in nodes:
             if report.cluster.get("leader"):
-                return _collect_view(report.cluster, report.url, token, timeout_s, balancer)
+                view = _collect_view(report.cluster, report.url, token, timeout_s, balancer)
+                refused = [each for each in nodes if _has_condition(each.cluster, "token")]  # only its edge knows that
+                return msgspec.structs.replace(view, nodes=[*view.nodes, *refused])
 
     level = cluster.get("level") or 0
     probed = ClusterView(cluster, nodes)
