@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import math
 import socket
 import time
 from collections import Counter
@@ -26,8 +27,9 @@ from discovery.containers.model.doubts import DOUBTS_MAX, DoubtReport
 from discovery.model import Doubt
 
 POLL_S: Final = 1.0
-POLL_S_MAX: Final = 4.0  # the daemon drops a doubt that is not repeated
-CPU_SHARE_MAX: Final = 0.05  # with many busy containers, the rounds slow down instead
+SEARCH_SHARE_MAX: Final = 0.05
+"""The share of a core for the containers that only got new sockets. With many of them, some rounds skip that search."""
+SEARCH_INTERVAL_S_MAX: Final = 3.0
 
 _Port = tuple[int, int]
 """The pid of a container's main process, and one of its ports."""
@@ -49,6 +51,7 @@ class HangWatch:
         self._queues: Final = AcceptQueues[_Port]()
         self._counts: dict[int, int] = {}  # of each container's sockets
         self._backed_up: set[int] = set()
+        self._search_s = -math.inf  # the time of the next search
         self._error = ""
 
     def conditions(self) -> Iterator[Condition]:
@@ -62,20 +65,21 @@ class HangWatch:
         had_doubts = False
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as sock:
             while True:
-                started_s = time.process_time()
                 doubts = await self.find(time.monotonic())
-                spent_s = time.process_time() - started_s
                 if doubts or had_doubts:
                     report = DoubtReport(tuple(itertools.islice(doubts.items(), DOUBTS_MAX)))
                     with contextlib.suppress(OSError):  # the daemon's main process is restarting
                         sock.sendto(msgspec.json.encode(report), report_socket)
                 had_doubts = bool(doubts)
-                await asyncio.sleep(min(max(POLL_S, spent_s / CPU_SHARE_MAX), POLL_S_MAX))
+                await asyncio.sleep(POLL_S)
 
     async def find(self, now: float) -> dict[Key, Doubt]:
         """Do one round, and return the doubted instances."""
-        self._error = ""
-        active = self._active(dict(self._visible()))
+        containers = dict(self._visible())
+        active = {pid: claims for pid, claims in containers.items() if pid in self._backed_up}
+        if now >= self._search_s:
+            self._error = ""
+            active |= self._with_new_sockets(containers)
         if active:
             stalled = await asyncio.to_thread(self._stalled, active, now)
         else:
@@ -86,28 +90,33 @@ class HangWatch:
             doubts.setdefault(key, "queue")
         return doubts
 
-    def _active(self, containers: dict[int, Sequence[Claim]]) -> dict[int, Sequence[Claim]]:
-        """Return the containers whose queues must be read."""
+    def _with_new_sockets(self, containers: dict[int, Sequence[Claim]]) -> dict[int, Sequence[Claim]]:
+        """Return the containers that have more sockets than at the previous call."""
         previous, self._counts = self._counts, {}
-        active = {}
+        grown = {}
         for pid, claims in containers.items():
             with self._reading():
                 self._counts[pid] = sockets.count(pid)
-                if self._counts[pid] > previous.get(pid, 0) or pid in self._backed_up:
-                    active[pid] = claims
-        return active
+                if self._counts[pid] > previous.get(pid, 0):
+                    grown[pid] = claims
+        return grown
 
     def _stalled(self, containers: dict[int, Sequence[Claim]], now: float) -> list[Key]:
         """Read the queues of some containers, and return the instances with a stalled port."""
         lengths: Counter[_Port] = Counter()
         served: dict[_Port, list[Key]] = {}
+        searched_s = 0.0
         for pid, claims in containers.items():
+            started_s = time.thread_time()
             with self._reading():
                 for listener in sockets.listeners(pid):
                     keys = [claim.key for claim in claims if _serves(claim.tcp_ports, listener)]
                     if keys and listener.queued:
                         lengths[pid, listener.port] += listener.queued
                         served[pid, listener.port] = keys
+            if pid not in self._backed_up:
+                searched_s += time.thread_time() - started_s
+        self._search_s = max(self._search_s, now + min(searched_s / SEARCH_SHARE_MAX, SEARCH_INTERVAL_S_MAX))
         self._backed_up = {pid for pid, _ in lengths}
         return [key for port in self._queues.observe(lengths, self._waiting, now) for key in served[port]]
 

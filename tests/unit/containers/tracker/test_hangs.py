@@ -10,6 +10,7 @@ import pytest
 
 from discovery.containers.linux import sockets
 from discovery.containers.model.desired import Claim
+from discovery.containers.tracker import hangs
 from discovery.containers.tracker.hangs import HangWatch
 
 WEB = ("default", "web", "c")
@@ -73,6 +74,14 @@ async def test_queues_are_read_only_after_a_new_socket(monkeypatch):
     await after_rounds(watch, start=3)
 
     assert len(reads) == 2
+
+
+async def test_expensive_search_does_not_delay_a_container_with_waiting_connections(monkeypatch):
+    monkeypatch.setattr(hangs, "SEARCH_SHARE_MAX", 1e-12)
+    monkeypatch.setattr(sockets, "listeners", lambda pid: [sockets.Listener(80, is_loopback=False, queued=1)])
+    monkeypatch.setattr(sockets, "waiting", lambda pid, port: {b"one"})
+
+    assert await after_rounds(watch_of((80,))) == {WEB: "queue"}
 
 
 async def test_failed_probe_is_a_doubt():
