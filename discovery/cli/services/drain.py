@@ -200,7 +200,7 @@ def _change(
     if kind != "weight" and not resume:
         effect = _fetch_effect(client, is_host_maintenance, **selection) if supports_holds else None
         if dry_run:
-            _show_effect(effect, as_json)
+            _show_effect(effect, as_json, may_be_empty=is_host_maintenance and _is_agent(client, selection["host"]))
             return
         _warn_of_effect(effect)
     if is_host_maintenance and held:
@@ -280,10 +280,16 @@ def _warn_of_effect(effect: Sequence[Mapping[str, Any]] | None) -> None:
         output.warn(message)
 
 
-def _show_effect(effect: Sequence[Mapping[str, Any]] | None, as_json: bool) -> None:
+def _is_agent(client: http.Client, host: str) -> bool:
+    """Return whether a host can be in maintenance although it has no instance."""
+    listed = options.read_optional(client, http.path("agents")) or {"agents": []}
+    return any(agent["name"] == host.strip().lower() for agent in listed["agents"])
+
+
+def _show_effect(effect: Sequence[Mapping[str, Any]] | None, as_json: bool, *, may_be_empty: bool) -> None:
     if effect is None:
         output.fail(_NO_EFFECT)
-    if not effect:
+    if not effect and not may_be_empty:
         output.fail("no instance matches", hint="`discovery instances` lists them")
     _warn_of_effect(effect)
     rows = []
@@ -411,6 +417,8 @@ def _check_selection(
     service: str | None, instance_id: str | None, namespace: str, select_all: bool, address: object, host: str | None
 ) -> None:
     """Raise UsageError unless the arguments select instances in exactly one way."""
+    if any(isinstance(place, str) and not place.strip() for place in (address, host)):
+        raise click.UsageError("--host and --address must not be empty")
     has_place = address is not None or host is not None
     if service is None:
         if not has_place or select_all:

@@ -97,6 +97,19 @@ async def test_maintenance_of_an_address_does_not_cover_instances_that_name_thei
     assert "no instance matches" in result.stderr
 
 
+async def test_dry_run_of_a_maintenance_succeeds_for_a_host_without_instances(api):
+    await api.request("PUT", "/api/v1/agents/idle", {"address": "10.0.0.9"})
+
+    result = await run(api, "maintenance on --host idle --dry-run --json")
+
+    assert json.loads(result.stdout) == {"services": []}
+
+
+@pytest.mark.parametrize("option", ["--host=", "--address="])
+async def test_empty_place_is_a_usage_error(api, option):
+    assert "must not be empty" in (await run(api, f"drain {option} --dry-run", code=2)).stderr
+
+
 async def test_namespace_limits_the_effect(api, registry):
     registry.register(Instance("shop", "cart", "c1", ("10.0.0.1",), host="h1"))
 
