@@ -95,8 +95,9 @@ def test_register_keeps_a_concurrent_registration(cli: Cli, node: Host, monkeypa
 
 
 def test_capped_dns_ttl_is_reported(cli: Cli) -> None:
-    assert "maximum of 5 s" in cli("register capped --dns-ttl 1m").stderr
+    assert "the service's TTL of 1 s" in cli("register capped --dns-ttl 5").stderr
     assert "maximum of 5 s" in cli("service set capped --dns-ttl 60").stderr
+    assert "maximum of 5 s" in cli("register capped --dns-ttl 1m").stderr
     assert cli("register capped --dns-ttl 5").stderr == ""
 
 
@@ -123,7 +124,7 @@ def test_resolve_accepts_short_names_and_keeps_text_as_text(cli: Cli) -> None:
     meta = "--meta city=Zürich --meta color=\x1b[31m"
     cli(f"register prod/short/s-0 -a 127.0.0.7 -p http=80 --ttl 5m {meta}")
     for name in ("short -n prod", "Short.prod", "short.prod.svc", "prod/short", "s-0.short.prod", "prod/short/s-0"):
-        assert cli(f"resolve {name}").stdout.endswith("short.prod.svc.cluster.local. 5 IN A 127.0.0.7\n"), name
+        assert cli(f"resolve {name}").stdout.endswith("short.prod.svc.cluster.local. 1 IN A 127.0.0.7\n"), name
     assert " 80 s-0.short" in cli("resolve _http._tcp.short.prod SRV").stdout
     text = cli("resolve s-0._http._tcp.short.prod TXT").stdout
     assert '"city=Zürich"' in text

@@ -418,7 +418,7 @@ def events(
     as_json: bool,
     client: http.Client,
 ) -> None:
-    """Show recent registrations, expiries, suspects and other events.
+    """Show recent registrations, expiries and other events.
 
     Without a namespace, SERVICE matches in every namespace. NAMESPACE/SERVICE/ID selects one instance.
     With --json, the starts and ends of suspect marks are in a list of their own, `marks`.

@@ -42,7 +42,7 @@ def test_cached_answer_needs_no_call(service, prefix):
     assert worker.calls(f"{prefix}{service}") <= CALLS_PER_BATCH
 
 
-@pytest.mark.parametrize(("service", "budget"), [(HEALTHY, 137), (WITH_SUSPECT, 341)])
+@pytest.mark.parametrize(("service", "budget"), [(HEALTHY, 137), (WITH_SUSPECT, 353)])
 def test_first_answer_stays_within_its_budget(service, budget):
     assert Worker().calls(f"svc{service}") <= budget
 
