@@ -30,6 +30,7 @@ from discovery.naming import sites
 from discovery.raft.protocol.types import MemberStatus
 from discovery.registry.metrics import conditions_of
 from discovery.registry.topics import index_of
+from discovery.traffic import health
 
 EVENTS_QUERY: Final = frozenset({"namespace", "service", "id", "site", "since", "limit", "marks"})
 RESOLVE_QUERY: Final = frozenset({"name", "type", "client"})
@@ -120,13 +121,14 @@ async def cluster(call: Call) -> web.StreamResponse:
 def _suspects(call: Call) -> Suspects:
     """Summarize the suspect instances. The work is bounded, because clients poll this route."""
     listed: list[SuspectInstance] = []
+    count = len(call.store.suspects)
     for namespace, service, id in sorted(itertools.islice(call.store.suspects, SLICE)):
         record = call.store.instance(namespace, service, id)
-        if record is not None and record.spec.marks and call.can_read(namespace, service):
+        if record is None or health.hold_of(record.spec.status):  # it gets no traffic anyway, and may be meant to stop
+            count -= 1
+        elif record.spec.suspect and len(listed) < SUSPECTS_LISTED_MAX and call.can_read(namespace, service):
             listed.append({"namespace": namespace, "service": service, "id": id, "suspect": record.spec.suspect})
-        if len(listed) == SUSPECTS_LISTED_MAX:
-            break
-    return {"count": len(call.store.suspects), "instances": listed}
+    return {"count": count, "instances": listed}
 
 
 def readable_conditions(call: Call, conditions: Sequence[Condition]) -> list[Condition]:

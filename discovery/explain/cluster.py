@@ -867,7 +867,7 @@ def _check_edges(view: ClusterView) -> Iterator[Finding]:
 def _check_suspect_hosts(view: ClusterView) -> Iterator[Finding]:
     """Report suspect hosts as advice. One that stays away fails within seconds, which is a problem."""
     for agent in view.agents:
-        if agent.get("suspect") and agent["status"] == "alive":
+        if agent.get("suspect") and agent["status"] == "alive" and not agent.get("in_maintenance"):
             what = "is suspect: its host does not respond, so its instances get no traffic where enough others remain"
             yield Finding("advice", agent["name"], what, "check its power and network; this ends once it responds")
 

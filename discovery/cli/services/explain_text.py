@@ -86,6 +86,8 @@ def _instances_heading(explanation: Explanation) -> str:
         return "Instances"
     shown = f", {len(explanation.instances)} shown" if len(explanation.instances) < service["instances"] else ""
     counts = f"{service['ready']} of {service['instances']} ready{shown}"
+    if suspects := sum(report.cause.startswith("suspect_") for report in explanation.instances):
+        counts += f", {suspects} of them suspect"
     return f"Instances of {service['namespace']}/{service['name']} ({counts})"
 
 

@@ -368,6 +368,10 @@ def test_name_servers_behind_a_firewall_are_one_piece_of_advice():
     assert "port 53" in finding.remedy
 
 
+def test_silent_host_in_maintenance_is_no_finding():
+    assert not diagnose_with(agents=[edge("e1", suspect=True, in_maintenance=True)])
+
+
 def test_suspect_host_is_advice():
     [finding] = diagnose_with(agents=[edge("e1", suspect=True), edge("e2", suspect=False)])
     assert finding.kind == "advice"

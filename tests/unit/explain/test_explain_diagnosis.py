@@ -412,6 +412,7 @@ def test_each_mark_is_in_the_verdict_and_has_a_remedy(mark, reason):
     [finding] = explanation.findings
     assert f"Instance a is suspect, because {reason}" in explanation.verdict
     assert finding.code == f"suspect_{mark}"
+    assert "ready, 1 of them suspect" in explain_text.render(explanation)
     assert finding.remedy
 
 

@@ -180,6 +180,17 @@ async def test_metrics_are_prometheus_text_with_bounded_labels(client: Any) -> N
     assert b"evil" not in response.body
 
 
+async def test_instance_in_maintenance_is_not_among_the_suspects(client, registry):
+    await client.request("PUT", "/api/v1/agents/h1", {"address": "10.0.0.1"})
+    registry.register(Instance("default", "web", "a", ("10.0.0.1",), host="h1", status="maintenance"))
+    registry.apply(MarkHost("h1", True, registry.store.revision))
+    assert registry.store.suspects
+
+    suspects = (await client.request("GET", "/api/v1/cluster")).json["suspects"]
+
+    assert suspects == {"count": 0, "instances": []}
+
+
 async def test_cluster_counts_all_suspects_and_lists_a_few(client: Any, registry: Any) -> None:
     await client.request("PUT", "/api/v1/agents/h1", {"address": "10.0.0.1"})
     for number in range(25):
