@@ -72,13 +72,12 @@ def test_plain_manifests_have_the_objects_of_release_0_8_0(tmp_path: Path) -> No
         (tmp_path / name).write_text((ROOT / "deploy/kubernetes" / name).read_text())
     new = kustomize(tmp_path)
 
-    # Release 0.9.0 has changed only how a node stops, and the resolution of CNAMEs.
+    # Later releases have changed only how a node stops, the resolution of CNAMEs, and the TTL.
     [node] = pod(new)["containers"]
     del node["lifecycle"]
     node["readinessProbe"]["periodSeconds"] = 5
-    node["env"] = [
-        each for each in node["env"] if each["name"] not in ("DISCOVERY_DNS_FORWARD", "DISCOVERY_DNS_LINGER")
-    ]
+    added = ("DISCOVERY_DNS_FORWARD", "DISCOVERY_DNS_LINGER", "DISCOVERY_DNS_SERVICE_TTL")
+    node["env"] = [each for each in node["env"] if each["name"] not in added]
     assert new == old
 
 
