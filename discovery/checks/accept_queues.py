@@ -21,6 +21,8 @@ STALL_S: Final = 1.0
 """How long a server may accept nothing while connections wait."""
 MEMORY_S: Final = 5.0
 """A server that pauses again within this time is slow rather than hung. It may pause longer than it just did."""
+OVERLOAD_MEMORY_S: Final = 300.0
+"""The same for a server that could not empty its queue after the pause. Marking it again would overload the others."""
 SLOW_FACTOR: Final = 2
 SLOW_STALL_S_MAX: Final = 30.0
 SETTLE_S: Final = 0.3  # most queues shrink within this time, and so never cost a list
@@ -39,7 +41,8 @@ class _Queue(msgspec.Struct, gc=False):
         comparisons: the later lists in a row that have shown no accepted connection.
         is_paused: those have confirmed that the server accepts nothing.
         allowed_s: how long this pause may last.
-        resumed_s: when the last pause of at least ``STALL_S`` ended.
+        allowed_until_s: when that returns to ``STALL_S``.
+        has_resumed: a pause ended in the previous round, and left connections waiting.
     """
 
     since_s: float
@@ -50,7 +53,8 @@ class _Queue(msgspec.Struct, gc=False):
     comparisons: int = 0
     is_paused: bool = False
     allowed_s: float = STALL_S
-    resumed_s: float = -math.inf
+    allowed_until_s: float = -math.inf
+    has_resumed: bool = False
 
     def restart(self, now: float) -> None:
         """Note that the server has accepted a connection, or has none to accept."""
@@ -58,13 +62,23 @@ class _Queue(msgspec.Struct, gc=False):
         if self.is_paused and pause_s >= STALL_S:
             tolerated_s = min(SLOW_FACTOR * pause_s, SLOW_STALL_S_MAX)
             self.allowed_s = max(self.allowed_s, tolerated_s)
-            self.resumed_s = now
-        elif now - self.resumed_s > MEMORY_S:
+            self.allowed_until_s = max(self.allowed_until_s, now + MEMORY_S)
+            self.has_resumed = self.length > 0 and tolerated_s < SLOW_STALL_S_MAX  # a longer pause was a hang
+        elif now > self.allowed_until_s:
             self.allowed_s = STALL_S
         self.since_s = now
         self.waiting = None
         self.comparisons = 0
         self.is_paused = False
+
+    def measure(self, length: int, now: float) -> None:
+        """Note the length of the queue in a new round."""
+        if self.has_resumed and length:
+            self.allowed_until_s = now + OVERLOAD_MEMORY_S
+        self.has_resumed = False
+        previous, self.length = self.length, length
+        if not previous or length < previous:
+            self.restart(now)
 
     def is_due(self, now: float) -> bool:
         """Return whether to list the connections."""
@@ -112,10 +126,7 @@ class AcceptQueues(Generic[K]):
 
         for key, queue in list(self._queues.items()):
             length = lengths.get(key, 0)
-            was_empty = not queue.length
-            if was_empty or length < queue.length:
-                queue.restart(now)
-            queue.length = length
+            queue.measure(length, now)
             if length and queue.is_due(now):
                 queue.compare(list_waiting(key), now)
             elif not length and queue.allowed_s == STALL_S:

@@ -129,9 +129,19 @@ def test_slow_server_that_hangs_stalls_later():
     assert 2 < server.seconds_until_stalled(calls=1) < 9
 
 
+def test_overloaded_server_keeps_its_longer_pause_through_a_quiet_minute():
+    server = Server()
+    for _ in range(10):
+        server.round(calls=2)
+    for _ in range(300):
+        server.round(accepts=4)
+
+    assert server.seconds_until_stalled(calls=1) > 3
+
+
 def test_server_that_has_recovered_is_judged_as_before():
     server = Server()
-    for _ in range(100):
+    for _ in range(15):
         server.round(calls=1)
     for _ in range(round(MEMORY_S / ROUND_S) + 2):
         server.round(accepts=1000)
