@@ -267,7 +267,7 @@ SIGNALS: dict[Event, tuple[Callable[[Site], Victim], signal.Signals]] = {
     Event("Container killed", "container tracker", CHECK): (Site.container, signal.SIGKILL),
     Event("Container frozen", CHECK, CHECK): (Site.container, signal.SIGSTOP),
     Event("Process with a check killed", "closed port", CHECK): (Site.checked_process, signal.SIGKILL),
-    Event("Process with a check frozen", CHECK, CHECK): (Site.checked_process, signal.SIGSTOP),
+    Event("Process with a check frozen", "1 check in the accept queue", CHECK): (Site.checked_process, signal.SIGSTOP),
     Event("Process with heartbeats killed", "closed port", TTL): (Site.renewing_process, signal.SIGKILL),
     Event("Process with heartbeats frozen", TTL, TTL): (Site.renewing_process, signal.SIGSTOP),
     Event("Called process deadlocked", QUEUE, CHECK, goal_s=2): (Site.deadlocking_process, signal.SIGUSR1),
@@ -282,8 +282,17 @@ EDGE_LOST = Event("Host of an edge lost", "TCP probes", "gossip")
 LEADER_LOST = Event("Host of the leader lost", "election, TCP probes", "election, gossip")
 
 
+def send(pids: list[int], number: signal.Signals) -> None:
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, number)
+
+
 def signal_victims(site: Site, events: list[Event]) -> Iterator[tuple[Event, Trial]]:
-    """Start the victims of all events, and signal them within one interval, at evenly spread phases of their timers."""
+    """Start the victims of each event, and signal them within one interval, at evenly spread phases of their timers.
+
+    The events take turns. Together, their victims and this script's queries would overload a small machine.
+    """
 
     def trial(event: Event, victim: Victim, pids: list[int], phase_s: float) -> tuple[Event, Trial]:
         with site.calling(victim) if event.has_calls else contextlib.nullcontext():
@@ -291,25 +300,26 @@ def signal_victims(site: Site, events: list[Event]) -> Iterator[tuple[Event, Tri
             site.wait_listed(victim)
             _, number = SIGNALS[event]
             died = time.monotonic()
-            for pid in pids:
-                with contextlib.suppress(ProcessLookupError):
-                    os.kill(pid, number)
+            send(pids, number)
             return event, site.time_removal(victim, died)
 
-    plans = []
     for event in events:
+        plans = []
         progress(event.name, "starting the victims")
         start, _ = SIGNALS[event]
         victims = [start(site) for _ in range(VICTIMS)]
         for index, victim in enumerate(victims):
             site.wait_listed(victim)  # only then do all its processes exist
             plans.append((event, victim, victim.pids(), (index + random.random()) * INTERVAL_S / VICTIMS))
-    with ThreadPoolExecutor(len(SIGNALS) * VICTIMS) as pool:
-        yield from pool.map(lambda plan: trial(*plan), plans)
+        with ThreadPoolExecutor(VICTIMS) as pool:
+            yield from pool.map(lambda plan: trial(*plan), plans)
+        for _, _, pids, _ in plans:
+            if SIGNALS[event][1] != signal.SIGKILL:  # the pid of a killed victim may belong to another process by now
+                send(pids, signal.SIGKILL)
 
 
 def freeze_lone_containers(site: Site, events: list[Event]) -> Iterator[tuple[Event, Trial]]:
-    """Freeze one container at a time. The tracker limits its CPU time, so it is slower when many hang together."""
+    """Freeze one container at a time."""
     for index, event in enumerate(events * LONE_ROUNDS):
         start, number = SIGNALS[event]
         victim = start(site)
