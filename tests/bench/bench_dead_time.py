@@ -2,7 +2,7 @@
 
 ``make bench`` runs it. docs/internals/benchmarks.md describes the method.
 
-    bench_dead_time.py                              run everything (about 7 minutes) and print the tables
+    bench_dead_time.py                              run everything (about 9 minutes) and print the tables
     bench_dead_time.py Container Host               run only the events with these prefixes
     bench_dead_time.py Called                       run only the victims that get calls and have no check
     bench_dead_time.py --page docs/performance.md   also put the headline rows on that page
