@@ -50,6 +50,16 @@ def resolve(node: Node, service: str) -> list[str]:
     return node.query(f"{service}.default").addresses
 
 
+def event_kinds(node, service):
+    events = node.request("GET", f"events?namespace=default&service={service}").json()["events"]
+    return [event["kind"] for event in events]
+
+
+def wait_for_events(node, service, kinds):
+    """Wait for the commit. A host's DNS leaves a dead container out before that."""
+    eventually(lambda: event_kinds(node, service) == kinds, TIMEOUT_S, f"the events {kinds}")
+
+
 def test_containers_engine_option_registers_containers(engine_node: Node, engine: Engine) -> None:
     web = engine.run("web", labels={"discovery.service": "web", **LABELS})
     eventually(lambda: resolve(engine_node, "web") == [web.address()], TIMEOUT_S, "the container in DNS")
@@ -57,7 +67,7 @@ def test_containers_engine_option_registers_containers(engine_node: Node, engine
     assert (meta["container.host"], meta["container.name"]) == ("n1", "web")
     web.kill()
     eventually(lambda: not resolve(engine_node, "web"), TIMEOUT_S, "the container to leave DNS")
-    assert engine_node.request("GET", "events?service=web").json()["events"][-1]["kind"] == "container_died"
+    wait_for_events(engine_node, "web", ["registered", "container_died"])
 
 
 def test_compose_option_reaches_the_agent(engine_node: Node, engine: Engine) -> None:
@@ -80,12 +90,8 @@ def test_killed_agent_is_restarted_without_dns_gap(engine_node: Node, engine: En
 
     eventually(swept, TIMEOUT_S, "the exited container to leave DNS")
     eventually(lambda: agent_pid(engine_node) != first, TIMEOUT_S, "another agent")
-    kinds = [
-        event["kind"] for event in engine_node.request("GET", "events?namespace=default&service=lives").json()["events"]
-    ]
-    assert kinds == ["registered"]
-    [died] = engine_node.request("GET", "events?namespace=default&service=dies").json()["events"][1:]
-    assert died["kind"] == "container_died"
+    wait_for_events(engine_node, "dies", ["registered", "container_died"])
+    assert event_kinds(engine_node, "lives") == ["registered"]
 
 
 def test_edge_registers_containers_in_a_cluster_that_requires_tokens(engine: Engine, tmp_path: Path) -> None:

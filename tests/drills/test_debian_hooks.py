@@ -69,7 +69,7 @@ def test_oci_hook_registers_through_the_profile(hosts: dict[str, Host], name: st
 
     host.output("podman kill api")
     wait_for(hosts, "api", [])
-    assert "container_died" in hosts["n1"].output("discovery events --json")
+    eventually(lambda: "container_died" in hosts["n1"].output("discovery events --json"), what="the commit")
 
 
 @pytest.mark.parametrize("name", HOSTS)
