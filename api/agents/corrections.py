@@ -93,11 +93,11 @@ async def apply(
         if correction.name.kind == "instance":
             return await _correct_instance(registry, correction, agent, access, actor)
         if correction.action == "hold":
-            codec.reject("action", "hold is only for native instances")
+            return await _hold_service(registry, correction, agent, access, actor)
         if isinstance(correction.removal, Deregister):
             return await _take_back_loss(registry, correction.history, correction.removal, access, actor)
         rights = access if _needs_permission(correction) else acl.FULL
-        if commands := lost_holds.commands(registry, correction, agent.agent, access):
+        if commands := _service_holds(registry, correction, agent, access):
             # The holds must precede the service, so first find out whether it would be accepted.
             trial = CatalogPlan(registry.store, rights, level=registry.level)
             if _plan(trial, correction, agent) == "done":
@@ -179,19 +179,24 @@ def _departure(store: Store, correction: Correction, spec: Instance) -> Cause | 
 
 
 def _require_own(correction: Correction, agent: str) -> None:
-    """Raise InvalidInput unless the entry to restore has the correction's name and belongs to the agent."""
+    if not _is_own(correction, agent):
+        codec.reject("entry", f"must be the named entry, and belong to agent {agent}")
+
+
+def _is_own(correction: Correction, agent: str) -> bool:
+    """Return whether the entry of a correction has the correction's name and belongs to the agent."""
     entry, name = correction.entry, correction.name
     if entry.instance is None:
         is_valid = [("check", check.id, check.label) for check in entry.checks] == [(*name, "")] and not entry.service
     elif (service := entry.service) is None:
         is_valid = name == name.of_instance(*entries.location_of(entry.instance.spec))
     else:
-        is_valid = name == ("service", service.id) and service.label == consul_names.label(service.name)
-        is_valid = (
-            is_valid and service.node in (agent, consul_names.CLUSTER_NODE) and bool(entry.instance.spec.addresses)
-        )
-    if not (is_valid and entry.belongs_to(agent)):
-        codec.reject("entry", f"must be the named entry, and belong to agent {agent}")
+        spec = entry.instance.spec
+        is_named = name == ("service", service.id) and service.label == consul_names.label(service.name)
+        is_its_instance = (spec.namespace, spec.service) == (consul_names.NAMESPACE, service.label)
+        is_placed = service.node in (agent, consul_names.CLUSTER_NODE) and bool(spec.addresses)
+        is_valid = is_named and is_its_instance and is_placed
+    return is_valid and entry.belongs_to(agent)
 
 
 # Native instances
@@ -310,6 +315,40 @@ def _registration(record: InstanceRecord, ttl_ms: int, hold: Hold | None, old: I
 # Consul services and checks
 
 
+async def _hold_service(
+    registry: CatalogBackend, correction: Correction, agent: Caller, access: acl.Access, actor: str
+) -> Outcome:
+    """Put back the holds of a Consul service without registering it."""
+    store, record = registry.store, correction.entry.instance
+    if record is None or correction.entry.service is None:
+        codec.reject("action", "hold is only for native instances and Consul services")
+    if not _is_current(correction, store.history, entries.read(store, agent.agent, correction.name), agent.agent):
+        return "changed"
+    _require_own(correction, agent.agent)
+    _authorize(record.spec, access)
+    await _write_all(registry, _service_holds(registry, correction, agent, access), actor)
+    return "done"
+
+
+def _service_holds(
+    registry: CatalogBackend, correction: Correction, agent: Caller, access: acl.Access
+) -> list[SetHold | SetHostMaintenance]:
+    """Return the commands that give a Consul service its holds, under the instance ID that it has or will get.
+
+    That can differ from the recorded ID, because the first host to register a service ID gets it without a qualifier.
+    """
+    entry = correction.entry
+    if correction.action not in ("restore", "hold") or entry.service is None or entry.instance is None:
+        return []
+    if entry.instance.spec.declared and _is_own(correction, agent.agent):
+        trial = CatalogPlan(registry.store, level=registry.level)
+        trial.put_service(_service_registration(entry.service, entry.instance.spec, (), agent))
+        placed = cast(ServiceRecord, trial.service(entry.service.node, entry.service.id))
+        spec = replace(entry.instance.spec, id=consul_records.instance_of(placed))
+        correction = replace(correction, entry=replace(entry, instance=replace(entry.instance, spec=spec)))
+    return lost_holds.commands(registry, correction, agent.agent, access)
+
+
 async def _take_back_loss(
     registry: CatalogBackend, history: str, removal: Deregister, access: acl.Access, actor: str
 ) -> Outcome:
@@ -367,15 +406,12 @@ def _restore_service(
     departure = None if stored else _departure(catalog.plan.store, correction, spec)
     if departure == "deregistered" or (not stored and catalog.is_deregistered(service.node, service.id, entry.created)):
         return "gone"
-    service = replace(service, origin=agent.agent_address, file_agent="")
     checks = tuple(
         _placed(check, service.node, service, agent)
         for check in entry.checks
         if not consul_records.is_operator_check(check)
     )
-    address = "" if service.inherits_address else spec.addresses[0]
-    port = spec.ports[0].port if spec.ports else 0
-    registration = ServiceRegistration(service, address, port, checks, agent)
+    registration = _service_registration(service, spec, checks, agent)
     # The stored results may be for the targets that a declared service has left.
     is_failing = correction.is_declared and any(check.agent and check.status == "critical" for check in entry.checks)
     catalog.put_service(registration, keep_status=not is_failing, replace_checks=True)
@@ -388,6 +424,15 @@ def _restore_service(
             catalog.remove_check(check)
     legacy_holds.restore_to_service(catalog, correction, stored, departure)
     return "done"
+
+
+def _service_registration(
+    service: ServiceRecord, spec: Instance, checks: tuple[CheckRecord, ...], agent: Caller
+) -> ServiceRegistration:
+    service = replace(service, origin=agent.agent_address, file_agent="")
+    address = "" if service.inherits_address else spec.addresses[0]
+    port = spec.ports[0].port if spec.ports else 0
+    return ServiceRegistration(service, address, port, checks, agent)
 
 
 def _placed(check: CheckRecord, node: str, service: ServiceRecord | None, agent: Caller) -> CheckRecord:

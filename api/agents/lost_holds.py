@@ -84,7 +84,7 @@ def commands(
         is_same_process = not is_successor(store, correction)
         if intent.absence and is_same_process and not record.lease:  # it has no lease to show that
             kinds.update(kind for kind in holds.DRAINS if kind in intent.holds)
-    elif _has_restarted(store, record.spec):
+    elif _has_restarted(store, record.spec, is_consul=correction.entry.service is not None):
         kinds -= set(holds.DRAINS)
 
     found: list[SetHold | SetHostMaintenance] = []
@@ -99,14 +99,17 @@ def commands(
     return found
 
 
-def _has_restarted(store: Store, recorded: Instance) -> bool:
+def _has_restarted(store: Store, recorded: Instance, *, is_consul: bool) -> bool:
     """Return whether another process than the recorded one has registered since the restore. It may have left again."""
     stored = store.instance(*entries.location_of(recorded))
     process = holds.process_of(recorded)
     if process and stored is not None:  # a Eureka client names no lease
         return process != holds.process_of(stored.spec)
     events = store.events(namespace=recorded.namespace, service=recorded.service)
-    return any(event.is_new_process for event in events if event.id == recorded.id and event.revision > store.base)
+    own_events = (event for event in events if event.id == recorded.id and event.revision > store.base)
+    if is_consul:  # it is the same process until its client deregisters it
+        return any(event.kind == "deregistered" for event in own_events)
+    return any(event.is_new_process for event in own_events)
 
 
 def is_successor(store: Store, correction: Correction) -> bool:

@@ -234,16 +234,17 @@ async def entry_with_ended_hold(client, edge, registry, path):
     return entry
 
 
-async def send_inherited(client, registry, entry, rule, action="restore", created=None):
+async def send_inherited(client, registry, entry, rule, action="restore", created=None, agent="e1"):
     """Restore an entry from an earlier history with a client's token that has one rule. Return the HTTP status."""
     own = await send(client, "POST", "/api/v1/tokens", {"name": "edge", "allow": ["register:system/agents"]})
     app = await send(client, "POST", "/api/v1/tokens", {"name": "app", "allow": [rule]})
     headers = {"X-Registry-Agent-Token": own["token"], "Authorization": f"Bearer {app['token']}"}
-    name = Name.of_instance(*entry.location)
+    name = Name("service", entry.service.id) if entry.service else Name.of_instance(*entry.location)
     created = entry.created if created is None else created
     body = msgspec.json.encode(Correction(action, name, registry.store.history, created, entry, True))
     async with serving(registry, "none") as closed:
-        response = await closed.via("e1", FILE_CLIENT).request("POST", "/api/v1/agents/e1/corrections", body, headers)
+        path = f"/api/v1/agents/{agent}/corrections"
+        response = await closed.via(agent, FILE_CLIENT).request("POST", path, body, headers)
     return response.status
 
 
@@ -396,6 +397,81 @@ async def test_lost_hold_of_an_absent_instance_needs_the_permission_of_its_clien
     entry = await lose_hold(client, edge, registry, f"{WEB}/holds/maintenance")
     assert await put_back(client, registry, entry, "register:default/db") == 403
     assert registry.store.held_instances() == []
+
+
+async def lose_consul_hold(client, edge, registry, path):
+    """Return the edge's entry of a held Consul service, of which a rebuilt registry knows nothing."""
+    backup = Store.load(registry.store.snapshot().chunks())
+    await CLIENTS["consul"](edge)
+    await send(client, "PUT", path)
+    entry = entries.read(registry.store, "e1", Name("service", "web"))
+    registry.store = backup
+    recover(registry)
+    return entry
+
+
+@pytest.mark.parametrize(
+    ("path", "expected"), [(DRAIN, "draining"), (f"{WEB}/holds/maintenance", "maintenance"), (HOST, "maintenance")]
+)
+async def test_lost_hold_reaches_a_consul_service_that_is_back(client, edge, registry, path, expected):
+    entry = await lose_consul_hold(client, edge, registry, path)
+    await CLIENTS["consul"](edge)
+
+    assert await put_back(client, registry, entry) == 200
+
+    assert await status(client) == expected
+
+
+@pytest.mark.parametrize(("path", "expected"), [(DRAIN, "ready"), (f"{WEB}/holds/maintenance", "maintenance")])
+async def test_only_lost_maintenance_reaches_a_restarted_consul_service(client, edge, registry, path, expected):
+    entry = await lose_consul_hold(client, edge, registry, path)
+    await CLIENTS["consul"](edge)
+    await send(edge, "PUT", DEREGISTER)
+    await CLIENTS["consul"](edge)
+
+    assert await put_back(client, registry, entry) == 200
+
+    assert await status(client) == expected
+
+
+async def test_lost_hold_waits_for_its_consul_service(client, edge, registry):
+    entry = await lose_consul_hold(client, edge, registry, f"{WEB}/holds/maintenance")
+
+    assert await put_back(client, registry, entry) == 200
+    assert registry.store.instance(*entry.location) is None
+
+    await CLIENTS["consul"](edge)
+    assert await status(client) == "maintenance"
+
+
+@pytest.mark.parametrize(
+    ("agent", "rule", "expected"), [("e1", "register:default/db", 403), ("e2", "register:default/web", 400)]
+)
+async def test_lost_hold_of_a_consul_service_needs_its_agent_and_its_permission(
+    client, edge, registry, agent, rule, expected
+):
+    await client.add_edge("e2", "10.0.0.2")
+    entry = await lose_consul_hold(client, edge, registry, f"{WEB}/holds/maintenance")
+
+    assert await send_inherited(client, registry, entry, rule, "hold", created=0, agent=agent) == expected
+
+    assert registry.store.held_instances() == []
+
+
+def statuses_by_host(registry):
+    return {each.spec.node: each.spec.status for each in registry.store.instances("default", "web").values()}
+
+
+@pytest.mark.parametrize("action", ["hold", "restore"])
+async def test_lost_hold_follows_a_consul_service_whose_id_another_host_has_taken(client, edge, registry, action):
+    other = await client.add_edge("e2", "10.0.0.2")
+    entry = await lose_consul_hold(client, edge, registry, f"{WEB}/holds/maintenance")
+    await CLIENTS["consul"](other)
+
+    assert await send_inherited(client, registry, entry, "register:default/web", action, created=0) == 200
+    await CLIENTS["consul"](edge)
+
+    assert statuses_by_host(registry) == {"e1": "maintenance", "e2": "ready"}
 
 
 async def test_own_status_in_a_backup_yields_to_the_later_one_of_the_edge(client, edge, registry):
