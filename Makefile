@@ -42,7 +42,7 @@ PARTS ?= $(LONG_PARTS)
 BUILD ?= package
 # Empty means that of this machine.
 ARCHITECTURES ?=
-BENCHMARKS ?= consul http install xds overlay callers mesh dead_time calls saturation slow_disk eureka dns scale agents sync
+BENCHMARKS ?= consul http install xds overlay callers mesh dead_time calls saturation slow_disk eureka dns scale agents restore sync
 SOAK_MINUTES ?= 120
 PROCFILE ?= Procfile
 LOG_DIR ?= .run/logs
