@@ -36,7 +36,7 @@ def is_watchable(spec: Instance) -> bool:
     """
     if spec.is_mirrored or (spec.namespace, spec.service) == OWN_SERVICE:
         return False
-    if spec.meta and any(key == CONTAINER_ID for key, _ in spec.meta):
+    if CONTAINER_ID in dict(spec.meta):
         return False
     return "tcp" in [port.protocol for port in spec.ports]
 

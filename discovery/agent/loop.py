@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Callable, Iterator
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 import msgspec
 
@@ -58,6 +58,13 @@ class Transport(Protocol):
         """Renew the lease. Raises NotFound if the agent must register again."""
 
 
+class _Accepted(NamedTuple):
+    """A description that the cluster has accepted, and the registration that its renewals must name."""
+
+    agent: AgentInfo
+    registration: str
+
+
 class AgentLoop:
     """The registration of one agent. Run :meth:`run` as a task.
 
@@ -75,8 +82,7 @@ class AgentLoop:
     def __init__(self, describe: Callable[[], AgentInfo | None], transport: Transport) -> None:
         self._describe = describe
         self._transport = transport
-        self._agent: AgentInfo | None = None
-        self._registration = ""
+        self._accepted: _Accepted | None = None
         self._record_retry_in = 0  # renewals until _retry_record acts; 0 if the cluster has the record's ID
         self._decided = asyncio.Event()
         self._wake = asyncio.Event()
@@ -88,12 +94,12 @@ class AgentLoop:
     @property
     def registered(self) -> bool:
         """Whether the cluster accepted this agent and has not reported its loss. An outage does not change this."""
-        return bool(self._registration)
+        return self._accepted is not None
 
     @property
     def is_duplicate(self) -> bool:
         """Whether the cluster refuses this agent because another one has its name."""
-        return self.refusal.startswith(NAME_TAKEN)
+        return self.refusal.startswith(NAME_TAKEN)  # released nodes send the code of any other conflict
 
     def conditions(self) -> Iterator[Condition]:
         """Yield a condition if this agent is a duplicate."""
@@ -141,39 +147,40 @@ class AgentLoop:
         Skip this if the host has a new address that the cluster has not accepted yet. A heartbeat for the old address
         would suggest that the original host still runs, and the cluster would refuse the new address as a clone's.
         """
-        agent = self._describe() or self._agent
-        if agent and self._agent and self._registration and agent.address == self._agent.address:
+        accepted = self._accepted
+        if accepted is None:
+            return
+        agent = self._describe() or accepted.agent
+        if agent.address == accepted.agent.address:
             with contextlib.suppress(RegistryError, TimeoutError):
                 async with asyncio.timeout(LAST_RENEWAL_TIMEOUT_S):
-                    await self._transport.renew(self._agent.name, self._registration)
+                    await self._transport.renew(accepted.agent.name, accepted.registration)
 
     async def _step(self) -> float:
         """Renew or register, and return the seconds until the next step."""
         agent = self._describe()
         if agent is None:
             return RETRY_S
-        if self._registration and agent == self._agent:
+        if self._accepted is not None and agent == self._accepted.agent:
             if self.reconciler is not None and not self.reconciler.host.may_stay_alive():
                 return RETRY_S
             try:
-                await self._transport.renew(agent.name, self._registration)
+                await self._transport.renew(agent.name, self._accepted.registration)
                 await self._retry_record(agent)
                 return HEARTBEAT_S
             except NotFound:
                 logger.info("the registration of agent %s was lost; registering again", agent.name)
-                self._registration = ""
+                self._accepted = None
 
         if self.reconciler is not None and not self.is_duplicate:
             await self.reconciler.send_removals()
-        has_same_address = self._agent is not None and self._agent.address == agent.address
-        is_update = bool(self._registration) and has_same_address  # such as for a new container network
-        self._registration = await self._register(agent)
-        self._agent = agent
+        before = self._accepted
+        self._accepted = _Accepted(agent, await self._register(agent))
         self.refusal = ""
         self.is_contested = False
         self.on_removal(False)
         self._decided.set()
-        if not is_update:
+        if before is None or before.agent.address != agent.address:  # not for an update, such as a container network
             logger.info("registered as agent %s with the address %s", agent.name, agent.address)
         return HEARTBEAT_S
 
@@ -198,12 +205,13 @@ class AgentLoop:
             return
         self._record_retry_in = RECORD_RETRY_RENEWALS
         with contextlib.suppress(InvalidInput):
-            self._registration = await self._transport.register(agent)
+            self._accepted = _Accepted(agent, await self._transport.register(agent))
             self._record_retry_in = 0
 
     def _on_refusal(self, error: RegistryError) -> float:
         """Log a refusal once, and return the seconds until the next attempt."""
         if error.status in (408, 429):  # the request was not refused, only not served
+            # Released nodes give a contested name the code of a rate limit, so only the text tells them apart.
             if error.detail.startswith(NAME_TAKEN) and not self.registered:
                 self.is_contested = True
             return RETRY_S_MAX
@@ -223,7 +231,7 @@ class AgentLoop:
 
         if refusal != self.refusal:
             logger.warning("cannot register as an agent: %s", refusal)
-        self._registration = ""
+        self._accepted = None
         self.refusal = refusal
         self.is_contested = SAME_ID in refusal  # released nodes report a clone only in the text
         self._decided.set()
