@@ -70,6 +70,8 @@ class LongPolls:
     def follow_view(self) -> None:
         """Move the waiting requests to the new edition of the host's view, if it concerns them."""
         for call, end_wait in list(self._calls.items()):
+            if call.viewed_services and call.app.view.changed_services.isdisjoint(call.viewed_services):
+                continue
             edition = local_reads.edition_for(call)
             if edition != call.edition:
                 call.edition = edition

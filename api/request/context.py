@@ -336,6 +336,7 @@ class Call:
         "route",
         "strong",
         "topics",
+        "viewed_services",
         "with_etag",
     )
 
@@ -349,6 +350,9 @@ class Call:
         self.body = b""
         self.route = ""
         self.edition = 0  # that of the host's view, if the request reads it
+        self.viewed_services: Sequence[
+            tuple[str, str]
+        ] = ()  # those that it reads in the view; empty if it may read all
         self.topics: tuple[Topic, ...] = ()  # what it reads, for the index in the view
         self.strong = False
         self.with_etag = False
@@ -362,7 +366,7 @@ class Call:
     @property
     def store(self) -> Store:
         """The current state machine. A snapshot from the leader can replace it, so do not keep it across a wait."""
-        return self.app.view.store if self.edition else self.registry.store
+        return self.app.view.store_of(self.viewed_services) if self.edition else self.registry.store
 
     @property
     def view_index(self) -> int:

@@ -43,11 +43,14 @@ _ROUTES: Final = _CONSUL_SERVICE_ROUTES | {
 
 
 def edition_for(call: Call) -> int:
-    """Return the edition that a request reads now. It is 0 if the view has nothing to add to its response."""
+    """Return the edition that a request reads now, and note in the request which services it reads there.
+
+    The edition is 0 if the view has nothing to add to the response.
+    """
     view = call.app.view
     if not (view.edition and follows_view(call)):
         return 0
-    services = _services(call)
+    services = call.viewed_services = _services(call)
     if not services:
         return view.edition
     return sum(view.editions.get(service, 0) for service in services)

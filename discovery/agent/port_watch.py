@@ -24,7 +24,6 @@ from discovery.conditions import Condition
 from discovery.errors import RegistryError
 from discovery.model import Doubt, Group, InstanceRecord, PortFinding
 from discovery.reserved_keys.agents import stored_settings
-from discovery.store import Store
 from discovery.system import listeners, netlink
 from discovery.traffic.marks import REASONS, host_of
 
@@ -57,8 +56,7 @@ class PortWatch:
         self._ports: Final = ClosedPorts()
         self._marked: Final[dict[Location, InstanceRecord]] = {}  # the stored instances with the mark of a port
         self._changed: Final[set[Location]] = set()
-        self._needs_scan = True
-        self._has_candidates = False  # at or since the last scan
+        self._has_candidates = False  # since the store was last replaced
         self._addresses: set[str] | None = None  # None while nothing is watched
         self._read_s = -math.inf
         self._queues: Final = AcceptQueues[Endpoint]()
@@ -74,7 +72,7 @@ class PortWatch:
         self._delivery_error = ""
         self._failing_since_s = math.inf
         state.waiting.catalog_listeners.append(self)
-        host.view.listeners.append(self.replaced)
+        host.view.listeners.append(self._on_new_edition)
 
     def conditions(self) -> Iterator[Condition]:
         """Yield a condition if the host cannot see its ports, or cannot report them although it has a cluster."""
@@ -103,8 +101,18 @@ class PortWatch:
 
     def replaced(self) -> None:
         """Read all instances again."""
-        self._needs_scan = True
+        self._has_candidates = False
+        self._note_all()
         self._has_changed.set()
+
+    def _on_new_edition(self) -> None:
+        self._changed.update(self._host.view.changed)
+        self._has_changed.set()
+
+    def _note_all(self) -> None:
+        stored = self._state.store.host_instances(self._host.record.agent)
+        self._changed.update(location_of(record.spec) for record in stored)
+        self._changed.update(self._marked, self._ports.locations, self._host.view.locations)
 
     def set_container_doubts(self, doubts: Mapping[Location, Doubt]) -> None:
         """Take the tracker's latest findings. It must repeat them, because nothing else would end them."""
@@ -117,6 +125,7 @@ class PortWatch:
     async def watch(self) -> None:
         """Poll the ports while any instance has one on this host, until canceled."""
         self._started_s = self._host.clock()
+        self.replaced()
         while True:
             try:
                 await self._observe()
@@ -158,49 +167,42 @@ class PortWatch:
 
     def _read_instances(self) -> None:
         """Follow the changed instances, or all if the host's addresses have changed. Raises OSError."""
-        is_scan = self._needs_scan
-        self._needs_scan = True  # until the end, so that an error loses no changes
-        served = self._read_changed(is_scan=is_scan)
-        if is_scan or not self._has_candidates:
-            self._has_candidates = any(record and is_watchable(record.spec) for record in served.values())
+        served = self._own_instances(self._host.view.instance, self._changed)
+        self._has_candidates |= any(is_watchable(record.spec) for record in served.values())
         addresses = _own_addresses() if self._has_candidates and self._is_enabled else None
-        if addresses != self._addresses and not is_scan:
-            served |= self._read_changed(is_scan=True)
-        self._addresses = addresses
-        self._needs_scan = False
-        self._has_changed.clear()
+        if addresses != self._addresses:
+            self._addresses = addresses
+            self._note_all()
+            served = self._own_instances(self._host.view.instance, self._changed)
+
+        unwatched: dict[Location, InstanceRecord | None] = dict.fromkeys(self._changed)
         if addresses is None:
-            served = dict.fromkeys(served)
-        self._ports.follow(served, addresses or ())
+            self._ports.follow(unwatched, ())
+        else:
+            self._ports.follow(unwatched | served, addresses)
+        self._read_marks()
         self._ports.adopt(self._marked)
+        self._changed.clear()  # only now, so that an error loses no changes
+        self._has_changed.clear()
 
-    def _read_changed(self, *, is_scan: bool) -> dict[Location, InstanceRecord | None]:
-        """Note the stored marks of the changed instances, and return the instances as this host serves them."""
-        store = self._state.store
-        view = self._host.view
-        if is_scan:
-            self._changed.update(self._marked, self._ports.locations)
-            sources = (store, view.store) if view.edition else (store,)
-            for source in sources:
-                records = source.host_instances(self._host.record.agent)
-                self._changed.update(location_of(record.spec) for record in records)
-        stored = self._own_instances(store, self._changed)
-        served = self._own_instances(view.store, self._changed) if view.edition else stored
-        self._changed.clear()
-        for location, record in stored.items():
-            if record is not None and "port" in record.spec.marks:
-                self._marked[location] = record
-            elif location in self._marked:
-                del self._marked[location]
-        return served
+    def _read_marks(self) -> None:
+        """Note which of the changed instances are stored with the mark of a port."""
+        stored = self._own_instances(self._state.store.instance, self._changed)
+        for location in self._changed:
+            if location in stored and "port" in stored[location].spec.marks:
+                self._marked[location] = stored[location]
+            else:
+                self._marked.pop(location, None)
 
-    def _own_instances(self, store: Store, locations: Iterable[Location]) -> dict[Location, InstanceRecord | None]:
-        """Return some instances, with ``None`` for those that are not on this host."""
-        found: dict[Location, InstanceRecord | None] = {}
+    def _own_instances(
+        self, find: Callable[[str, str, str], InstanceRecord | None], locations: Iterable[Location]
+    ) -> dict[Location, InstanceRecord]:
+        """Return those of some instances that exist, and are on this host."""
+        found = {}
         for location in locations:
-            record = store.instance(*location)
-            is_here = record is not None and host_of(record.spec) == self._host.record.agent
-            found[location] = record if is_here else None
+            record = find(*location)
+            if record is not None and host_of(record.spec) == self._host.record.agent:
+                found[location] = record
         return found
 
     @property
@@ -215,8 +217,7 @@ class PortWatch:
             for location, record in self._marked.items():
                 if record.spec.doubt in ("probe", "queue"):
                     doubts[location] = record.spec.doubt
-        for location in ports.at(self._stalled):
-            doubts[location] = "queue"
+        doubts.update(dict.fromkeys(ports.at(self._stalled), "queue"))
         if now - self._container_doubts_s < DOUBT_S_MAX:
             doubts |= self._container_doubts
         has_older_nodes = 0 < self._state.level < feature_levels.DOUBTS
@@ -235,14 +236,13 @@ class PortWatch:
         self._findings = findings
         self._host.set_port_findings(findings)
 
-        stored = self._own_instances(self._state.store, findings)
-        affected = self._marked | {location: record for location, record in stored.items() if record is not None}
+        affected = self._marked | self._own_instances(self._state.store.instance, findings)
         corrections = ports.corrections(affected, doubts, now)
-        reports = [
-            PortState.of(location, affected[location].mod_revision, corrections[location])
-            for location in sorted(corrections)
-        ]
-        self._reports = {report: self._reports.get(report, now) for report in reports}
+        reports = {}
+        for location in sorted(corrections):
+            report = PortState.of(location, affected[location].mod_revision, corrections[location])
+            reports[report] = self._reports.get(report, now)
+        self._reports = reports
         if reports:
             self._has_reports.set()
         else:

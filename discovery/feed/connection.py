@@ -17,13 +17,14 @@ import logging
 import socket
 import struct
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final, Literal, cast
 
 from discovery import limits
 from discovery.errors import Compacted, Unavailable
 from discovery.feed import consul_keys, frames
 from discovery.feed.silence import Silence
+from discovery.mappings import changed_keys
 from discovery.model import Instance, InstanceRecord, ServiceRecord
 from discovery.store import Store
 
@@ -203,7 +204,7 @@ class WorkerConnection(asyncio.Protocol):
         self._cancel_full_sync()
         if self._takes_overrides and self._may_have_inherited:
             self.send(frames.Overrides())  # or the worker would take this node for an older one
-            self._put_overrides()
+            self._put_overrides(self._hub.overrides or ())
         self.format = min(self._worker_format, store_format)
         can_resume = self._view_complete and self.history == store.history
         if not store.history or store.revision < max(min_revision, self.revision if can_resume else 0):
@@ -212,25 +213,32 @@ class WorkerConnection(asyncio.Protocol):
             self._start_full_sync(store)
         self.send_overrides()
 
-    def send_overrides(self) -> None:
+    def send_overrides(self, changed: Sequence[frames.InstanceKey] | None = None) -> None:
         """Write the differences between the hub's overrides and the worker's to the socket.
 
         None ends while a full view is being sent, because that would uncover the worker's outdated view.
+
+        Args:
+            changed: the only keys that can differ, if the caller knows them.
         """
         overrides = self._hub.overrides
         if overrides is None or not self._takes_overrides:
             return
-        self._put_overrides()
-        ended = tuple([key for key in self._overrides if key not in overrides])
+        if changed is None:
+            changed = changed_keys(self._overrides, overrides)
+        self._put_overrides(key for key in changed if key in overrides)
+        ended = tuple([key for key in changed if key not in overrides])
         if self.phase != "copying" and (ended or self._may_have_inherited):
             self.send(frames.Overrides((), ended, self._may_have_inherited))
-            self._overrides, self._may_have_inherited = dict(overrides), False
+            self._may_have_inherited = False
+            for key in ended:
+                self._overrides.pop(key, None)
         self._flush()
         self._limit_backlog()
 
-    def _put_overrides(self) -> None:
+    def _put_overrides(self, keys: Iterable[frames.InstanceKey]) -> None:
         sent, overrides = self._overrides, self._hub.overrides or {}
-        put = [(key, spec) for key, spec in overrides.items() if key not in sent or sent[key] != spec]
+        put = [(key, overrides[key]) for key in keys if key not in sent or sent[key] != overrides[key]]
         for frame in frames.override_frames(put):
             self._send(frame)
         sent.update(put)

@@ -28,6 +28,7 @@ from discovery import limits
 from discovery.conditions import SILENT_WORKER, Condition
 from discovery.feed import consul_keys, frames, silence
 from discovery.feed.connection import WorkerConnection, kernel_pid, last_dns_revision, reject_update, resolve_waiter
+from discovery.mappings import changed_keys
 from discovery.model import Group, Instance, InstanceRecord
 from discovery.store import Store
 from discovery.traffic.hosts import Host
@@ -168,10 +169,11 @@ class FeedHub:
             self._set_overrides({**self.overrides, **self._own_host})
 
     def _set_overrides(self, overrides: Mapping[frames.InstanceKey, Instance | None]) -> None:
-        if overrides != self.overrides:
+        changed = changed_keys(self.overrides or {}, overrides)
+        if changed or self.overrides is None:
             self.overrides = overrides
             for connection in self._connections:
-                connection.send_overrides()
+                connection.send_overrides(changed)
 
     def _sync_all(self, store: Store) -> None:
         self._dns_revision = last_dns_revision(store)

@@ -77,7 +77,6 @@ class AddressInstaller:
         self._is_planning = False  # not before the store is current: it may be older than the file
         self._has_unsaved_slots = False
         self._error: OSError | None = None
-        self._editions = self._view.editions
 
         self._agents_version = (-1, -1)
         self._failed: tuple[str, ...] = ()
@@ -121,10 +120,11 @@ class AddressInstaller:
 
     def _on_new_edition(self) -> None:
         """Follow what this host knows better than the store, such as a deregistration during an outage."""
-        before, self._editions = self._editions, self._view.editions
+        view = self._view
         if self._is_planning and self._plan.by_address:
-            self._plan.review(before)
-            self._plan.applied(self._view.changes(), time.time())
+            self._plan.review(view.changed_services)
+            differences = [view.change_at(location) for location in view.changed if location in view.locations]
+            self._plan.applied(differences, time.time())
             self._woken.set()
 
     def read_report(self) -> None:
@@ -182,7 +182,7 @@ class AddressInstaller:
             plan.tick(time.time())
 
         while plan.has_work:
-            self._has_unsaved_slots |= plan.step(self._view.store, time.time())
+            self._has_unsaved_slots |= plan.step(self._view.store_of(plan.next_services()), time.time())
             if not plan.has_due_work:
                 break
             await asyncio.sleep(0)

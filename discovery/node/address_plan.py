@@ -196,10 +196,14 @@ class AddressPlan:
 
     # Planning
 
+    def next_services(self) -> list[Service]:
+        """Return the services that the next :meth:`step` plans."""
+        queue = self._due or self._backlog
+        return list(islice(queue, SERVICES_PER_STEP))
+
     def step(self, store: Store, now_s: float) -> bool:
         """Plan some services, and return whether that has changed ``by_address``."""
-        queue = self._due or self._backlog
-        services = list(islice(queue, SERVICES_PER_STEP))
+        services = self.next_services()
         self._due.difference_update(services)
         self._backlog.difference_update(services)
         changes = [self._plan(store, service, now_s) for service in services]

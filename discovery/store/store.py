@@ -42,7 +42,7 @@ from discovery.store.apply import (
 )
 from discovery.store.apply import batch as batches
 from discovery.store.apply.context import ApplyContext
-from discovery.store.layered import layered
+from discovery.store.layered import add_layer, layered
 from discovery.store.snapshot import reader
 from discovery.store.snapshot.writer import Snapshot
 from discovery.store.tables.agent_records import lease_agent
@@ -285,7 +285,13 @@ class Store:
 
     def layered(self, changes: Sequence[Change], ttls_ms: Mapping[int, int]) -> Store:
         """Return a read-only state with other instances and keys, as described in :mod:`.layered`."""
-        return Store(layered(self._tables, changes, ttls_ms))
+        store = Store(layered(self._tables))
+        store.add_layer(self, changes, ttls_ms)
+        return store
+
+    def add_layer(self, original: Store, changes: Sequence[Change], ttls_ms: Mapping[int, int]) -> None:
+        """Add changes to a result of ``original.layered``, while both are at the same revision."""
+        add_layer(self._tables, original._tables, changes, ttls_ms)
 
     # Catalog reads
 

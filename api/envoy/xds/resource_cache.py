@@ -8,7 +8,8 @@ responsive however many subscriptions there are.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
+from functools import partial
 from typing import Final, Protocol
 
 from msgspec.structs import replace
@@ -140,15 +141,15 @@ class RouteCache:
         complete: whether every service has been added.
     """
 
-    def __init__(self, store: Callable[[], Store], zone: str) -> None:
-        self._current_store: Final = store
+    def __init__(self, store_of: Callable[[Collection[Service]], Store], zone: str) -> None:
+        self._store_of: Final = store_of
         self._grpc_instances: Final[dict[Service, set[str]]] = {}
         self.table: Final = RouteTable(zone)
         self.complete = False
 
     @property
     def _store(self) -> Store:
-        return self._current_store()
+        return self._store_of(())
 
     async def fill(self) -> None:
         """Add every service. The store may change meanwhile, if :meth:`applied` and :meth:`update` are called."""
@@ -186,18 +187,17 @@ class RouteCache:
 
         The nodes' API gets no route: a node would give the clients of an Envoy on its host a local client's privileges.
         """
-        if not service_exists(self._store, service):
+        store = self._store_of([service])
+        if not service_exists(store, service):
             return self.table.set(service, None)
         aliases, has_port = tuple[str, ...](), service in self._grpc_instances
-        if (record := self._store.service(*service)) is not None:
+        if (record := store.service(*service)) is not None:
             aliases = record.spec.aliases
             if failover := record.spec.failover:
-                has_port = any(
-                    map(self._grpc_instances.__contains__, _with_failover_sites(self._store, service, failover))
-                )
+                has_port = any(map(self._grpc_instances.__contains__, _with_failover_sites(store, service, failover)))
             if record.spec.type == "virtual" and record.spec.ports:
                 has_port = has_grpc_port(record.spec.ports)
-        is_routed = service != OWN_SERVICE and has_cluster(self._store, service)
+        is_routed = service != OWN_SERVICE and has_cluster(store, service)
         return self.table.set(service, Destination(aliases, has_port and is_routed, is_routed))
 
 
@@ -234,7 +234,7 @@ class ResourceCache:
         self.subscription_count = 0
         node.waiting.listeners.append(self)
         if view is not None:
-            view.listeners.append(self.replaced)
+            view.listeners.append(partial(self._on_new_edition, view))
 
     @property
     def ready(self) -> bool:
@@ -247,7 +247,11 @@ class ResourceCache:
     @property
     def store(self) -> Store:
         """The current store."""
-        return self._node.store if self._view is None else self._view.store
+        return self._store_of(())
+
+    def _store_of(self, services: Collection[Service]) -> Store:
+        """Return a store that is current for these services, or for all if none is given."""
+        return self._node.store if self._view is None else self._view.store_of(services)
 
     async def yield_turn(self) -> None:
         """Yield to the event loop and to the other streams that have work to do."""
@@ -326,7 +330,7 @@ class ResourceCache:
             if resource.encoded is not None:
                 return resource.encoded
             changes = resource.changes
-            store = self.store
+            store = self._store_of([(resource.query.namespace, resource.query.service)])
             encoded = await cache_of(store).encode(
                 store,
                 resource.name,
@@ -352,7 +356,7 @@ class ResourceCache:
         """Return the routes of all services. The caller must be subscribed to them."""
         async with self._filling_routes:
             while self._routes is None or not self._routes.complete:
-                self._routes = RouteCache(lambda: self.store, self.zone)
+                self._routes = RouteCache(self._store_of, self.zone)
                 await self._routes.fill()
             return self._routes.table
 
@@ -381,7 +385,7 @@ class ResourceCache:
                 changed[change.namespace, change.service] = None
         if DEFAULTS_SERVICE in changed:  # its min_healthy decides whether suspects are left out
             changed.update(self._services_with_suspects())
-        return changed | {service: None for service in indirect if has_failover(self.store, service)}
+        return changed | {service: None for service in indirect if has_failover(self._node.store, service)}
 
     def _services_with_suspects(self) -> dict[Service, None]:
         services = [(namespace, service) for namespace, service, _ in self.store.suspects]
@@ -397,8 +401,13 @@ class ResourceCache:
             self._ignores_marks = is_stale
             self._queue_changes(self._services_with_suspects())
 
+    def _on_new_edition(self, view: HostView) -> None:
+        """Follow what an edition of the view has changed, in the same way as a revision."""
+        changes = tuple(map(view.change_at, view.changed))
+        self.applied(Group(revision=0, serial=0, time_ms=0, changes=changes))
+
     def replaced(self) -> None:
-        """Invalidate everything after the store was replaced, or the view has a new edition."""
+        """Invalidate everything after the store was replaced."""
         self._replacements += 1
         for clusters in self._clusters.values():
             clusters.reset()
@@ -432,7 +441,7 @@ class ResourceCache:
             for subscriber in resource.subscribers:
                 subscriber.touch(resource)
         for clusters in self._clusters.values():
-            if clusters.set(service, has_cluster(self.store, service)):
+            if clusters.set(service, has_cluster(self._store_of([service]), service)):
                 _notify(clusters.subscribers)
         if self._routes is not None and self._routes.update(service):
             _notify(self._route_subscribers)

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from discovery import feature_levels
 from discovery.agent import port_watch
+from discovery.agent.entries import Entry
 from discovery.command import MarkPorts, Register
 from discovery.errors import NotApplied
 from discovery.reserved_keys.agents import liveness_key
@@ -225,3 +226,16 @@ async def test_registration_and_rounds_do_not_visit_the_other_instances(site):
     assert calls["agent/closed_ports.py endpoints_of"] == 1
     assert calls["agent/closed_ports.py _Watched.is_closed"] == 0
     assert calls["store/store.py Store.host_instances"] == 0
+
+
+async def test_new_edition_of_the_view_does_not_visit_the_other_instances(site):
+    stored = site.registry.store.instance(*WEB)
+    declared = Entry(replace(stored, spec=replace(stored.spec, id="declared")))
+    await site.rounds(2)
+
+    with counting() as calls:
+        site.host.view.show({declared.location: declared})
+        await site.rounds(2)
+
+    assert calls["agent/closed_ports.py endpoints_of"] == 1
+    assert calls["store/store.py Store.layered"] == 0

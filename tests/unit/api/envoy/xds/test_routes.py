@@ -9,11 +9,14 @@ import pytest
 from envoy.config.route.v3.route_pb2 import RouteConfiguration
 from envoy.extensions.upstreams.http.v3.http_protocol_options_pb2 import HttpProtocolOptions
 
+from discovery.agent.view import HostView
 from discovery.api.envoy.xds.messages import CLUSTER, ROUTES
 from discovery.api.envoy.xds.routes import Destination, RouteTable
 from discovery.command import DeleteService, StartHistory
 from discovery.model import Port
+from discovery.registry.agent_directory import AgentDirectory
 from discovery.store import Store
+from discovery.traffic.hosts import Host, HostNetwork
 
 WEB_NAMES = ["web.default", "web.default.svc", "web.default.svc.cluster.local"]
 USES_ROUTES = {"discovery.routes": True}
@@ -87,6 +90,22 @@ async def test_grpc_route_exists_while_an_instance_has_a_grpc_port(xds: Any, ser
     assert (await routes.next())["web.default"][1] == ["web.default"]
     await services.configure("web", type="virtual", virtual_ips=("10.9.0.1",), ports=(Port("grpc", 81),))
     assert (await routes.next())["web.default"][1] == ["_grpc._tcp.web.default", "web.default"]
+
+
+async def test_routes_of_a_local_client_follow_the_view_of_its_host(xds: Any, services: Any) -> None:
+    await services.put("web", "a")
+    await services.put("web", "b", port="grpc")
+    AgentDirectory.of(services.registry).set_own(Host("n1", "10.0.0.1", HostNetwork()))
+    view = HostView.of(services.registry)
+    routes = Routes(await xds.envoy())
+    stored = await routes.next()
+
+    view.show({("default", "web", "b"): None})
+    assert (await routes.next())["web.default"][1] == ["web.default"]
+    view.show({("default", "web", "a"): None, ("default", "web", "b"): None})
+    assert await routes.next() == {}
+    view.show({})
+    assert await routes.next() == stored
 
 
 def http_options(cluster: Any) -> Any:

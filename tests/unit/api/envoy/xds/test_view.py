@@ -8,6 +8,7 @@ from discovery.agent.view import HostView
 from discovery.api.envoy.xds.messages import ENDPOINTS
 from discovery.registry.agent_directory import AgentDirectory
 from discovery.traffic.hosts import Host, HostNetwork
+from harness.bench.call_counts import counting
 
 
 async def test_stale_node_pushes_its_view_to_a_local_client(xds: Any, services: Any) -> None:
@@ -30,3 +31,20 @@ async def test_stale_node_pushes_its_view_to_a_local_client(xds: Any, services: 
     local.accept(hidden, "web.default")
     HostView.of(registry).show({})
     assert (await local.receive()).resources == stored.resources
+
+
+async def test_new_edition_updates_only_the_services_that_it_changes(xds: Any, services: Any) -> None:
+    registry = services.registry
+    await services.put("web", "a")
+    await services.put("db", "a")
+    AgentDirectory.of(registry).set_own(Host("n1", "10.0.0.1", HostNetwork()))
+    local = await xds.envoy()
+    local.send(ENDPOINTS, "web.default", "db.default")
+    local.accept(await local.receive(), "web.default", "db.default")
+
+    with counting() as calls:
+        HostView.of(registry).show({("default", "web", "a"): None})
+        hidden = await local.receive()
+
+    assert hidden.resources["web.default"] == []
+    assert calls["api/envoy/xds/resource_cache.py ResourceCache._invalidate"] == 1
