@@ -69,7 +69,7 @@ async def post(call: Call) -> web.StreamResponse:
                 call.access = await vouchers.redeem(call, correction.voucher, caller.agent)
             outcome = await apply(call.registry, correction, caller, call.access, call.actor)
         except Forbidden:
-            await keep_hold(call.registry, correction, caller.agent, call.actor)
+            await keep_hold(call.registry, correction, caller.agent, actor=caller.agent)
             raise
         except ConsulError as error:
             raise Conflict(error.text) from None
@@ -93,7 +93,7 @@ async def apply(
         if correction.name.kind == "instance":
             return await _correct_instance(registry, correction, agent, access, actor)
         if correction.action == "hold":
-            return await _hold_service(registry, correction, agent, access, actor)
+            return await _hold_service(registry, correction, agent, access)
         if isinstance(correction.removal, Deregister):
             return await _take_back_loss(registry, correction.history, correction.removal, access, actor)
         rights = access if _needs_permission(correction) else acl.FULL
@@ -102,7 +102,7 @@ async def apply(
             trial = CatalogPlan(registry.store, rights, level=registry.level)
             if _plan(trial, correction, agent) == "done":
                 _authorize(cast(InstanceRecord, correction.entry.instance).spec, access)
-                await _write_all(registry, commands, actor)
+                await lost_holds.write(registry, commands, agent.agent)
         writer = CatalogWriter(registry, actor, rights)
         return await writer.run(lambda catalog: _plan(catalog, correction, agent))
     except PreconditionFailed:
@@ -111,11 +111,6 @@ async def apply(
         if not error.errors:  # only a quota names a field
             raise
         return "full"
-
-
-async def _write_all(registry: CatalogBackend, commands: list[SetHold | SetHostMaintenance], actor: str) -> None:
-    for command in commands:
-        await registry.write(command, actor=actor)
 
 
 async def keep_hold(registry: CatalogBackend, correction: Correction, agent: str, actor: str) -> None:
@@ -131,7 +126,7 @@ async def keep_hold(registry: CatalogBackend, correction: Correction, agent: str
     if entries.location_of(record.spec) == stored.location:
         lost = lost_holds.commands(registry, correction, agent, acl.Access([]))
         without_weight = [each for each in lost if not (isinstance(each, SetHold) and each.kind == "weight")]
-        await _write_all(registry, without_weight, actor)  # a weight could attract traffic
+        await lost_holds.write(registry, without_weight, agent)  # a weight could attract traffic
 
     # The rest concerns the holds that are part of the instance's own status or checks.
     if correction.action == "hold" or since.has_released(*entries.location_of(stored.instance.spec)):
@@ -232,7 +227,7 @@ async def _correct_instance(
     if record.spec.checks is not None and targets_are_limited(store.key, access):
         require_own_targets((check.target for check in record.spec.checks.items), record.spec.addresses)
     if correction.action == "hold":
-        await _write_all(registry, lost_holds.commands(registry, correction, agent, access), actor)
+        await lost_holds.write(registry, lost_holds.commands(registry, correction, agent, access), agent)
         return "done"
 
     departure = None if old else _departure(store, correction, record.spec)
@@ -240,7 +235,7 @@ async def _correct_instance(
         return "gone"
     hold = _own_hold(registry, correction, old, departure)
     if commands := lost_holds.commands(registry, correction, agent, access):
-        await _write_all(registry, commands, actor)
+        await lost_holds.write(registry, commands, agent)
         if old is not None and store.instance(*entries.location_of(old.spec)) != old:
             return "changed"  # by these commands, so the next attempt finds the holds in place
 
@@ -315,9 +310,7 @@ def _registration(record: InstanceRecord, ttl_ms: int, hold: Hold | None, old: I
 # Consul services and checks
 
 
-async def _hold_service(
-    registry: CatalogBackend, correction: Correction, agent: Caller, access: acl.Access, actor: str
-) -> Outcome:
+async def _hold_service(registry: CatalogBackend, correction: Correction, agent: Caller, access: acl.Access) -> Outcome:
     """Put back the holds of a Consul service without registering it."""
     store, record = registry.store, correction.entry.instance
     if record is None or correction.entry.service is None:
@@ -326,7 +319,7 @@ async def _hold_service(
         return "changed"
     _require_own(correction, agent.agent)
     _authorize(record.spec, access)
-    await _write_all(registry, _service_holds(registry, correction, agent, access), actor)
+    await lost_holds.write(registry, _service_holds(registry, correction, agent, access), agent.agent)
     return "done"
 
 

@@ -1,19 +1,21 @@
 """Decide which holds an agent may put back for an instance of its host.
 
-After a restore, an agent may know holds that the backup lacks. The cluster cannot verify them, so it takes the agent's
-word only for a while. The audit trail tells what has ended since; the change log is too short for that.
+After a rebuild or a recovery, an agent may know holds from revisions that the cluster has lost. The cluster cannot
+verify them, so it takes the agent's word only for a while. The audit trail tells what has ended since; the change log
+is too short for that. A restore into a running cluster loses no hold, so any that it lacks has ended.
 """
 
 from __future__ import annotations
 
 import time
+from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from discovery import feature_levels
 from discovery.access import acl
 from discovery.agent import entries
 from discovery.agent.entries import Correction
-from discovery.command import SetHold, SetHostMaintenance
+from discovery.command import Command, SetHold, SetHostMaintenance
 from discovery.consul import agent_membership
 from discovery.consul.writer import CatalogBackend
 from discovery.model import HoldKind, Instance
@@ -22,7 +24,7 @@ from discovery.store import Store
 from discovery.traffic import holds
 
 TRUSTED_MS: Final = 24 * 3_600_000
-"""For this long after a restore, an agent needs no permission to put a hold back."""
+"""For this long after a new history has begun, an agent needs no permission to put a hold back."""
 
 
 class SinceRestore(NamedTuple):
@@ -78,7 +80,9 @@ def commands(
     if is_restoration and stored is not None and stored.spec.agent != record.spec.agent:
         return []  # the ID is now another host's
 
-    kinds = _inherited(store, record.spec, agent.lower(), access) if correction.is_inherited else set()
+    kinds: set[HoldKind] = set()
+    if correction.is_inherited and store.has_lost(record.mod_revision):
+        kinds = _inherited(store, record.spec, agent.lower(), access)
     intent = store.intent(*names)
     if is_restoration:
         is_same_process = not is_successor(store, correction)
@@ -97,6 +101,12 @@ def commands(
         else:
             found.append(SetHold(*names, kind, "keep", record.spec.weight, host=agent))
     return found
+
+
+async def write(registry: CatalogBackend, found: Iterable[Command], agent: str) -> None:
+    """Write the result of :func:`commands` in the agent's name: the client of an instance has not started its holds."""
+    for command in found:
+        await registry.write(command, actor=agent)
 
 
 def _has_restarted(store: Store, recorded: Instance, *, is_consul: bool) -> bool:

@@ -165,6 +165,13 @@ class Store:
         """The first revision of a restored or recovered history, or 0. Records up to it predate that history."""
         return self._tables.base
 
+    def has_lost(self, revision: int) -> bool:
+        """Return whether this history began without a revision of the previous one.
+
+        That happens in a rebuild and in a recovery. A running cluster has seen every revision before its restore.
+        """
+        return self.restored and revision > self._tables.base - restore.STEP
+
     @property
     def revision(self) -> int:
         """Number of commands that made a change visible to watchers."""

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import http.client
+import shutil
 import socket
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
+from harness.cluster.cli import run_cli
 from harness.cluster.installations import Host
 from harness.cluster.nodes import HOST, Node, bearer, free_port
-from harness.cluster.secured import SecuredCluster
+from harness.cluster.secured import SecuredCluster, secured_cluster
 from harness.waiting import eventually
 
 REGISTER = "/v1/agent/service/register"
@@ -31,6 +34,16 @@ def register(agent: Node, service: str, token: str = "", **fields: object) -> No
 def deregister_from_another_host(secured: SecuredCluster, agent: Node, service: str) -> None:
     other = secured.edge if agent is secured.node else secured.node
     assert other.request("PUT", "/v1/catalog/deregister", {"Node": agent.id, "ServiceID": service}).status == 200
+
+
+def recover(node: Host, data: Path | None = None) -> None:
+    """Recover the cluster from a node, or from an earlier copy of its data directory."""
+    assert node.terminate() == 0
+    if data is not None:
+        shutil.rmtree(node.data)
+        data.rename(node.data)
+    run_cli("recover", "--data-dir", str(node.data), "--yes")
+    node.start().wait_ready()
 
 
 def ports(node: Node, service: str) -> list[int]:
@@ -133,6 +146,37 @@ def test_restore_brings_back_an_instance_under_its_lease(secured: SecuredCluster
     assert agent.request("PUT", f"{mistaken}/heartbeat?lease={lease}").status == 200
 
 
+@pytest.mark.long
+def test_recovery_has_the_agent_put_back_only_the_holds_that_were_lost(tmp_path: Path) -> None:
+    paths = {name: f"namespaces/default/services/{name}/instances/{name}" for name in ("ended", "lost")}
+    with secured_cluster(tmp_path) as secured:
+        node, edge = secured.node, secured.edge
+        token = node.create_token("app", "register:default")
+        for service in paths:
+            register(edge, service, token, Port=80)
+        assert edge.request("PUT", f"{paths['ended']}/holds/maintenance").status == 200
+        eventually(lambda: (edge.data / "host.json").read_text().count('"app.') == 2, what="both vouchers")
+        assert edge.terminate() == 0
+        assert node.request("DELETE", f"{paths['ended']}/holds/maintenance").status == 200
+        recover(node)
+        edge.start().wait_ready()
+        register(edge, "later", token, Port=80)
+        eventually(lambda: node.query("ended.default").answers, 60, "the service whose maintenance has ended")
+
+        assert node.terminate() == 0
+        shutil.copytree(node.data, tmp_path / "survivor", ignore=shutil.ignore_patterns("*.sock"))
+        node.start().wait_ready()
+        eventually(lambda: edge.request("PUT", f"{paths['lost']}/holds/maintenance").status == 200, 60, "the hold")
+        assert edge.terminate() == 0
+        recover(node, tmp_path / "survivor")
+        edge.start().wait_ready()
+
+        eventually(lambda: node.request("GET", paths["lost"]).json()["status"] == "maintenance", 60, "the lost hold")
+        assert node.request("GET", paths["ended"]).json()["status"] == "ready"
+        records = node.request("GET", "audit?kind=status").json()["records"]
+        assert [record["actor"] for record in records if record["name"] == "default/lost/lost"] == [edge.id]
+
+
 def test_restore_keeps_a_deregistration_that_the_host_missed_before_the_backup(secured: SecuredCluster) -> None:
     node, edge = secured.node, secured.edge
     token = node.create_token("missed", "register:default")
@@ -226,6 +270,31 @@ def test_drain_outlasts_a_restore_even_without_the_token_of_the_entry(secured: S
 
     for path in paths:
         eventually(lambda path=path: node.request("GET", path).json()["status"] == "draining", 20, f"{path} to drain")
+
+
+def test_restore_does_not_bring_back_a_maintenance_whose_end_the_host_missed(secured: SecuredCluster) -> None:
+    node, edge = secured.node, secured.edge
+    token = node.create_token("serviced", "register:default")
+    native = "namespaces/default/services/serviced-native/instances/a"
+    backup = node.request("GET", "snapshot").body
+    register(edge, "serviced", token, Port=80)
+    lease = edge.request("PUT", native, {"ttl": 600}, headers=bearer(token)).json()["lease"]["id"]
+    assert edge.request("PUT", f"hosts/{edge.id}/maintenance").status == 204
+    eventually(lambda: edge.request("GET", native).json()["status"] == "maintenance", what="the edge to see it")
+    eventually(lambda: (edge.data / "host.json").read_text().count('"serviced.') == 2, what="both vouchers")
+    assert edge.terminate() == 0
+    assert node.request("DELETE", f"hosts/{edge.id}/maintenance").status == 204
+
+    restore(secured, backup)
+    edge.start().wait_ready()
+
+    def have_returned() -> bool:
+        edge.request("PUT", f"{native}/heartbeat?lease={lease}", headers=bearer(token))
+        return ports(node, "serviced") == [80] and node.request("GET", native).status == 200
+
+    eventually(have_returned, 60, "both services")
+    assert node.request("GET", "holds").json()["hosts"] == []
+    assert node.request("GET", native).json()["status"] == "ready"
 
 
 def set_maintenance(agent: Node, service: str, token: str, enable: str) -> None:

@@ -10,7 +10,7 @@ import pytest
 from discovery import feature_levels, limits
 from discovery.agent import entries
 from discovery.agent.entries import Correction, Name
-from discovery.command import Deregister, Put, Register, Revoke
+from discovery.command import Deregister, Put, Register, Revoke, Stage, Switch
 from discovery.model import Instance, Mirror
 from discovery.reserved_keys.agents import FILE_CLIENT
 from discovery.store import Store
@@ -49,10 +49,20 @@ async def register_eureka(client, timestamp=1000, address="10.0.0.1"):
     await send(client, "POST", "/eureka/apps/WEB", {"instance": fields | {"lastDirtyTimestamp": timestamp}})
 
 
-def recover(registry, days_ago=0):
-    """Start a new history, as a restore does."""
+def copy_of(registry):
+    return Store.load(registry.store.snapshot().chunks())
+
+
+def recover(registry, survivor=None, days_ago=0):
+    """Start a new history from the state of a survivor, by default the present one."""
     store = registry.store
-    store._tables = with_new_history(store, "h2", int(time.time() - days_ago * 86_400) * 1000)._tables
+    store._tables = with_new_history(survivor or store, "h2", int(time.time() - days_ago * 86_400) * 1000)._tables
+
+
+async def restore(registry, backup):
+    """Restore a backup into the running cluster."""
+    await registry.write(Stage(1, 0, b"".join(backup.snapshot().content()), feature_levels.LEVEL, force=True))
+    await registry.write(Switch(1, 1, "h2", backup.revision, backup.serial, force=True))
 
 
 CLIENTS = {
@@ -187,16 +197,17 @@ async def test_hold_of_a_consul_service_from_before_the_upgrade_lasts_and_ends(c
 @pytest.mark.parametrize("path", [f"{WEB}/holds/drain", f"{WEB}/holds/maintenance", HOST])
 @pytest.mark.parametrize("case", ["still held", "ended meanwhile", "not in the backup"])
 async def test_agent_restores_an_instance_with_the_holds_that_apply(client, edge, registry, kind, path, case):
+    backup = copy_of(registry)
     await CLIENTS[kind](edge)
     await send(client, "PUT", path)
     held = await status(client)
     name = Name("service", "web") if kind == "consul" else Name.of_instance("default", "web", "web")
     entry = entries.read(registry.store, "e1", name)
     await registry.write(Deregister("default", "web", "web", reason="check_failed"))
-    if case != "still held":
+    if case == "ended meanwhile":
         await send(client, "DELETE", path)
     if case == "not in the backup":
-        recover(registry)
+        recover(registry, backup)
 
     correction = Correction("restore", name, registry.store.history, 0, entry, case == "not in the backup")
     await send(client.via("e1", FILE_CLIENT), "POST", "/api/v1/agents/e1/corrections", msgspec.json.encode(correction))
@@ -225,13 +236,13 @@ async def test_drain_in_a_backup_does_not_pass_to_a_successor(client, edge, regi
     assert await status(client) == expected
 
 
-async def entry_with_ended_hold(client, edge, registry, path):
-    """Return the edge's entry of an instance, with a hold that the registry no longer has."""
-    await CLIENTS["leased"](edge)
+async def held_entry(client, edge, registry, path, kind="leased"):
+    """Register an instance and hold it. Return the edge's entry, and a backup from just before the hold."""
+    await CLIENTS[kind](edge)
+    backup = copy_of(registry)
     await send(client, "PUT", path)
-    entry = entries.read(registry.store, "e1", Name.of_instance("default", "web", "web"))
-    await send(client, "DELETE", path)
-    return entry
+    name = Name("service", "web") if kind == "consul" else Name.of_instance("default", "web", "web")
+    return entries.read(registry.store, "e1", name), backup
 
 
 async def send_inherited(client, registry, entry, rule, action="restore", created=None, agent="e1"):
@@ -252,12 +263,13 @@ async def send_inherited(client, registry, entry, rule, action="restore", create
 @pytest.mark.parametrize(
     ("path", "service", "expected"), [(HOST, "web", 200), (HOST, "db", 403), (f"{WEB}/holds/maintenance", "db", 403)]
 )
-async def test_edge_starts_a_hold_without_its_permission_only_after_a_restore(
+async def test_edge_starts_a_hold_without_its_permission_only_after_a_recovery(
     client, edge, registry, is_restored, path, service, expected
 ):
-    entry = await entry_with_ended_hold(client, edge, registry, path)
+    entry, backup = await held_entry(client, edge, registry, path)
+    await send(client, "DELETE", path)
     if is_restored:
-        recover(registry)
+        recover(registry, backup)
     assert await send_inherited(client, registry, entry, f"register:default/{service}") == expected
     assert await status(client) == ("maintenance" if is_restored else "ready")
 
@@ -269,8 +281,8 @@ async def test_edge_starts_a_hold_without_its_permission_only_after_a_restore(
 async def test_edge_needs_the_permission_of_a_hold_long_after_a_restore(
     client, edge, registry, path, service, expected
 ):
-    entry = await entry_with_ended_hold(client, edge, registry, path)
-    recover(registry, days_ago=2)
+    entry, backup = await held_entry(client, edge, registry, path)
+    recover(registry, backup, days_ago=2)
     await send_inherited(client, registry, entry, f"register:default/{service}")
     assert await status(client) == expected
 
@@ -282,11 +294,11 @@ async def test_edge_does_not_put_back_a_hold_that_ended_after_the_restore(
     client, edge, registry, monkeypatch, path, service, has_other_hold
 ):
     monkeypatch.setattr(limits, "CHANGE_LOG_CHANGES_MAX", 4)
-    entry = await entry_with_ended_hold(client, edge, registry, path)
+    entry, backup = await held_entry(client, edge, registry, path)
+    recover(registry, backup)
     await send(client, "PUT", path)
     if has_other_hold:
         await send(client, "PUT", f"{WEB}/holds/host_drain")
-    recover(registry)
     await send(client, "DELETE", path)
     for _ in range(8):
         await registry.write(Put("compacts-the-change-log", b""))
@@ -295,11 +307,40 @@ async def test_edge_does_not_put_back_a_hold_that_ended_after_the_restore(
     assert await status(client) == "ready"
 
 
-async def lose_hold(client, edge, registry, path):
+@pytest.mark.parametrize("kind", ["leased", "consul"])
+@pytest.mark.parametrize("path", [HOST, DRAIN, f"{WEB}/holds/maintenance"])
+@pytest.mark.parametrize("action", ["restore", "hold"])
+@pytest.mark.parametrize("event", ["restore", "recovery"])
+async def test_edge_does_not_put_back_a_hold_whose_end_it_has_missed(client, edge, registry, kind, path, action, event):
+    entry, backup = await held_entry(client, edge, registry, path, kind)
+    await send(client, "DELETE", path)
+    if event == "restore":
+        await restore(registry, backup)
+    else:
+        recover(registry)
+
+    assert await send_inherited(client, registry, entry, "register:default/web", action) == 200
+
+    assert await status(client) == "ready"
+
+
+@pytest.mark.parametrize("kind", ["leased", "consul"])
+@pytest.mark.parametrize("path", [HOST, DRAIN])
+@pytest.mark.parametrize("service", ["web", "db"])
+async def test_audit_trail_names_the_agent_that_put_back_a_hold(client, edge, registry, kind, path, service):
+    entry, backup = await held_entry(client, edge, registry, path, kind)
+    recover(registry, backup)
+
+    await send_inherited(client, registry, entry, f"register:default/{service}")
+
+    assert {record.actor for record in registry.store.audit.records(["status"])} == {"e1"}
+
+
+async def lose_hold(client, edge, registry, path, kind="leased"):
     """Return the edge's entry of a held instance, of which a rebuilt registry knows nothing."""
-    entry = await entry_with_ended_hold(client, edge, registry, path)
-    await registry.write(Deregister("default", "web", "web"))
-    recover(registry)
+    backup = copy_of(registry)
+    entry, _ = await held_entry(client, edge, registry, path, kind)
+    recover(registry, backup)
     return entry
 
 
@@ -348,7 +389,7 @@ async def test_lost_drain_does_not_reach_a_successor_that_has_named_its_own_leas
     entry = await lose_hold(client, edge, registry, DRAIN)
     lease = (await send(client, "PUT", WEB, {"address": "10.0.0.1"}))["lease"]["id"]
     await send(client, "PUT", f"{WEB}?lease={lease}", {"address": "10.0.0.1", "tags": ["changed"]})
-    registry.store = Store.load(registry.store.snapshot().chunks())
+    registry.store = copy_of(registry)
 
     assert await put_back(client, registry, entry) == 200
 
@@ -381,11 +422,7 @@ async def test_lost_hold_of_an_absent_instance_is_listed_with_its_host(client, e
 
 @pytest.mark.parametrize(("timestamp", "expected"), [(1000, "draining"), (2000, "ready")])
 async def test_lost_drain_reaches_only_the_same_eureka_process(client, edge, registry, timestamp, expected):
-    await register_eureka(edge)
-    await send(client, "PUT", DRAIN)
-    entry = entries.read(registry.store, "e1", Name.of_instance("default", "web", "web"))
-    await registry.write(Deregister("default", "web", "web"))
-    recover(registry)
+    entry = await lose_hold(client, edge, registry, DRAIN, "eureka")
     await register_eureka(client, timestamp)
 
     assert await put_back(client, registry, entry) == 200
@@ -399,22 +436,11 @@ async def test_lost_hold_of_an_absent_instance_needs_the_permission_of_its_clien
     assert registry.store.held_instances() == []
 
 
-async def lose_consul_hold(client, edge, registry, path):
-    """Return the edge's entry of a held Consul service, of which a rebuilt registry knows nothing."""
-    backup = Store.load(registry.store.snapshot().chunks())
-    await CLIENTS["consul"](edge)
-    await send(client, "PUT", path)
-    entry = entries.read(registry.store, "e1", Name("service", "web"))
-    registry.store = backup
-    recover(registry)
-    return entry
-
-
 @pytest.mark.parametrize(
     ("path", "expected"), [(DRAIN, "draining"), (f"{WEB}/holds/maintenance", "maintenance"), (HOST, "maintenance")]
 )
 async def test_lost_hold_reaches_a_consul_service_that_is_back(client, edge, registry, path, expected):
-    entry = await lose_consul_hold(client, edge, registry, path)
+    entry = await lose_hold(client, edge, registry, path, "consul")
     await CLIENTS["consul"](edge)
 
     assert await put_back(client, registry, entry) == 200
@@ -424,7 +450,7 @@ async def test_lost_hold_reaches_a_consul_service_that_is_back(client, edge, reg
 
 @pytest.mark.parametrize(("path", "expected"), [(DRAIN, "ready"), (f"{WEB}/holds/maintenance", "maintenance")])
 async def test_only_lost_maintenance_reaches_a_restarted_consul_service(client, edge, registry, path, expected):
-    entry = await lose_consul_hold(client, edge, registry, path)
+    entry = await lose_hold(client, edge, registry, path, "consul")
     await CLIENTS["consul"](edge)
     await send(edge, "PUT", DEREGISTER)
     await CLIENTS["consul"](edge)
@@ -435,7 +461,7 @@ async def test_only_lost_maintenance_reaches_a_restarted_consul_service(client, 
 
 
 async def test_lost_hold_waits_for_its_consul_service(client, edge, registry):
-    entry = await lose_consul_hold(client, edge, registry, f"{WEB}/holds/maintenance")
+    entry = await lose_hold(client, edge, registry, f"{WEB}/holds/maintenance", "consul")
 
     assert await put_back(client, registry, entry) == 200
     assert registry.store.instance(*entry.location) is None
@@ -451,7 +477,7 @@ async def test_lost_hold_of_a_consul_service_needs_its_agent_and_its_permission(
     client, edge, registry, agent, rule, expected
 ):
     await client.add_edge("e2", "10.0.0.2")
-    entry = await lose_consul_hold(client, edge, registry, f"{WEB}/holds/maintenance")
+    entry = await lose_hold(client, edge, registry, f"{WEB}/holds/maintenance", "consul")
 
     assert await send_inherited(client, registry, entry, rule, "hold", created=0, agent=agent) == expected
 
@@ -465,7 +491,7 @@ def statuses_by_host(registry):
 @pytest.mark.parametrize("action", ["hold", "restore"])
 async def test_lost_hold_follows_a_consul_service_whose_id_another_host_has_taken(client, edge, registry, action):
     other = await client.add_edge("e2", "10.0.0.2")
-    entry = await lose_consul_hold(client, edge, registry, f"{WEB}/holds/maintenance")
+    entry = await lose_hold(client, edge, registry, f"{WEB}/holds/maintenance", "consul")
     await CLIENTS["consul"](other)
 
     assert await send_inherited(client, registry, entry, "register:default/web", action, created=0) == 200
@@ -484,8 +510,8 @@ async def test_own_status_in_a_backup_yields_to_the_later_one_of_the_edge(client
 
 
 async def test_host_maintenance_that_an_edge_puts_back_covers_its_address(client, edge, registry):
-    entry = await entry_with_ended_hold(client, edge, registry, HOST)
-    recover(registry)
+    entry, backup = await held_entry(client, edge, registry, HOST)
+    recover(registry, backup)
     assert await send_inherited(client, registry, entry, "register:default/web") == 200
     assert registry.store.served(Instance("default", "db", "db", ("10.0.0.1",), ())).status == "maintenance"
 
