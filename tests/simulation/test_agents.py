@@ -15,7 +15,7 @@ from discovery.consul.planner import CatalogPlan
 from discovery.raft.core.engine import Engine
 from discovery.store import Store
 from harness.fleet.model import Action, Kind
-from harness.fleet.plan import EDGES, NODES, Fault, FaultKind, Operation, Plan, Round
+from harness.fleet.plan import EDGES, NODES, Fault, FaultKind, Interruption, Operation, Plan, Round
 from harness.scale import scaled
 from harness.sim.agents import AgentSimulation
 from harness.sim.invariants import Violation
@@ -44,7 +44,7 @@ def run_command(*arguments, **environment):
     return result.stdout
 
 
-@pytest.mark.parametrize("seed", scaled(["5"], ["5", "12"]))
+@pytest.mark.parametrize("seed", scaled(["6"], ["6", "12"]))
 def test_hosts_agree_with_the_model_after_every_fault(seed):
     assert "to match this host" in run_command("--seeds", seed, "--rounds", "2", "--verbose")
 
@@ -69,7 +69,9 @@ def test_seed_reproduces_the_run_in_a_process_with_other_string_hashes():
 
 @pytest.mark.parametrize("kind", scaled([Kind.LEASED], [Kind.PLAIN, Kind.TCP, Kind.TTL, Kind.HEARTBEAT, Kind.LEASED]))
 @pytest.mark.parametrize("hold", [Action.DRAIN, Action.MAINTAIN])
-def test_entry_that_an_operator_held_and_removed_returns_from_a_backup_with_its_hold(kind, hold, monkeypatch):
+def test_entry_that_an_operator_held_and_removed_returns_from_a_backup_with_maintenance_but_no_drain(
+    kind, hold, monkeypatch
+):
     """Its node is killed before the record's next regular save, and snapshots have replaced its log."""
     monkeypatch.setattr("discovery.agent.host.SAVE_INTERVAL_S", 3600)
     monkeypatch.setattr(Engine, "_snapshot_threshold_reached", lambda self: True)
@@ -83,7 +85,46 @@ def test_entry_that_an_operator_held_and_removed_returns_from_a_backup_with_its_
     simulation.run()  # compares every host with the model
 
     assert simulation.model.entries[entry.id].registered
-    assert simulation.model.entries[entry.id].alive is False
+    assert (entry.address in simulation.agents[NODES[0]].machine.published()) is (hold is Action.DRAIN)
+
+
+# Tokens
+
+
+def restore_backup_without(kind, host, *, revoke, interruption=None, remote=False, secured=True):
+    """Register an entry after a backup, and restore that. Return the simulation, which has checked every host."""
+    plan = Plan(secured=secured)
+    plan.rounds.append(Round(brief_s=3))  # so that every agent has saved its record
+    entry = plan.add(kind, host, "web", remote=remote)
+    registration = Operation(Action.REGISTER, entry.id)
+    revocations = [Operation(Action.REVOKE, entry.id, NODES[0])] if revoke else []
+    if interruption is None:
+        plan.rounds.append(Round(quiet=[registration, *revocations], restore=True, brief_s=1))
+    else:
+        plan.rounds.append(
+            Round(interrupted=[(registration, interruption)], quiet=revocations, restore=True, brief_s=1)
+        )
+    simulation = AgentSimulation(1, plan)
+    simulation.run()
+    return simulation
+
+
+def has_logged(simulation, text):
+    return any(text in line for line in simulation.journal)
+
+
+@pytest.mark.parametrize("host", [EDGES[0]])
+@pytest.mark.parametrize("revoke", [False, True])
+def test_agent_that_crashed_after_its_response_restores_the_entry_unless_its_token_is_revoked(host, revoke):
+    simulation = restore_backup_without(Kind.PLAIN, host, revoke=revoke, interruption=Interruption.CRASH)
+
+    assert has_logged(simulation, f"{host}: restored service") != revoke
+
+
+def test_node_of_an_open_cluster_restores_the_entry_of_a_remote_client():
+    simulation = restore_backup_without(Kind.PROBED, NODES[2], revoke=False, remote=True, secured=False)
+
+    assert has_logged(simulation, ": restored instance")
 
 
 # Mutants. Each scenario passes with its safeguard.

@@ -1,7 +1,7 @@
 """What the clients of a fleet may expect, from what they did and what happened to their hosts. No I/O.
 
-The model states guarantee 12 of ``docs/guarantees.md`` and shares no code with the daemon. An expectation is ``True``,
-``False``, or ``None`` if the guarantee allows both.
+The model states guarantees 12 and 14 of ``docs/guarantees.md`` and shares no code with the daemon. An expectation is
+``True``, ``False``, or ``None`` if the guarantees allow both.
 """
 
 from __future__ import annotations
@@ -63,9 +63,10 @@ class Action(enum.StrEnum):
     MAINTAIN = "maintain"
     RELEASE = "release"  # end a drain or maintenance
     REMOVE = "remove"
+    REVOKE = "revoke"  # its client's token; the client gets a new one for its next registration
 
 
-OPERATOR: Final = frozenset({Action.DRAIN, Action.MAINTAIN, Action.RELEASE, Action.REMOVE})
+OPERATOR: Final = frozenset({Action.DRAIN, Action.MAINTAIN, Action.RELEASE, Action.REMOVE, Action.REVOKE})
 _REVIVING: Final = frozenset({Action.REGISTER, Action.START, Action.UNPAUSE, Action.RELEASE})
 
 
@@ -79,6 +80,9 @@ class Entry:
     service: str
     address: str
     port: int
+    remote: bool = False  # its client runs on a machine without an agent, and names the host and a check of it
+    secured: bool = False  # its client needs a token
+    revoked: bool = False  # the token of its last registration
     registered: bool = False
     up: bool = False  # its application passes its check or sends heartbeats
     held: bool = False  # by an operator's drain or maintenance
@@ -95,6 +99,11 @@ class Entry:
     unsettled: bool = True  # a change that makes it visible may still be on its way to some host
     operated: bool = False  # an operator has changed it since the hosts last agreed
     pinned: bool = False  # its own host, which is cut off, must not stop resolving it
+
+    @property
+    def is_restorable(self) -> bool:
+        """Whether its agent may put it back after the registry has lost it."""
+        return not (self.revoked or (self.remote and self.secured))
 
     @property
     def alive(self) -> bool | None:
@@ -148,6 +157,7 @@ class Entry:
                 self.held = self.maintained
                 self.unknown = False
                 self.adopted = False
+                self.revoked = False
                 self.registrations += 1
             case Action.DEREGISTER:
                 self.registered = self.up = self.removed = False
@@ -161,7 +171,18 @@ class Entry:
                 self.held = action is not Action.RELEASE
                 if action is not Action.DRAIN:
                     self.maintained = action is Action.MAINTAIN
+            case Action.REVOKE:
+                self._revoke()
+                return
         self._date_death(now + (self._lingers_s if action is Action.STOP else 0))
+
+    def _revoke(self) -> None:
+        """Stop counting its heartbeats. A stale host still accepts them, so the time of its death is open."""
+        self.revoked = True
+        self.unknown |= self.kind is Kind.LEASED  # a fault may be under way
+        if self.kind in BEATING and self.up:
+            self.up = False
+            self.may_reappear()
 
     def adopt(self) -> None:
         """Record that its agent knows it only from the registry, and cannot bring it back if it expires meanwhile."""
@@ -187,6 +208,7 @@ class _Saved:
     held: bool = False
     registrations: int = 0
     maintained: bool = False
+    paused: bool = False
 
 
 @dataclass
@@ -214,6 +236,11 @@ class Model:
         """Require a host that is cut off to keep resolving its live entries."""
         for entry in self.on(host):
             entry.pinned = entry.alive_on_cut_host is True
+
+    def disturb(self, host: str) -> None:
+        """Record a fault of a host, during which the leases that its agent renews may expire."""
+        for entry in self.on(host):
+            entry.unknown |= entry.kind is Kind.LEASED and not entry.is_restorable
 
     def agent_failed(self, host: str, now: float, *, running: bool) -> None:
         """Record that the lease of an agent has expired. ``running`` says that the agent was only cut off."""
@@ -257,7 +284,8 @@ class Model:
     def back_up(self) -> None:
         """Record a backup."""
         self._backup = {
-            entry.id: _Saved(entry.registered, entry.held, entry.registrations, entry.maintained) for entry in self
+            entry.id: _Saved(entry.registered, entry.held, entry.registrations, entry.maintained, entry.paused)
+            for entry in self
         }
 
     def restore(self, faulty: Collection[str] = ()) -> None:
@@ -271,6 +299,7 @@ class Model:
             entry.may_reappear()
             if saved.registered and entry.removed:
                 entry.registered, entry.removed, entry.dead_from = True, False, math.inf
+                entry.held = entry.maintained  # the removal has ended a drain
                 entry.operated, entry.pinned = True, False
                 entry.report_unknown |= entry.kind is Kind.REPORTED  # its agent asks for a new result
                 entry.unknown |= entry.kind in EXPIRING - UNRECORDED and entry.host in faulty
@@ -286,6 +315,17 @@ class Model:
                 else:
                     entry.unknown = True
             _restore_maintenance(entry, saved)
+            if not entry.is_restorable:
+                _restore_without_agent(entry, saved)
+
+
+def _restore_without_agent(entry: Entry, saved: _Saved) -> None:
+    """Leave an entry as the backup has it, because its agent may remove it but not register it."""
+    entry.operated, entry.pinned = True, False
+    if not saved.registered:
+        entry.registered = False
+    elif (saved.registrations, saved.paused) != (entry.registrations, entry.paused):
+        entry.unknown = True
 
 
 def _restore_maintenance(entry: Entry, saved: _Saved) -> None:

@@ -62,7 +62,16 @@ CLOCK_OFFSETS_S: Final = (-1800, 7200, 30 * 86_400)
 _ONLY_AT_EDGES: Final = WIPING | {FaultKind.FULL_OFFLINE, FaultKind.COPY}
 _ONLY_LASTING: Final = frozenset({FaultKind.SLOW, FaultKind.FULL_OFFLINE, FaultKind.COPY, FaultKind.REVERT})
 _NOT_WITH_RESTORE: Final = _ONLY_AT_EDGES | {FaultKind.REVERT}
+_OF_REMOTE_CLIENTS: Final = (Kind.PROBED, Kind.LEASED)
+_REGISTERED_ONCE: Final = (Kind.PLAIN, Kind.TCP, Kind.PROBED)
 _TWICE_AS_LIKELY: Final = (FaultKind.CUT, FaultKind.REBOOT, FaultKind.SLOW, FaultKind.COPY, FaultKind.REVERT)
+
+
+class Interruption(enum.StrEnum):
+    """What happens to an agent while it handles a registration. The client does not repeat its request."""
+
+    CRASH = "crash"  # it is killed just after its response, and starts again at once
+    LATE_COMMIT = "late_commit"  # it leads, loses its quorum, responds with an error, and then commits the request
 
 
 @dataclass(frozen=True)
@@ -123,6 +132,7 @@ class Round:
     A disk is reverted to its state before ``quiet``.
 
     Args:
+        interrupted: the registrations that precede ``quiet``.
         brief_s: how long the faults last. If 0, they last until their agents have failed.
         early: the operations at the start of the faults.
         late: the operations just before the heal.
@@ -136,6 +146,7 @@ class Round:
     late: Sequence[Operation] = ()
     contests: Sequence[Contest] = ()
     restore: bool = False
+    interrupted: Sequence[tuple[Operation, Interruption]] = ()
 
 
 @dataclass
@@ -145,28 +156,35 @@ class Plan:
     entries: list[Entry] = field(default_factory=list)
     setup: list[Operation] = field(default_factory=list)
     rounds: list[Round] = field(default_factory=list)
+    secured: bool = True  # every request needs a token
 
-    def add(self, kind: Kind, host: str, service: str) -> Entry:
+    def add(self, kind: Kind, host: str, service: str, *, remote: bool = False) -> Entry:
         """Add an entry with a unique ID, address and port."""
         number = len(self.entries) + 1
         address = f"10.9.{number // 250}.{number % 250}"
-        self.entries.append(Entry(f"{host}-{kind}-{number}", kind, host, service, address, 7000 + number))
+        id = f"{host}-{'remote-' * remote}{kind}-{number}"
+        self.entries.append(Entry(id, kind, host, service, address, 7000 + number, remote, self.secured))
         return self.entries[-1]
 
 
 def generate(seed: int, rounds: int, kinds: Collection[FaultKind] = frozenset(FaultKind)) -> Plan:
     """Return the plan of a seed, with faults of the given kinds. Its first rounds do not depend on ``rounds``."""
-    planner = _Planner(random.Random(seed), kinds)  # noqa: S311 -- no secret
-    for number in range(rounds):
-        planner.add_round(first=number == 0)
-    return planner.plan
+    return _Planner(random.Random(seed), kinds, Plan()).with_rounds(rounds)  # noqa: S311 -- no secret
+
+
+def generate_for_simulator(seed: int, rounds: int, kinds: Collection[FaultKind]) -> Plan:
+    """Return a plan that also has remote clients, interruptions and revocations. Every fourth is of an open cluster."""
+    plan = Plan(secured=seed % 4 != 0)
+    return _SimulatorPlanner(random.Random(seed), kinds, plan).with_rounds(rounds)  # noqa: S311 -- no secret
 
 
 def possible(entry: Entry) -> list[Action]:
     """Return the actions on an entry whose effect the guarantees define."""
     if not entry.registered:
         return [] if entry.kind is Kind.SHARED else [Action.REGISTER]
-    actions = [Action.DEREGISTER, Action.REMOVE]
+    if entry.revoked:
+        return [Action.REMOVE]
+    actions = [Action.REMOVE] if entry.remote else [Action.DEREGISTER, Action.REMOVE]
     if entry.unknown or (entry.kind in EXPIRING and not entry.up):
         return actions
     if entry.kind is not Kind.REAPED:  # both count as critical, for which the registry may remove it
@@ -185,16 +203,21 @@ def possible(entry: Entry) -> list[Action]:
 class _Planner:
     """A generator that follows its own plan in a model, so that it chooses operations that make sense."""
 
-    def __init__(self, rng: random.Random, kinds: Collection[FaultKind]) -> None:
+    def __init__(self, rng: random.Random, kinds: Collection[FaultKind], plan: Plan) -> None:
         self._rng = rng
         self._kinds = [kind for kind in (*FaultKind, *_TWICE_AS_LIKELY) if kind in kinds]
         self._model = Model()
-        self.plan = Plan()
+        self.plan = plan
         for host in NAMES:
             for kind in list(Kind) if host in EDGES else rng.sample(list(Kind), 7):
                 self.plan.setup.append(self._register_new(kind, host))
 
-    def add_round(self, *, first: bool) -> None:
+    def with_rounds(self, count: int) -> Plan:
+        for number in range(count):
+            self._add_round(first=number == 0)
+        return self.plan
+
+    def _add_round(self, *, first: bool) -> None:
         rng, step = self._rng, Round()
         step.restore = not first and rng.random() < 0.35
         step.brief_s = round(rng.uniform(1, 7), 1) if not first and rng.random() < 0.4 else 0.0
@@ -207,9 +230,9 @@ class _Planner:
         for host in reverted:
             self._model.copy_disk(host)
         if not first or reverted:
-            step.quiet = [self._register_new(rng.choice(list(Kind)), rng.choice(reverted or NAMES)) for _ in range(6)]
-            step.quiet += self._operations(6 * len(reverted), reverted, NAMES)
-            step.quiet += self._operations(12, NAMES, NAMES)
+            self._add_quiet_operations(step, reverted)
+        for host in faulty:
+            self._model.disturb(host)
         if step.restore:
             self._model.restore(faulty)
         for host in reverted:
@@ -226,6 +249,15 @@ class _Planner:
         step.faults = [self._end(fault, failed=not step.brief_s) for fault in faults]
         step.contests = [] if step.restore else self._contests(faults, healthy)
         self.plan.rounds.append(step)
+
+    def _add_quiet_operations(self, step: Round, reverted: Sequence[str]) -> None:
+        rng = self._rng
+        step.quiet = [self._register_new(rng.choice(list(Kind)), rng.choice(reverted or NAMES)) for _ in range(6)]
+        step.quiet += self._operations(6 * len(reverted), reverted, NAMES)
+        step.quiet += self._operations(12, NAMES, NAMES)
+
+    def _possible(self, entry: Entry) -> list[Action]:
+        return possible(entry)
 
     def _faults(self, step: Round) -> list[Fault]:
         """Choose faults. Only brief ones may cost the quorum."""
@@ -278,9 +310,10 @@ class _Planner:
             for consul in (True, False)
         ]
 
-    def _register_new(self, kind: Kind, host: str) -> Operation:
+    def _register_new(self, kind: Kind, host: str, *, remote: bool = False) -> Operation:
         own_service = self._rng.random() < 0.2
-        entry = replace(self.plan.add(kind, host, f"only-{host}" if own_service else self._rng.choice(SHARED_SERVICES)))
+        service = f"only-{host}" if own_service else self._rng.choice(SHARED_SERVICES)
+        entry = replace(self.plan.add(kind, host, service, remote=remote))
         self._model.entries[entry.id] = entry
         entry.complete(Action.REGISTER, 0)
         return Operation(Action.REGISTER, entry.id)
@@ -296,7 +329,7 @@ class _Planner:
             local = [Action.START, Action.STOP, Action.FAIL] + [Action.DEREGISTER] * (entry.kind in CONSUL)
             actions = [
                 action
-                for action in possible(entry)
+                for action in self._possible(entry)
                 if (others if action in OPERATOR else entry.host not in off and (operators or action in local))
             ]
             if actions:
@@ -306,3 +339,34 @@ class _Planner:
                 operations.append(Operation(action, entry.id, via, consul))
                 entry.complete(action, 0)
         return operations
+
+
+class _SimulatorPlanner(_Planner):
+    """A generator that adds what only the simulated hosts and clients can do."""
+
+    def _possible(self, entry: Entry) -> list[Action]:
+        may_revoke = entry.secured and entry.registered and not entry.revoked
+        return possible(entry) + [Action.REVOKE] * may_revoke
+
+    def _add_quiet_operations(self, step: Round, reverted: Sequence[str]) -> None:
+        """Add entries whose tokens an agent may miss, and revoke half of the round's new tokens."""
+        rng = self._rng
+        known = len(self.plan.entries)
+        step.interrupted = [self._interrupted() for _ in range(2 if step.restore else 1)]
+        remote = [self._register_new(rng.choice(_OF_REMOTE_CLIENTS), rng.choice(NAMES), remote=True) for _ in range(2)]
+        super()._add_quiet_operations(step, reverted)
+
+        new = [entry for entry in list(self._model)[known:] if Action.REVOKE in self._possible(entry)]
+        revoked = rng.sample(new, len(new) // 2)
+        for entry in revoked:
+            entry.complete(Action.REVOKE, 0)
+        revocations = [Operation(Action.REVOKE, entry.id, rng.choice(NAMES)) for entry in revoked]
+        step.quiet = [*remote, *step.quiet, *revocations]
+
+    def _interrupted(self) -> tuple[Operation, Interruption]:
+        rng = self._rng
+        if rng.random() < 0.75:
+            return self._register_new(rng.choice(list(Kind)), rng.choice(NAMES)), Interruption.CRASH
+        operation = self._register_new(rng.choice(_REGISTERED_ONCE), rng.choice(NODES))
+        self._model.entries[operation.entry].unknown = True
+        return operation, Interruption.LATE_COMMIT

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -15,6 +15,9 @@ from harness.sim import sockets
 from harness.sim.hosts import Machine
 from harness.sim.invariants import Violation
 
+OUTSIDE: Final = "outside"
+"""The machine of the remote clients. It has no agent."""
+TOKENS: Final = "/api/v1/tokens"
 _STATUSES: Final = {Action.DRAIN: "draining", Action.MAINTAIN: "maintenance", Action.RELEASE: "ready"}
 
 
@@ -26,37 +29,65 @@ class Answer(NamedTuple):
     attempts: int = 1
 
 
-async def attempt(
-    network: sockets.Sockets, host: str, method: str, path: str, body: object, timeout_s: float
-) -> Answer | None:
-    """Send a request to the host's agent. Return ``None`` after a server error or without a response."""
-    data = body if isinstance(body, bytes) else b"" if body is None else msgspec.json.encode(body)
-    try:
-        async with asyncio.timeout(timeout_s):
-            answer = Answer(*await sockets.request(network, host, method, path, data))
-    except OSError:
-        return None
-    return answer if answer.status < 500 else None
+class Sender(NamedTuple):
+    """The origin of requests.
 
+    Attributes:
+        token: the token that they carry, if any.
+        source: the machine that sends them. By default, that is the host of the agent that gets them.
+    """
 
-async def insist(network: sockets.Sockets, host: str, method: str, path: str, body: object = None) -> Answer:
-    """Repeat a request until it gets an answer."""
-    attempts = 1
-    while (answer := await attempt(network, host, method, path, body, REQUEST_TIMEOUT_S)) is None:
-        await asyncio.sleep(RETRY_S)
-        attempts += 1
-    return answer._replace(attempts=attempts)
+    network: sockets.Sockets
+    token: str = ""
+    source: str = ""
+
+    async def attempt(self, host: str, method: str, path: str, body: object, timeout_s: float) -> Answer | None:
+        """Send a request to the host's agent. Return ``None`` after a server error or without a response."""
+        data = body if isinstance(body, bytes) else b"" if body is None else msgspec.json.encode(body)
+        head = f"{method} {path} HTTP/1.0\r\n"
+        if self.token:
+            head += f"Authorization: Bearer {self.token}\r\n"
+        try:
+            async with asyncio.timeout(timeout_s):
+                answer = Answer(*await sockets.request(self.network, self.source or host, host, head, data))
+        except OSError:
+            return None
+        return answer if answer.status < 500 else None
+
+    async def insist(self, host: str, method: str, path: str, body: object = None) -> Answer:
+        """Repeat a request until it gets an answer."""
+        attempts = 1
+        while (answer := await self.attempt(host, method, path, body, REQUEST_TIMEOUT_S)) is None:
+            await asyncio.sleep(RETRY_S)
+            attempts += 1
+        return answer._replace(attempts=attempts)
+
+    async def create_token(self, host: str, name: str, rules: Sequence[str]) -> str:
+        """Create a token and return it. If the response with its secret is lost, revoke it and try again."""
+        request = {"name": name, "allow": rules}
+        while (answer := await self.insist(host, "POST", TOKENS, request)).status == 409:
+            await self.insist(host, "DELETE", f"{TOKENS}/{name}")
+        if answer.status != 201:
+            raise Violation(f"the token {name} was refused: {answer}")
+        return str(msgspec.json.decode(answer.body)["token"])
 
 
 class Client:
     """The application of an entry. It performs operations in order, and records them in the entry.
 
+    Args:
+        operator: sends the requests of operators, and creates the client's tokens.
+
     Attributes:
+        token_name: the name of the token that only this client uses; empty until it has one.
         unfinished: the number of operations that have no answer yet.
     """
 
-    def __init__(self, entry: Entry, machine: Machine, log: Callable[[str], None]) -> None:
+    def __init__(self, entry: Entry, machine: Machine, operator: Sender, log: Callable[[str], None]) -> None:
         self.entry, self._machine, self._log = entry, machine, log
+        self._operator = operator
+        self._sender = Sender(machine.sockets, source=OUTSIDE if entry.remote else "")
+        self.token_name = ""
         self.lease = ""
         self.healing = False
         self.unfinished = 0
@@ -71,6 +102,26 @@ class Client:
             await self._perform(operation)
         self.unfinished -= 1
 
+    async def obtain_token(self) -> None:
+        """Get a token for the entry's service, unless the client has a valid one or needs none."""
+        entry = self.entry
+        if not entry.secured or self.token_name:
+            return
+        name = f"{entry.id}-{entry.registrations}"
+        token = await self._operator.create_token(entry.host, name, [f"register:default/{entry.service}"])
+        self._sender = self._sender._replace(token=token)
+        self.token_name = name
+
+    async def register_once(self) -> Answer | None:
+        """Start the application, and send its registration without repeating it. It needs no heartbeats."""
+        entry = self.entry
+        entry.begin(Action.REGISTER)
+        self._machine.ports.add(entry.port)
+        answer = await self._sender.attempt(entry.host, "PUT", *self._registration(), REQUEST_TIMEOUT_S)
+        entry.complete(Action.REGISTER, self._machine.world.now)
+        entry.unknown = answer is None
+        return answer
+
     def stop_application(self) -> None:
         """Close the port and stop the heartbeats."""
         self._machine.ports.discard(self.entry.port)
@@ -81,6 +132,8 @@ class Client:
     async def _perform(self, operation: Operation) -> None:
         action, entry = operation.action, self.entry
         is_start = action in (Action.REGISTER, Action.START)
+        if action is Action.REGISTER:
+            await self.obtain_token()
         entry.begin(action)
         if action in (Action.REGISTER, Action.STOP, Action.FAIL):
             self.stop_application()
@@ -96,7 +149,7 @@ class Client:
             self._beats = asyncio.create_task(self._beat())
         if self.healing:  # other hosts may still be applying the return of the entry
             entry.may_reappear()
-        if status == 404 and action in OPERATOR:  # it has expired or is gone, and a 4xx changes nothing
+        if status == 404 and action in OPERATOR - {Action.REVOKE}:  # it has expired or is gone, and nothing changed
             entry.pending = None
             entry.unknown |= attempts > 1
         else:
@@ -110,9 +163,15 @@ class Client:
             case Action.DEREGISTER if entry.kind in CONSUL:
                 return await self._put(f"/v1/agent/service/deregister/{entry.id}")
             case Action.REMOVE if operation.consul:
-                return await self._put("/v1/catalog/deregister", {"Node": entry.host, "ServiceID": entry.id}, host)
-            case Action.DEREGISTER | Action.REMOVE:
-                return await insist(self._machine.sockets, host or entry.host, "DELETE", self._path)
+                body = {"Node": entry.host, "ServiceID": entry.id}
+                return await self._operator.insist(host, "PUT", "/v1/catalog/deregister", body)
+            case Action.DEREGISTER:
+                return await self._sender.insist(entry.host, "DELETE", self._path)
+            case Action.REMOVE:
+                return await self._operator.insist(host, "DELETE", self._path)
+            case Action.REVOKE:
+                name, self.token_name = self.token_name, ""
+                return await self._operator.insist(host, "DELETE", f"{TOKENS}/{name}")
             case Action.START | Action.FAIL if entry.kind in REPORTING:
                 verb = "pass" if action is Action.START else "fail"
                 return await self._put(f"/v1/agent/check/{verb}/service:{entry.id}")
@@ -120,22 +179,32 @@ class Client:
                 enable = str(action is Action.PAUSE).lower()
                 return await self._put(f"/v1/agent/service/maintenance/{entry.id}?enable={enable}")
             case Action.DRAIN | Action.MAINTAIN | Action.RELEASE:
-                return await self._put(f"{self._path}/status", {"status": _STATUSES[action]}, host)
+                return await self._operator.insist(host, "PUT", f"{self._path}/status", {"status": _STATUSES[action]})
         return Answer()
 
-    async def _put(self, path: str, body: object = None, host: str = "") -> Answer:
-        return await insist(self._machine.sockets, host or self.entry.host, "PUT", path, body)
+    async def _put(self, path: str, body: object = None) -> Answer:
+        return await self._sender.insist(self.entry.host, "PUT", path, body)
+
+    def _registration(self) -> tuple[str, dict[str, Any]]:
+        """Return the path and the body that register the entry."""
+        entry = self.entry
+        if entry.kind in CONSUL:
+            return "/v1/agent/service/register", _consul_service(entry)
+        body = _native_instance(entry)
+        if entry.remote:
+            body["host"] = entry.host
+            body["checks"][0]["target"] = self._machine.sockets.addresses[entry.host]
+        return self._path, body
 
     async def _register(self) -> Answer:
         entry = self.entry
-        if entry.kind in CONSUL:
-            return await self._put("/v1/agent/service/register", _consul_service(entry))
-        body: dict[str, Any] = _native_instance(entry)
+        path, body = self._registration()
         if entry.kind is Kind.SHARED:
-            granted = await insist(self._machine.sockets, entry.host, "POST", "/api/v1/leases", {"ttl": TTL_S})
+            granted = await self._sender.insist(entry.host, "POST", "/api/v1/leases", {"ttl": TTL_S})
             body["lease"] = msgspec.json.decode(granted.body)["id"]
-        answer = await self._put(self._path, body)
-        self.lease = (msgspec.json.decode(answer.body).get("lease") or {}).get("id", "")
+        answer = await self._put(path, body)
+        if entry.kind not in CONSUL:
+            self.lease = (msgspec.json.decode(answer.body).get("lease") or {}).get("id", "")
         return answer
 
     async def _beat(self) -> None:
@@ -146,7 +215,7 @@ class Client:
         while last != 404 or entry.kind is not Kind.SHARED:
             await asyncio.sleep(sent + BEAT_S - world.now)
             sent = world.now
-            answer = await attempt(self._machine.sockets, entry.host, "PUT", path, None, BEAT_TIMEOUT_S)
+            answer = await self._sender.attempt(entry.host, "PUT", path, None, BEAT_TIMEOUT_S)
             if answer is not None and answer.status != last:
                 last = answer.status
                 self._log(f"heartbeats of {entry.id} get {last}")

@@ -9,6 +9,7 @@ checked against :mod:`harness.fleet.model`:
 - A host that is cut off follows its own checks, and keeps publishing its live entries across the link's return.
 - In a last outage, which is a cut or a lost quorum, applications start, move and stop (:mod:`harness.sim.outage`).
   Every interface of their host follows within a second, and those of all hosts afterwards.
+- No agent puts back an entry whose token is revoked. Each client has a token of its own, unless the cluster is open.
 - No agent logs an error.
 
 This command reproduces a seed exactly on the same commit. ``--verbose`` prints its journal with the agents' logs.
@@ -28,11 +29,13 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
+from types import SimpleNamespace
 from typing import Any, Final
 from unittest.mock import patch
 
 import msgspec
 
+from discovery.access import host_tokens
 from discovery.consul import agent_membership
 from discovery.model import lease_text
 from harness.fleet import views
@@ -47,12 +50,13 @@ from harness.fleet.plan import (
     WIPING,
     Fault,
     FaultKind,
+    Interruption,
     Operation,
     Plan,
     Round,
-    generate,
+    generate_for_simulator,
 )
-from harness.sim.agent_clients import Client, insist
+from harness.sim.agent_clients import OUTSIDE, Client, Sender
 from harness.sim.event_loop import SimLoop
 from harness.sim.hosts import AgentNode, Machine, SimEdge
 from harness.sim.invariants import Invariants, Violation
@@ -74,6 +78,7 @@ _OPERATION_GAP_S: Final = (0.0, 0.1)
 _HEAL_DELAY_S: Final = (0.0, 3.0)
 _RETRANSMISSION_S: Final = 0.2  # after this time without acknowledgments, TCP also stalls in the other direction
 _PEER_SILENCE_S: Final = 3.0  # after this time, the nodes give up a Raft stream that is blocked
+_RACE_S: Final = 1.0  # a correction whose token was checked just before its revocation may still be committed
 _LOCAL_ACTIONS: Final = (Action.START, Action.FAIL, Action.DEREGISTER)
 _NETWORK_FAULTS: Final = ISOLATING | {FaultKind.LINK}
 
@@ -94,16 +99,21 @@ class AgentSimulation:
     def __init__(self, seed: int, plan: Plan) -> None:
         self.seed, self.plan, self.world = seed, plan, World(seed)
         self.network = Network(self.world)
-        self.sockets = Sockets(self.network, {name: f"10.0.0.{n}" for n, name in enumerate((*NODES, *EDGES), 1)})
+        addresses = {name: f"10.0.0.{n}" for n, name in enumerate((*NODES, *EDGES, OUTSIDE), 1)}
+        self.sockets = Sockets(self.network, addresses)
         invariants = Invariants(self.world, len(NODES) // 2 + 1)
-        self.agents: dict[str, AgentNode | SimEdge] = {
-            **{name: AgentNode(name, [n for n in NODES if n != name], self.sockets, invariants) for name in NODES},
-            **{name: SimEdge(name, list(NODES), self.sockets) for name in EDGES},
+        self._nodes = {
+            name: AgentNode(name, [n for n in NODES if n != name], self.sockets, invariants, secured=plan.secured)
+            for name in NODES
         }
+        self._edges = {name: SimEdge(name, list(NODES), self.sockets) for name in EDGES}
+        self.agents: dict[str, AgentNode | SimEdge] = {**self._nodes, **self._edges}
         self.model = Model({entry.id: replace(entry) for entry in plan.entries})
         self.journal: list[str] = []
         self._machines = {name: agent.machine for name, agent in self.agents.items()}
-        self._clients = {entry.id: Client(entry, self._machines[entry.host], self.log) for entry in self.model}
+        self._operator = Sender(self.sockets)
+        self._clients: dict[str, Client] = {}
+        self._revoked_at: dict[str, int] = {}  # by entry, the revision after which nothing may create it
         self._services = sorted({entry.service for entry in plan.entries})
         self._watcher = views.Watcher(self.model, threading.RLock(), self.violate)
         self._observed: dict[str, tuple[object, set[str]]] = {}  # by host: the version of its DNS, and its addresses
@@ -121,8 +131,8 @@ class AgentSimulation:
         """Carry out the plan. Raises :class:`Violation`."""
         with _simulated_system(self):
             try:
-                for agent in self.agents.values():
-                    self.world.after(self.world.between(0, 0.3), agent.start)
+                for node in self._nodes.values():
+                    self.world.after(self.world.between(0, 0.3), node.start)
                 script = self._loop.run(self._loop.create_task, self._play_all())
                 while not (script.done() or self._violations):
                     self.world.run_until(self.world.now + POLL_S)
@@ -150,6 +160,12 @@ class AgentSimulation:
     # The script
 
     async def _play_all(self) -> None:
+        if self.plan.secured:
+            await self._create_tokens()
+        for edge in self._edges.values():
+            self.world.after(self.world.between(0, 0.3), edge.start)
+        for entry in self.model:
+            self._clients[entry.id] = Client(entry, self._machines[entry.host], self._operator, self.log)
         await self._wait("the agents to register", self._missing_agents)
         await self._perform(self.plan.setup)
         await self._converge()
@@ -159,12 +175,24 @@ class AgentSimulation:
         await self._converge(expired=True)
         await self._change_during_an_outage()
 
+    async def _create_tokens(self) -> None:
+        """Give the operator and the edges the tokens that ``discovery init`` and ``join`` would."""
+        first = self._machines[NODES[0]]
+        await self._wait("the first node", lambda: [] if first.is_serving else ["it does not serve"])
+        installer = Sender(self.sockets, first.local_token)
+        self._operator = Sender(self.sockets, await installer.create_token(first.name, "admin", ["operate"]))
+        for name, edge in self._edges.items():
+            edge.token = await installer.create_token(first.name, host_tokens.of_edge(name), host_tokens.EDGE_RULES)
+
     async def _change_during_an_outage(self) -> None:
         for client in self._clients.values():  # the plan has ended
             client.stop_application()
         self._services = []
         host = self.world.random.choice(list(self.agents))
-        applications = Applications(self._machines[host])
+        token = ""
+        if self.plan.secured:
+            token = await self._operator.create_token(host, "applications", ["read", "register:default"])
+        applications = Applications(self._machines[host], Sender(self.sockets, token))
         for _ in range(_CHANGES // 2):
             await applications.change()
 
@@ -193,6 +221,8 @@ class AgentSimulation:
         for machine in (self._machines[fault.host] for fault in step.faults if fault.kind is FaultKind.REVERT):
             self._records[machine.name] = machine.record, machine.record_touched_s
             self.model.copy_disk(machine.name)
+        for operation, interruption in step.interrupted:
+            await self._interrupt(operation, interruption)
         if step.quiet:
             await self._perform(step.quiet)
             await self._converge()
@@ -214,8 +244,21 @@ class AgentSimulation:
 
     async def _perform(self, operations: Iterable[Operation]) -> None:
         for operation in operations:
-            self._loop.create_task(self._clients[operation.entry].perform(operation))
+            self._loop.create_task(self._perform_one(operation))
             await asyncio.sleep(self.world.between(*_OPERATION_GAP_S))
+
+    async def _perform_one(self, operation: Operation) -> None:
+        client = self._clients[operation.entry]
+        await client.perform(operation)
+        if operation.action is not Action.REVOKE:
+            return
+        if client.healing:
+            await asyncio.sleep(_RACE_S)
+        if client.entry.revoked and not client.token_name:
+            self._revoked_at[operation.entry] = self._latest_revision()
+
+    def _latest_revision(self) -> int:
+        return max(machine.state.store.revision for machine in self._machines.values())
 
     async def _wait(self, what: str, problems: Callable[[], Sequence[str]]) -> None:
         deadline = self.world.now + TIMEOUT_S
@@ -241,6 +284,7 @@ class AgentSimulation:
         store, (known, addresses) = machine.state.store, self._observed.get(machine.name, (None, set()))
         version = (machine.loop, store, store.revision, machine.state.hub.overrides)
         if version != known:
+            self._check_revocations(machine)
             before, addresses = addresses, machine.published()
             self._observed[machine.name] = version, addresses
             if changed := [e for e in self.model if (e.address in addresses) != (e.address in before)]:
@@ -251,6 +295,17 @@ class AgentSimulation:
         pinned = {entry.id for entry in self.model if entry.pinned}
         for service in self._services:
             self._watcher.observe(machine.name, service, addresses, self.world.now, pinned)
+
+    def _check_revocations(self, machine: Machine) -> None:
+        """Check that no entry was created after the revocation of its token, except by the restore of a backup."""
+        store = machine.state.store
+        for id, revision in list(self._revoked_at.items()):
+            client = self._clients[id]
+            record = store.instance("default", client.entry.service, id)
+            if client.token_name:  # it has a new one
+                del self._revoked_at[id]
+            elif record is not None and record.create_revision > max(revision, store.base):
+                self.violate(f"{id} was put back although its token is revoked")
 
     def _not_yet_told(self, machine: Machine) -> set[str]:
         """Return the entries that a thawed agent cannot yet know to be dead, until it has caught up.
@@ -298,10 +353,42 @@ class AgentSimulation:
 
     # Faults
 
+    async def _interrupt(self, operation: Operation, interruption: Interruption) -> None:
+        client = self._clients[operation.entry]
+        await client.obtain_token()
+        self.log(f"FAULT: {interruption} at {operation}")
+        if interruption is Interruption.CRASH:
+            await client.perform(operation)
+            self._inject([Fault(FaultKind.KILL, client.entry.host)])
+            self.agents[client.entry.host].start()
+        else:
+            await self._commit_late(client)
+        await self._converge()
+
+    async def _commit_late(self, client: Client) -> None:
+        """Freeze the followers until the leader has given up a registration. They find it in their sockets."""
+        entry = client.entry
+        leader = self._nodes[entry.host]
+        followers = [node for node in self._nodes.values() if node is not leader]
+        while not leader.engine.status().ready:
+            for node in followers:
+                node.transfer(leader.name)
+            await asyncio.sleep(1)
+
+        faults = [Fault(FaultKind.FREEZE, node.name) for node in followers]
+        began = self.world.now
+        self._inject(faults)
+        answer = await client.register_once()
+        await self._heal(faults, began)
+        await self._converge()
+        if answer is None and leader.registry.store.instance("default", entry.service, entry.id):
+            self.log(f"{entry.id} was committed after its error")
+
     def _inject(self, faults: Sequence[Fault]) -> None:
         self._watcher.restarting = [fault.host for fault in faults if fault.kind in RESTARTING]
         for fault in faults:
             self.log(f"FAULT: {fault}")
+            self.model.disturb(fault.host)
             for source, target in self._dropped(fault):
                 self.network.block(source, target)
                 self.world.after(_RETRANSMISSION_S, partial(self.network.block, target, source))
@@ -369,8 +456,7 @@ class AgentSimulation:
         if fault.kind is FaultKind.FREEZE:
             published = agent.machine.published()
             outdated = {entry.address for entry in self.model if entry.operated or entry.host != fault.host}
-            revision = max(machine.state.store.revision for machine in self._machines.values())
-            self._thawed[fault.host] = revision, published & outdated
+            self._thawed[fault.host] = self._latest_revision(), published & outdated
             agent.resume()
             return
         if fault.kind in WIPING:
@@ -391,7 +477,7 @@ class AgentSimulation:
         return sorted(names, key=lambda name: any(fault.peer == name for fault in faults))
 
     async def _back_up(self) -> bytes:
-        answer = await insist(self.sockets, NODES[0], "GET", "/api/v1/snapshot?consistency=strong")
+        answer = await self._operator.insist(NODES[0], "GET", "/api/v1/snapshot?consistency=strong")
         assert answer.status == 200, answer
         self.model.back_up()
         self.log("BACKUP")
@@ -401,7 +487,7 @@ class AgentSimulation:
         host = self._healthy(faults)[0]
         self.model.restore([fault.host for fault in faults])
         self.log(f"RESTORE at {host}")
-        answer = await insist(self.sockets, host, "PUT", "/api/v1/snapshot?force=true", backup)
+        answer = await self._operator.insist(host, "PUT", "/api/v1/snapshot?force=true", backup)
         assert answer.status == 200, answer
         self._history = msgspec.json.decode(answer.body)["history"]
 
@@ -437,10 +523,12 @@ def _simulated_system(simulation: AgentSimulation) -> Iterator[None]:
     replacements: dict[str, Any] = {
         "time.time": lambda: world.now,
         "time.time_ns": lambda: int(world.now * 1e9),
-        "secrets.token_hex": lambda size: ids.randbytes(size).hex(),
+        "secrets.token_bytes": ids.randbytes,
         **{f"random.{name}": getattr(ids, name) for name in ("random", "sample", "shuffle", "uniform")},
         "discovery.api.edge.upstream.ResettingConnector": simulation.sockets.connector,
         "discovery.edge.feed_client.ResettingConnector": simulation.sockets.connector,
+        "discovery.edge.feed_client.user_files": SimpleNamespace(read_token=str),
+        "discovery.api.caller.netlink": SimpleNamespace(links=list, addresses=list),
         "aiohttp.connector.monotonic": lambda: world.now,
         "discovery.lease.ids._lease_ids": iter(lambda: ids.getrandbits(62) + 1, 0),
         "discovery.api.http.server.Connection.is_abandoned": lambda c: not c.transport or c.transport.has_peer_closed,
@@ -471,7 +559,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _run_seed(seed: int, rounds: int, verbose: bool) -> bool:
-    simulation = AgentSimulation(seed, generate(seed, rounds, KINDS))
+    simulation = AgentSimulation(seed, generate_for_simulator(seed, rounds, KINDS))
     try:
         report = simulation.run()
     except Violation as error:

@@ -1,7 +1,7 @@
 """Nodes and edges as agents in virtual time, assembled from the parts that their ``main`` modules use.
 
-They run the real HTTP API, feed client, forwarder, registration loop, check runner, host record and reconciler.
-Only the sockets, the files, the probes and the DNS workers are simulated.
+They run the real HTTP API, authorizer, feed client, forwarder, registration loop, check runner, host record and
+reconciler. Only the sockets, the files, the probes and the DNS workers are simulated.
 """
 
 from __future__ import annotations
@@ -17,12 +17,13 @@ from typing import Any, Final
 import msgspec
 
 from discovery import feature_levels, limits
+from discovery.access import acl
 from discovery.agent.host import Host
 from discovery.agent.loop import AgentLoop
 from discovery.agent.reconciler import Reconciler, Transport
 from discovery.agent.record_file import RecordFile
 from discovery.agent.service import LocalServices
-from discovery.api import app
+from discovery.api import app, auth
 from discovery.api.agents import check_results
 from discovery.api.edge.forwarder import Link
 from discovery.api.edge.upstream import Upstream
@@ -45,13 +46,14 @@ from discovery.errors import NotApplied
 from discovery.feed import edge_frames
 from discovery.feed.server import FeedHub
 from discovery.lease.leadership import BackgroundTasks
-from discovery.model import Check
+from discovery.model import Check, Token
 from discovery.node.agent import NodeAgent
 from discovery.node.local_services import NodeTransport
 from discovery.raft.protocol.status import MemberStatus
 from discovery.raft.protocol.types import RaftStatus
 from discovery.registry.service import Registry
 from discovery.reserved_keys.agents import NEW_CLUSTER, SETTINGS_KEY, AgentInfo
+from discovery.security import tokens
 from discovery.store import Outcome, Store
 from harness.sim.event_loop import SimLoop
 from harness.sim.invariants import Invariants
@@ -100,6 +102,7 @@ class Machine:
     Attributes:
         ports: the ports on which its applications listen.
         state: the registry or replica of the current process.
+        local_token: the content of its ``operator-token`` file, which changes at each start.
         is_serving: its agent has started the API.
         on_event: called after each event that its agent has handled.
     """
@@ -112,6 +115,7 @@ class Machine:
         self.name, self.sockets, self.world = name, sockets, sockets.network.world
         self.ports: set[int] = set()
         self.boots = 0
+        self.local_token = ""
         self.record: bytes | None = None
         self.record_touched_s = 0.0
         self.is_serving = False
@@ -124,15 +128,23 @@ class Machine:
         await asyncio.sleep(self.sockets.latency_s())
         return ProbeResult("passing") if check.port in self.ports else ProbeResult("critical", "connection refused")
 
-    def begin(self, loop: SimLoop, state: Registry | Replica, agent: AgentInfo) -> AgentInfo:
+    def begin(
+        self, loop: SimLoop, state: Registry | Replica, agent: AgentInfo, own_token: Callable[[], str] | None = None
+    ) -> AgentInfo:
         """Open the record in a new process, and return the agent's complete description."""
         self.loop, self.state = loop, state
         self.sockets.attach(self.name, loop)
         clock = weakref.proxy(loop)  # the budget lives as long as its loop, so it must not keep the loop alive
         read_budget.current().now = lambda: clock.time()
-        own_token = str if agent.role == "edge" else None
         self.host = Host(SimRecordFile(self), state, state.hub.override, own_token, loop.time)
         return self.host.identify(agent)
+
+    def create_local_token(self, anonymous: str) -> Token | None:
+        """Replace the local token, if requests need tokens."""
+        if anonymous == "operate":
+            return None
+        self.local_token, token = tokens.generate(f"operator@{self.name}", ("operate",))
+        return token
 
     def end(self) -> None:
         """Release what the killed process held."""
@@ -154,10 +166,10 @@ class Machine:
         services.start(BackgroundTasks(_raise))
         return services.reconciler
 
-    def serve(self, agent: AgentInfo, link: Link | None = None) -> None:
+    def serve(self, agent: AgentInfo, anonymous: str, local_token: Token | None, link: Link | None = None) -> None:
         """Start the HTTP API."""
         resolver = Resolver(ZONE, DnsSettings(), lambda: self.state.store, lambda: self.host.is_cut_off)
-        settings = app.ApiSettings(ZONE, agent=agent, link=link, host=self.host)
+        settings = app.ApiSettings(ZONE, anonymous=anonymous, own=local_token, agent=agent, link=link, host=self.host)
         server = app.make_app(self.state, resolver=resolver, settings=settings, now=self.loop.time)
         self.sockets.listen(self.name, self.loop, server)
         self.is_serving = True
@@ -204,9 +216,10 @@ class AgentNode(SimNode):
     registry_class = _Registry
     raft_class = _Raft
 
-    def __init__(self, name: str, peers: list[str], sockets: Sockets, invariants: Invariants) -> None:
+    def __init__(self, name: str, peers: list[str], sockets: Sockets, invariants: Invariants, *, secured: bool) -> None:
         super().__init__(name, peers, sockets.network.world, sockets.network, invariants)
         self.machine = Machine(name, sockets)
+        self._anonymous = "none" if secured else "operate"
 
     def _build(self) -> None:
         super()._build()
@@ -219,18 +232,20 @@ class AgentNode(SimNode):
             lambda report: check_results.apply(registry, report, self.name),
             cluster=registry,
         )
-        reconciler = machine.reconcile(NodeTransport(registry, agent, Allowlist(), None), backend)
+        local_token = machine.create_local_token(self._anonymous)
+        authorizer = auth.make_authorizer(registry, self._anonymous, local_token)
+        reconciler = machine.reconcile(NodeTransport(registry, agent, Allowlist(), authorizer), backend)
         registration = NodeAgent(registry, agent).loop
         registration.reconciler = reconciler
         BackgroundTasks(_raise).spawn("agent", registration.run())
-        machine.spawn(CheckReaper(registry, self.loop.time).run(), self._serve(agent))
+        machine.spawn(CheckReaper(registry, self.loop.time).run(), self._serve(agent, local_token))
 
     async def _write_settings(self) -> None:
         await self.registry.write(Put(SETTINGS_KEY, msgspec.json.encode(NEW_CLUSTER)))
 
-    async def _serve(self, agent: AgentInfo) -> None:
+    async def _serve(self, agent: AgentInfo, local_token: Token | None) -> None:
         await self.registry.current.wait()
-        self.machine.serve(agent)
+        self.machine.serve(agent, self._anonymous, local_token)
 
     def kill(self, *, power: bool) -> None:
         if self.alive:
@@ -250,11 +265,16 @@ class AgentNode(SimNode):
 
 
 class SimEdge:
-    """An edge, with the same lifecycle methods as a node."""
+    """An edge, with the same lifecycle methods as a node.
+
+    Attributes:
+        token: its own token. Set it before the first start, if the cluster needs one.
+    """
 
     def __init__(self, name: str, nodes: list[str], sockets: Sockets) -> None:
         self.name, self.machine = name, Machine(name, sockets)
         self.alive = self.paused = False
+        self.token = ""
         self._urls = [_url(sockets.addresses[node]) for node in nodes]
         self._deferred: list[Callable[[], None]] = []
         self.wipe()
@@ -302,13 +322,18 @@ class SimEdge:
             loop.run(action)
             self.machine.on_event()
 
+    def _token(self) -> str:
+        return self.token
+
     def _build(self) -> None:
         machine, loop, address = self.machine, self._loop, self.machine.sockets.addresses[self.name]
         replica = Replica(self.name, FeedHub(lambda pid: None, loop.time), loop.time)
-        feed = FeedClient(replica, self._urls)
+        replica.token_required = bool(self.token)
+        feed = FeedClient(replica, self._urls, token_file=self.token)  # the simulated file has its content as its name
         upstream = Upstream(feed.followed_first, feed.servers)
-        cluster = ClusterClient(feed.servers, feed.related, str, lambda: replica.store.revision)
-        agent = machine.begin(loop, replica, AgentInfo(self.name, address, "edge", self._id, url=_url(address)))
+        cluster = ClusterClient(feed.servers, feed.related, self._token, lambda: replica.store.revision)
+        description = AgentInfo(self.name, address, "edge", self._id, url=_url(address))
+        agent = machine.begin(loop, replica, description, self._token)
         registration = AgentLoop(lambda: agent, cluster)
 
         async def post(report: Report) -> None:
@@ -317,8 +342,9 @@ class SimEdge:
             await cluster.post(f"/api/v1/agents/{self.name}/checks", msgspec.json.encode(report))
 
         transport = EdgeTransport(
-            replica, upstream, registration, lambda: agent, str, lambda: feed.following and feed.synced.is_set()
+            replica, upstream, registration, lambda: agent, self._token, lambda: feed.following and feed.synced.is_set()
         )
+        machine.host.tokens.request_voucher = transport.voucher
         backend = Backend(lambda: address, StoredChecks(), post, check_results.RESULTS_MAX, check_results.RENEWALS_MAX)
         machine.spawn(registration.run())
         registration.reconciler = machine.reconcile(transport, backend)
@@ -327,7 +353,7 @@ class SimEdge:
             replica.previous_histories.extend(histories)
             replica.install(edge_frames.unpack(chunks), loop.time() - current_s)
         machine.spawn(feed.run(), self._register_on_change(replica, registration), self._save_regularly(replica))
-        machine.spawn(self._serve(agent, feed, Link(upstream, registration, str, replica.caught_up), cluster))
+        machine.spawn(self._serve(agent, feed, Link(upstream, registration, self._token, replica.caught_up), cluster))
 
     async def _register_on_change(self, replica: Replica, registration: AgentLoop) -> None:
         known = None
@@ -347,7 +373,7 @@ class SimEdge:
     async def _serve(self, agent: AgentInfo, feed: FeedClient, link: Link, cluster: ClusterClient) -> None:
         try:
             await asyncio.wait([self._loop.create_task(feed.synced.wait())], timeout=limits.STALE_AFTER_S)
-            self.machine.serve(agent, link)
+            self.machine.serve(agent, acl.INHERIT, self.machine.create_local_token(acl.INHERIT), link)
             await asyncio.Event().wait()
         finally:
             await asyncio.gather(link.upstream.close(), cluster.close())

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any, Final
 
 from harness.api.interfaces import offered
-from harness.sim.agent_clients import attempt, insist
+from harness.sim.agent_clients import Sender
 from harness.sim.hosts import Machine
 
 SERVICE: Final = "changing"
@@ -17,11 +17,11 @@ _TTL_S: Final = 600  # so that the applications need no heartbeats
 _TIMEOUT_S: Final = 30.0
 
 
-async def interfaces(machine: Machine, service: str) -> dict[str, set[str]]:
+async def interfaces(sender: Sender, host: str, service: str) -> dict[str, set[str]]:
     """Return the addresses that each HTTP interface of a host offers to a caller on that host."""
 
     async def send(method: str, path: str, body: Any) -> bytes:
-        return (await insist(machine.sockets, machine.name, method, path, body)).body
+        return (await sender.insist(host, method, path, body)).body
 
     return await offered(send, service)
 
@@ -29,8 +29,9 @@ async def interfaces(machine: Machine, service: str) -> dict[str, set[str]]:
 class Applications:
     """One application for each API on a host. None repeats a request, so the agent must deliver them all."""
 
-    def __init__(self, machine: Machine) -> None:
+    def __init__(self, machine: Machine, sender: Sender) -> None:
         self._machine = machine
+        self._sender = sender
         self._addresses: dict[str, str] = {}
         self._starts = 0
 
@@ -38,7 +39,7 @@ class Applications:
         """Start, move or stop a random application, and return its request."""
         machine = self._machine
         api = machine.world.random.choice(APIS)
-        send = partial(attempt, machine.sockets, machine.name, timeout_s=_TIMEOUT_S)
+        send = partial(self._sender.attempt, machine.name, timeout_s=_TIMEOUT_S)
         if api in self._addresses and machine.world.random.random() < 0.6:
             del self._addresses[api]
             return asyncio.create_task(send(*_stop(api), None))
@@ -52,7 +53,7 @@ class Applications:
         # The Eureka API takes a loopback address for a placeholder, which only its own clients see.
         host = self._machine.sockets.addresses[self._machine.name]
         usable = {host if api == "eureka" else address for api, address in self._addresses.items()}
-        shown = await interfaces(machine, SERVICE)
+        shown = await interfaces(self._sender, machine.name, SERVICE)
         shown["DNS"] = machine.published(SERVICE)
         expected = dict.fromkeys(shown, usable) | {"Eureka": stated}
         wrong = {interface: addresses for interface, addresses in shown.items() if addresses != expected[interface]}

@@ -192,16 +192,20 @@ class _Response(asyncio.Protocol):
         self.ended.set()
 
 
-async def request(sockets: Sockets, host: str, method: str, path: str, body: bytes) -> tuple[int, bytes]:
-    """Send a request to a host's agent from that host, and return the status and body. Raises ConnectionError."""
+async def request(sockets: Sockets, source: str, host: str, head: str, body: bytes) -> tuple[int, bytes]:
+    """Send a request from ``source`` to a host's agent, and return the status and body. Raises ConnectionError.
+
+    Args:
+        head: the request line and the headers, except ``Content-Length``.
+    """
     response = _Response()
-    socket = await sockets.connect(response, host, host)
+    socket = await sockets.connect(response, source, host)
     try:
-        socket.write(f"{method} {path} HTTP/1.0\r\nContent-Length: {len(body)}\r\n\r\n".encode() + body)
+        socket.write(f"{head}Content-Length: {len(body)}\r\n\r\n".encode() + body)
         await response.ended.wait()
     finally:
         socket.close()
-    head, separator, content = response.data.partition(b"\r\n\r\n")
+    status_and_headers, separator, content = response.data.partition(b"\r\n\r\n")
     if not separator:
         raise ConnectionResetError("the agent closed the connection")
-    return int(head.split()[1]), content
+    return int(status_and_headers.split()[1]), content

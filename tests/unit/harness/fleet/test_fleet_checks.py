@@ -8,7 +8,7 @@ import pytest
 
 from harness.fleet.freshness import GRACE_S, Ledger, Revocation
 from harness.fleet.model import Action, Entry, Kind, Model
-from harness.fleet.plan import NODES, Fault, FaultKind, generate
+from harness.fleet.plan import NAMES, NODES, Fault, FaultKind, Interruption, generate, generate_for_simulator
 from harness.fleet.rollout_plan import ONE_PER_API, Change, generate_rollouts
 from harness.fleet.symptoms import is_reported
 from harness.fleet.views import View, Watcher, differences
@@ -47,8 +47,20 @@ def test_seed_determines_the_plan():
 def test_default_seeds_cover_every_fault_and_action():
     rounds = [step for seed in range(1, 31) for step in generate(seed, 3).rounds]
     assert {fault.kind for step in rounds for fault in step.faults} == set(FaultKind)
-    assert {operation.action for step in rounds for operation in [*step.early, *step.late]} == set(Action)
+    actions = {operation.action for step in rounds for operation in [*step.early, *step.late]}
+    assert actions == set(Action) - {Action.REVOKE}
     assert {(step.restore, bool(step.brief_s)) for step in rounds} == {(a, b) for a in (0, 1) for b in (0, 1)}
+
+
+def test_simulator_seeds_cover_revocations_interruptions_remote_clients_and_open_clusters():
+    plans = [generate_for_simulator(seed, 3, set(FaultKind)) for seed in range(1, 31)]
+    rounds = [step for plan in plans for step in plan.rounds]
+    assert {plan.secured for plan in plans} == {False, True}
+    assert {operation.action for step in rounds for operation in [*step.early, *step.late]} == set(Action)
+    assert {interruption for step in rounds if step.restore for _, interruption in step.interrupted} == set(
+        Interruption
+    )
+    assert {entry.host for plan in plans for entry in plan.entries if entry.remote} == set(NAMES)
 
 
 def test_seed_determines_the_rollouts():
