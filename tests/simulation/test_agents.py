@@ -85,7 +85,8 @@ def test_entry_that_an_operator_held_and_removed_returns_from_a_backup_with_main
     simulation.run()  # compares every host with the model
 
     assert simulation.model.entries[entry.id].registered
-    assert (entry.address in simulation.agents[NODES[0]].machine.published()) is (hold is Action.DRAIN)
+    after_restore = "\n".join(simulation.journal).partition("RESTORE")[2]
+    assert (f"{NODES[0]}: DNS +{entry.id}" in after_restore) is (hold is Action.DRAIN)
 
 
 # Tokens
