@@ -102,6 +102,7 @@ class FeedHub:
         self.on_update: Callable[[WorkerConnection, frames.Update], None] = reject_update
         # None until the first call of `override` or `set_store`. Meanwhile, workers keep those of the last process.
         self.overrides: Mapping[frames.InstanceKey, Instance | None] | None = None
+        self._instances: Mapping[frames.InstanceKey, InstanceRecord | None] = {}  # from the last call of `override`
         self._own_host: dict[frames.InstanceKey, Instance | None] = {}
         self.killed = 0
         self.children: Sequence[tuple[str, int, float]] = ()  # per supervised process: name, starts, restart backoff
@@ -159,21 +160,30 @@ class FeedHub:
         ``None`` hides an instance. The mapping replaces the previous one. Its differences are written to the workers
         at once, in order with :meth:`publish`. Zone transfers and edges still get the store.
         """
-        overrides = {key: None if record is None else record.spec for key, record in instances.items()}
-        self._set_overrides(overrides | self._own_host)
+        changed = changed_keys(self._instances, instances)
+        self._instances = dict(instances)
+        overrides = {**(self.overrides or {}), **self._own_host}
+        for key in changed:
+            if key in instances:
+                record = instances[key]
+                overrides[key] = None if record is None else record.spec
+            else:
+                del overrides[key]
+        if changed or self.overrides is None:
+            self._set_overrides(overrides, [*changed, *self._own_host])
 
     def set_own_host(self, host: Host) -> None:
         """Describe this host to the workers. It is an override, so it reaches them without a quorum."""
         self._own_host = {consul_keys.OWN_HOST: consul_keys.own_host_instance(host)}
         if self.overrides is not None:
-            self._set_overrides({**self.overrides, **self._own_host})
+            self._set_overrides({**self.overrides, **self._own_host}, list(self._own_host))
 
-    def _set_overrides(self, overrides: Mapping[frames.InstanceKey, Instance | None]) -> None:
-        changed = changed_keys(self.overrides or {}, overrides)
-        if changed or self.overrides is None:
-            self.overrides = overrides
-            for connection in self._connections:
-                connection.send_overrides(changed)
+    def _set_overrides(
+        self, overrides: Mapping[frames.InstanceKey, Instance | None], changed: Sequence[frames.InstanceKey]
+    ) -> None:
+        self.overrides = overrides
+        for connection in self._connections:
+            connection.send_overrides(changed)
 
     def _sync_all(self, store: Store) -> None:
         self._dns_revision = last_dns_revision(store)

@@ -1,7 +1,7 @@
 """Measure what it costs an edge to put back the services of its host, after the restore of a backup that lacks them.
 
 It exits with status 1 if the cost grows too fast with the number of services, or if a heartbeat gets 404.
-Run by ``make bench``; it takes about three minutes.
+Run by ``make bench``; it takes about five minutes.
 
     bench_restore.py                              print the tables
     bench_restore.py --page docs/performance.md   also put the results on that page
@@ -47,7 +47,8 @@ COLUMNS = (
     "CPU of its DNS workers",
     "CPU of the leader",
     "All back after",
-    "Those with heartbeats after",
+    "Native ones after",
+    "Reporting TTL checks after",
     "Heartbeats that got 404",
 )
 
@@ -81,22 +82,29 @@ class Service(NamedTuple):
 
 
 # They are registered last and their names sort last, so only a priority can bring them back early.
-WITH_HEARTBEATS = [
-    *(Service(f"z-ttl-{number}", 20_000 + number, "consul with a TTL check") for number in range(CLIENTS_PER_API)),
-    *(Service(f"z-native-{number}", 21_000 + number, "native") for number in range(CLIENTS_PER_API)),
-]
+REPORTING = [Service(f"z-ttl-{n}", 20_000 + n, "consul with a TTL check") for n in range(CLIENTS_PER_API)]
+NATIVE = [Service(f"z-native-{n}", 21_000 + n, "native") for n in range(CLIENTS_PER_API)]
+WITH_HEARTBEATS = REPORTING + NATIVE
 
 
 class Round(NamedTuple):
-    """The cost of one restore. A time is infinite if the services did not return within ``GIVE_UP_S``."""
+    """The cost of one restore.
+
+    Args:
+        back_s: when each service was back; infinite if that took longer than ``GIVE_UP_S``.
+        statuses: those of the heartbeats.
+    """
 
     edge_cpu_s: float
     workers_cpu_s: float
     leader_cpu_s: float
-    all_back_s: float
-    heartbeats_back_s: float
-    missing: int
+    back_s: dict[Service, float]
     statuses: list[int]
+
+    @property
+    def missing(self) -> int:
+        """The number of services that did not return."""
+        return list(self.back_s.values()).count(math.inf)
 
 
 def services_of(size: int) -> list[Service]:
@@ -150,20 +158,19 @@ def wait_until_caught_up(host: Host, leader: Host) -> None:
     eventually(has_caught_up, GIVE_UP_S, f"{host.id} to catch up")
 
 
-def wait_until_back(node: Host, services: Sequence[Service], started_s: float) -> tuple[float, float, int]:
-    """Return when a node had all services, when it had those with heartbeats, and how many it still lacks."""
-    heartbeats_back_s = math.inf
+def wait_until_back(node: Host, services: Sequence[Service], started_s: float) -> dict[Service, float]:
+    """Return how long after ``started_s`` a node had each service."""
+    back_s = dict.fromkeys(services, math.inf)
+    missing = set(services)
     with node.connect() as connection:
         while True:
             names = node.request("GET", "/v1/catalog/services?stale", connection=connection).json()
             elapsed_s = time.monotonic() - started_s
-            missing = {service for service in services if service.name not in names}
-            if missing.isdisjoint(WITH_HEARTBEATS):
-                heartbeats_back_s = min(heartbeats_back_s, elapsed_s)
-            if not missing:
-                return elapsed_s, heartbeats_back_s, 0
-            if elapsed_s > GIVE_UP_S:
-                return math.inf, heartbeats_back_s, len(missing)
+            returned = {service for service in missing if service.name in names}
+            back_s.update(dict.fromkeys(returned, elapsed_s))
+            missing -= returned
+            if not missing or elapsed_s > GIVE_UP_S:
+                return back_s
             time.sleep(POLL_S)
 
 
@@ -181,10 +188,10 @@ def measure_round(site: Deployment, backup: bytes, services: Sequence[Service], 
         response = leader.request("PUT", "snapshot?force=true", backup)
         assert response.status == 200, response.body
         wait_until_caught_up(follower, leader)
-        all_back_s, heartbeats_back_s, missing = wait_until_back(follower, services, started_s)
+        back_s = wait_until_back(follower, services, started_s)
         wait_until_caught_up(edge, leader)
         used_s = cpu.node_s(edge.id), cpu.workers_s(edge.id), cpu.node_s(leader.id)
-    return Round(*used_s, all_back_s, heartbeats_back_s, missing, statuses)
+    return Round(*used_s, back_s, statuses)
 
 
 def measure(folder: Path, size: int) -> list[Round]:
@@ -211,7 +218,9 @@ def measure(folder: Path, size: int) -> list[Round]:
         return rounds
 
 
-def duration(times_s: Sequence[float]) -> str:
+def time_until_back(rounds: Sequence[Round], services: Sequence[Service]) -> str:
+    """Describe how long the last of some services took to return."""
+    times_s = [max(each.back_s[service] for service in services) for each in rounds]
     if math.inf in times_s:
         return f"over {GIVE_UP_S} s"
     return f"{median(times_s):.1f} s"
@@ -226,8 +235,9 @@ def report_size(report: Report, size: int, rounds: Sequence[Round]) -> bool:
         f"{median(each.edge_cpu_s for each in rounds):.2f} s",
         f"{median(each.workers_cpu_s for each in rounds):.2f} s",
         f"{median(each.leader_cpu_s for each in rounds):.2f} s",
-        duration([each.all_back_s for each in rounds]),
-        duration([each.heartbeats_back_s for each in rounds]),
+        time_until_back(rounds, services_of(size)),
+        time_until_back(rounds, NATIVE),
+        time_until_back(rounds, REPORTING),
         f"{not_found:,} of {len(statuses):,}",
     )
     report.row(TABLE, *cells)
