@@ -7,7 +7,6 @@ deregistration by itself only for a recorded entry, and only from a client that 
 from __future__ import annotations
 
 import contextlib
-import math
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial, update_wrapper
 from typing import Final
@@ -16,9 +15,10 @@ from aiohttp import web
 from msgspec import structs
 
 from discovery import limits
-from discovery.access.acl import AccessTarget
+from discovery.agent import client_requests
 from discovery.agent.entries import Location, Name, name_of
 from discovery.agent.host import Host
+from discovery.agent.results import Source
 from discovery.agent.slow_requests import IfSlow
 from discovery.api import offline_writes
 from discovery.api.auth import request_token
@@ -66,7 +66,9 @@ def _wrappers(method: str, at_node: Route) -> Iterator[Wrapper]:
     if key in _WITHDRAWALS:
         yield _save
     if key in _DECLARABLE:
-        write = offline_writes.Write(at_node.methods[method].handler, _DECLARABLE[key])
+        yield partial(offline_writes.declaring, offline_writes.Write(at_node.methods[method].handler))
+    if key in _CONSUL_DECLARABLE:
+        write = offline_writes.Write(at_node.methods[method].handler, _CONSUL_DECLARABLE[key], _accept_saved)
         yield partial(offline_writes.declaring, write)
     if key == ("DELETE", "instance"):
         yield _hide_exited_container  # last, so that it lasts until a declaration takes over
@@ -83,11 +85,15 @@ def _require_waiting_client(host: Host, call: Call) -> None:
 
 
 def _may_speak_for(host: Host, call: Call, name: Name) -> bool:
-    """Return whether the cluster would let the client change a recorded Consul entry."""
-    label = host.service_of(name)
-    if label is None or not call.access.allows("register", AccessTarget(consul_names.NAMESPACE, label or None)):
+    """Return whether a client is local, and the cluster would let it change a recorded entry."""
+    slot = host.record.slot(name)
+    entry = slot.declared or slot.copy
+    if entry is None or not _is_local(call):
         return False
-    return host.tokens.knows(name, request_token(call))
+    access = offline_writes.verified_access(host, call)
+    if access is None and slot.proof.has_token(request_token(call)) and not host.proofs.has_ended(slot.proof):
+        access = call.access  # the cluster has accepted this token, although the edge's store does not have it
+    return access is not None and offline_writes.may_change(access, entry)
 
 
 async def _read_body(call: Call) -> bytes:
@@ -97,7 +103,7 @@ async def _read_body(call: Call) -> bytes:
 
 
 async def _save(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
-    async with host.saving():
+    async with host.saver.saving():
         return await handler(call)
 
 
@@ -124,9 +130,7 @@ async def _note_deregistration(
     finally:
         if status < 300 or status == 404 or status >= 500:
             for name in names:
-                host.record.deregistered(name)
-                if was_in_contact and _is_outcome_unknown(status):
-                    host.removal_unanswered(name)
+                client_requests.deregistered(host, name, is_unanswered=was_in_contact and _is_outcome_unknown(status))
 
 
 def _is_outcome_unknown(status: int) -> bool:
@@ -171,18 +175,27 @@ async def _service_in_body(call: Call) -> Name | None:
         return None  # the handler reports it
 
 
+async def _accept_saved(host: Host, call: Call) -> web.StreamResponse:
+    """Respond with 200 in place of the cluster. A Consul client does not repeat its request, so it must be on disk."""
+
+    async def accept(request: ConsulRequest) -> web.StreamResponse:
+        host.saver.require_saved(await client_requests.show(host))
+        return request.respond_empty()
+
+    return await with_plain_errors(accept)(call)
+
+
 # Registrations
 
 
 async def _register(host: Host, handler: Handler, call: Call, name: Name) -> web.StreamResponse:
     started_s = host.clock()
-    if host.record.is_withdrawn(name):
-        await host.finish_removal(name)
-    async with host.requesting(name):
+    if name in host.record.unsettled and host.record.slots[name].is_withdrawn:
+        await client_requests.finish_removal(host, name)
+    async with client_requests.requesting(host, name):
         response = await handler(call)
         if response.status < 300:
-            host.registered(name, request_token(call), started_s)
-            await host.save_registrations()
+            await client_requests.registered(host, (name,), request_token(call), started_s)
     return response
 
 
@@ -209,11 +222,9 @@ async def _register_instances(host: Host, handler: Handler, call: Call) -> web.S
     started_s = host.clock()
     response = await handler(call)
     if response.status < 300 and _is_local(call):
-        token = request_token(call)
         # The store of an edge that lags does not show yet which items were accepted.
-        for location in registrations.registered_locations(body_of(response)):
-            host.registered(Name.of_instance(*location), token, started_s)
-        await host.save_registrations()
+        names = [Name.of_instance(*location) for location in registrations.registered_locations(body_of(response))]
+        await client_requests.registered(host, names, request_token(call), started_s)
     return response
 
 
@@ -222,14 +233,10 @@ async def _register_instances(host: Host, handler: Handler, call: Call) -> web.S
 
 async def _report(verb: str, host: Host, handler: Handler, call: Call) -> web.StreamResponse:
     id, started_s = call.parameters["id"], host.clock()
-    if host.declarations.items:
-        is_declared = await _report_declared(verb, host, call)
-        if is_declared and host.record.ttl_check(id) is None:
-            return ConsulRequest(call).respond_empty()
-
-    name = host.record.ttl_check(id)
-    if name is None or not _is_local(call):
+    slot = host.record.with_ttl_check(id)
+    if slot is None or not _is_local(call):
         return await handler(call)
+    name = slot.name
     try:
         request = ConsulRequest(call)
         body = await _read_body(call) if verb == "update" else b""
@@ -239,103 +246,89 @@ async def _report(verb: str, host: Host, handler: Handler, call: Call) -> web.St
     if status != "critical":
         _require_waiting_client(host, call)
 
+    def note(source: Source) -> None:
+        client_requests.report(host, id, status, output, source, request_token(call), started_s)
+
+    def show_if_stale() -> None:  # the host's view must not wait for a slow or cut link
+        if host.is_stale and _may_speak_for(host, call, name):
+            note("pending")
+
     async def show_in_outage() -> None:
         await host.outage.wait()
-        if _may_speak_for(host, call, name):
-            host.reporting(id, status, output, started_s)
+        show_if_stale()
 
-    accepts_alone = host.must_queue(name) and _may_speak_for(host, call, name)
+    accepts_alone = client_requests.must_queue(host, host.record.slot(name)) and _may_speak_for(host, call, name)
     if not accepts_alone:
-        saving = contextlib.nullcontext() if status == "passing" else host.saving()
-        async with saving, host.requesting(name):
-            if not host.record.is_settled and _may_speak_for(host, call, name):
-                host.reporting(id, status, output, started_s)
+        saving = contextlib.nullcontext() if status == "passing" else host.saver.saving()
+        async with saving, client_requests.requesting(host, name):
+            if name in host.record.unsettled:
+                show_if_stale()
             with IfSlow(host.slow_requests, show_in_outage):
                 response = await handler(call)
             if response.status < 300:
-                host.reported(id, status, output, request_token(call), started_s)
-        has_failed = response.status == 404 or response.status >= 500
-        if not (has_failed and _may_speak_for(host, call, name)):
+                note("host")
+        if not (_has_failed(response.status) and _may_speak_for(host, call, name)):
             return response
 
     async def accept(request: ConsulRequest) -> web.StreamResponse:
-        is_known = await host.accept_report(id, status, output, started_s)
+        is_known = await client_requests.accept_report(host, id, status, output, request_token(call), started_s)
         return request.respond_empty() if is_known else await handler(call)
 
     return await with_plain_errors(accept)(call)
 
 
-async def _report_declared(verb: str, host: Host, call: Call) -> bool:
-    """Apply a report to the TTL check of an undelivered service, and return whether there is one."""
-    try:
-        request = ConsulRequest(call)
-        body = await _read_body(call) if verb == "update" else b""
-        status, output = report_of(request, verb, body)
-    except ConsulError:
-        return False  # the handler reports it
-    found = host.declarations.find_check(call.parameters["id"])
-    if found is None:
-        return False
-    name, check = found
-    if check.kind != "ttl":
-        return False
-
-    async with host.requesting(name):  # a delivery that is under way has the earlier result
-        if host.declarations.find_check(check.id) is None or not _may_change_declared(host, call, name):
-            return False
-        host.declarations.report(name, check.id, status, output, host.clock())
-        await host.publish_declarations()
-    return True
-
-
-def _may_change_declared(host: Host, call: Call, name: Name) -> bool:
-    declaration = host.declarations.items.get(name)
-    if declaration is None:
-        return False
-    entry = declaration.entry or declaration.base
-    access = offline_writes.verified_access(host, call)
-    return entry is not None and access is not None and offline_writes.may_change(access, entry)
+def _has_failed(status: int) -> bool:
+    """Return whether the registry may have lost the entry of a request, or was out of reach."""
+    return status == 404 or status >= 500
 
 
 async def _set_maintenance(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
     response = await handler(call)
-    if response.status < 300 and _is_local(call):
-        host.adopt_token(Name("service", call.parameters["id"]), request_token(call))
+    name = Name("service", call.parameters["id"])
+    proof = host.record.slot(name).proof
+    # The caller may be an operator, whose token must not replace one that works.
+    if response.status < 300 and _is_local(call) and (not proof.is_usable or host.proofs.has_ended(proof)):
+        client_requests.vouch(host, name, request_token(call))
     return response
 
 
 async def _deregister_service(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
     name = Name("service", call.parameters["id"])
-    if "mirror" in call.raw_query or not _is_local(call) or host.is_from_file(name):
+    slot = host.record.slot(name)
+    is_from_file = slot.entry is not None and slot.entry.is_from_file
+    if "mirror" in call.raw_query or not _is_local(call) or is_from_file:
         return await handler(call)
-    was_withdrawn = False
+    started_s = host.clock()
     was_in_contact = not host.is_stale
 
-    async def withdraw_in_outage() -> None:
-        nonlocal was_withdrawn
-        await host.outage.wait()
-        was_withdrawn = _may_speak_for(host, call, name)
-        if was_withdrawn:
-            await host.withdraw(name, request_token(call))
+    def withdraw() -> None:
+        client_requests.withdraw(host, name, request_token(call), started_s)
 
-    accepts_alone = host.is_cut_off and (host.record.is_withdrawn(name) or _may_speak_for(host, call, name))
-    if not accepts_alone:
-        async with host.requesting(name):
+    def may_withdraw() -> bool:
+        current = host.record.slot(name)
+        is_repetition = current.is_withdrawn and current.declared is None
+        return is_repetition or _may_speak_for(host, call, name)
+
+    async def withdraw_in_outage() -> None:
+        await host.outage.wait()
+        if _may_speak_for(host, call, name):
+            withdraw()
+            await client_requests.show(host)
+
+    if not (host.is_cut_off and may_withdraw()):
+        async with client_requests.requesting(host, name):
             with IfSlow(host.slow_requests, withdraw_in_outage):
                 response = await handler(call)
-        if response.status < 300:
-            host.declarations.note_own_removal(name)
-        elif was_in_contact and _is_outcome_unknown(response.status):
-            host.removal_unanswered(name)
-        has_failed = response.status == 404 or response.status >= 500
-        if not (has_failed and (was_withdrawn or _may_speak_for(host, call, name))):
+        if response.status < 300 and host.record.slot(name).is_owed:
+            withdraw()
+            client_requests.removal_accepted(host, name, keeps_stop=False)
+        if was_in_contact and _is_outcome_unknown(response.status):  # the outer wrapper sees only the 200
+            client_requests.deregistered(host, name, is_unanswered=True)
+        if not (_has_failed(response.status) and may_withdraw()):
             return response
 
-    async def accept(request: ConsulRequest) -> web.StreamResponse:
-        await host.withdraw(name, request_token(call))
-        return request.respond_empty()
-
-    return await with_plain_errors(accept)(call)
+    withdraw()
+    return await _accept_saved(host, call)
 
 
 # Native leases
@@ -346,70 +339,57 @@ def _location(call: Call) -> Location:
     return codec.ascii_lower(parameters["namespace"]), codec.ascii_lower(parameters["service"]), parameters["id"]
 
 
-def _is_local_writer(host: Host, call: Call, location: Location, lease: int) -> bool:
-    """Return whether a local client may change an instance. The hooks' token covers only containers, by their lease."""
-    if not _is_local(call):
-        return False
-    namespace, service, _ = location
-    if call.access.allows("register", AccessTarget(namespace, service)):
-        return True
-    item = host.record.items.get(Name.of_instance(*location))
-    record = None if item is None else item.entry.instance
-    return record is not None and lease != 0 and call.access.owns(record.spec)
-
-
 async def _hide_exited_container(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
     """Take a container out of the host's DNS as soon as the holder of its lease asks for its removal."""
     location = _location(call)
     name = Name.of_instance(*location)
-    access = offline_writes.verified_access(host, call) if host.record.is_container(name) else None
-    if access is None or not offline_writes.may_change(access, host.record.items[name].entry):
+    if not (host.record.slot(name).is_container and _may_speak_for(host, call, name)):
         return await handler(call)
-    with host.removing_container(location, call.lease_option()):
+    with host.publisher.removing_container(location, call.lease_option()):
         return await handler(call)
 
 
-def _note_renewal(host: Host, call: Call, location: Location, lease: int, *, sent_s: float = math.inf) -> bool:
+def _note_renewal(host: Host, call: Call, location: Location, lease: int, *, sent_s: float) -> bool:
+    """Note a heartbeat for an entry in doubt, and return whether that may be restored."""
     name = Name.of_instance(*location)
-    if name in host.declarations.items and _may_change_declared(host, call, name):
-        host.declarations.renewing(name, lease, min(sent_s, host.clock()))
-    if host.record.is_settled or not _is_local_writer(host, call, location, lease):
+    if name not in host.record.unsettled or not _may_speak_for(host, call, name):
         return False
-    return host.renewing(name, lease, request_token(call), sent_s=sent_s)
+    return client_requests.renewing(host, name, lease, request_token(call), sent_s)
 
 
 async def _heartbeat(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
     """Renew a lease. If that fails, the attempt still shows that the client is alive."""
     started_s = host.clock()
-    if not host.record.is_settled or host.declarations.items or host.was_paused:
+    if host.record.unsettled or host.was_paused:
         _require_waiting_client(host, call)
-        _note_renewal(host, call, _location(call), call.lease_option())
+        _note_renewal(host, call, _location(call), call.lease_option(), sent_s=started_s)
     try:
         response = await handler(call)
     except (NotFound, ServerError) as error:
         if not await _is_restored(host, call, error.status, started_s):
             raise
     else:
-        may_lack_token = host.is_edge or host.tokens.has_dropped  # an edge's client may have logged in again
-        if may_lack_token and response.status < 300 and _is_local(call):
-            host.adopt_token(Name.of_instance(*_location(call)), request_token(call))
+        may_lack_proof = host.is_edge or host.record.unproven  # an edge's client may have logged in again
+        if may_lack_proof and response.status < 300 and _is_local(call):
+            client_requests.vouch(host, Name.of_instance(*_location(call)), request_token(call))
         if response.status < 300 or not await _is_restored(host, call, response.status, started_s):
             return response
-    try:
-        return await handler(call)
-    except NotFound:
-        raise NotApplied("this agent is still restoring the instance; retry") from None
+
+    with contextlib.suppress(NotFound):
+        response = await handler(call)
+        if response.status != 404:  # an edge returns the node's error as a response
+            return response
+    raise NotApplied("this agent is still restoring the instance; retry")
 
 
 async def _is_restored(host: Host, call: Call, status: int, sent_s: float) -> bool:
     """Note a heartbeat that failed. If the registry has lost its instance, wait for the agent to restore that."""
-    has_failed = status == 404 or status >= 500
-    if not has_failed or connection_of(call.request).is_abandoned():
+    if not _has_failed(status) or connection_of(call.request).is_abandoned():
         return False
     is_noted = _note_renewal(host, call, _location(call), call.lease_option(), sent_s=sent_s)
     if not is_noted or status != 404:
         return False
-    return await host.wait_restored(_location(call))
+    return await client_requests.wait_restored(host, _location(call))
 
 
 async def _heartbeats(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
@@ -419,7 +399,7 @@ async def _heartbeats(host: Host, handler: Handler, call: Call) -> web.StreamRes
     try:
         return await handler(call)
     finally:
-        if not host.record.is_settled or host.declarations.items:
+        if host.record.unsettled:
             with contextlib.suppress(InvalidInput):
                 beats, _ = instances.read_batch(call.store, call.body)
                 for namespace, service, id, lease in beats:
@@ -427,7 +407,7 @@ async def _heartbeats(host: Host, handler: Handler, call: Call) -> web.StreamRes
 
 
 async def _change_instance(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
-    async with host.requesting(Name.of_instance(*_location(call))):
+    async with client_requests.requesting(host, Name.of_instance(*_location(call))):
         return await handler(call)
 
 
@@ -447,18 +427,22 @@ _WRAPPERS: Final[dict[tuple[str, str], Wrapper]] = {
     ("PUT", "eureka_instance"): _heartbeat,
     ("DELETE", "eureka_instance"): _change_instance,
 }
-_DECLARABLE: Final[dict[tuple[str, str], Callable[[Call], Awaitable[Name | None]] | None]] = {
+_DECLARABLE: Final = frozenset(
+    {
+        ("PUT", "instance"),
+        ("POST", "registrations"),
+        ("PUT", "status"),
+        ("DELETE", "instance"),
+        ("POST", "eureka_app"),
+        ("DELETE", "eureka_instance"),
+    }
+)
+"""The requests for native instances that count on this host during an outage."""
+_CONSUL_DECLARABLE: Final[dict[tuple[str, str], Callable[[Call], Awaitable[Name | None]]]] = {
     ("PUT", "consul_agent_service_register"): _service_in_body,
-    ("PUT", "consul_agent_service_deregister"): _service_in_path,
     ("PUT", "consul_agent_service_maintenance"): _service_in_path,
-    ("PUT", "instance"): None,
-    ("POST", "registrations"): None,
-    ("PUT", "status"): None,
-    ("DELETE", "instance"): None,
-    ("POST", "eureka_app"): None,
-    ("DELETE", "eureka_instance"): None,
 }
-"""The requests that count on this host during an outage, each with the Consul service that it names."""
+"""Those of Consul clients, besides a deregistration and a TTL report, each with the service that it names."""
 _DEREGISTRATIONS: Final[dict[tuple[str, str], Callable[[Call], set[Name]]]] = {
     ("DELETE", "instance"): _named_in_path,
     ("DELETE", "eureka_instance"): _named_in_path,

@@ -1,4 +1,4 @@
-"""Turn the write of a local client into a declaration (:mod:`discovery.agent.declarations`) during an outage.
+"""Give the write of a local client to the host's record (:mod:`discovery.agent.commands`) during an outage.
 
 The request is *rehearsed*: a node's handler runs on the host's view, also at an edge, and is stopped where it would
 write. So each API parses, validates and authorizes as usual, and the agent sees only the resulting commands.
@@ -19,18 +19,18 @@ from msgspec.structs import replace
 from discovery import feature_levels
 from discovery.access import acl
 from discovery.access.acl import Access, AccessTarget
-from discovery.agent import commands
-from discovery.agent.declarations import Declaration
+from discovery.agent import client_requests, commands
 from discovery.agent.entries import Entry, Name
 from discovery.agent.host import Host
+from discovery.agent.slot import Slot
 from discovery.agent.slow_requests import IfSlow
-from discovery.api.auth import CONSUL_PREFIX, request_token
-from discovery.api.http import problem
+from discovery.api.auth import request_token
 from discovery.api.http.server import connection_of
 from discovery.api.request.context import CLIENT, Call, ServedRegistry
 from discovery.api.request.token_access import access_of
 from discovery.command import Batch, Command, Deregister, Register, SetStatus
 from discovery.errors import NotApplied, Queued, RegistryError
+from discovery.reserved_keys import consul_names
 from discovery.store import Store
 
 Handler = Callable[[Call], Awaitable[web.StreamResponse]]
@@ -41,22 +41,27 @@ _QUEUED: Final = (
 )
 
 
+async def _queued(host: Host, call: Call) -> web.StreamResponse:
+    return call.app.problem(Queued(_QUEUED))
+
+
 class Write(NamedTuple):
     """An endpoint whose requests can be declared.
 
     Attributes:
         at_node: the handler of a node.
         service_of: returns the Consul service that a request names. Native commands name their own instances.
+        when_saved: responds to a request that only this host has.
     """
 
     at_node: Handler
-    service_of: Callable[[Call], Awaitable[Name | None]] | None
+    service_of: Callable[[Call], Awaitable[Name | None]] | None = None
+    when_saved: Callable[[Host, Call], Awaitable[web.StreamResponse]] = _queued
 
 
 class _Declared(NamedTuple):
-    name: Name
-    before: Declaration
-    declaration: Declaration
+    before: Slot
+    after: Slot
     is_removal: bool
 
 
@@ -104,10 +109,10 @@ async def declaring(write: Write, host: Host, handler: Handler, call: Call) -> w
     """Send a write to the cluster. While that is out of reach, also declare it."""
     attempt = _Attempt(write, host, call, sent_s=host.clock(), declared=[])
     declared = attempt.declared
-    if host.declarations.items or host.is_stale:
+    if host.record.unsettled or host.is_stale:
         await _declare(attempt)
-    if declared and host.is_cut_off and all(map(_is_from_tracker, declared)):
-        return _queued(call)  # its next request, with the container's new address, waits for this one
+    if declared and host.is_cut_off and all(map(_must_not_wait, declared)):
+        return await write.when_saved(host, call)
 
     try:
         if declared:
@@ -117,11 +122,11 @@ async def declaring(write: Write, host: Host, handler: Handler, call: Call) -> w
                 response = await handler(call)
     except RegistryError as error:
         if await _stays_queued(attempt, error.status):
-            return _queued(call)
+            return await write.when_saved(host, call)
         raise
     is_plain_success = response.status < 300 and not declared
     if not is_plain_success and await _stays_queued(attempt, response.status):
-        return _queued(call)
+        return await write.when_saved(host, call)
     return response
 
 
@@ -136,17 +141,21 @@ async def _declare_while_waiting(attempt: _Attempt) -> None:
         await _declare(attempt)
 
 
-def _is_from_tracker(declared: _Declared) -> bool:
-    entry = declared.declaration.entry or declared.before.entry or declared.before.base
-    return commands.is_tracked(entry)
+def _must_not_wait(declared: _Declared) -> bool:
+    """Return whether a request gets its response without an attempt to reach the cluster.
+
+    A Consul agent does not wait either. A tracker's next request, with the container's new address, follows this one.
+    """
+    entry = declared.after.declared or declared.before.declared or declared.before.copy
+    return declared.after.name.kind == "service" or commands.is_tracked(entry)
 
 
 async def _send_in_order(host: Host, handler: Handler, call: Call, declared: list[_Declared]) -> web.StreamResponse:
     """Keep the delivery of an earlier declaration from overtaking a request."""
     async with contextlib.AsyncExitStack() as stack:
         for each in declared:
-            if not host.record.is_withdrawn(each.name):  # otherwise the request waits for that removal
-                await stack.enter_async_context(host.requesting(each.name))
+            if not each.after.is_withdrawn:  # otherwise the request waits for that removal
+                await stack.enter_async_context(client_requests.requesting(host, each.after.name))
         return await handler(call)
 
 
@@ -162,19 +171,15 @@ async def _stays_queued(attempt: _Attempt, status: int) -> bool:
         return bool(declared)
     if status == 404:  # the entry has expired, or is itself undelivered
         return any(not each.is_removal for each in declared)
-    names_lease = "lease" in call.request.query
     for each in declared:
-        host.answered(each.name, sent_s, is_removal=each.is_removal, is_accepted=status < 300, names_lease=names_lease)
+        name = each.after.name
+        if each.is_removal and status < 300:
+            client_requests.removal_accepted(host, name, keeps_stop="lease" not in call.request.query)
+        else:
+            client_requests.write_answered(host, name, sent_s, is_removal=each.is_removal, is_accepted=status < 300)
     if declared:
-        await host.save()
+        await client_requests.show(host)
     return False
-
-
-def _queued(call: Call) -> web.StreamResponse:
-    error = Queued(_QUEUED)
-    if call.request.raw_path.startswith(CONSUL_PREFIX):  # Consul's clients retry after a 500
-        return call.app.respond(500, problem.plain_text(error), problem.TEXT)
-    return call.app.problem(error)
 
 
 async def _declare(attempt: _Attempt) -> None:
@@ -200,35 +205,34 @@ async def _declare(attempt: _Attempt) -> None:
 
     has_left = connection_of(call.request).is_abandoned()  # such a client may have died, or written elsewhere since
     for each in _effects(host, call, registry, service):
-        declaration = each.declaration
-        if has_left and declaration.is_status:
-            declaration = replace(declaration, is_conditional=True)
-        is_abandoned_registration = has_left and not each.is_removal and not declaration.is_status
+        after = each.after
+        if has_left and after.is_status:
+            after = replace(after, is_conditional=True)
+        is_abandoned_registration = has_left and not each.is_removal and not after.is_status
         if not is_abandoned_registration and _is_allowed(host, call, access, each):
-            is_recorded = host.declare(each.name, declaration, request_token(call), attempt.sent_s)
+            is_recorded = client_requests.declare(host, each.before, after, request_token(call), attempt.sent_s)
             if is_recorded:
                 declared.append(each)
     if declared:
-        await host.publish_declarations()
+        await client_requests.show(host)
 
 
 def _effects(host: Host, call: Call, rehearsal: _Rehearsal, service: Name | None) -> Iterator[_Declared]:
     for command in rehearsal.commands:
         if isinstance(command, Batch) and service is not None:
             entry = commands.after_batch(rehearsal.store, command, host.record.agent, service)
-            before = host.declaration(service)
-            if entry is not None or before.entry is not None:  # the record takes the removal of a committed service
-                changed = replace(before, entry=entry, is_new_process=before.follows_removal)
-                yield _Declared(service, before, changed, is_removal=entry is None)
+            before = host.record.draft(host.store, service)
+            if entry is not None:
+                changed = replace(before, declared=entry, is_new_process=before.follows_removal)
+                yield _Declared(before, changed, is_removal=False)
         elif isinstance(command, Register | Deregister | SetStatus):
-            name = Name.of_instance(*commands.location_of(command))
-            before = host.declaration(name)
+            before = host.record.draft(host.store, Name.of_instance(*commands.location_of(command)))
             after = commands.after_command(before, command, rehearsal.store)
             if after is None:
                 continue
             if after.is_status:
-                after = replace(after, is_conditional=call.flag("keep_drain") or commands.is_tracked(after.entry))
-            yield _Declared(name, before, after, is_removal=isinstance(command, Deregister))
+                after = replace(after, is_conditional=call.flag("keep_drain") or commands.is_tracked(after.declared))
+            yield _Declared(before, after, is_removal=isinstance(command, Deregister))
 
 
 def verified_access(host: Host, call: Call) -> Access | None:
@@ -241,24 +245,23 @@ def verified_access(host: Host, call: Call) -> Access | None:
     text = request_token(call)
     if text and call.app.tokens.verify(text) is None:
         return None
-    secret = host.tokens.secret_of(text)
+    secret = host.proofs.secret_of(text)
     if secret is not None:
         return access_of(secret, acl.global_access("none"), lambda: True)
-    return call.access if host.tokens.needs_no_token else None
+    return call.access if host.proofs.needs_no_token else None
 
 
 def may_change(access: Access, entry: Entry) -> bool:
     """Return whether a client may register or remove an entry."""
-    assert entry.instance is not None
+    if entry.instance is None:
+        return access.allows("register", AccessTarget(consul_names.NAMESPACE))
     spec = entry.instance.spec
     return access.allows("register", AccessTarget(spec.namespace, spec.service)) or access.owns(spec)
 
 
 def _is_allowed(host: Host, call: Call, access: Access, declared: _Declared) -> bool:
-    """Return whether a declaration names only this host's instances and addresses, within the client's rules."""
-    base = declared.before.base
-    entry = declared.declaration.entry
-    for each in filter(None, (base, declared.before.entry, entry)):
+    """Return whether a write names only this host's instances and addresses, within the client's rules."""
+    for each in filter(None, (declared.before.copy, declared.before.declared, declared.after.declared)):
         if each.is_from_file or not each.belongs_to(call.app.agent.name) or not may_change(access, each):
             return False
-    return host.has_addresses(declared.declaration, call.app.agent.address)
+    return host.has_addresses(declared.after, call.app.agent.address)

@@ -4,14 +4,15 @@ The host's services come from service files (:mod:`.files`), and from the client
 register only once, so the agent must repair the registry if a fault makes it lose a service. Read in this order:
 
 - :mod:`.entries` defines an *entry*, which is one service, check or instance, and a *correction* of one.
-- :mod:`.record` remembers the entries of the host, and decides which corrections are needed.
-- :mod:`.host` gives that record its events and a clock, and saves it with :mod:`.record_file`.
-- :mod:`.declarations` keeps what clients ask for during an outage. :mod:`.commands` derives it from their requests.
-- :mod:`.dropped_changes` reports the changes that could not be delivered.
-- :mod:`.slow_requests` notices the requests that wait for the cluster.
-- :mod:`.view` lays what the host knows better over the store, for the callers on the host.
-- :mod:`.client_tokens` keeps the proof that the client of an entry was allowed to register it.
-- :mod:`.reconciler` sends the corrections, and registers what the service files define.
+- :mod:`.slot` has all that the agent knows about one entry, with its :mod:`.results` and its :mod:`.permission`.
+- :mod:`.transitions` has the table of a slot's states and events. It compares entries with :mod:`.versions`.
+- :mod:`.decisions` says what the host's callers see of a slot, and which correction is due for it.
+- :mod:`.record` holds the slots, and follows the store. :mod:`.host` gives it the store's changes and the time.
+- :mod:`.client_requests` gives it what clients ask for. :mod:`.commands` works that out during an outage.
+- :mod:`.publisher` shows the slots in DNS and in the :mod:`.view`, with the :mod:`.host_marks`.
+- :mod:`.reconciler` runs the :mod:`.corrector` and the :mod:`.file_applier`, which write through a :mod:`.transport`.
+- :mod:`.saver` writes the :mod:`.record_file`. :mod:`.compat` has what only earlier releases need.
+- :mod:`.proofs`, :mod:`.turns`, :mod:`.slow_requests` and :mod:`.dropped_changes` assist those.
 - :mod:`.service` connects these parts, and starts their tasks.
 - :mod:`.port_watch` reports the instances whose ports fail. :mod:`.closed_ports` decides which have closed.
 - :mod:`.loop` keeps the agent itself registered.

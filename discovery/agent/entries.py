@@ -75,6 +75,22 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
         return None if self.instance is None else location_of(self.instance.spec)
 
     @property
+    def status(self) -> str:
+        """The status of its instance; empty for a node check."""
+        return "" if self.instance is None else self.instance.spec.status
+
+    @property
+    def has_cluster_wide_id(self) -> bool:
+        """Whether it is a Consul service that its client can reach through any agent."""
+        return self.service is not None and not self.service.local
+
+    @property
+    def needs_proof(self) -> bool:
+        """Whether its restoration needs a client's permission. A node's maintenance and a service file do not."""
+        is_maintenance = self.instance is None and self.checks[0].kind == MAINTENANCE
+        return not (is_maintenance or self.is_from_file)
+
+    @property
     def is_from_file(self) -> bool:
         """Whether a service file defines it."""
         if self.instance is None:
@@ -93,6 +109,10 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     def is_renewed_by_client(self) -> bool:
         """Whether it depends on its client's heartbeats. The agent renews an instance that has checks."""
         return self.service is None and self.instance is not None and self.instance.spec.checks is None
+
+    def is_from_backup(self, store: Store) -> bool:
+        """Return whether a stored entry came back with the last restore, and has not got a new lease since."""
+        return self.created <= store.base and (not self.lease or store.is_restored_lease(self.lease))
 
     def is_on(self, agent: str) -> bool:
         """Return whether an agent may remove this entry and report its checks.

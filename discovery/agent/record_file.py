@@ -12,16 +12,16 @@ import math
 import os
 import secrets
 import time
-from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final, Literal
 
 import msgspec
 
-from discovery.agent.declarations import Declaration, Declarations
-from discovery.agent.entries import Name
-from discovery.agent.record import ABSENCE_S, Contents, HostRecord
-from discovery.command import Deregister
+from discovery.agent import compat
+from discovery.agent.permission import Proof
+from discovery.agent.proofs import Proofs
+from discovery.agent.record import Contents, HostRecord
+from discovery.store import Store
 from discovery.system import atomic_file
 
 log: Final = logging.getLogger(__name__)
@@ -31,24 +31,19 @@ _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 _BOOT_VARIABLE: Final = "DISCOVERY_TESTING_BOOT_ID"
 
 
-class _Saved(msgspec.Struct):
-    format: Literal[1]
+class _Header(msgspec.Struct):
+    format: Literal[1, 2]
     agent: str
     id: str
     boot: str
+
+
+class _Saved(_Header):
     contents: Contents
-    vouchers: list[tuple[Name, str]] = []
-    declarations: list[tuple[Name, Declaration]] = []
 
 
-def _earlier_stops(contents: Contents) -> Iterator[tuple[Name, Declaration]]:
-    """Yield a declaration for each process that a version up to 0.9 has saved as stopped."""
-    stopped = set(contents.stopped)
-    for name, item in contents.items:
-        entry = item.entry
-        if name in stopped and entry.location is not None and not entry.is_container:
-            removal = Deregister(*entry.location, holder=entry.lease)
-            yield name, Declaration(contents.history, contents.revision, entry, removal, follows_removal=True)
+def _encode_proof(proof: Proof) -> str:
+    return proof.saved
 
 
 def boot_id() -> str:
@@ -64,11 +59,9 @@ class RecordFile:
     """The record in a data directory, which the caller has locked. All methods but :meth:`encode` block.
 
     Args:
-        is_upgrade: as in :meth:`Declarations.load`.
+        is_upgrade: this process takes over from a running one.
 
     Attributes:
-        vouchers: the saved vouchers of the entries.
-        declarations: those of the host, which are saved with the record.
         error: why the last write failed; ``None`` if it succeeded.
     """
 
@@ -78,52 +71,47 @@ class RecordFile:
         self._agent: Final = agent
         self._boot: Final = boot
         self.error: OSError | None = None
-        self.declarations: Final = Declarations(agent)
-        self.vouchers: dict[Name, str] = {}
 
-    def open_record(self, now: float) -> HostRecord:
+    def open_record(self, proofs: Proofs, store: Store, now: float) -> HostRecord:
         """Return the saved record. If there is none, save an empty one, which later copies the registry's entries."""
         try:
-            saved = msgspec.json.decode(self._path.read_bytes(), type=_Saved)
-            absent_s = abs(time.time() - self._path.stat().st_mtime) if saved.boot == self._boot else math.inf
-            contents = saved.contents
-            if saved.agent != self._agent:
-                self._warn_of_new_id(saved)
-                contents = Contents()
-            else:
-                declared = [*_earlier_stops(contents), *saved.declarations]
-                self.declarations.load(declared, now, was_absent=absent_s > ABSENCE_S, is_upgrade=self._is_upgrade)
-                self.vouchers = dict(saved.vouchers)
-            record = HostRecord(self._agent, saved.id, self._boot, contents, now, absent_s)
+            data = self._path.read_bytes()
+            header = msgspec.json.decode(data, type=_Header)
+            absent_s = abs(time.time() - self._path.stat().st_mtime) if header.boot == self._boot else math.inf
+            id = header.id
+            contents = self._decode(data, header, proofs)
         except (OSError, ValueError, msgspec.MsgspecError) as error:
             if not isinstance(error, FileNotFoundError):
                 log.warning("cannot read %s; taking this host's services from the registry: %s", self._path, error)
-            record = HostRecord(self._agent, secrets.token_hex(8), self._boot, Contents(), now)
-        self.write(self.encode(record, self.vouchers))
+            absent_s = 0.0
+            id = secrets.token_hex(8)
+            contents = Contents()
+        record = HostRecord(self._agent, id, self._boot, proofs.or_default)
+        record.load(contents, store, now, absent_s, is_upgrade=self._is_upgrade)
+        self.write(self.encode(record))
         return record
 
-    def _warn_of_new_id(self, saved: _Saved) -> None:
-        """Say that the entries stay behind. They belong to the former name in the registry, as do their vouchers."""
+    def _decode(self, data: bytes, header: _Header, proofs: Proofs) -> Contents:
+        if header.format == 1:
+            contents = compat.read_format_1(data, proofs.load)
+        else:
+            contents = msgspec.json.decode(data, type=_Saved, dec_hook=lambda _, text: proofs.load(str(text))).contents
+        if header.agent == self._agent:
+            return contents
+        # The entries belong to the former name in the registry, as do their vouchers.
         log.warning(
             "the ID of this agent has changed from %r to %r, so it drops the %d services and checks in its record; "
             "register them again and remove the former member, or restart with that --id",
-            saved.agent,
+            header.agent,
             self._agent,
-            len(saved.contents.items),
+            sum(slot.entry is not None for slot in contents.slots),
         )
+        return Contents()
 
-    def encode(self, record: HostRecord, vouchers: Mapping[Name, str]) -> bytes:
+    def encode(self, record: HostRecord) -> bytes:
         """Return the content of the file."""
-        saved = _Saved(
-            format=1,
-            agent=record.agent,
-            id=record.id,
-            boot=record.boot,
-            contents=record.contents(),
-            vouchers=list(vouchers.items()),
-            declarations=list(self.declarations.items.items()),
-        )
-        return msgspec.json.encode(saved)
+        saved = _Saved(2, record.agent, record.id, record.boot, record.contents())
+        return msgspec.json.encode(saved, enc_hook=_encode_proof)
 
     def write(self, data: bytes) -> bool:
         """Replace the file, and return whether that succeeded."""

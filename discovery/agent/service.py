@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 from discovery.agent.files.source import Source
 from discovery.agent.host import Host
-from discovery.agent.reconciler import Reconciler, Transport
+from discovery.agent.reconciler import Reconciler
+from discovery.agent.transport import Transport
 from discovery.checks.runner import Runner
 from discovery.config.schema import Config
 from discovery.lease.leadership import BackgroundTasks
@@ -18,7 +20,7 @@ class LocalServices:
     """A :class:`Reconciler` for the agent's record and its ``services_dir``, connected to its checks.
 
     Args:
-        reload_config: asks the supervisor to reload, which leads to a call of :meth:`Reconciler.reload`.
+        reload_config: asks the supervisor to reload, which leads to a call of :meth:`FileApplier.reload`.
     """
 
     def __init__(
@@ -38,7 +40,7 @@ class LocalServices:
         host.prove = checks.prove
         host.run_checks = checks.declare
         checks.on_result = host.probed
-        checks.on_declared_result = host.probed_declared
+        checks.on_declared_result = partial(host.probed, is_declared=True)
         checks.view = lambda: host.view.store
 
     def start(self, tasks: BackgroundTasks) -> None:
@@ -53,9 +55,9 @@ class LocalServices:
         while True:
             await asyncio.sleep(file_changes.POLL_INTERVAL_S)
             if await asyncio.to_thread(self._source.poll):
-                self.reconciler.reload(is_automatic=True)
+                self.reconciler.files.reload(is_automatic=True)
 
     async def request_reload(self) -> None:
         """Reload the configuration and the files for a client of the API. Raises ConfigError, OutcomeUnknown."""
         await self._reload_config()
-        await self.reconciler.wait_reloaded()
+        await self.reconciler.files.wait_reloaded()

@@ -35,7 +35,7 @@ T = TypeVar("T")
 
 
 class EdgeTransport:
-    """The :class:`discovery.agent.reconciler.Transport` of an edge.
+    """The :class:`discovery.agent.transport.Transport` of an edge.
 
     Args:
         describe: returns the edge as an agent.

@@ -296,14 +296,15 @@ class Edge:
             self._token,
             lambda: self._feed_client.following and self._feed_client.synced.is_set(),
         )
-        self._host.tokens.request_voucher = transport.voucher
+        self._host.proofs.request_voucher = transport.voucher
         self._services = LocalServices(config, self._host, transport, self._checks, control.request_reload)
         self._agent_loop.reconciler = self._services.reconciler
         self._ports: PortWatch = PortWatch(
             self._host, self._replica, lambda ports: self._cluster.report_ports(config.id, ports)
         )
         self._replica.conditions.append(self._ports.conditions)
-        parts = (control, self._agent_loop, self._state_file, self._client_files, self._host, self._services.reconciler)
+        files = self._services.reconciler.files
+        parts = (control, self._agent_loop, self._state_file, self._client_files, self._host, files)
         self._replica.conditions += [part.conditions for part in parts]
         self._replica.conditions += [self._cluster.wall_clock.conditions, self._feed_client.conditions]
         self._frontend.addresses.is_copy = lambda: self._agent_loop.is_duplicate
@@ -381,7 +382,7 @@ class Edge:
         if self._frontend.cert_reloader is not None:
             self._frontend.cert_reloader.request_reload()
         self._frontend.reload(settings)
-        self._services.reconciler.reload()
+        self._services.reconciler.files.reload()
 
     def _samples(self) -> Iterator[Sample]:
         client = self._feed_client

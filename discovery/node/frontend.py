@@ -231,7 +231,7 @@ class Frontend:
             authority=authority,
             host=services.host if services else None,
             reload=services.request_reload if services else None,
-            definition_errors=services.reconciler.error_count if services else int,
+            definition_errors=services.reconciler.files.error_count if services else int,
             names=accepted_names(self._settings) | host.names(),
             agent=self.agent,
             certificate_names=self._certificate_names,

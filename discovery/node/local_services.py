@@ -32,7 +32,7 @@ from discovery.system import shared_range
 
 
 class NodeTransport:
-    """The :class:`discovery.agent.reconciler.Transport` of a node. Without a token, it may register anything.
+    """The :class:`discovery.agent.transport.Transport` of a node. Without a token, it may register anything.
 
     Args:
         authorizer: verifies the tokens of definitions; ``None`` if this node ignores tokens.

@@ -136,7 +136,7 @@ class Node:
         )
         self._registry.conditions.append(self._ports.conditions)
 
-        parts = (control, self._certificates, self._client_files, self._host, self._services.reconciler)
+        parts = (control, self._certificates, self._client_files, self._host, self._services.reconciler.files)
         self._registry.conditions += [part.conditions for part in parts]
         self._registry.conditions.append(self._registry.agents.wall_clock.conditions)
         api_port = urlsplit(settings.http_url).port or HTTPS_PORT
@@ -263,7 +263,7 @@ class Node:
         self._reload_certificates()
         self._tasks.spawn("cluster secret", self._rotator.reload_secret())
         self._frontend.reload(settings)
-        self._services.reconciler.reload()
+        self._services.reconciler.files.reload()
 
     def _xds_server(self) -> XdsServer:
         # imported at start-up, and only if xDS is enabled, because HTTP/2 costs memory

@@ -10,7 +10,8 @@ import weakref
 
 import pytest
 
-from discovery.agent.record import HostRecord
+from discovery.agent import decisions
+from discovery.agent.slot import Slot
 from discovery.consul.planner import CatalogPlan
 from discovery.raft.core.engine import Engine
 from discovery.store import Store
@@ -73,7 +74,7 @@ def test_entry_that_an_operator_held_and_removed_returns_from_a_backup_with_main
     kind, hold, monkeypatch
 ):
     """Its node is killed before the record's next regular save, and snapshots have replaced its log."""
-    monkeypatch.setattr("discovery.agent.host.SAVE_INTERVAL_S", 3600)
+    monkeypatch.setattr("discovery.agent.saver.SAVE_INTERVAL_S", 3600)
     monkeypatch.setattr(Engine, "_snapshot_threshold_reached", lambda self: True)
     plan = Plan()
     entry = plan.add(kind, NODES[2], "web")
@@ -147,14 +148,14 @@ def test_mutant_that_trusts_the_checks_of_a_failed_agent_is_caught(monkeypatch):
 
 def test_mutant_that_revives_a_lease_without_a_heartbeat_is_caught(monkeypatch):
     run_round(Kind.HEARTBEAT, FaultKind.CUT, early=[Action.STOP])
-    monkeypatch.setattr(HostRecord, "_is_alive", lambda self, name, entry, now: True)
+    monkeypatch.setattr(Slot, "is_alive", lambda self, now: True)
     with pytest.raises(Violation, match="reappeared"):
         run_round(Kind.HEARTBEAT, FaultKind.CUT, early=[Action.STOP])
 
 
 def test_mutant_without_overrides_is_caught(monkeypatch):
     run_round(Kind.TCP, FaultKind.CUT)
-    monkeypatch.setattr(HostRecord, "overrides", lambda self, store, now: {})
+    monkeypatch.setattr(decisions, "shown", lambda *arguments, **options: decisions.Shown())
     with pytest.raises(Violation, match="stopped resolving its live entry"):
         run_round(Kind.TCP, FaultKind.CUT)
 

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 from typing import Any
 
+from discovery.access import acl
+from discovery.agent.entries import Name
 from discovery.agent.host import Host
 from discovery.agent.reconciler import Reconciler
 from discovery.agent.record_file import RecordFile
+from discovery.api.auth import Authorizer
 from discovery.checks.allowlist import Allowlist
 from discovery.checks.scripts import Scripts
 from discovery.command import Evict
@@ -26,13 +30,23 @@ class Agent:
         self.overrides: dict[str, str | None] = {}
         self.host = Host(RecordFile(folder, "n1", boot), registry, self._override, clock=lambda: self.now)
         self.info = self.host.identify(AgentInfo("n1", "10.0.0.1"))
-        self.reconciler = Reconciler(
-            None, self.host, NodeTransport(registry, self.info, Allowlist(), None), Scripts(), Allowlist()
-        )
+        authorizer = Authorizer(registry, acl.global_access("none"), None)
+        self.transport = NodeTransport(registry, self.info, Allowlist(), authorizer)
+        self.reconciler = Reconciler(None, self.host, self.transport, Scripts(), Allowlist())
+        self.declared_checks: Any = {}
+        self.host.run_checks = lambda checks: setattr(self, "declared_checks", checks)
         self.client: Any = None
 
     def _override(self, overrides: Any) -> None:
         self.overrides = {key[1]: record and record.spec.status for key, record in overrides.items()}
+
+    def recorded(self) -> list[Name]:
+        """Return the entries that run on the host, according to its record."""
+        return [name for name, slot in self.host.record.slots.items() if slot.entry is not None]
+
+    def undelivered(self) -> list[Name]:
+        """Return the entries of which the registry lacks a registration or a removal."""
+        return [name for name, slot in self.host.record.slots.items() if slot.is_owed]
 
     async def put(self, path: str, body: object = None) -> int:
         return int((await self.client.request("PUT", path, body)).status)
@@ -45,6 +59,7 @@ class Agent:
         for _ in range(seconds):
             self.now += 1
             await self.reconciler.reconcile(self.now)
+            await asyncio.sleep(0)  # the host publishes its changes
 
     def cut(self) -> None:
         self.registry.stale_ms, self.registry.failure = 5_000, NotApplied("no leader")
@@ -52,6 +67,17 @@ class Agent:
 
     def heal(self) -> None:
         self.registry.stale_ms, self.registry.failure = 0, None
+
+    async def backup(self) -> bytes:
+        return bytes((await self.client.request("GET", "/api/v1/snapshot")).body)
+
+    async def restore(self, backup: bytes) -> None:
+        """Restore a backup into the running cluster. The agent's own outage does not keep it from that."""
+        stale_ms, failure = self.registry.stale_ms, self.registry.failure
+        self.heal()
+        assert await self.put("/api/v1/snapshot?force=true", backup) == 200
+        self.registry.stale_ms, self.registry.failure = stale_ms, failure
+        self.host.replaced()
 
     async def expire(self, lease: int) -> None:
         failure, self.registry.failure = self.registry.failure, None

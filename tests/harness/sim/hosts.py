@@ -20,9 +20,10 @@ from discovery import feature_levels, limits
 from discovery.access import acl
 from discovery.agent.host import Host
 from discovery.agent.loop import AgentLoop
-from discovery.agent.reconciler import Reconciler, Transport
+from discovery.agent.reconciler import Reconciler
 from discovery.agent.record_file import RecordFile
 from discovery.agent.service import LocalServices
+from discovery.agent.transport import Transport
 from discovery.api import app, auth
 from discovery.api.agents import check_results
 from discovery.api.edge.forwarder import Link
@@ -344,7 +345,7 @@ class SimEdge:
         transport = EdgeTransport(
             replica, upstream, registration, lambda: agent, self._token, lambda: feed.following and feed.synced.is_set()
         )
-        machine.host.tokens.request_voucher = transport.voucher
+        machine.host.proofs.request_voucher = transport.voucher
         backend = Backend(lambda: address, StoredChecks(), post, check_results.RESULTS_MAX, check_results.RENEWALS_MAX)
         machine.spawn(registration.run())
         registration.reconciler = machine.reconcile(transport, backend)

@@ -101,8 +101,8 @@ async def test_marks_are_neither_recorded_nor_corrected(agent):
     agent.heal()
     await agent.run_for(5)
 
-    (item,) = agent.host.record.items.values()
-    assert not item.entry.instance.spec.marks
+    (slot,) = agent.host.record.slots.values()
+    assert not slot.entry.instance.spec.marks
     assert agent.registry.store.revision == revision
 
 

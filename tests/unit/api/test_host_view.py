@@ -14,7 +14,7 @@ import pytest
 from msgspec.structs import replace
 
 from discovery import feature_levels, limits
-from discovery.agent import host as host_module
+from discovery.agent import client_requests
 from discovery.agent.record_file import RecordFile
 from discovery.agent.service import LocalServices
 from discovery.api.agents import check_results
@@ -55,7 +55,7 @@ CONTAINER = {"address": "172.17.0.2", "port": 80, "ttl": 30, "meta": {"container
 
 @pytest.fixture
 async def agent(registry: Any, agent_scope: None, tmp_path: Path, monkeypatch: Any) -> AsyncIterator[Agent]:
-    monkeypatch.setattr(host_module, "DELIVERY_WAIT_S", 0)
+    monkeypatch.setattr(client_requests, "DELIVERY_WAIT_S", 0)
     agent = Agent(registry, tmp_path)
     AgentDirectory.of(registry).set_own(hosts.Host("n1", OWN, hosts.HostNetwork(bridges=("172.17.0.0/16",))))
     allowed = Allowlist(["10.0.0.0/8", "127.0.0.1/32"])
@@ -198,7 +198,7 @@ async def test_agent_with_a_new_id_names_the_former_one(agent: Agent, tmp_path: 
     await agent.put(REGISTER, CONSUL)
     await agent.host.save()
 
-    RecordFile(tmp_path, "other", "boot").open_record(0)
+    RecordFile(tmp_path, "other", "boot").open_record(agent.host.proofs, agent.registry.store, 0)
 
     assert "from 'n1' to 'other', so it drops the 1 services" in caplog.text
 
@@ -217,7 +217,7 @@ async def heal(agent: Agent, *addresses: str) -> None:
     await agent.run_for(4)
     await expect(agent.client.remote("10.0.0.9"), *addresses)
     await expect(agent.client, *addresses)
-    assert agent.host.declarations.items == {}
+    assert agent.undelivered() == []
 
 
 STARTS = {
@@ -244,7 +244,7 @@ async def test_eureka_client_behind_a_local_proxy_does_not_get_the_view(agent: A
     assert remote.status == 404
 
 
-@pytest.mark.parametrize(("api", "status"), [("native", 504), ("consul", 500), ("eureka", 504)])
+@pytest.mark.parametrize(("api", "status"), [("native", 504), ("consul", 200), ("eureka", 504)])
 async def test_declared_service_serves_its_host_and_later_the_cluster(agent: Agent, api: str, status: int) -> None:
     agent.cut()
 
@@ -356,7 +356,7 @@ async def test_clean_stop_is_no_loss_if_the_cluster_reaps_the_service(
     body = CONSUL | {"Check": {"TTL": "1h", "Status": "passing", "DeregisterCriticalServiceAfter": "1m"}}
     requests = {"start": ("PUT", REGISTER, body), "stop": STOPS["consul"]}
     await agent.put(REGISTER, body)
-    service = agent.host.record.items["service", "web"].entry.service
+    service = agent.host.record.slots["service", "web"].entry.service
     agent.cut()
     for step in steps.split():
         await agent.client.request(*requests[step])
@@ -498,16 +498,6 @@ async def test_declared_containers_follow_their_tracker(agent: Agent) -> None:
         tasks.close()
 
 
-async def test_record_without_declarations_still_opens(agent: Agent, tmp_path: Path) -> None:
-    await agent.put(REGISTER, CONSUL)
-    await agent.host.save()
-    saved = json.loads((tmp_path / "host.json").read_bytes())
-    del saved["declarations"]
-    (tmp_path / "host.json").write_text(json.dumps(saved))
-
-    assert list(Agent(agent.registry, tmp_path).host.record.items) == [("service", "web")]
-
-
 @pytest.mark.parametrize("api", STARTS)
 async def test_maintenance_of_the_host_covers_a_declared_instance(agent: Agent, api: str) -> None:
     agent.registry.apply(SetHostMaintenance("n1", True))
@@ -618,15 +608,15 @@ async def test_declared_restart_survives_a_lost_receipt(agent: Agent, api: str, 
     agent.cut()
     await agent.client.request(*STOPS[api])
     await agent.client.request(*STARTS[api])
-    send = agent.reconciler._send_correction
+    send = agent.reconciler.corrector._send
 
-    async def lose_receipt(correction: Any) -> None:
-        await send(correction)
+    async def lose_receipt(*arguments: Any) -> None:
+        await send(*arguments)
         raise NotApplied("the link is down again")
 
     agent.heal()
     with monkeypatch.context() as patch:
-        patch.setattr(agent.reconciler, "_send_correction", lose_receipt)
+        patch.setattr(agent.reconciler.corrector, "_send", lose_receipt)
         with pytest.raises(NotApplied):
             await agent.run_for(1)
 
@@ -646,7 +636,7 @@ async def test_deregistration_that_gets_503_has_no_effect(agent: Agent, body: An
 
 async def test_stop_counts_although_no_more_starts_do(agent: Agent, monkeypatch: Any) -> None:
     lease = await start(agent, NATIVE)
-    monkeypatch.setattr(limits, "HOST_ENTRIES_MAX", 1)
+    monkeypatch.setattr(limits, "HOST_ENTRIES_MAX", 2)
     agent.cut()
     assert await agent.put(f"{WEB}2", NATIVE) == 504
     assert await agent.put(f"{WEB}3", NATIVE) == 503
@@ -714,7 +704,7 @@ async def listener(agent: Agent, tmp_path: Path) -> AsyncIterator[Any]:
     runner = Runner(agent.registry, backend, Allowlist(), lambda name, error: pytest.fail(f"{name}: {error!r}"))
     (tmp_path / "files").mkdir()
     config = Config(data_dir=str(tmp_path), services_dir=str(tmp_path / "files"))
-    services = LocalServices(config, agent.host, agent.reconciler._transport, runner, lambda: asyncio.sleep(0))
+    services = LocalServices(config, agent.host, agent.transport, runner, lambda: asyncio.sleep(0))
     agent.reconciler = services.reconciler
     await runner.start()
     async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0) as server:
@@ -743,7 +733,7 @@ async def test_declared_check_runs_and_counts_through_delivery(
         assert await agent.put(*request) < 300
     agent.cut()
 
-    assert await agent.put(*probed_at(api, listener)) in (500, 504)
+    assert await agent.put(*probed_at(api, listener)) in (200, 504)
 
     await until(lambda: agent.overrides == {"web": "ready"}, 5)
     await expect(agent.client, "127.0.0.1")
@@ -779,7 +769,7 @@ async def test_check_outside_the_allowlist_is_not_declared(agent: Agent, listene
     async with serving(agent.registry, agent=agent.info, allowed=Allowlist([]), host=agent.host) as client:
         assert (await client.request("PUT", *probed_at(api, listener))).status == 400
 
-    assert agent.host.declarations.items == {}
+    assert agent.undelivered() == []
 
 
 @pytest.mark.parametrize("api", ["native", "consul"])
@@ -794,9 +784,9 @@ async def test_failing_move_does_not_inherit_the_stored_status(agent: Agent, api
     assert agent.status("web") == "ready"
     agent.cut()
     await agent.put(*at(81))
-    (key,) = agent.host.declarations.active_checks()
+    (key,) = agent.declared_checks
 
-    agent.host.probed_declared(key, "critical")
+    agent.host.probed(key, "critical", is_declared=True)
 
     await heal(agent)
     assert agent.status("web") == "not_ready"
@@ -818,7 +808,7 @@ async def test_declared_check_obeys_check_targets(agent: Agent, api: str, target
     async with serving(agent.registry, "read", agent=agent.info, allowed=allowed, host=agent.host) as client:
         await client.request("PUT", *requests[api], headers={"Authorization": f"Bearer {text}"})
 
-    assert bool(agent.host.declarations.active_checks()) == is_declared
+    assert bool(agent.declared_checks) == is_declared
 
 
 async def test_script_check_of_a_client_is_never_run(agent: Agent) -> None:
@@ -826,7 +816,7 @@ async def test_script_check_of_a_client_is_never_run(agent: Agent) -> None:
 
     await agent.put(REGISTER, CONSUL | {"Check": {"Args": ["true"], "Interval": "1s", "Status": "passing"}})
 
-    assert agent.host.declarations.active_checks() == {}
+    assert agent.declared_checks == {}
     await expect(agent.client)
 
 
@@ -844,7 +834,7 @@ async def test_dns_learns_that_a_change_is_undelivered(agent: Agent, change: Any
     body = {"addresses": [{"address": OWN, "network": "back"}], "ttl": 30}
     await start(agent, body)
     for_dns: dict[Any, Any] = {}
-    monkeypatch.setattr(agent.host, "_override", for_dns.update)
+    monkeypatch.setattr(agent.host.publisher, "_override", for_dns.update)
     agent.cut()
 
     assert await agent.put(WEB, body | change) == 504
@@ -852,16 +842,21 @@ async def test_dns_learns_that_a_change_is_undelivered(agent: Agent, change: Any
     assert hosts.UNDELIVERED in for_dns["default", "web", "web"].spec.meta
 
 
-async def test_repeated_request_does_not_rebuild_the_view(agent: Agent, monkeypatch: Any) -> None:
+async def test_repeated_request_changes_no_view_and_saves_nothing(agent: Agent) -> None:
+    async def repeat() -> None:
+        assert await agent.put(REGISTER, CONSUL) == 200
+        assert await agent.put("/v1/agent/check/pass/service:web") == 200
+
     agent.cut()
-    await agent.put(REGISTER, CONSUL)
-    rebuilds: list[Any] = []
-    monkeypatch.setattr(agent.host, "_override", rebuilds.append)
+    await repeat()
+    await repeat()
+    edition = agent.host.view.edition
+    version = agent.host.record.version
 
-    assert await agent.put(REGISTER, CONSUL) == 500
-    assert await agent.put("/v1/agent/check/pass/service:web") == 200
+    await repeat()
 
-    assert rebuilds == []
+    assert agent.host.view.edition == edition
+    assert agent.host.record.version == version
 
 
 async def test_declared_check_must_pass_again_after_a_long_pause(agent: Agent, listener: Any) -> None:
@@ -882,8 +877,8 @@ def define(agent: Agent, listener: Any, tmp_path: Path) -> Any:
 
     async def define(*services: Any) -> None:
         (tmp_path / "files" / "web.json").write_text(json.dumps({"services": services}))
-        agent.reconciler.reload()
-        await agent.reconciler._read_if_due()
+        agent.reconciler.files.reload()
+        await agent.reconciler.files.read_if_due()
         with contextlib.suppress(NotApplied):
             await agent.run_for(1)
 
@@ -950,7 +945,7 @@ async def test_unchanged_or_refused_service_file_is_not_declared(agent: Agent, d
 
     await define(CONSUL | change)
 
-    assert agent.host.declarations.items == {}
+    assert agent.undelivered() == []
 
 
 @pytest.mark.parametrize("api", STARTS)
@@ -1021,19 +1016,118 @@ async def test_declared_removal_needs_no_lease(agent: Agent) -> None:
     assert agent.status("web") is None
 
 
-async def test_stop_in_the_record_of_an_earlier_version_is_delivered(agent: Agent, tmp_path: Path) -> None:
-    await start(agent, NATIVE)
-    await agent.host.save()
-    saved = json.loads((tmp_path / "host.json").read_bytes())
-    del saved["declarations"]
-    saved["contents"]["stopped"] = [["instance", "default/web/web"]]
-    (tmp_path / "host.json").write_text(json.dumps(saved))
+# A Consul agent's 200 is a promise
 
-    upgraded = Agent(agent.registry, tmp_path)
-    assert upgraded.overrides == {"web": None}
 
-    await upgraded.run_for(2)
-    assert upgraded.status("web") is None
+PLAIN = {"Name": "web", "Address": OWN, "Port": 80}
+
+
+async def test_consul_registration_in_an_outage_does_not_wait_for_the_cluster(agent: Agent, monkeypatch: Any) -> None:
+    agent.cut()
+    monkeypatch.setattr(agent.registry, "write", lambda *arguments, **options: pytest.fail("it tried to write"))
+
+    assert await agent.put(REGISTER, PLAIN) == 200
+    assert await agent.put(MAINTENANCE + "true") == 200
+    assert await agent.put("/v1/agent/service/deregister/web") == 200
+
+
+async def test_consul_catalog_keeps_its_code_in_an_outage(agent: Agent) -> None:
+    agent.cut()
+
+    status = await agent.put("/v1/catalog/register", {"Node": "n1", "Address": OWN, "Service": {"Service": "web"}})
+
+    assert status == 500
+
+
+async def test_consul_registration_gets_200_only_once_it_is_saved(agent: Agent, tmp_path: Path) -> None:
+    agent.cut()
+    obstacle = tmp_path / "host.new"
+    obstacle.mkdir()
+    assert await agent.put(REGISTER, PLAIN) == 500
+    assert await agent.put(REGISTER, PLAIN) == 500
+
+    obstacle.rmdir()
+
+    assert await agent.put(REGISTER, PLAIN) == 200
+
+
+async def test_consul_registration_outlasts_a_reboot(agent: Agent, tmp_path: Path) -> None:
+    agent.cut()
+    assert await agent.put(REGISTER, PLAIN) == 200
+    assert await agent.put(REGISTER, CONSUL | {"Name": "checked"}) == 200
+
+    booted = Agent(agent.registry, tmp_path, "next boot")
+    assert booted.overrides == {"web": "ready", "checked": "not_ready"}
+
+    booted.heal()
+    await booted.register()
+    await booted.run_for(3)
+    assert booted.status("web") == "ready"
+    assert booted.status("checked") == "not_ready"
+
+
+@pytest.mark.parametrize("api", STARTS)
+@pytest.mark.parametrize("is_in_backup", [False, True])
+async def test_declared_registration_outlasts_a_restore(agent: Agent, api: str, is_in_backup: bool) -> None:
+    if is_in_backup:
+        await agent.client.request(*STARTS[api])
+    backup = await agent.backup()
+    agent.cut()
+    await agent.client.request(*STOPS[api])
+    await agent.client.request(*STARTS[api])
+
+    await agent.restore(backup)
+
+    await heal(agent, OWN)
+
+
+@pytest.mark.parametrize("api", STARTS)
+async def test_declared_stop_outlasts_a_restore(agent: Agent, api: str) -> None:
+    await agent.client.request(*STARTS[api])
+    backup = await agent.backup()
+    agent.cut()
+    await agent.client.request(*STOPS[api])
+
+    await agent.restore(backup)
+
+    await heal(agent)
+
+
+@pytest.mark.parametrize(
+    ("later", "addresses"),
+    [(("PUT", REGISTER, PLAIN | {"Address": "172.17.0.2"}), ["172.17.0.2"]), (STOPS["consul"], [])],
+    ids=["registration", "deregistration"],
+)
+async def test_consul_registration_that_commits_late_yields_to_a_later_request(
+    agent: Agent, monkeypatch: Any, later: Any, addresses: list[str]
+) -> None:
+    sent = []
+
+    async def lose_response(command: Any, **options: Any) -> None:
+        sent.append(command)
+        agent.cut()
+        raise OutcomeUnknown("the link is down")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(agent.registry, "write", lose_response)
+        assert await agent.put(REGISTER, PLAIN) == 200
+    assert (await agent.client.request(*later)).status == 200
+
+    agent.registry.apply(sent[0])
+
+    await heal(agent, *addresses)
+
+
+async def test_consul_registration_that_an_operator_has_overruled_is_reported(agent: Agent) -> None:
+    await agent.put(REGISTER, PLAIN)
+    agent.cut()
+    assert await agent.put(REGISTER, PLAIN | {"Port": 81}) == 200
+
+    agent.registry.apply(Deregister("default", "web", "web"))
+
+    await heal(agent)
+    [condition] = agent.host.conditions()
+    assert condition.name == "undelivered"
 
 
 # Clients and nodes that do not know views
@@ -1048,14 +1142,14 @@ async def test_stop_is_delivered_in_the_form_that_earlier_nodes_know(
 ) -> None:
     lease = await start(agent, NATIVE)
     agent.registry.level = feature_levels.DECLARATIONS - 1
-    correct = agent.reconciler._transport.correct
+    correct = agent.transport.correct
 
     async def correct_at_earlier_node(correction: Any, token: str) -> Any:
         assert not correction.is_declared
         assert not correction.removal
         return await correct(correction, token)
 
-    monkeypatch.setattr(agent.reconciler._transport, "correct", correct_at_earlier_node)
+    monkeypatch.setattr(agent.transport, "correct", correct_at_earlier_node)
     agent.cut()
 
     assert await agent.put(f"{WEB}2", NATIVE) == 503
@@ -1138,15 +1232,18 @@ async def test_declared_instance_is_explained_as_undelivered_until_the_cluster_h
 
 
 @pytest.mark.parametrize("api", STARTS)
-async def test_declaration_over_the_quota_is_reported_until_it_is_repeated(agent: Agent, api: str, monkeypatch) -> None:
+async def test_declaration_over_the_quota_is_reported_until_there_is_room(agent: Agent, api: str, monkeypatch) -> None:
     agent.cut()
     await agent.client.request(*STARTS[api])
 
     with monkeypatch.context() as patch:
         patch.setattr(limits, "INSTANCES_MAX", 0)
-        await heal(agent)
+        agent.heal()
+        await agent.run_for(4)
     [condition] = agent.host.conditions()
     assert condition.name == "undelivered"
+    await expect(agent.client.remote("10.0.0.9"))
 
-    await agent.client.request(*STARTS[api])
+    await agent.run_for(7)
+    await heal(agent, OWN)
     assert not list(agent.host.conditions())

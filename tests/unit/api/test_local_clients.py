@@ -11,8 +11,7 @@ from unittest import mock
 
 import pytest
 
-from discovery.agent import host as host_module
-from discovery.agent.client_tokens import Credentials
+from discovery.agent import client_requests
 from discovery.agent.entries import Name
 from discovery.agent.host import Host
 from discovery.agent.record_file import FILE, RecordFile
@@ -20,14 +19,12 @@ from discovery.checks.allowlist import Allowlist
 from discovery.command import Deregister, Evict, PutToken, ReportChecks
 from discovery.consul import agent_membership
 from discovery.consul.writer import CatalogWriter
-from discovery.errors import Forbidden, NotApplied
+from discovery.errors import NotApplied
 from discovery.model import Verdict
 from discovery.node.local_services import NodeTransport
-from discovery.registry.token_index import token_of_voucher
 from discovery.reserved_keys import consul_records
 from discovery.reserved_keys.agents import liveness_key
 from discovery.security import tokens
-from discovery.store import Store
 from harness.api.agent import Agent
 from harness.api.server import serving
 from harness.waiting import until
@@ -39,7 +36,7 @@ DB = "/api/v1/namespaces/default/services/db/instances/db"
 
 @pytest.fixture
 async def agent(registry: Any, agent_scope: None, tmp_path: Path, monkeypatch: Any) -> AsyncIterator[Agent]:
-    monkeypatch.setattr(host_module, "DELIVERY_WAIT_S", 0)
+    monkeypatch.setattr(client_requests, "DELIVERY_WAIT_S", 0)
     agent = Agent(registry, tmp_path)
     async with serving(registry, agent=agent.info, allowed=Allowlist(["10.0.0.0/8"]), host=agent.host) as agent.client:
         await agent.register()
@@ -136,7 +133,7 @@ async def test_restore_during_a_pause_does_not_vouch_for_a_lease(agent: Agent) -
 
 
 async def test_edge_saves_a_drain_as_soon_as_it_sees_it(agent: Agent, tmp_path: Path, monkeypatch: Any) -> None:
-    monkeypatch.setattr(host_module, "SAVE_INTERVAL_S", 3600)
+    monkeypatch.setattr("discovery.agent.saver.SAVE_INTERVAL_S", 3600)
     await register_lease(agent)
     (folder := tmp_path / "edge").mkdir()
     edge = Host(RecordFile(folder, "n1", "boot"), agent.registry, lambda _: None, lambda: "", lambda: agent.now)
@@ -170,7 +167,7 @@ async def test_slow_report_survives_a_correction_that_overtakes_it(
 
     async def overtake(*arguments: Any) -> Any:
         if started_s:  # the request has timed out at the registry, so the agent takes it over
-            assert await agent.host.accept_report("service:web", last, "", started_s.pop())
+            assert await client_requests.accept_report(agent.host, "service:web", last, "", "", started_s.pop())
         return await correct(*arguments)
 
     monkeypatch.setattr(NodeTransport, "correct", overtake)
@@ -191,11 +188,11 @@ async def run_out_during_a_cut(agent: Agent) -> None:
 async def test_check_that_ran_out_during_a_cut_stays_critical_in_the_next(agent: Agent) -> None:
     await run_out_during_a_cut(agent)
     agent.heal()
-    [check] = agent.host.record.items["service", "web"].entry.checks
+    [check] = agent.host.record.slots["service", "web"].entry.checks
     await agent.registry.write(Evict(1, ((check.lease, agent.registry.store.lease(check.lease).version, None),)))
     await CatalogWriter(agent.registry, "").run(lambda catalog: catalog.expire(consul_records.key_of(check)))
     await agent.run_for(2)
-    assert (agent.status("web"), agent.host.record.is_settled) == ("not_ready", True)
+    assert (agent.status("web"), not agent.host.record.unsettled) == ("not_ready", True)
     agent.cut()
     agent.host.replaced()
     assert agent.overrides == {"web": "not_ready"}
@@ -212,8 +209,6 @@ async def test_registration_follows_an_accepted_deregistration(agent: Agent) -> 
     agent.cut()
     assert await agent.put("/v1/agent/service/deregister/web") == 200
     agent.heal()
-    assert await agent.put(REGISTER, {"Name": "web"}) == 503
-    await agent.run_for(1)
     assert await agent.put(REGISTER, {"Name": "web"}) == 200
     await agent.run_for(2)
     assert (agent.status("web"), (await agent.client.request("GET", "/v1/agent/checks")).json) == ("ready", {})
@@ -276,7 +271,7 @@ async def test_service_that_moves_to_another_agent_is_not_restored(agent: Agent)
     assert (await remote.request("PUT", REGISTER, WEB | {"Address": "10.0.0.1", "Port": 80})).status == 200
     await agent.run_for(2)
     assert [record.spec.node for record in agent.registry.store.instances("default", "web").values()] == ["e1"]
-    assert not agent.host.record.items
+    assert agent.recorded() == []
 
 
 async def test_deregistration_of_a_service_that_awaits_its_restoration_completes(agent: Agent) -> None:
@@ -316,7 +311,7 @@ async def test_instance_that_is_restored_late_stays_in_the_dns_of_its_host(agent
     await agent.put("/api/v1/snapshot?force=true", backup)
     agent.host.replaced()
     with monkeypatch.context() as full_disk:
-        full_disk.setattr(agent.host.record, "still_wants", lambda *_: False)
+        full_disk.setattr(agent.host.turns, "is_busy", lambda name: True)
         await agent.run_for(30)
     assert agent.status("db") is None
 
@@ -334,9 +329,10 @@ async def test_late_heartbeat_puts_nothing_into_dns_before_the_cluster_has_agree
     agent.heal()
     await agent.run_for(1)
 
-    assert agent.host.renewing(Name.of_instance("default", "db", "db"), lease, "")
+    assert client_requests.renewing(agent.host, Name.of_instance("default", "db", "db"), lease, "", agent.now)
+    await asyncio.sleep(0)
 
-    assert agent.host.record.overrides(agent.registry.store, agent.now) == {}
+    assert agent.overrides == {}
     await agent.run_for(2)
     assert agent.status("db") == "ready"
 
@@ -348,7 +344,7 @@ async def test_unreadable_record_removes_nothing(agent: Agent, tmp_path: Path, c
     restarted = Agent(agent.registry, tmp_path)
     await restarted.register()
     await restarted.run_for(2)
-    assert (restarted.status("web"), [*restarted.host.record.items]) == ("ready", [("service", "web")])
+    assert (restarted.status("web"), restarted.recorded()) == ("ready", [("service", "web")])
 
 
 async def test_repeated_registration_leaves_nothing_to_save(agent: Agent) -> None:
@@ -369,29 +365,21 @@ async def test_registration_beyond_a_full_record_leaves_nothing_to_save(agent: A
     assert agent.host.record.version == version
 
 
-async def overfill(agent: Agent, monkeypatch: Any) -> str:
-    """Fill the record with ``db``, and register ``web`` beyond it. Return the token of ``web``."""
+async def overfill(agent: Agent, monkeypatch: Any) -> None:
+    """Fill the record with ``db``, and register ``web`` beyond it."""
     monkeypatch.setattr("discovery.limits.HOST_ENTRIES_MAX", 1)
     await register_lease(agent)
     assert await agent.put(REGISTER, {"Name": "web"}) == 200
-    token, stored = tokens.generate("app", ("register:default/web",))
-    agent.registry.apply(PutToken(stored))
-    agent.host.registered(Name("service", "web"), token, agent.now)
     await agent.run_for(1)
-    await agent.host.save()
-    return token
 
 
 async def test_entry_enters_a_full_record_once_there_is_room(agent: Agent, monkeypatch: Any) -> None:
-    token = await overfill(agent, monkeypatch)
+    await overfill(agent, monkeypatch)
 
     await agent.registry.write(Deregister("default", "db", "db"))
-    await agent.host.save()
     await agent.run_for(1)
 
-    assert list(agent.host.record.items) == [Name("service", "web")]
-    proofs = agent.host.tokens.credentials(Name("service", "web"))
-    assert token in [proof.token for proof in proofs]
+    assert agent.recorded() == [Name("service", "web")]
 
 
 async def test_full_record_is_reported_until_it_has_every_entry(agent: Agent, monkeypatch: Any) -> None:
@@ -410,186 +398,14 @@ async def test_record_that_stays_full_is_refilled_every_ten_seconds(agent: Agent
     assert await agent.put(REGISTER, {"Name": "worker"}) == 200
     await agent.registry.write(Deregister("default", "db", "db"))
     await agent.run_for(1)
-    [first] = agent.host.record.items
+    [first] = agent.recorded()
 
     assert await agent.put(f"/v1/agent/service/deregister/{first.id}") == 200
     await agent.run_for(9)
-    assert not agent.host.record.items
+    assert agent.recorded() == []
 
     await agent.run_for(1)
-    assert len(agent.host.record.items) == 1
-
-
-async def test_token_of_a_left_out_entry_is_forgotten_after_its_removal(agent: Agent, monkeypatch: Any) -> None:
-    await overfill(agent, monkeypatch)
-    assert Name("service", "web") in agent.host.tokens
-
-    assert await agent.put("/v1/agent/service/deregister/web") == 200
-    await agent.host.save()
-
-    assert Name("service", "web") not in agent.host.tokens
-
-
-async def drop_token_of_worker(agent: Agent, monkeypatch: Any) -> None:
-    monkeypatch.setattr("discovery.limits.HOST_ENTRIES_MAX", 1)
-    token, stored = tokens.generate("app", ("register:default",))
-    for name in ("db", "web", "worker"):
-        assert await agent.put(REGISTER, {**WEB, "Name": name}) == 200
-    agent.registry.apply(PutToken(stored))
-    for name in ("db", "web", "worker"):
-        agent.host.registered(Name("service", name), token, agent.now)
-
-
-async def make_room_for_worker(agent: Agent) -> None:
-    for name in ("db", "web"):
-        await agent.registry.write(Deregister("default", name, name))
-    await agent.run_for(1)
-    assert list(agent.host.record.items) == [Name("service", "worker")]
-
-
-async def record_without_token(agent: Agent, monkeypatch: Any) -> None:
-    """Let ``worker`` enter the record after the agent has dropped its token."""
-    await drop_token_of_worker(agent, monkeypatch)
-    await make_room_for_worker(agent)
-
-
-async def test_entry_whose_token_was_dropped_gets_no_rights_of_the_node(agent: Agent, monkeypatch: Any) -> None:
-    await record_without_token(agent, monkeypatch)
-
-    [proof] = agent.host.tokens.credentials(Name("service", "worker"))
-
-    assert proof != Credentials()
-    with pytest.raises(Forbidden):
-        token_of_voucher(agent.registry.store, proof.voucher)
-
-
-async def test_report_replaces_a_dropped_token(agent: Agent, monkeypatch: Any) -> None:
-    await record_without_token(agent, monkeypatch)
-    token, stored = tokens.generate("worker", ("register:default/worker",))
-    agent.registry.apply(PutToken(stored))
-
-    agent.host.reported("service:worker", "passing", "", token, agent.now)
-
-    proof = agent.host.tokens.credentials(Name("service", "worker"))[0]
-    assert token_of_voucher(agent.registry.store, proof.voucher).name == "worker"
-
-
-async def test_dropped_token_is_reported_until_its_client_sends_one(agent: Agent, monkeypatch: Any) -> None:
-    await record_without_token(agent, monkeypatch)
-    [condition] = agent.host.conditions()
-    assert condition.name == "host_record"
-    assert "service 'worker'" in condition.what
-
-    assert await agent.put("/v1/agent/check/pass/service:worker") == 200
-
-    assert list(agent.host.conditions()) == []
-
-
-async def test_dropped_token_is_remembered_after_a_restart(agent: Agent, monkeypatch: Any, tmp_path: Path) -> None:
-    await record_without_token(agent, monkeypatch)
-    await agent.host.save()
-
-    restarted = Agent(agent.registry, tmp_path)
-
-    assert restarted.host.tokens.was_dropped(Name("service", "worker"))
-    assert restarted.host.tokens.has_dropped
-
-
-async def test_full_record_marks_no_entry_unless_a_token_was_dropped(agent: Agent, monkeypatch: Any) -> None:
-    monkeypatch.setattr("discovery.limits.HOST_ENTRIES_MAX", 1)
-    for name in ("db", "web"):
-        assert await agent.put(REGISTER, {"Name": name}) == 200
-    _, stored = tokens.generate("app", ("register:default",))
-    agent.registry.apply(PutToken(stored))
-    db = Name("service", "db")
-    forget_tokens(agent)
-
-    await agent.run_for(1)
-
-    assert agent.host.record.is_full
-    assert agent.host.tokens.credentials(db) == [Credentials()]
-
-
-def forget_tokens(agent: Agent) -> None:
-    """Leave the entries without tokens, as if the agent had copied them from the registry."""
-    for name in agent.host.tokens.awaited(agent.now):
-        agent.host.tokens.stop_awaiting(name)
-    agent.host.tokens.keep(set())
-
-
-async def test_token_that_was_dropped_before_a_restart_is_marked(
-    agent: Agent, monkeypatch: Any, tmp_path: Path
-) -> None:
-    await drop_token_of_worker(agent, monkeypatch)
-    await agent.host.save()
-    restarted = Agent(agent.registry, tmp_path)
-    await restarted.register()
-    await restarted.run_for(3)
-
-    await make_room_for_worker(restarted)
-
-    assert restarted.host.tokens.was_dropped(Name("service", "worker"))
-
-
-async def test_rebuilt_record_reports_the_entries_without_tokens(agent: Agent, tmp_path: Path) -> None:
-    assert await agent.put(REGISTER, WEB) == 200
-    _, stored = tokens.generate("app", ("register:default",))
-    agent.registry.apply(PutToken(stored))
-    (tmp_path / FILE).unlink()
-    restarted = Agent(agent.registry, tmp_path)
-    await restarted.register()
-
-    await restarted.run_for(3)
-
-    [condition] = restarted.host.conditions()
-    assert condition.name == "host_record"
-    assert "service 'web'" in condition.what
-
-
-async def test_restart_marks_no_entry_of_the_local_token(agent: Agent, tmp_path: Path) -> None:
-    web = Name("service", "web")
-    assert await agent.put(REGISTER, WEB) == 200
-    _, stored = tokens.generate("app", ("register:default",))
-    agent.registry.apply(PutToken(stored))
-    agent.host.registered(web, "local@n1.secret", agent.now)
-    await agent.host.save()
-    restarted = Agent(agent.registry, tmp_path)
-    await restarted.register()
-
-    await restarted.run_for(3)
-
-    assert restarted.host.tokens.credentials(web) == [Credentials()]
-
-
-async def test_heartbeat_at_a_node_replaces_a_dropped_token(agent: Agent, monkeypatch: Any) -> None:
-    monkeypatch.setattr("discovery.limits.HOST_ENTRIES_MAX", 1)
-    token, stored = tokens.generate("app", ("register:default",))
-    for name in ("web", "worker"):
-        assert await agent.put(REGISTER, {"Name": name}) == 200
-    await register_lease(agent)
-    agent.registry.apply(PutToken(stored))
-    for name in ("web", "worker"):
-        agent.host.registered(Name("service", name), token, agent.now)
-        await agent.registry.write(Deregister("default", name, name))
-    await agent.run_for(1)
-    db = Name.of_instance("default", "db", "db")
-    assert agent.host.tokens.was_dropped(db)
-
-    assert await agent.put(f"{DB}/heartbeat") == 200
-
-    assert not agent.host.tokens.was_dropped(db)
-
-
-async def test_voucher_of_a_left_out_entry_is_saved(agent: Agent, monkeypatch: Any, tmp_path: Path) -> None:
-    monkeypatch.setattr("discovery.limits.HOST_ENTRIES_MAX", 1)
-    await register_lease(agent)
-    await agent.host.save()
-    assert await agent.put(REGISTER, {"Name": "web"}) == 200
-
-    await agent.host.save()
-
-    restarted = Agent(agent.registry, tmp_path)
-    assert Name("service", "web") in restarted.host.tokens
+    assert len(agent.recorded()) == 1
 
 
 async def test_record_is_full_if_a_removed_entry_returns_without_room(agent: Agent, monkeypatch: Any) -> None:
@@ -623,8 +439,7 @@ async def test_heartbeat_from_before_its_death_does_not_revive_a_container(agent
     agent.now += 1
     await agent.client.request("DELETE", f"{DB}?lease={lease:016x}&reason=container_died")
 
-    agent.host.declarations.renewing(name, lease, agent.now - 1)
-    agent.host.renewing(name, lease, "", sent_s=agent.now - 1)
+    client_requests.renewing(agent.host, name, lease, "", sent_s=agent.now - 1)
     await asyncio.sleep(0)
 
     assert agent.overrides == {"db": None}
@@ -837,14 +652,22 @@ async def test_client_of_a_cut_host_cannot_end_a_drain(agent: Agent, status: str
 
 
 @pytest.mark.parametrize("query", ["", "?lease=00000000000000aa"], ids=["operator", "predecessor"])
-async def test_failed_drain_or_deregistration_by_somebody_else_changes_no_answer(agent: Agent, query: str) -> None:
+async def test_failed_drain_by_somebody_else_changes_no_answer(agent: Agent, query: str) -> None:
     await register_lease(agent)
     agent.cut()
 
     await agent.put(f"{DB}/status{query}", {"status": "draining"})
-    await agent.client.request("DELETE", DB + query)
 
-    assert agent.host.record.overrides(agent.registry.store, agent.now) == {}
+    assert agent.undelivered() == []
+
+
+async def test_failed_deregistration_by_a_predecessor_changes_no_answer(agent: Agent) -> None:
+    await register_lease(agent)
+    agent.cut()
+
+    await agent.client.request("DELETE", f"{DB}?lease=00000000000000aa")
+
+    assert agent.undelivered() == []
 
 
 @pytest.mark.parametrize("path", ["/v1/agent/service/deregister/web", "/v1/agent/check/fail/service:web"])
@@ -874,7 +697,7 @@ async def test_container_is_hidden_after_a_boot_until_its_lease_is_renewed(agent
     restarted = Agent(agent.registry, tmp_path, "next boot")
     assert restarted.overrides == {"db": None}
 
-    restarted.host.renewing(Name.of_instance("default", "db", "db"), lease, "")
+    client_requests.renewing(restarted.host, Name.of_instance("default", "db", "db"), lease, "", sent_s=1)
     await until(lambda: restarted.overrides == {"db": "ready"})
 
 
@@ -947,8 +770,8 @@ async def test_edge_hides_a_container_only_for_a_client_that_may_remove_it(
     agent.client.headers = {"Authorization": f"Bearer {tracker_token}"}
     lease = await register_container(agent)
     await agent.run_for(20)
-    removing = mock.Mock(wraps=agent.host.removing_container)
-    monkeypatch.setattr(agent.host, "removing_container", removing)
+    removing = mock.Mock(wraps=agent.host.publisher.removing_container)
+    monkeypatch.setattr(agent.host.publisher, "removing_container", removing)
     agent.client.headers = {}  # the server admits this, as an edge does with the requests that it forwards
     if rule is not None:
         token, stored = tokens.generate("app", (rule,))
@@ -985,7 +808,7 @@ async def test_registration_that_a_lagging_store_lacks_does_not_revive_a_contain
     agent.cut()
     await agent.client.request("DELETE", f"{DB}?lease={lease:016x}")
 
-    agent.host.registered(Name.of_instance("default", "db", "db"), "", agent.now)
+    await client_requests.registered(agent.host, [Name.of_instance("default", "db", "db")], "", agent.now)
     await asyncio.sleep(0)
 
     assert agent.overrides == {"db": None}
@@ -1001,67 +824,3 @@ async def test_container_that_renews_elsewhere_returns_after_a_long_stop(agent: 
 
     await restarted.run_for(9)
     assert restarted.overrides == {}
-
-
-async def acknowledge_ahead_of_the_store(agent: Agent) -> str:
-    """Note a registration of ``db`` as an edge does that has forwarded it while it lags. Return the token."""
-    token, stored = tokens.generate("app", ("register:default/db",))
-    agent.registry.apply(PutToken(stored))
-    agent.registry.stale_ms = 1_000
-    agent.host.registered(Name.of_instance("default", "db", "db"), token, agent.now)
-    await agent.host.save()
-    return token
-
-
-@pytest.mark.parametrize("has_contact", [True, False])
-async def test_token_is_kept_until_the_store_shows_its_registration(agent: Agent, has_contact: bool) -> None:
-    if not has_contact:
-        agent.host.record.lose_contact(agent.now)
-
-    token = await acknowledge_ahead_of_the_store(agent)
-
-    proofs = agent.host.tokens.credentials(Name.of_instance("default", "db", "db"))
-    assert token in [proof.token for proof in proofs]
-
-
-async def test_voucher_outlasts_a_restart_before_the_store_shows_its_registration(agent: Agent, tmp_path: Path) -> None:
-    await acknowledge_ahead_of_the_store(agent)
-
-    restarted = Agent(agent.registry, tmp_path)
-    restarted.host.record.version += 1  # any change makes it save again
-    await restarted.host.save()
-
-    [proof] = restarted.host.tokens.credentials(Name.of_instance("default", "db", "db"))
-    assert proof.voucher
-
-
-async def test_agent_with_a_new_name_drops_the_vouchers_of_its_former_name(agent: Agent, tmp_path: Path) -> None:
-    await acknowledge_ahead_of_the_store(agent)
-    assert '"app.' in (tmp_path / FILE).read_text()
-
-    RecordFile(tmp_path, "renamed", "boot").open_record(agent.now)
-
-    assert '"app.' not in (tmp_path / FILE).read_text()
-
-
-async def test_voucher_leaves_the_disk_once_a_current_store_lacks_its_entry(agent: Agent, tmp_path: Path) -> None:
-    await acknowledge_ahead_of_the_store(agent)
-    assert '"app.' in (tmp_path / FILE).read_text()
-
-    agent.heal()
-    await agent.run_for(1)
-    await agent.host.save()
-
-    assert '"app.' not in (tmp_path / FILE).read_text()
-
-
-async def test_batch_notes_its_accepted_items_although_the_store_lags(agent: Agent) -> None:
-    valid = {"namespace": "default", "service": "db", "id": "db", "body": {"address": "10.0.0.1", "ttl": 10}}
-    invalid = {"namespace": "default", "service": "web", "id": "web", "body": {"port": -1}}
-
-    with mock.patch.object(Store, "instance", return_value=None):
-        response = await agent.client.request("POST", "/api/v1/registrations", {"instances": [valid, invalid]})
-
-    assert [result["status"] for result in response.json["results"]] == [201, 400]
-    assert Name.of_instance("default", "db", "db") in agent.host.tokens
-    assert Name.of_instance("default", "web", "web") not in agent.host.tokens

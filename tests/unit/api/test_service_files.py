@@ -7,7 +7,7 @@ import json
 
 import pytest
 
-from discovery.agent import reconciler
+from discovery.agent import transport
 from discovery.agent.files import plan, source
 from discovery.agent.host import Host
 from discovery.agent.reconciler import Reconciler
@@ -76,8 +76,8 @@ class Agent:
         """Apply the files, and return the IDs that the registry then has from them."""
         self.write(**files)
         self.now += 1
-        self.reconciler.reload(is_automatic=is_automatic)
-        await self.reconciler._read_if_due()
+        self.reconciler.files.reload(is_automatic=is_automatic)
+        await self.reconciler.files.read_if_due()
         await self.reconciler.reconcile(self.now)
         return {name.id for page in plan.registered_names(self.registry.store, "n1") for name in page}
 
@@ -170,7 +170,7 @@ async def test_check_for_the_service_of_a_client_holds_back_nothing_once_that_is
     assert await agent.reload(a={"service": DB}, b={"check": STRAY}) == set()
     async with serving(agent.registry, agent=agent.transport.agent()) as client:
         assert (await client.request("PUT", "/v1/agent/service/register", {"Name": "frontend"})).status == 200
-    agent.now += reconciler.REFUSAL_RETRY_S
+    agent.now += transport.REFUSAL_RETRY_S
     assert await agent.reload(True) == {"db", "c"}
 
 
@@ -182,9 +182,9 @@ async def test_service_stays_held_back_until_the_file_of_its_check_is_usable(age
     assert await agent.start() == {"taken"}
     away.rename(agent.files)
     for content in ("", "{", None):
-        agent.now += reconciler.REFUSAL_RETRY_S
+        agent.now += transport.REFUSAL_RETRY_S
         assert await agent.reload(True, b=content) == {"taken"}
-    agent.now += reconciler.REFUSAL_RETRY_S
+    agent.now += transport.REFUSAL_RETRY_S
     assert await agent.reload(True) == {"taken", "db"}
 
 
@@ -249,9 +249,9 @@ async def test_duplicate_id_costs_only_the_newer_definition(agent):
 
     await agent.reload(z={"service": service("z", "1")})
     assert await agent.reload(a={"services": [service("a", "1"), service("b", "2")]}) == {"z", "1", "b", "2"}
-    agent.reconciler._reloaded.set()
+    agent.reconciler.files._reloaded.set()
     with pytest.raises(ConfigError, match=r"a\.json: service 'a': check '1' is already defined in .*z\.json"):
-        await agent.reconciler.wait_reloaded()
+        await agent.reconciler.files.wait_reloaded()
     assert await agent.reload(a={"service": service("b", "1")}) == {"z", "1", "b", "2"}
 
 

@@ -7,9 +7,11 @@ from typing import Any
 
 import pytest
 
+from discovery.agent.proofs import Proofs
 from discovery.agent.record_file import RecordFile
 from discovery.config.loader import load
 from discovery.errors import ConfigError
+from discovery.store import Store
 from discovery.supervisor.launch import dns_settings
 
 
@@ -45,7 +47,7 @@ def test_names_are_normalized() -> None:
 
 def test_edge_keeps_its_name_unless_it_gets_an_id(tmp_path: Path) -> None:
     flags = {"follow": ("http://127.0.0.1:8501",), "data_dir": str(tmp_path)}
-    RecordFile(tmp_path, "before", "boot").open_record(0.0)
+    RecordFile(tmp_path, "before", "boot").open_record(Proofs(Store, None), Store(), 0.0)
     assert load(None, {}, flags).id == "before"
     assert load(None, {}, flags | {"id": "given"}).id == "given"
 

@@ -1,4 +1,4 @@
-"""Each row of the table of states and events in :mod:`discovery.agent.record`, with a real store and no agent."""
+"""Each row of the table of states and events in :mod:`discovery.agent.transitions`, with a real store and no agent."""
 
 from __future__ import annotations
 
@@ -7,13 +7,14 @@ import math
 import re
 from unittest import mock
 
-import msgspec
 import pytest
+from msgspec.structs import replace
 
 from discovery import feature_levels
-from discovery.agent import record as record_module
+from discovery.agent import commands, decisions, entries, transitions
 from discovery.agent.entries import Name
-from discovery.agent.record import SETTLE_S, Contents, HostRecord
+from discovery.agent.proofs import Proofs
+from discovery.agent.record import Contents, HostRecord
 from discovery.command import Deregister, Evict, Failure, Meta, SetHold, Stage, StartHistory, Switch, encode
 from discovery.consul import parsing
 from discovery.consul.planner import CatalogPlan
@@ -36,11 +37,28 @@ class Scene:
         self.name = Name("service", "web") if is_consul else Name.of_instance(*WEB)
         self.now = 0.0
         self.store = Store()
-        self.record = HostRecord(AGENT.name, AGENT.record, AGENT.boot, Contents(), self.now)
+        self.proofs = Proofs(lambda: self.store, None)
+        self.start(Contents(), absent_s=0)
         self._numbers = itertools.count(1)
         self.apply(StartHistory("first"))
         self.connect()
         self.empty_backup = self.backup()
+
+    def start(self, saved, absent_s):
+        self.record = HostRecord(AGENT.name, AGENT.record, AGENT.boot, self.proofs.or_default)
+        self.record.load(saved, self.store, self.now, absent_s)
+
+    @property
+    def slot(self):
+        return self.record.slot(self.name)
+
+    @property
+    def stored(self):
+        return entries.read(self.store, AGENT.name, self.name)
+
+    @property
+    def situation(self):
+        return self.record.situation(self.store, self.now)
 
     def apply(self, command):
         outcome = self.store.apply(encode(command), Meta(next(self._numbers), 1, 0, feature_levels.LEVEL))
@@ -74,32 +92,49 @@ class Scene:
     def connect(self):
         node = NodeRecord(AGENT.name, AGENT.address, role="edge", record=AGENT.record, boot=AGENT.boot)
         self.plan(lambda catalog: catalog.put_agent(node))
-        assert self.record.regain_contact(self.store, self.now)
+        self.record.regain_contact(self.store, self.now)
 
     def corrections(self):
-        return self.record.corrections(self.store, self.now) if self.record.in_contact else []
+        """Return what is due. If nothing is, let the slot settle."""
+        self.record.put(transitions.aged(self.slot, self.situation))
+        if not self.record.in_contact or self.slot.is_settled:
+            return []
+        correction = decisions.due(self.slot, self.stored, self.situation, takes_holds=True)
+        if correction is None:
+            self.record.put(transitions.reviewed(self.slot, self.stored, [], self.situation))
+            return []
+        return [correction]
+
+    def write(self, command):
+        """Give the host a native command that the registry does not get."""
+        self.now += 1
+        before = self.record.draft(self.store, self.name)
+        after = commands.after_command(before, command, self.store)
+        self.record.put(transitions.written(before, after, self.proofs.of(""), self.now, self.situation))
 
     def state(self):
-        contents = self.record.contents()
-        if removal := dict(contents.removed).get(self.name):
-            if removal.pending:
-                return "withdrawn"
-            return "undoable" if removal.undo else "removed"
-        if self.record.is_left_out(self.store, self.name):
-            return "left out"
-        if self.name not in self.record.items:
-            return "unknown"
-        if self.name in contents.stopped:
+        slot = self.slot
+        if slot.declared is not None:
+            return "declared"
+        if slot.must_remove:
+            return "stopped"
+        if slot.copy is None:
+            return "undoable" if slot.undo else "removed" if slot.created else "unknown"
+        if slot.is_distrusted:
             return "distrusted"
-        if self.record.items[self.name].is_inherited:
+        if slot.history != self.store.history:
             return "inherited"
-        return "copied" if self.record.is_settled else "in doubt"
+        return "doubted" if slot.is_doubted else "agreed"
+
+
+def container(scene, host=AGENT.name):
+    meta = (("container.engine", "/run/docker.sock"), (CONTAINER_ID, "c1"))
+    return leased("web", host=host, ttl_ms=TTL_S * 1000, new_lease=scene.store.revision + 1, meta=meta)
 
 
 def register(scene, host=AGENT.name):
     if scene.name.kind == "instance":
-        lease = scene.store.revision + 1
-        scene.apply(leased("web", host=host, ttl_ms=TTL_S * 1000, new_lease=lease, meta=((CONTAINER_ID, "c1"),)))
+        scene.apply(container(scene, host))
     else:
         body = {"name": "web", "check": {"checkid": "c", "ttl": "1h", "status": "passing"}}
         service = parsing.service(host, body, datacenter="dc1")
@@ -114,8 +149,16 @@ def register_without_room(scene):
         register(scene)
 
 
-def refill(scene):
-    scene.record.refill(scene.store, scene.now)
+def declare(scene):
+    scene.write(container(scene))
+
+
+def stop(scene):
+    scene.write(Deregister(*WEB))
+
+
+def revoke(scene):
+    scene.record.put(transitions.unwritten(scene.slot, scene.situation))
 
 
 def deregister(scene):
@@ -123,7 +166,7 @@ def deregister(scene):
 
 
 def deregister_locally(scene):
-    scene.record.deregistered(scene.name)
+    scene.record.put(replace(scene.slot, is_stopped=True))
     deregister(scene)
 
 
@@ -137,15 +180,12 @@ def expire(scene):
 
 
 def renew(scene):
-    assert scene.record.renewing(scene.name, lease=0, at_s=scene.now)
+    scene.now += 1
+    scene.record.put(transitions.renewed(scene.slot, scene.slot.copy.lease, scene.now, scene.situation))
 
 
 def report(scene):
-    scene.record.report("c", "critical", "", scene.now, is_acknowledged=False)
-
-
-def withdraw(scene):
-    scene.record.withdraw(scene.name)
+    scene.record.put(transitions.with_result(scene.slot, "c", "critical", "", "pending", scene.now))
 
 
 def cut(scene):
@@ -153,11 +193,11 @@ def cut(scene):
 
 
 def wait(scene):
-    scene.now += max(TTL_S, SETTLE_S)
+    scene.now += max(TTL_S, transitions.SETTLE_S)
 
 
 def reboot(scene):
-    scene.record = HostRecord(AGENT.name, AGENT.record, "next", scene.record.contents(), scene.now, math.inf)
+    scene.start(scene.record.contents(), absent_s=math.inf)
 
 
 def restore_empty(scene):
@@ -167,33 +207,47 @@ def restore_empty(scene):
 def correction_ends(outcome, write=lambda scene: None):
     def step(scene):
         [correction] = scene.corrections()
+        planned = scene.slot
         write(scene)
-        scene.record.corrected(scene.store, correction, outcome, scene.now)
+        scene.record.put(transitions.corrected(scene.slot, planned, correction, outcome, scene.now, scene.situation))
+        scene.record.refresh(scene.name, scene.situation)
 
     return step
 
 
+def let_client_fall_silent(scene):
+    wait(scene)
+    scene.connect()
+    for _ in range(2):  # the declared entry is dropped, and then the doubt about the copy ends
+        wait(scene)
+        scene.corrections()
+
+
 STATES = {
     "unknown": [],
-    "left out": [register_without_room],
-    "copied": [register],
-    "in doubt": [register, cut],
+    "agreed": [register],
+    "doubted": [register, cut],
     "inherited": [register, restore_empty],
     "distrusted": [register, reboot],
-    "withdrawn": [register, cut, withdraw],
+    "declared": [register, cut, declare],
+    "stopped": [register, cut, stop],
     "removed": [register, deregister_locally],
     "undoable": [register, deregister],
 }
 CONSUL_EVENTS = {
     "the registry drops it, but its checks pass here": [drop],
     "the agent accepts a TTL report": [report, Scene.connect],
-    "the agent accepts its deregistration": [withdraw, Scene.connect],
-    "its removal succeeds": [Scene.connect, correction_ends("done", deregister)],
 }
 EVENTS = CONSUL_EVENTS | {
     "its client registers it": [register],
     "its client registers it while the record is full": [register_without_room],
-    "the record has room again": [refill],
+    "its client registers it during a cut": [cut, declare, Scene.connect],
+    "its client deregisters it during a cut": [stop, Scene.connect],
+    "its client falls silent": [let_client_fall_silent],
+    "its token is revoked": [revoke],
+    "its delivery succeeds": [Scene.connect, correction_ends("done", register)],
+    "its delivery is refused": [Scene.connect, correction_ends(None)],
+    "its removal succeeds": [Scene.connect, correction_ends("done", deregister)],
     "its client deregisters it": [deregister_locally],
     "its client renews the lease": [renew],
     "another host deregisters it": [deregister],
@@ -213,7 +267,7 @@ EVENTS = CONSUL_EVENTS | {
 
 
 def table_rows():
-    _, _, body, _ = re.split(r"^=[= ]+\n", record_module.__doc__, flags=re.MULTILINE)
+    _, _, body, _ = re.split(r"^=[= ]+\n", transitions.__doc__, flags=re.MULTILINE)
     return [re.split(r" {2,}", line) for line in body.splitlines()]
 
 
@@ -244,14 +298,10 @@ def test_lost_hold_outlasts_its_entry_and_a_restart_until_it_is_put_back():
     register(scene, host="")
     assert scene.state() == "unknown"
 
-    saved = msgspec.json.decode(msgspec.json.encode(scene.record.contents()), type=Contents)
-    scene.record = HostRecord(AGENT.name, AGENT.record, AGENT.boot, saved, scene.now)
+    scene.start(scene.record.contents(), absent_s=0)
     scene.connect()
     (correction,) = scene.corrections()
     assert correction.action == "hold"
 
-    scene.record.corrected(scene.store, correction, "changed", scene.now)
-    assert scene.corrections() == [correction]
-
-    scene.record.corrected(scene.store, correction, "done", scene.now)
+    correction_ends("done")(scene)
     assert scene.corrections() == []

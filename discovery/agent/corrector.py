@@ -1,0 +1,171 @@
+"""Send the corrections that are due for the slots of a host, and give the slots their outcomes."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from discovery import feature_levels
+from discovery.agent import compat, decisions, entries, transitions
+from discovery.agent.entries import Correction, Name, Outcome
+from discovery.agent.host import Host
+from discovery.agent.permission import Credentials, Proof
+from discovery.agent.slot import NEVER, Situation, Slot
+from discovery.agent.transport import REFUSAL_RETRY_S, Transport, send_all
+from discovery.consul.fields import ConsulError
+from discovery.errors import ClientError, Forbidden, Unauthorized
+
+log: Final = logging.getLogger(__name__)
+
+_NO_PROOF: Final = "this agent has no proof that its client may register it"
+_ACTIONS: Final = ("hold", "remove", "report", "restore")
+"""The order of corrections. Those that keep traffic away come before those that attract it."""
+
+
+class _Phase(NamedTuple):
+    """The place of a correction in the order. A client that sends heartbeats gets errors until its instance is back."""
+
+    action: int
+    has_no_heartbeats: bool
+
+
+_WAITING: Final = _Phase(_ACTIONS.index("restore"), has_no_heartbeats=False)
+
+
+class Corrector:
+    """The sender of one host's corrections. Each is decided just before it is sent."""
+
+    def __init__(self, host: Host, transport: Transport) -> None:
+        self._host: Final = host
+        self._record: Final = host.record
+        self._transport: Final = transport
+        self._over_quota: dict[Name, float] = {}  # when to send their corrections again
+
+    async def send_due(self) -> None:
+        """Regain contact if possible, and send all that is due. Raises RegistryError during an outage."""
+        host = self._host
+        if host.may_regain_contact:
+            started_s = host.clock()
+            await self._transport.catch_up()
+            host.regain_contact(started_s)
+        host.tick()
+        if self._record.in_contact and not host.is_duplicate():
+            due = sorted(self._review(host.situation()))
+            host.changed()
+            await send_all(self._waiting_first(due), lambda each: each[0], lambda each: self._send_due(each[1]))
+
+    async def send_removals(self) -> None:
+        """Deliver the deregistrations that the agent has accepted. Raises RegistryError during an outage.
+
+        Call this before the agent registers, because its return could put those services back into DNS.
+        """
+        history = self._transport.store.history
+        slots = [slot for slot in self._record.unsettled.values() if slot.is_withdrawn and slot.history == history]
+        await send_all(slots, lambda slot: 0, self._send_removal)
+
+    def _review(self, situation: Situation) -> Iterator[tuple[_Phase, Name]]:
+        """Yield the slots for which a correction is due, and end the doubts that need none."""
+        record = self._record
+        record.refill(situation)
+        if not record.unsettled:
+            self._over_quota.clear()
+            return
+        node_checks = record.node_checks(situation.store)
+        for slot in list(record.unsettled.values()):
+            stored = entries.read(situation.store, record.agent, slot.name)
+            correction = decisions.due(slot, stored, situation, takes_holds=self._takes_holds)
+            if correction is None:
+                record.put(transitions.reviewed(slot, stored, node_checks, situation))
+            elif situation.now >= self._over_quota.get(slot.name, NEVER):
+                yield _Phase(_ACTIONS.index(correction.action), not correction.entry.is_renewed_by_client), slot.name
+
+    @property
+    def _takes_holds(self) -> bool:
+        return self._host.level >= feature_levels.HOLDS
+
+    def _waiting_first(self, due: list[tuple[_Phase, Name]]) -> Iterator[tuple[_Phase, Name]]:
+        """Yield the due slots, and between them each one whose client has meanwhile shown that it is alive."""
+        awaited = self._host.awaited
+        for each in due:
+            yield each
+            while awaited:
+                yield _WAITING, awaited.popitem()[0]
+
+    async def _send_due(self, name: Name) -> None:
+        situation = self._host.situation()
+        if not situation.in_contact:
+            return
+        slot = self._record.slot(name)
+        stored = entries.read(situation.store, situation.agent, name)
+        if (correction := decisions.due(slot, stored, situation, takes_holds=self._takes_holds)) is not None:
+            await self._correct(slot, correction)
+
+    async def _send_removal(self, planned: Slot) -> None:
+        slot = self._record.slot(planned.name)
+        if slot.is_withdrawn:
+            await self._correct(slot, Correction("remove", slot.name, slot.history, slot.created))
+
+    async def _correct(self, slot: Slot, correction: Correction) -> None:
+        """Send a correction. After a refusal the agent gives up the entry, so that its client learns of the loss."""
+        host = self._host
+        record = self._record
+        name = slot.name
+        if host.turns.is_busy(name):
+            return
+        with host.turns.correcting(name):
+            situation = host.situation()
+            sent_s = situation.now
+            record.put(transitions.sending(slot, correction, situation))
+            outcome = await self._try(slot, correction)
+            situation = host.situation()
+            if outcome not in ("changed", "full") and correction.history == situation.store.history:
+                record.put(transitions.corrected(record.slot(name), slot, correction, outcome, sent_s, situation))
+            record.refresh(name, situation)
+            host.changed()
+        if outcome == "full":
+            host.dropped.add(name, "a quota is exhausted", sent_s)
+            self._over_quota[name] = sent_s + REFUSAL_RETRY_S
+        elif outcome == "gone" and slot.declared is not None:
+            host.dropped.add(name, "somebody has deregistered it during the outage", sent_s)
+        elif outcome == "done" and correction.action in ("restore", "remove"):
+            log.info("%s %s to match this host", "restored" if correction.action == "restore" else "removed", name)
+
+    async def _try(self, slot: Slot, correction: Correction) -> Outcome | None:
+        """Return the outcome of a correction, or ``None`` if the cluster refuses it."""
+        proof = self._host.proofs.or_default(slot.write_proof if correction.is_declared else slot.proof)
+        try:
+            return await self._send(correction, _credentials(correction, proof))
+        except ConsulError as error:
+            reason = error.text
+        except ClientError as error:
+            reason = _NO_PROOF if isinstance(error, Forbidden) and not proof.is_usable else error.detail
+        log.warning(
+            "correction refused, leaving it to the client: cannot %s %s: %s", correction.action, slot.name, reason
+        )
+        self._host.dropped.add(slot.name, reason, self._host.clock())
+        return None
+
+    async def _send(self, correction: Correction, credentials: list[Credentials]) -> Outcome:
+        """Try some credentials in turn. Raises the last refusal."""
+        if correction.is_declared and not self._host.takes_declarations:
+            if (plain := compat.without_declaration(correction)) is None:
+                return "done"
+            correction = plain
+        *others, last = credentials
+        for token, voucher in others:
+            with contextlib.suppress(Unauthorized, Forbidden):
+                return await self._transport.correct(replace(correction, voucher=voucher), token)
+        return await self._transport.correct(replace(correction, voucher=last.voucher), last.token)
+
+
+def _credentials(correction: Correction, proof: Proof) -> list[Credentials]:
+    """Return what to try for a correction. The agent's own rights suffice for what adds nothing to DNS."""
+    if correction.action == "hold" or (correction.action == "restore" and correction.entry.needs_proof):
+        return proof.credentials()
+    if correction.removal:  # only the client may take back the loss of an instance that is gone
+        return [*proof.credentials(), Credentials()]
+    return [Credentials()]

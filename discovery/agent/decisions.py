@@ -1,0 +1,163 @@
+"""Say what follows from a slot (:mod:`.slot`): what the host's callers see, and what is due to the registry. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from discovery.agent import entries, results
+from discovery.agent.entries import Correction, Entry, Location
+from discovery.agent.slot import Situation, Slot
+from discovery.agent.transitions import REPEAT_S
+from discovery.reserved_keys.consul_records import UNPROVEN, CheckRecord
+from discovery.store import Store
+from discovery.traffic import health, holds
+
+
+class Shown(NamedTuple):
+    """What the host's callers get in place of the store's: no instance at ``hidden``, and ``entry`` at its location."""
+
+    hidden: Location | None = None
+    entry: Entry | None = None
+
+
+def shown(slot: Slot, node_checks: Sequence[CheckRecord], situation: Situation, *, is_store_behind: bool) -> Shown:
+    """Return what the host's callers see of a doubted slot.
+
+    Args:
+        is_store_behind: the store is older than the slot, as after a crash until it has caught up.
+    """
+    store = situation.store
+    entry = slot.entry
+    if slot.is_owed or slot.is_distrusted:
+        hidden = None if _is_foreign(store, slot.location, situation.agent) else slot.location
+    else:
+        hidden = slot.location if entry is None and _has_remnant(slot, situation) else None
+    if entry is None or entry.location is None or slot.is_distrusted:
+        return Shown(hidden)
+
+    # The heartbeats of a registered instance may go to another agent.
+    is_registered = slot.is_status or (is_store_behind and not slot.is_owed and store.instance(*entry.location))
+    if entry.is_renewed_by_client and not slot.is_served and not is_registered:
+        return Shown(hidden)
+    entry = results.applied(entry, slot.results, node_checks)
+    if slot.declared is None:
+        return Shown(hidden, entry)
+    if _is_foreign(store, entry.location, situation.agent):
+        return Shown(hidden)
+    return Shown(hidden, _with_holds(entry, store, is_restart=slot.follows_removal and slot.is_new_process))
+
+
+def _is_foreign(store: Store, location: Location | None, agent: str) -> bool:
+    """Return whether another host has an instance. Its Consul service may have got the same ID meanwhile."""
+    stored = None if location is None else store.instance(*location)
+    return stored is not None and agent not in (stored.spec.host, stored.spec.node)
+
+
+def _has_remnant(slot: Slot, situation: Situation) -> bool:
+    """Return whether the store has an entry that the host has removed, because it lags or was restored."""
+    stored = entries.read(situation.store, situation.agent, slot.name)
+    if stored is None or stored.location != slot.location:
+        return False
+    return stored.belongs_to(situation.agent) and slot.is_remnant(stored, situation.store)
+
+
+def _with_holds(entry: Entry, store: Store, *, is_restart: bool) -> Entry:
+    """Return a declared entry with the status that an operator's holds give it."""
+    assert entry.instance is not None
+    spec = holds.own(entry.instance.spec)
+    stored = store.instance(*entries.location_of(spec))
+    if stored is not None and entry.lease and stored.lease == entry.lease and not stored.spec.status_is_reported:
+        # An edge cannot tell a hold from before feature level 14 from the status of the client.
+        spec = replace(spec, status=health.hold_of(holds.own(stored.spec).status) or spec.status)
+    spec = store.served(spec)
+    if is_restart and spec.declared is not None:  # the drains have ended with the previous process
+        intent = holds.Intent(spec.declared.holds, spec.weight)
+        spec = holds.served(spec, intent.without(*holds.DRAINS))
+    return replace(entry, instance=replace(entry.instance, spec=spec))
+
+
+def is_served_dead(slot: Slot, node_checks: Sequence[CheckRecord], store: Store) -> bool:
+    """Return whether the registry serves a copy that is dead, and that depends on the agent's lease."""
+    copy = slot.copy
+    if copy is None or copy.location is None or copy.is_renewed_by_client:
+        return False
+    stored = store.instance(*copy.location)
+    if stored is None or stored.spec.status != "ready":
+        return False
+    return slot.must_remove or (
+        slot.declared is None and results.applied(copy, slot.results, node_checks).status != "ready"
+    )
+
+
+def due(slot: Slot, stored: Entry | None, situation: Situation, *, takes_holds: bool) -> Correction | None:
+    """Return the next correction for a slot. The agent must be in contact.
+
+    Args:
+        takes_holds: the cluster's feature level has holds. It does not just after the restore of an old backup.
+    """
+    history = situation.store.history
+    step = Correction("restore", slot.name, history, 0 if stored is None else stored.created)
+    if slot.lost_hold is not None and takes_holds:
+        return replace(step, action="hold", entry=slot.lost_hold, is_inherited=True)
+    if slot.must_remove:
+        return _removal(slot, stored, replace(step, action="remove"))
+    if slot.declared is not None:
+        return _delivery(slot, slot.declared, stored, step, situation)
+    if slot.copy is None:
+        return None
+
+    is_inherited = slot.history != history
+    if stored is not None and not is_inherited:
+        reports = _reports(slot, slot.copy)
+        return replace(step, action="report", entry=Entry(checks=reports)) if reports else None
+    if slot.copy.is_from_file or (stored is None and not slot.is_alive(situation.now)):
+        return None
+    entry = replace(slot.copy, checks=results.checks_with(slot.copy, slot.results))
+    return replace(step, entry=entry, is_inherited=is_inherited)
+
+
+def _revision(stored: Entry | None) -> int:
+    return 0 if stored is None or stored.instance is None else stored.instance.mod_revision
+
+
+def _removal(slot: Slot, stored: Entry | None, step: Correction) -> Correction:
+    # The stop of a Consul service only takes back its loss, and removes nothing.
+    if slot.stop is None or (slot.is_withdrawn and stored is not None):
+        return step
+    return replace(step, declared_on=_revision(stored), removal=slot.stop)
+
+
+def _delivery(
+    slot: Slot, declared: Entry, stored: Entry | None, step: Correction, situation: Situation
+) -> Correction | None:
+    """Return the correction that registers a declared entry, unless that is left to its client or its file."""
+    # A delivery would fail the retry of a client that registers under a condition.
+    is_clients_turn = stored is not None if slot.is_status else situation.now < situation.contact_s + REPEAT_S
+    if declared.is_from_file or not slot.is_alive(situation.now) or (slot.is_conditional and is_clients_turn):
+        return None
+
+    revision = slot.revision
+    if slot.history != situation.store.history:  # the revisions of a rebuilt cluster may be lower
+        revision = min(revision, situation.store.base)
+    entry = results.applied(declared, slot.results)
+    assert entry.instance is not None
+    entry = replace(entry, instance=replace(entry.instance, create_revision=revision))
+    step = replace(step, entry=entry, declared_on=_revision(stored))
+    if stored is not None:
+        return step
+    may_follow_removal = slot.own_removal == "unanswered" and slot.follows_removal
+    return replace(step, is_new_process=slot.is_new_process, may_follow_removal=may_follow_removal)
+
+
+def _reports(slot: Slot, copy: Entry) -> tuple[CheckRecord, ...]:
+    """Return the TTL checks whose result the registry lacks."""
+    awaited = {check.id for check in copy.checks if check.output == UNPROVEN}  # the registry waits for a new result
+    ids = set()
+    for id, result in slot.results.items():
+        has_new_result = id in awaited and slot.is_doubted and result.status != "critical"
+        if result.ttl_s and (result.source == "pending" or has_new_result):
+            ids.add(id)
+    return tuple(check for check in results.checks_with(copy, slot.results) if check.id in ids)
