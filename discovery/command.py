@@ -103,6 +103,7 @@ class SetHold(msgspec.Struct, frozen=True, array_like=True, tag="set_hold"):
             ``keep`` is ``start`` for one that may be absent. Its drains then last only if the same process returns.
         is_unready: an instance whose hold ends becomes ``not_ready`` instead of ``ready``.
         host: with ``keep``, where an absent instance ran, so that the commands for that host find its holds.
+        node: the Consul node of an absent service, so that no other node takes its instance ID with the hold.
     """
 
     namespace: str
@@ -114,6 +115,18 @@ class SetHold(msgspec.Struct, frozen=True, array_like=True, tag="set_hold"):
     if_revision: int | None = None
     is_unready: bool = False
     host: str = ""
+    node: str = ""
+
+
+class ExpectReturn(msgspec.Struct, frozen=True, array_like=True, tag="expect_return"):
+    """Command that says that the process of an absent instance still runs. It keeps its drains, and has not crashed.
+
+    It stands in for the earlier lease, which some clients cannot name when they register again.
+    """
+
+    namespace: str
+    service: str
+    id: str
 
 
 class SetHostMaintenance(msgspec.Struct, frozen=True, array_like=True, tag="set_host_maintenance"):
@@ -511,7 +524,8 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, tag="batch"):
         return any(isinstance(change, Register) and change.instance.mirror is not None for change in self.instances)
 
 
-_InstanceCommand = Register | Deregister | SetStatus | ReportChecks | Relocate | SetHold | SetHostMaintenance
+_HoldCommand = SetHold | SetHostMaintenance | ExpectReturn
+_InstanceCommand = Register | Deregister | SetStatus | ReportChecks | Relocate | _HoldCommand
 _CatalogCommand = _InstanceCommand | Guarded | Batch | SetService | DeleteService | Dismiss | MarkHost | MarkPorts
 _LeaseCommand = Grant | Revoke | Evict | Unbrake | Checkpoint
 _TokenCommand = PutToken | ReplaceToken | DropToken
@@ -539,6 +553,7 @@ SINCE: Final[dict[type, int]] = {
     SetHostMaintenance: feature_levels.HOLDS,
     MarkHost: feature_levels.MARKS,
     MarkPorts: feature_levels.MARKS,
+    ExpectReturn: feature_levels.SAME_PROCESS,
 }
 """The feature level that each command type requires. Types not listed require the base level."""
 
@@ -569,6 +584,7 @@ SINCE_FIELD: Final[dict[type, tuple[tuple[str, int], ...]]] = {
         ("service.chooses_address", feature_levels.SERVICE_ADDRESSES),
     ),
     SetStatus: (("is_conditional", feature_levels.CONDITIONAL_STATUS),),
+    SetHold: (("node", feature_levels.SAME_PROCESS),),
     MarkPorts: (("has_doubts", feature_levels.DOUBTS),),
     DeleteService: (("is_conditional", feature_levels.POLICIES),),
     Guarded: _NESTED_INSTANCE_FIELDS,

@@ -117,6 +117,8 @@ MARK_HISTORY: Final = 15
 """A suspect has the time of its first mark, and each change of marks is an event."""
 AWAY: Final = 15
 """The state remembers the services whose instances were removed during the maintenance of their host."""
+SAME_PROCESS: Final = 15
+"""Losses recognize a returning process as holds do. A hold can reserve the ID of an absent Consul service."""
 LEVEL: Final = 15
 """The highest level that this version supports."""
 

@@ -20,7 +20,7 @@ INTEGRATION := $(filter tests/integration/%,$(ORDERED_FILES))
 # Split a part that takes more than 30 minutes on two cores. A file that no part names belongs to `drills` or `features`.
 LONG_PARTS := properties fleet hosts live_hosts maintenance year faults slow_links load containers container_calls engines names overlay service_addresses projects environments old_kernel firewalls systemd packages arm64 kubernetes kubelets helm helm_hosts consul eureka migration grpc mesh calls guides browser python oldest fresh fresh_pythons upgrades drills features
 LONG_fleet := $(call files,drills,fleet)
-LONG_hosts := $(call files,drills,agents checks closed_ports dead_hosts edge_hosts partitioned_hosts restore restore_hosts sites drill*)
+LONG_hosts := $(call files,drills,agents checks closed_ports dead_hosts edge_hosts partitioned_hosts restore restore_hosts survived_cuts sites drill*)
 LONG_live_hosts := $(call files,drills,live_hosts)
 LONG_maintenance := $(call files,drills,client_files external_url host_changes host_identity identities login rejoin rotation stranded_edges)
 LONG_year := $(call files,drills,join_renewal year)

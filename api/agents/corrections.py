@@ -17,7 +17,7 @@ from discovery.access import acl
 from discovery.access.acl import permission_error
 from discovery.agent import entries
 from discovery.agent.entries import Correction, Entry, Outcome
-from discovery.api.agents import legacy_holds, lost_holds, vouchers
+from discovery.api.agents import legacy_holds, lost_holds, same_process, vouchers
 from discovery.api.agents.admission import admitted
 from discovery.api.request.context import AGENT_LOCK, ALREADY_VISIBLE, Call
 from discovery.api.schema import codec
@@ -97,8 +97,9 @@ async def apply(
         if isinstance(correction.removal, Deregister):
             return await _take_back_loss(registry, correction.history, correction.removal, access, actor)
         rights = access if _needs_permission(correction) else acl.FULL
-        if commands := _service_holds(registry, correction, agent, access):
-            # The holds must precede the service, so first find out whether it would be accepted.
+        expectation = same_process.before_restoration(registry.store, registry.level, correction)
+        if commands := [*_service_holds(registry, correction, agent, access), *expectation]:
+            # These must precede the service, so first find out whether it would be accepted.
             trial = CatalogPlan(registry.store, rights, level=registry.level)
             if _plan(trial, correction, agent) == "done":
                 _authorize(cast(InstanceRecord, correction.entry.instance).spec, access)
@@ -234,7 +235,8 @@ async def _correct_instance(
     if departure == "deregistered":
         return "gone"
     hold = _own_hold(registry, correction, old, departure)
-    if commands := lost_holds.commands(registry, correction, agent, access):
+    expectation = same_process.before_restoration(store, registry.level, correction)
+    if commands := [*lost_holds.commands(registry, correction, agent, access), *expectation]:
         await lost_holds.write(registry, commands, agent)
         if old is not None and store.instance(*entries.location_of(old.spec)) != old:
             return "changed"  # by these commands, so the next attempt finds the holds in place
@@ -242,7 +244,7 @@ async def _correct_instance(
     registration = _registration(record, correction.entry.ttl_ms, hold, old)
     if correction.is_declared and record.spec.status == "not_ready":  # the stored status may be for another target
         registration = replace(registration, instance=replace(registration.instance, status="not_ready"))
-    if lost_holds.is_successor(store, correction):
+    if same_process.is_successor(store, correction):
         registration = replace(registration, holder=0)
     await registry.write(registration, actor=actor)
     return "done"
@@ -326,20 +328,23 @@ async def _hold_service(registry: CatalogBackend, correction: Correction, agent:
 def _service_holds(
     registry: CatalogBackend, correction: Correction, agent: Caller, access: acl.Access
 ) -> list[SetHold | SetHostMaintenance]:
-    """Return the commands that give a Consul service its holds, under the instance ID that it has or will get.
+    """Return the commands that give a Consul service its lost holds, under the ID that its instance has or gets.
 
     That can differ from the recorded ID, because the first host to register a service ID gets it without a qualifier.
     """
     entry = correction.entry
-    if correction.action not in ("restore", "hold") or entry.service is None or entry.instance is None:
+    service, record = entry.service, entry.instance
+    if service is None or record is None or record.spec.declared is None:
         return []
-    if entry.instance.spec.declared and _is_own(correction, agent.agent):
-        trial = CatalogPlan(registry.store, level=registry.level)
-        trial.put_service(_service_registration(entry.service, entry.instance.spec, (), agent))
-        placed = cast(ServiceRecord, trial.service(entry.service.node, entry.service.id))
-        spec = replace(entry.instance.spec, id=consul_records.instance_of(placed))
-        correction = replace(correction, entry=replace(entry, instance=replace(entry.instance, spec=spec)))
-    return lost_holds.commands(registry, correction, agent.agent, access)
+    if not (correction.is_inherited and _is_own(correction, agent.agent)):
+        return []
+    trial = CatalogPlan(registry.store, level=registry.level)
+    trial.put_service(_service_registration(service, record.spec, (), agent))
+    placed = cast(ServiceRecord, trial.service(service.node, service.id))
+    record = replace(record, spec=replace(record.spec, id=consul_records.instance_of(placed)))
+    return lost_holds.commands(
+        registry, replace(correction, entry=replace(entry, instance=record)), agent.agent, access
+    )
 
 
 async def _take_back_loss(

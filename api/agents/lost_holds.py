@@ -15,11 +15,11 @@ from discovery import feature_levels
 from discovery.access import acl
 from discovery.agent import entries
 from discovery.agent.entries import Correction
+from discovery.api.agents import same_process
 from discovery.command import Command, SetHold, SetHostMaintenance
 from discovery.consul import agent_membership
 from discovery.consul.writer import CatalogBackend
 from discovery.model import HoldKind, Instance
-from discovery.reserved_keys import consul_names, core_keys
 from discovery.store import Store
 from discovery.traffic import holds
 
@@ -69,72 +69,40 @@ def since_restore(store: Store) -> SinceRestore:
 def commands(
     registry: CatalogBackend, correction: Correction, agent: str, access: acl.Access
 ) -> list[SetHold | SetHostMaintenance]:
-    """Return the commands that give an instance its holds. If it is to be restored, they must precede that."""
-    record = correction.entry.instance
+    """Return the commands that give an instance its lost holds. If it is to be restored, they must precede that."""
+    store, record = registry.store, correction.entry.instance
     if correction.action not in ("restore", "hold") or record is None or registry.level < feature_levels.HOLDS:
         return []
-    store = registry.store
-    names = entries.location_of(record.spec)
+    if not (correction.is_inherited and store.has_lost(record.mod_revision)):
+        return []
+    spec = record.spec
+    names = entries.location_of(spec)
     stored = store.instance(*names)
     is_restoration = correction.action == "restore"
-    if is_restoration and stored is not None and stored.spec.agent != record.spec.agent:
+    if is_restoration and stored is not None and stored.spec.agent != spec.agent:
         return []  # the ID is now another host's
 
-    kinds: set[HoldKind] = set()
-    if correction.is_inherited and store.has_lost(record.mod_revision):
-        kinds = _inherited(store, record.spec, agent.lower(), access)
-    intent = store.intent(*names)
-    if is_restoration:
-        is_same_process = not is_successor(store, correction)
-        if intent.absence and is_same_process and not record.lease:  # it has no lease to show that
-            kinds.update(kind for kind in holds.DRAINS if kind in intent.holds)
-    elif _has_restarted(store, record.spec, is_consul=correction.entry.service is not None):
+    kinds = _inherited(store, spec, agent.lower(), access)
+    if not is_restoration and same_process.has_restarted(store, spec, is_consul=correction.entry.service is not None):
         kinds -= set(holds.DRAINS)
 
+    node = spec.node if registry.level >= feature_levels.SAME_PROCESS else ""
     found: list[SetHold | SetHostMaintenance] = []
     for kind in sorted(kinds):
         if kind == "host_maintenance":
             member = agent_membership.find(store, agent)
             found.append(SetHostMaintenance(agent.lower(), is_on=True, address=member.address if member else ""))
         elif is_restoration:
-            found.append(SetHold(*names, kind, "expect", record.spec.weight))
+            found.append(SetHold(*names, kind, "expect", spec.weight, node=node))
         else:
-            found.append(SetHold(*names, kind, "keep", record.spec.weight, host=agent))
+            found.append(SetHold(*names, kind, "keep", spec.weight, host=agent, node=node))
     return found
 
 
 async def write(registry: CatalogBackend, found: Iterable[Command], agent: str) -> None:
-    """Write the result of :func:`commands` in the agent's name: the client of an instance has not started its holds."""
+    """Write commands in the agent's name. The client whose token a correction carries has not started any hold."""
     for command in found:
         await registry.write(command, actor=agent)
-
-
-def _has_restarted(store: Store, recorded: Instance, *, is_consul: bool) -> bool:
-    """Return whether another process than the recorded one has registered since the restore. It may have left again."""
-    stored = store.instance(*entries.location_of(recorded))
-    process = holds.process_of(recorded)
-    if process and stored is not None:  # a Eureka client names no lease
-        return process != holds.process_of(stored.spec)
-    events = store.events(namespace=recorded.namespace, service=recorded.service)
-    own_events = (event for event in events if event.id == recorded.id and event.revision > store.base)
-    if is_consul:  # it is the same process until its client deregisters it
-        return any(event.kind == "deregistered" for event in own_events)
-    return any(event.is_new_process for event in own_events)
-
-
-def is_successor(store: Store, correction: Correction) -> bool:
-    """Return whether an entry is the successor of the absent instance to which the store's drains belong."""
-    if correction.is_new_process:
-        return True
-    record = correction.entry.instance
-    if not correction.is_inherited or record is None:
-        return False
-    names = entries.location_of(record.spec)
-    key = store.key(consul_names.key(core_keys.HOLDS, *names))
-    if key is None or store.intent(*names).absence is None:
-        return False
-    # The backup lacks this registration. Had the same process returned, it would show the holds.
-    return record.create_revision > key.create_revision and record.spec.declared is None
 
 
 def _inherited(store: Store, spec: Instance, host: str, access: acl.Access) -> set[HoldKind]:

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from discovery import feature_levels, limits
 from discovery.access.acl import AccessTarget
-from discovery.api.agents import holds, instance_status
+from discovery.api.agents import holds, instance_status, same_process
 from discovery.api.eureka import fetches, formats, mapping, usable
 from discovery.api.handlers import instances
 from discovery.api.http.body import read_body
@@ -32,7 +32,7 @@ from discovery.errors import Conflict, NotFound, PreconditionFailed, RegistryErr
 from discovery.model import InstanceRecord
 from discovery.registry import tracker_meta
 from discovery.reserved_keys import consul_names
-from discovery.traffic.holds import DRAINS, withholding
+from discovery.traffic.holds import withholding
 
 log: Final = logging.getLogger(__name__)
 
@@ -90,7 +90,8 @@ async def register(call: Call) -> web.StreamResponse:
 
     if is_drained and has_holds:
         await call.write(SetHold(*_location(call), "drain", "expect"))
-        await call.write_and_wait(replace(command, holder=holder or _LOST_LEASE))
+        # Naming a lease keeps the drain of a permanent instance. For an absent one, it would hide a crash.
+        await call.write_and_wait(command if record is None else replace(command, holder=holder or _LOST_LEASE))
     elif is_drained and (record is None or call.store.drain(record.spec) is None):
         await call.write(replace(command, instance=replace(command.instance, status="draining")))  # never in DNS
         await call.write_and_wait(SetStatus(*_location(call), "draining"))
@@ -124,17 +125,17 @@ def _is_from_another_address(call: Call, record: InstanceRecord) -> bool:
 
 
 async def _expect_return(call: Call, dirty_ms: int) -> None:
-    """Keep the drains of an expired instance whose process still sends heartbeats.
+    """Tell the store that the process of an expired instance still sends heartbeats.
 
     Its registration will have a new timestamp, like that of a new process. Only the heartbeat tells them apart.
     """
-    if call.registry.level < feature_levels.HOLDS or not call.store.intent(*_location(call)).holds:
+    names = _location(call)
+    if call.registry.level < feature_levels.HOLDS or not (call.store.instance(*names) or call.store.absence(*names)):
         return
     await call.registry.barrier()  # this node may not have applied the removal yet
-    intent = call.store.intent(*_location(call))
-    drains = [kind for kind in DRAINS if kind in intent.holds]
-    if drains and intent.absence and dirty_ms <= intent.absence.wall_ms:
-        await call.write(SetHold(*_location(call), drains[0], "expect"))
+    absence = call.store.absence(*names)
+    if absence is not None and dirty_ms <= absence.wall_ms:
+        await call.write(same_process.expectation(call.store, call.registry.level, names))
 
 
 async def cancel(call: Call) -> web.StreamResponse:

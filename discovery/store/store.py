@@ -56,7 +56,7 @@ from discovery.store.tables.instance_index import Names
 from discovery.store.tables.leases import LeaseRecord
 from discovery.store.tables.losses import Crashes, Loss
 from discovery.store.tables.state import Tables
-from discovery.traffic.holds import Intent
+from discovery.traffic.holds import DRAINS, Absence, Intent
 
 
 def _note(ctx: ApplyContext, note: commands.Note) -> Result:
@@ -78,6 +78,7 @@ _HANDLERS: Final[dict[type, Callable[[ApplyContext, Any], Result]]] = {
     commands.SetStatus: catalog.set_status,
     commands.SetHold: holds.set_hold,
     commands.SetHostMaintenance: holds.set_host_maintenance,
+    commands.ExpectReturn: holds.expect_return,
     commands.MarkHost: marks.mark_host,
     commands.MarkPorts: marks.mark_ports,
     commands.ReportChecks: check_results.report_checks,
@@ -382,6 +383,14 @@ class Store:
     def intent(self, namespace: str, service: str, instance_id: str) -> Intent:
         """Return what operators want for an instance, which need not be registered."""
         return intents.find(self._tables, (namespace, service, instance_id)).at(self._tables.time_ms)
+
+    def absence(self, namespace: str, service: str, instance_id: str) -> Absence | None:
+        """Return the record of a removed instance whose drains or crash depend on which process returns."""
+        intent = self.intent(namespace, service, instance_id)
+        if intent.absence and not set(intent.holds).isdisjoint(DRAINS):
+            return intent.absence
+        lost = self._tables.losses.instances.get(((namespace, service), instance_id))
+        return None if lost is None else lost.absence
 
     def held_instances(self) -> list[tuple[str, str, str]]:
         """Return the sorted names of the instances that may have an :meth:`intent`."""

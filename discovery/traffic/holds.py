@@ -26,7 +26,7 @@ DRAINS: Final[tuple[HoldKind, ...]] = ("drain", "host_drain")
 
 
 class Absence(msgspec.Struct, frozen=True):
-    """The record of a held instance that is not registered.
+    """The record of a held or lost instance that is not registered.
 
     Args:
         time_ms, wall_ms: when it was removed, in log time and by the wall clock.
@@ -41,6 +41,11 @@ class Absence(msgspec.Struct, frozen=True):
     host: str = ""
     addresses: tuple[str, ...] = ()
     is_expected: bool = False
+
+    @classmethod
+    def of(cls, spec: Instance, time_ms: int, wall_ms: int) -> Absence:
+        """Return the record of an instance that is being removed."""
+        return cls(time_ms, wall_ms, process_of(spec), spec.agent, spec.addresses)
 
 
 class Intent(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -122,6 +127,21 @@ def is_on_host(spec: Instance, host: str, address: str) -> bool:
     if spec.agent:
         return spec.agent.lower() == host
     return address in spec.addresses or host in spec.addresses
+
+
+def is_same_process(absence: Absence | None, spec: Instance, *, names_lease: bool, replaces_status: bool) -> bool:
+    """Return whether a registration is from the process that had the instance. Both drains and crashes depend on it.
+
+    Args:
+        absence: ``None`` if the instance is still registered.
+        names_lease: the client had the instance before. Any lease counts: it may have missed the latest response.
+        replaces_status: the registration sets the status of an existing instance.
+    """
+    if names_lease:
+        return True
+    if absence is None or absence.is_expected:
+        return not replaces_status
+    return bool(absence.process) and absence.process == process_of(spec)
 
 
 def process_of(spec: Instance) -> str:

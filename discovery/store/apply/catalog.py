@@ -83,8 +83,8 @@ def register(ctx: ApplyContext, command: Register) -> Result:
     else:
         if refusal := _quota_refusal(ctx, record, spec, lease.id):
             return refusal
-        if command.holder and ctx.level >= feature_levels.CRASHES:
-            ctx.tables.losses.on_return((spec.namespace, spec.service), spec.id, command.holder)
+        if ctx.tables.losses.instances:
+            ctx.tables.losses.on_return(spec, command.holder)
         detail = _event_detail(command, record, spec, drain)
         is_new_process = ctx.tables.base > 0 and _is_new_process(ctx, command, record, lease)
         result = _replace(ctx, record, spec, lease, detail, is_new_process=is_new_process)

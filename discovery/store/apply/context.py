@@ -47,6 +47,7 @@ from discovery.store.apply import audit, intents
 from discovery.store.tables.agent_records import is_agent, liveness_agent
 from discovery.store.tables.brakes import dependent_instances
 from discovery.store.tables.catalog import settings_size
+from discovery.store.tables.departures import INVOLUNTARY
 from discovery.store.tables.keyspace import key_scope
 from discovery.store.tables.leases import sorted_attachments
 from discovery.store.tables.ledger import LEASES, owner_of
@@ -254,7 +255,7 @@ class ApplyContext:
         names = intents.names_of(spec)
         intent = intents.find(self.tables, names)
         if intent.holds and (intent.absence is None or intent.absence.is_expected):
-            absence = holds.Absence(self.time_ms, self.wall_ms, holds.process_of(spec), spec.agent, spec.addresses)
+            absence = holds.Absence.of(spec, self.time_ms, self.wall_ms)
             intents.save(self, names, msgspec.structs.replace(intent, absence=absence))
 
     def _follow_hold_keys(self) -> None:
@@ -302,7 +303,12 @@ class ApplyContext:
             is_replaced = False
             if last_heartbeat_ms is not None:
                 is_replaced = arrivals.take(key, after_ms=last_heartbeat_ms)
-            losses.on_failure(record, kind, self.wall_ms, self.revision, is_down=is_down, is_replaced=is_replaced)
+            absence = None
+            if self.level >= feature_levels.SAME_PROCESS and kind in INVOLUNTARY:
+                absence = holds.Absence.of(record.spec, self.time_ms, self.wall_ms)
+            losses.on_failure(
+                record, kind, self.wall_ms, self.revision, absence, is_down=is_down, is_replaced=is_replaced
+            )
         elif is_lost:
             losses.add(key, self.wall_ms, is_down=is_down)
         elif state is None or not state.instances:

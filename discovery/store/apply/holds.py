@@ -8,7 +8,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from discovery import limits, validation
-from discovery.command import Failure, Result, SetHold, SetHostMaintenance, SetStatus
+from discovery.command import ExpectReturn, Failure, Result, SetHold, SetHostMaintenance, SetStatus
 from discovery.errors import FieldError
 from discovery.model import CONTAINER_ID, HoldKind, Instance, InstanceRecord
 from discovery.reserved_keys import consul_names, core_keys
@@ -40,7 +40,7 @@ def set_hold(ctx: ApplyContext, command: SetHold) -> Result:
             intent = _expected(ctx, intent)
         elif command.action == "keep" and intent.absence is None:
             intent = replace(intent, absence=holds.Absence(ctx.time_ms, ctx.wall_ms, host=command.host))
-        intents.save(ctx, names, intent)
+        intents.save(ctx, names, replace(intent, node=command.node or intent.node))
         return ctx.written()
 
     spec = ctx.own(record.spec)
@@ -58,6 +58,18 @@ def _with_hold(ctx: ApplyContext, intent: Intent, command: SetHold) -> Intent:
     if command.kind == "weight":
         intent = replace(intent, weight=command.weight)
     return intent.adding(command.kind)
+
+
+def expect_return(ctx: ApplyContext, command: ExpectReturn) -> Result:
+    """Keep the drains of an absent instance for its next registration, and take back its crash."""
+    names = (command.namespace, command.service, command.id)
+    intent = intents.find(ctx.tables, names).at(ctx.time_ms)
+    if intent.absence and intent.holds:
+        intents.save(ctx, names, _expected(ctx, intent))
+    lost = ctx.tables.losses.instances.get((names[:2], command.id))
+    if lost is not None and lost.absence:
+        ctx.tables.losses.take_back_crash(lost)
+    return ctx.written()
 
 
 def _expected(ctx: ApplyContext, intent: Intent) -> Intent:

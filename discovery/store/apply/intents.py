@@ -106,19 +106,10 @@ def _describe(intent: Intent) -> str:
 
 
 def after_registration(intent: Intent, spec: Instance, *, names_lease: bool, replaces_status: bool) -> Intent:
-    """Return the intent for an instance that registers. A new process ends the drains of its predecessor.
-
-    Args:
-        names_lease: the client had the instance before. Any lease counts: it may have missed the latest response.
-        replaces_status: the registration sets the status of an existing instance.
-    """
+    """Return the intent for an instance that registers. A new process ends the drains of its predecessor."""
     if not intent.holds or spec.is_mirrored:  # a mirror leaves the holds for the client that may yet return
         return intent
-    if intent.absence is None or intent.absence.is_expected:
-        is_same_process = not replaces_status
-    else:
-        is_same_process = bool(intent.absence.process) and intent.absence.process == holds.process_of(spec)
-    if not (names_lease or is_same_process):
+    if not holds.is_same_process(intent.absence, spec, names_lease=names_lease, replaces_status=replaces_status):
         intent = intent.without(*DRAINS)
     return replace(intent, absence=None, node=spec.node)
 

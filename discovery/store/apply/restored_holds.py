@@ -30,9 +30,7 @@ def keep(old: Tables, fresh: Tables, time_ms: int, wall_ms: int) -> None:
         if restored is not None and not restored.spec.is_mirrored:
             intent = replace(intent, node=restored.spec.node, absence=None)
         elif running is not None and intent.absence is None:  # the restore removes it, as an expiry would
-            spec = running.spec
-            absence = holds.Absence(time_ms, wall_ms, holds.process_of(spec), spec.agent, spec.addresses)
-            intent = replace(intent, absence=absence)
+            intent = replace(intent, absence=holds.Absence.of(running.spec, time_ms, wall_ms))
         _hold_instance(fresh, names, intent)
 
     host_keys = [_put(fresh, (host,), intent) for host, intent in sorted(old.keys.holds.hosts.items())]

@@ -374,7 +374,7 @@ class Snapshot:
             "revocations": self._revocations,
             "losses": map(Loss.row, self._losses),
             "crashes": self._crashes,
-            "lost": self._lost,
+            "lost": map(LostInstance.row, self._lost),
             "arrivals": self._arrivals,
             "away": self._away,
             "marks": () if convert is not None and convert.hides_mark_log else self._mark_events,

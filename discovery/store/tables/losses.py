@@ -19,8 +19,9 @@ import msgspec
 from msgspec.structs import astuple, replace
 
 from discovery import limits
-from discovery.model import EventKind, InstanceRecord
+from discovery.model import EventKind, Instance, InstanceRecord
 from discovery.store.tables.brakes import ServiceKey
+from discovery.traffic.holds import Absence, is_same_process
 
 
 class Loss(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -66,6 +67,7 @@ class LostInstance(msgspec.Struct, frozen=True, array_like=True, gc=False):
     Args:
         was_replaced: its replacement was already there, so it added nothing to its service's loss.
         crashes_before: those of its service until then.
+        absence: what identifies its process, if that may still run. ``None`` below feature level 15.
     """
 
     key: ServiceKey
@@ -75,6 +77,11 @@ class LostInstance(msgspec.Struct, frozen=True, array_like=True, gc=False):
     revision: int
     was_replaced: bool
     crashes_before: Crashes | None
+    absence: Absence | None = None
+
+    def row(self) -> tuple[object, ...]:
+        """Return the stored form. Without an absence it is that of feature level 14."""
+        return astuple(self) if self.absence else astuple(self)[:-1]
 
 
 class Losses:
@@ -112,7 +119,15 @@ class Losses:
             del self.services[next(iter(self.services))]
 
     def on_failure(
-        self, record: InstanceRecord, kind: EventKind, now_ms: int, revision: int, *, is_down: bool, is_replaced: bool
+        self,
+        record: InstanceRecord,
+        kind: EventKind,
+        now_ms: int,
+        revision: int,
+        absence: Absence | None,
+        *,
+        is_down: bool,
+        is_replaced: bool,
     ) -> None:
         """Count an unplanned removal as a crash and, unless the instance is replaced already, as a loss."""
         key = (record.spec.namespace, record.spec.service)
@@ -132,7 +147,7 @@ class Losses:
             del self.crashes[next(iter(self.crashes))]
 
         id = record.spec.id
-        self.instances[key, id] = LostInstance(key, id, record.lease, kind, revision, is_replaced, before)
+        self.instances[key, id] = LostInstance(key, id, record.lease, kind, revision, is_replaced, before, absence)
         if len(self.instances) > limits.LOSS_INSTANCES_MAX:
             self.instances.popitem(last=False)
 
@@ -143,15 +158,25 @@ class Losses:
         loss = self.services.get(key)
         if loss is not None and loss.since_revision <= lost.revision and not lost.was_replaced:
             self._reduce(key, loss)
-        self._take_back_crash(lost)
+        self.take_back_crash(lost)
 
-    def on_return(self, key: ServiceKey, id: str, lease: int) -> None:
-        """Take back the crash of an instance whose client names the expired lease: it was only out of reach."""
-        lost = self.instances.get((key, id))
-        if lost is not None and lost.kind == "expired" and lost.lease == lease:
-            self._take_back_crash(lost)
+    def on_return(self, spec: Instance, holder: int) -> None:
+        """Take back the crash of an expired instance if the same process registers: it was only out of reach.
 
-    def _take_back_crash(self, lost: LostInstance) -> None:
+        A failed check is not taken back here, because the client that returns may have outlived what it registers.
+        """
+        lost = self.instances.get(((spec.namespace, spec.service), spec.id))
+        if lost is None or lost.kind != "expired":
+            return
+        if lost.absence is None:  # it expired below feature level 15
+            has_survived = holder != 0 and holder == lost.lease
+        else:
+            has_survived = is_same_process(lost.absence, spec, names_lease=bool(holder), replaces_status=False)
+        if has_survived:
+            self.take_back_crash(lost)
+
+    def take_back_crash(self, lost: LostInstance) -> None:
+        """Stop counting a removal as a crash. It remains a loss until the instance is back."""
         key = lost.key
         crashes = self.crashes.get(key)
         is_latest_crash = crashes is not None and crashes.revision == lost.revision

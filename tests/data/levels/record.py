@@ -300,7 +300,11 @@ class Recorder:
         name = pick(self.name(), *sorted((spec.namespace, spec.service, spec.id) for spec in specs))
         kind = pick("drain", "host_drain", "maintenance", "weight")
         action = pick("start", "expect", "keep", "end", "end")
-        return c.SetHold(*name, kind, action, pick(0, 7), is_unready=pick(False, True), host=pick("", *AGENTS))
+        hold = c.SetHold(*name, kind, action, pick(0, 7), is_unready=pick(False, True), host=pick("", *AGENTS))
+        if self.level < feature_levels.SAME_PROCESS:
+            return hold
+        absent = [name for name in sorted(self.last_lease) if self.store.absence(*name)]
+        return pick(hold, hold, replace(hold, node=pick(*AGENTS)), c.ExpectReturn(*pick(name, *absent)))
 
     def mark_command(self):
         pick, host = self.pick, self.pick(*AGENTS)

@@ -164,7 +164,7 @@ class Naive:
     def sethold(self, command):
         raise Refused("invalid_input")
 
-    sethostmaintenance = sethold
+    sethostmaintenance = expectreturn = sethold
 
     def setservice(self, command):
         spec = command.service
@@ -370,6 +370,11 @@ class NaiveWithHolds(Naive):
             fields["absence"] = replace(absence, is_expected=True)
         self.set_held(key, self.held(key) | {command.kind}, **fields)
         self.serve_all({})
+
+    def expectreturn(self, command):
+        key = (command.namespace, command.service, command.id)
+        if absence := self.intent(key).absence:
+            self.set_held(key, self.held(key), absence=replace(absence, is_expected=True))
 
     def sethostmaintenance(self, command):
         key = (command.host,)

@@ -163,12 +163,18 @@ class HoldWalker(StatusWalker):
     def __init__(self, seed):
         super().__init__(seed)
         self.choices += [(self.register, 10), (self.set_hold, 30), (self.set_host, 10), (self.delete_hold, 3)]
+        self.choices.append((self.expect_return, 5))
 
     def set_hold(self, store):
         draw = self.random.choice
         names = self.some([names for names in NAMES if store.instance(*names)], draw(NAMES))
         kind = draw(["drain", "host_drain", "maintenance", "weight"])
         return c.SetHold(*names, kind, draw(["start", "expect", "end", "end"]), draw([0, 7]), None, draw([False, True]))
+
+    def expect_return(self, store):
+        return c.ExpectReturn(
+            *self.some([names for names in NAMES if store.absence(*names)], self.random.choice(NAMES))
+        )
 
     def set_host(self, store):
         draw = self.random.choice

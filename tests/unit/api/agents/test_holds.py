@@ -500,6 +500,17 @@ async def test_lost_hold_follows_a_consul_service_whose_id_another_host_has_take
     assert statuses_by_host(registry) == {"e1": "maintenance", "e2": "ready"}
 
 
+async def test_lost_hold_of_an_absent_consul_service_does_not_pass_to_another_host(client, edge, registry):
+    other = await client.add_edge("e2", "10.0.0.2")
+    entry = await lose_hold(client, edge, registry, f"{WEB}/holds/maintenance", "consul")
+
+    assert await put_back(client, registry, entry) == 200
+    await CLIENTS["consul"](other)
+    await CLIENTS["consul"](edge)
+
+    assert statuses_by_host(registry) == {"e1": "maintenance", "e2": "ready"}
+
+
 async def test_own_status_in_a_backup_yields_to_the_later_one_of_the_edge(client, edge, registry):
     lease = (await CLIENTS["leased"](edge))["lease"]["id"]
     entry = entries.read(registry.store, "e1", Name.of_instance("default", "web", "web"))
