@@ -11,10 +11,10 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from types import FrameType
-from typing import Final
+from typing import Any, Final
 
 from discovery.client import stop_signal, threads
 from discovery.client.forks import PerProcess
@@ -55,14 +55,44 @@ class _DefaultAction(int):
 
 _DEFAULT_ACTION: Final = _DefaultAction(signal.SIG_DFL)
 _process: Final = PerProcess(_Process).get
+_uvicorn_hooks: Final[set[object]] = set()
 
 
 def add(registration: object, exit: Exit) -> None:
     """Have a registration end on SIGTERM, if that signal would otherwise kill the process at once."""
     _process().exits[registration] = exit
     if stop_signal.final_handler() == signal.SIG_DFL and not _is_handled_in_c():
-        # After its shutdown, uvicorn restores the handler that it saw and raises the signal again, so it must see ours.
-        stop_signal.set_final_handler(_on_signal if "uvicorn" in sys.modules else _DEFAULT_ACTION)
+        stop_signal.set_final_handler(_DEFAULT_ACTION)
+        _show_handler_to_uvicorn()
+
+
+def _show_handler_to_uvicorn() -> None:
+    """Let uvicorn, and nothing else, see the handler as a callable.
+
+    After its shutdown, uvicorn restores the handler that it saw and raises the signal again. If that were ``SIG_DFL``,
+    the process would die without deregistering.
+    """
+    server_type: Any = getattr(sys.modules.get("uvicorn"), "Server", None)
+    capture = getattr(server_type, "capture_signals", None)  # before 0.29, uvicorn raises no signal
+    if capture is None or capture in _uvicorn_hooks:
+        return
+
+    @contextlib.contextmanager
+    def capture_signals(server: object) -> Iterator[None]:
+        _swap_handler(_DEFAULT_ACTION, _on_signal)
+        try:
+            with capture(server):
+                yield
+        finally:
+            _swap_handler(_on_signal, _DEFAULT_ACTION)
+
+    _uvicorn_hooks.add(capture_signals)
+    server_type.capture_signals = capture_signals
+
+
+def _swap_handler(old: stop_signal.Action, new: stop_signal.Action) -> None:
+    if stop_signal.final_handler() is old:
+        stop_signal.set_final_handler(new)
 
 
 def discard(registration: object) -> None:
@@ -92,8 +122,7 @@ def _is_handled_in_c() -> bool:
 
 
 def _on_signal(number: int, _: FrameType | None) -> None:
-    if not _is_installed():
-        return  # a later handler calls its predecessor, which it would not have done with the default action
+    """Deregister and die. This ends the process whoever calls it, because a caller expects the default action."""
     process = _process()
     exits = list(process.exits.values())
     if process.has_left or not exits:
@@ -101,9 +130,13 @@ def _on_signal(number: int, _: FrameType | None) -> None:
     if process.is_leaving:  # systemd and a master may each send the signal
         return
     process.is_leaving = True
+    stop_signal.set_final_handler(_DEFAULT_ACTION)  # a handler that has called this one may ignore the next signal
     # The interrupted code may hold a lock that waking a registration needs.
-    thread = threads.Thread("discovery-stop", lambda: _leave(exits))
-    thread.start(native=True)
+    thread = threads.Thread("discovery-stop", lambda: _leave(exits), then=_raise_again)
+    try:
+        thread.start(native=True)
+    except RuntimeError:  # no thread can be started
+        stop_signal.die(number)
     may_be_in_loop = threads.under_gevent() or any(exit.needs_loop for exit in exits)
     if not may_be_in_loop:
         thread.join(DEREGISTER_TIMEOUT_S)
@@ -111,7 +144,7 @@ def _on_signal(number: int, _: FrameType | None) -> None:
 
 
 def _leave(exits: list[Exit]) -> None:
-    """End the registrations, and raise the signal again."""
+    """End the registrations, and wait a limited time for that."""
     deadline = time.monotonic() + DEREGISTER_TIMEOUT_S
     for exit in exits:
         exit.leave()
@@ -119,6 +152,9 @@ def _leave(exits: list[Exit]) -> None:
             exit.wake()
     while time.monotonic() < deadline and not all(exit.has_left() for exit in exits):
         time.sleep(stop_signal.POLL_S)
+
+
+def _raise_again() -> None:
     _process().has_left = True
     os.kill(os.getpid(), signal.SIGTERM)
 

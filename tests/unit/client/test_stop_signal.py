@@ -9,10 +9,12 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
 from discovery.client import AsyncClient, Client, default_stop, stop_signal
+from harness.cluster.requirements import require_client
 from harness.waiting import eventually
 
 LEASE = {"lease": {"id": "00aa", "ttl": 30.0, "remaining": 30.0}, "ttl": 30.0}
@@ -194,13 +196,95 @@ print(registration.state)
     assert run_provider(server, program).stdout == "registered\n"
 
 
-def test_later_handler_that_exits_unless_it_has_a_predecessor_still_exits(server) -> None:
-    program = """
-Client(url).register("web")
+CHAINING_HANDLER = """
 previous = signal.signal(signal.SIGTERM, lambda *arguments: previous(*arguments) if callable(previous) else sys.exit(7))
-stop()
 """
+
+
+@pytest.fixture
+def with_uvicorn(monkeypatch) -> None:
+    """Let a provider import the real uvicorn."""
+    [packages] = Path(require_client()).parents[1].glob("lib/*/site-packages")
+    monkeypatch.setenv("APPLICATION_PACKAGES", str(packages))
+
+
+IMPORT_UVICORN = "import os; sys.path.append(os.environ['APPLICATION_PACKAGES']); import uvicorn\n"
+SERVE = """
+async def app(scope, receive, send):
+    await receive()
+    stop()
+    await send({"type": "lifespan.startup.complete"})
+    await receive()
+    await send({"type": "lifespan.shutdown.complete"})
+
+uvicorn.run(app, host="127.0.0.1", port=0, lifespan="on", log_level="error")
+print("went on")
+"""
+
+
+def test_later_handler_that_exits_unless_it_has_a_predecessor_still_exits(server) -> None:
+    program = "Client(url).register('web')" + CHAINING_HANDLER + "stop()"
     assert run_provider(server, program).returncode == 7
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("work", ["stop()", SERVE], ids=["imported", "serving"])
+def test_later_handler_still_exits_beside_uvicorn(server, with_uvicorn, work) -> None:
+    program = IMPORT_UVICORN + "Client(url).register('web')" + CHAINING_HANDLER + work
+    assert run_provider(server, program).returncode == 7
+
+
+@pytest.mark.system
+def test_provider_deregisters_when_uvicorn_restores_the_handler_and_raises_the_signal_again(
+    server, with_uvicorn
+) -> None:
+    result = run_provider(server, IMPORT_UVICORN + "Client(url).register('web')" + SERVE)
+    assert result.returncode == -signal.SIGTERM
+    assert result.stdout == ""
+    assert server.requests[-1].method == "DELETE"
+
+
+@pytest.mark.system
+def test_handler_that_is_set_after_uvicorn_has_served_still_exits(server, with_uvicorn) -> None:
+    serve = "with uvicorn.Server(uvicorn.Config(None)).capture_signals(): pass"
+    program = IMPORT_UVICORN + "Client(url).register('web')\n" + serve + CHAINING_HANDLER + "stop()"
+    assert run_provider(server, program).returncode == 7
+
+
+@pytest.mark.parametrize("kind", ["Client", "AsyncClient"])
+def test_later_handler_that_calls_its_predecessor_once_ends_a_provider_that_drains(server, kind) -> None:
+    wait = "await " if kind == "AsyncClient" else ""
+    program = f"""
+async def main():
+    client = {kind}(url)
+    {wait}client.register("a", drain=0)
+    {wait}client.register("b")
+    pending = [signal.signal(signal.SIGTERM, lambda *arguments: pending and pending.pop()(*arguments))]
+    while not isinstance(signal.getsignal(signal.SIGTERM), stop_signal._Handler):
+        await asyncio.sleep(0.01)
+    stop()
+    await asyncio.sleep(20)
+
+from discovery.client import stop_signal
+asyncio.run(main())
+"""
+    assert run_provider(server, program).returncode == -signal.SIGTERM
+    assert [each.method for each in server.requests].count("DELETE") == 2
+
+
+def test_provider_that_can_start_no_thread_dies_of_the_signal(server) -> None:
+    program = """
+import contextlib, threading
+
+def refuse(thread):
+    raise RuntimeError("can't start new thread")
+
+Client(url).register("web")
+threading.Thread.start = refuse
+with contextlib.suppress(Exception):
+    stop()
+"""
+    assert run_provider(server, program).returncode == -signal.SIGTERM
 
 
 def test_program_that_replaces_only_the_default_action_still_sets_its_handler(server) -> None:
@@ -211,18 +295,6 @@ if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
 stop()
 """
     assert run_provider(server, program).returncode == 7
-
-
-def test_provider_deregisters_when_uvicorn_restores_the_handler_and_raises_the_signal_again(server) -> None:
-    program = """
-sys.modules["uvicorn"] = type(sys)("uvicorn")
-Client(url).register("web")
-previous = signal.signal(signal.SIGTERM, lambda *_: None)
-signal.signal(signal.SIGTERM, previous)
-stop()
-"""
-    assert run_provider(server, program).returncode == -signal.SIGTERM
-    assert server.requests[-1].method == "DELETE"
 
 
 def test_handler_that_was_set_in_c_is_kept(server) -> None:
