@@ -34,7 +34,7 @@ def shown(slot: Slot, node_checks: Sequence[CheckRecord], situation: Situation, 
     if slot.is_owed or slot.is_distrusted:
         hidden = None if _is_foreign(store, slot.location, situation.agent) else slot.location
     else:
-        hidden = slot.location if entry is None and _has_remnant(slot, situation) else None
+        hidden = _remnant(slot, situation) if entry is None else None
     if entry is None or entry.location is None or slot.is_distrusted:
         return Shown(hidden)
 
@@ -56,12 +56,12 @@ def _is_foreign(store: Store, location: Location | None, agent: str) -> bool:
     return stored is not None and agent not in (stored.spec.host, stored.spec.node)
 
 
-def _has_remnant(slot: Slot, situation: Situation) -> bool:
-    """Return whether the store has an entry that the host has removed, because it lags or was restored."""
+def _remnant(slot: Slot, situation: Situation) -> Location | None:
+    """Return where the store still has an entry that the host has removed, because it lags or was restored."""
     stored = entries.read(situation.store, situation.agent, slot.name)
-    if stored is None or stored.location != slot.location:
-        return False
-    return stored.belongs_to(situation.agent) and slot.is_remnant(stored, situation.store)
+    if stored is not None and stored.belongs_to(situation.agent) and slot.is_remnant(stored, situation.store):
+        return stored.location
+    return None
 
 
 def _with_holds(entry: Entry, store: Store, *, is_restart: bool) -> Entry:
@@ -154,10 +154,12 @@ def _delivery(
 
 def _reports(slot: Slot, copy: Entry) -> tuple[CheckRecord, ...]:
     """Return the TTL checks whose result the registry lacks."""
-    awaited = {check.id for check in copy.checks if check.output == UNPROVEN}  # the registry waits for a new result
-    ids = set()
-    for id, result in slot.results.items():
-        has_new_result = id in awaited and slot.is_doubted and result.status != "critical"
-        if result.ttl_s and (result.source == "pending" or has_new_result):
-            ids.add(id)
-    return tuple(check for check in results.checks_with(copy, slot.results) if check.id in ids)
+    due = []
+    for stored, own in zip(copy.checks, results.checks_with(copy, slot.results), strict=True):
+        result = slot.results.get(own.id)
+        if result is None or not result.ttl_s:
+            continue
+        is_awaited = stored.output == UNPROVEN and slot.is_doubted and own.status != "critical"
+        if result.source == "pending" or is_awaited:  # the registry waits for a new result, which the host has
+            due.append(own)
+    return tuple(due)

@@ -100,10 +100,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     @property
     def is_container(self) -> bool:
         """Whether it is a container, which the heartbeats of a tracker or an attendant keep registered."""
-        if self.instance is None or self.service is not None:
-            return False
-        spec = self.instance.spec
-        return spec.checks is None and any(key == CONTAINER_ID for key, _ in spec.meta)
+        return self.instance is not None and self.is_renewed_by_client and CONTAINER_ID in dict(self.instance.spec.meta)
 
     @property
     def is_renewed_by_client(self) -> bool:

@@ -65,7 +65,6 @@ class FileApplier:
         self._scan_at_s = self._read_at_s = 0.0
         self._tokens: dict[Name, str] = {}  # kept after a definition is removed, because deregistering it needs them
         self._refusals: dict[Name, tuple[str, float]] = {}  # the logged reason, and when to try again
-        self._over_quota: dict[Name, float] = {}  # when to send their corrections again
         self._reload_requested = False
         self._is_automatic = True  # false if an operator has asked for the next reload
         self._reloaded = asyncio.Event()
@@ -84,8 +83,7 @@ class FileApplier:
             return
         self._reloaded.clear()
         self._reload_requested = True
-        if not is_automatic:
-            self._is_automatic = False
+        self._is_automatic &= is_automatic
         self._host.wake()
 
     async def wait_reloaded(self) -> None:
@@ -176,8 +174,7 @@ class FileApplier:
 
     def end_outage(self) -> None:
         """Show the registry again, because it has the files."""
-        if self._declared:
-            self._keep_declared({})
+        self._keep_declared({})
         self._declared_from = None
         self._host.publisher.hide(set())
 
@@ -251,8 +248,13 @@ class FileApplier:
         released = plan.released(transport.store, view, due)
         due = [item for item in due if item.name in self._unsent or item.service_id not in released]
         await send_all(sorted(due, key=_phase), _phase, lambda item: self._send(item, now))
+        await self._remove_obsolete(view, now)
+        self._scripts.complete = True
 
-        outdated = {item.service_id for item in definitions if item.name in self._unsent}
+    async def _remove_obsolete(self, view: plan.View, now: float) -> None:
+        transport = self._transport
+        directory = self._directory
+        outdated = {item.service_id for item in directory.definitions if item.name in self._unsent}
         for name in sorted(self._obsolete, reverse=True):  # services first, so that none is left without its checks
             service_id = plan.checked_service(transport.store, view, name)
             if service_id in outdated or Name("service", service_id or "") in self._obsolete:
@@ -262,7 +264,6 @@ class FileApplier:
             if await self._attempt(name, f"deregister {name}, which no file defines", self._deregister, name, now):
                 self._obsolete.discard(name)
                 self._tokens.pop(name, None)
-        self._scripts.complete = True
 
     def _is_due(self, view: plan.View, definition: Definition) -> bool:
         store = self._transport.store
@@ -284,12 +285,13 @@ class FileApplier:
         self._obsolete = stored - defined
         if directory.has_unread_files:  # such a file may define any entry that no other file has defined
             self._obsolete &= self._tokens.keys()
-        self._tokens = {name: token for name, token in self._tokens.items() if name in stored or name in defined}
+        for name in {*self._tokens, *self._refusals} - stored - defined:
+            self._tokens.pop(name, None)
+            self._refusals.pop(name, None)
         if view != self._view:
             self._view = view
             self._unsent = {item.name for item in directory.definitions if not item.lacks_token}
             self._refusals.clear()
-        self._refusals = {name: item for name, item in self._refusals.items() if name in stored or name in defined}
 
     async def _attempt(
         self, name: Name, action: str, send: Callable[..., Awaitable[None]], argument: object, now: float

@@ -160,7 +160,7 @@ def restored(slot: Slot, stored: Entry | None, situation: Situation) -> Slot:
     """Note the first contact in a new history: take back a removal from another host, and remember lost holds."""
     store = situation.store
     is_back = stored is not None and stored.belongs_to(situation.agent) and stored.is_from_backup(store)
-    if slot.undo is not None and is_back and not slot.is_owed:
+    if slot.undo is not None and is_back:
         slot = absent(_with_results(replace(slot, copy=slot.undo, undo=None), slot, situation), situation)
     # The restoration of a Consul service brings its holds along. A native client may register at a node instead.
     needs_own_correction = slot.name.kind == "instance" or slot.is_owed
@@ -267,7 +267,7 @@ def _outlasts_removal(slot: Slot, reason: str, *, is_inherited: bool) -> bool:
         return False
     statuses = {result.status for result in slot.results.values()}
     passes_here = bool(statuses) and "critical" not in statuses
-    return slot.is_doubted or is_inherited or passes_here
+    return slot.is_doubted or passes_here
 
 
 def _removed(slot: Slot, *, is_undoable: bool) -> Slot:
@@ -357,6 +357,7 @@ def registered(slot: Slot, proof: Proof, sent_s: float, situation: Situation) ->
 def written(before: Slot, after: Slot, proof: Proof, sent_s: float, situation: Situation) -> Slot:
     """Note a request that the registry could not be given. :mod:`.commands` has worked out ``after`` from it."""
     slot = replace(_without_evidence(after), is_doubted=True, write_proof=proof, changed_s=sent_s, lapses_s=FOREVER)
+    slot = replace(slot, undo=None)  # the host's own word replaces another host's removal
     slot = _with_results(slot, doubted(replace(before, results=after.results), situation.now), situation)
     declared = slot.declared
     if declared is None:  # even if the cluster refuses the removal, another container may have the address
@@ -368,7 +369,7 @@ def written(before: Slot, after: Slot, proof: Proof, sent_s: float, situation: S
 
 def withdrawn(slot: Slot) -> Slot:
     """Return what a Consul deregistration asks for. The agent responds with 200, so it outlasts the client's token."""
-    slot = replace(_without_declared(slot), must_remove=True, is_stopped=True, undo=None)
+    slot = replace(_without_declared(slot), must_remove=True, is_stopped=True)
     checks = () if slot.copy is None else slot.copy.checks
     if slot.location is not None and any(check.deregister_after_ms for check in checks):
         return replace(slot, stop=Deregister(*slot.location, planned=True))  # the cluster may reap it first
@@ -443,7 +444,7 @@ def _settled(slot: Slot, entry: Entry, node_checks: Sequence[CheckRecord], situa
 
 def sending(slot: Slot, correction: Correction, situation: Situation) -> Slot:
     """Note a correction before it is sent, because the cluster may commit it although its receipt gets lost."""
-    if correction.action == "remove" and correction.created and situation.in_contact:
+    if correction.action == "remove" and situation.in_contact:
         return replace(slot, own_removal="sent")
     if correction.action == "restore" and slot.sent is not None:
         return replace(slot, sent=slot.declared)
