@@ -33,6 +33,7 @@ from discovery.api.handlers import instances, registrations
 from discovery.api.http.body import read_body
 from discovery.api.http.raw_response import body_of
 from discovery.api.http.server import connection_of
+from discovery.api.offline_writes import Write
 from discovery.api.request.context import CLIENT, Call
 from discovery.api.request.router import Route
 from discovery.api.schema import codec
@@ -66,10 +67,7 @@ def _wrappers(method: str, at_node: Route) -> Iterator[Wrapper]:
     if key in _WITHDRAWALS:
         yield _save
     if key in _DECLARABLE:
-        yield partial(offline_writes.declaring, offline_writes.Write(at_node.methods[method].handler))
-    if key in _CONSUL_DECLARABLE:
-        write = offline_writes.Write(at_node.methods[method].handler, _CONSUL_DECLARABLE[key], _accept_saved)
-        yield partial(offline_writes.declaring, write)
+        yield partial(offline_writes.declaring, _DECLARABLE[key](at_node.methods[method].handler))
     if key == ("DELETE", "instance"):
         yield _hide_exited_container  # last, so that it lasts until a declaration takes over
 
@@ -427,22 +425,18 @@ _WRAPPERS: Final[dict[tuple[str, str], Wrapper]] = {
     ("PUT", "eureka_instance"): _heartbeat,
     ("DELETE", "eureka_instance"): _change_instance,
 }
-_DECLARABLE: Final = frozenset(
-    {
-        ("PUT", "instance"),
-        ("POST", "registrations"),
-        ("PUT", "status"),
-        ("DELETE", "instance"),
-        ("POST", "eureka_app"),
-        ("DELETE", "eureka_instance"),
-    }
-)
-"""The requests for native instances that count on this host during an outage."""
-_CONSUL_DECLARABLE: Final[dict[tuple[str, str], Callable[[Call], Awaitable[Name | None]]]] = {
-    ("PUT", "consul_agent_service_register"): _service_in_body,
-    ("PUT", "consul_agent_service_maintenance"): _service_in_path,
+_DECLARABLE: Final[dict[tuple[str, str], Callable[[Handler], Write]]] = {
+    ("PUT", "consul_agent_service_register"): partial(Write, service_of=_service_in_body, when_saved=_accept_saved),
+    # It gets no 200, because the agent's return puts the service into DNS again just before this is delivered.
+    ("PUT", "consul_agent_service_maintenance"): partial(Write, service_of=_service_in_path),
+    ("PUT", "instance"): Write,
+    ("POST", "registrations"): Write,
+    ("PUT", "status"): Write,
+    ("DELETE", "instance"): Write,
+    ("POST", "eureka_app"): Write,
+    ("DELETE", "eureka_instance"): Write,
 }
-"""Those of Consul clients, besides a deregistration and a TTL report, each with the service that it names."""
+"""The requests that count on this host during an outage, besides a Consul client's deregistration and reports."""
 _DEREGISTRATIONS: Final[dict[tuple[str, str], Callable[[Call], set[Name]]]] = {
     ("DELETE", "instance"): _named_in_path,
     ("DELETE", "eureka_instance"): _named_in_path,

@@ -24,7 +24,8 @@ from discovery.agent.entries import Entry, Name
 from discovery.agent.host import Host
 from discovery.agent.slot import Slot
 from discovery.agent.slow_requests import IfSlow
-from discovery.api.auth import request_token
+from discovery.api.auth import CONSUL_PREFIX, request_token
+from discovery.api.http import problem
 from discovery.api.http.server import connection_of
 from discovery.api.request.context import CLIENT, Call, ServedRegistry
 from discovery.api.request.token_access import access_of
@@ -42,7 +43,10 @@ _QUEUED: Final = (
 
 
 async def _queued(host: Host, call: Call) -> web.StreamResponse:
-    return call.app.problem(Queued(_QUEUED))
+    error = Queued(_QUEUED)
+    if call.request.raw_path.startswith(CONSUL_PREFIX):  # Consul's clients retry after a 500
+        return call.app.respond(500, problem.plain_text(error), problem.TEXT)
+    return call.app.problem(error)
 
 
 class Write(NamedTuple):

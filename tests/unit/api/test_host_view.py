@@ -1027,7 +1027,7 @@ async def test_consul_registration_in_an_outage_does_not_wait_for_the_cluster(ag
     monkeypatch.setattr(agent.registry, "write", lambda *arguments, **options: pytest.fail("it tried to write"))
 
     assert await agent.put(REGISTER, PLAIN) == 200
-    assert await agent.put(MAINTENANCE + "true") == 200
+    assert await agent.put(MAINTENANCE + "true") == 500
     assert await agent.put("/v1/agent/service/deregister/web") == 200
 
 
