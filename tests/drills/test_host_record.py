@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import shutil
 import signal
 import socket
@@ -121,11 +122,10 @@ def test_cut_edge_of_a_closed_cluster_speaks_only_for_its_clients(tmp_path: Path
         assert (is_listed(node, "removed"), is_listed(node, "leaving")) == (False, False)
         assert edge.terminate() == 0
         saved = (edge.data / "host.json").read_text()
-        assert (app["Authorization"].split(".")[1] in saved, '"app.' in saved, '"admin.' in saved) == (
-            False,
-            True,
-            False,
-        )
+        assert app["Authorization"].split(".")[1] not in saved
+        assert admin.split(".")[1] not in saved
+        assert not re.search(r'"admin\.\d+\.\w', saved), "an operator's voucher must stay in memory"
+        assert re.search(r'"app\.\d+\.\w', saved), "the voucher of the application"
 
 
 @pytest.mark.long
@@ -276,7 +276,7 @@ def test_cut_edge_delivers_a_new_service_with_an_active_check(tmp_path: Path, po
         link.cut()
         eventually(lambda: edge.request("GET", "/readyz").status == 503, what="the edge to notice the cut")
 
-        assert edge.request("PUT", REGISTER, {"Name": "web", "Check": check}, timeout_s=60).status == 500
+        assert edge.request("PUT", REGISTER, {"Name": "web", "Check": check}, timeout_s=60).status == 200
 
         eventually(lambda: resolves(edge, "web"), what="the edge's DNS")
         link.disconnect()
@@ -383,6 +383,54 @@ def test_dns_of_a_cut_edge_follows_the_check_of_discovery_run(tmp_path: Path) ->
         eventually(lambda: resolves(edge, "web"), 60, "the recovery")
 
 
+def advice_on_proof(node: Host) -> list[dict[str, str]]:
+    return [finding for finding in node.status()["findings"] if "no proof" in finding["what"]]
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_node_restores_the_instance_of_a_remote_client_only_after_a_local_registration(tmp_path: Path) -> None:
+    with empty_site(tmp_path) as site, contextlib.ExitStack() as stack:
+        site.start(nodes=1, edges=0)
+        node, machine = site["n1"], site["n4"]  # the latter has no agent
+        operator = node.operator_token
+        with node.inside():
+            stack.enter_context(socket.create_server((node.address, 9000), backlog=1024))
+        backup = node.request("GET", "/api/v1/snapshot", token=operator).body
+
+        def register(client: Host, service: str) -> None:
+            server = [f"DISCOVERY_SERVER=https://{node.address}:{node.agent.http_port}"]
+            credentials = [f"DISCOVERY_TOKEN_FILE={tmp_path / service}", f"DISCOVERY_CA_FILE={node.agent.home}/ca.pem"]
+            options = ["--id", service, "--host", node.name, "--address", machine.address]
+            check = ["--check-tcp", f"{node.address}:9000", "--check-interval", "1"]
+            client.run(*server, *credentials, PROGRAM, "register", service, *options, *check)
+
+        def is_registered(service: str) -> bool:
+            return node.request("GET", f"/api/v1/{instance(service)}?consistency=strong").status == 200
+
+        for service in ("repeated", "revoked"):
+            (tmp_path / service).write_text(site.create_token(service, [f"register:default/{service}"]))
+            register(machine, service)
+        eventually(lambda: reports(node, "and 1 more"), 60, "both instances in `discovery status`")
+
+        register(node, "repeated")  # the remedy
+        [advice] = advice_on_proof(node)
+        assert advice["kind"] == "advice"
+        assert advice["node"] == node.name
+        assert "revoked" in advice["what"]
+        assert "more" not in advice["what"]
+        assert "again from this host" in advice["remedy"]
+
+        assert node.request("DELETE", "/api/v1/tokens/revoked", token=operator).status == 204
+        assert node.request("PUT", "/api/v1/snapshot?force=true", backup, token=operator).status == 200
+
+        eventually(lambda: is_registered("repeated"), 60, "the agent's correction")
+        eventually(
+            lambda: "cannot restore instance" in node.agent.log() or is_registered("revoked"), 60, "the decision"
+        )
+        assert not is_registered("revoked")
+
+
 FULL_RECORD = "cannot restore all of them"
 JOBS = "/api/v1/namespaces/default/services/job"
 
@@ -456,5 +504,7 @@ def test_node_does_not_restore_a_service_of_a_revoked_token_that_its_full_record
         assert node.request("PUT", "/api/v1/snapshot?force=true", backup, token=operator).status == 200
 
         eventually(lambda: node.call("GET", "/v1/health/service/web?consistent"), 60, "the agent's correction")
-        eventually(lambda: reports(node, "does not have its client's token"), 60, "the refusal in `discovery status`")
+        eventually(
+            lambda: reports(node, "no proof that its client may register it"), 60, "the refusal in `discovery status`"
+        )
         assert node.call("GET", "/v1/health/service/junk?consistent") == []

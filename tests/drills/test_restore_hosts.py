@@ -218,6 +218,27 @@ def test_agent_does_not_restore_an_entry_of_a_revoked_token(secured: SecuredClus
     assert ports(node, revoked) == []
 
 
+def test_agent_that_is_killed_after_its_response_has_saved_the_proof(secured: SecuredCluster, agent: Host) -> None:
+    node = secured.node
+    valid, revoked = (f"{name}-{agent.id}" for name in ("killed-valid", "killed-revoked"))
+    backup = node.request("GET", "snapshot").body
+    tokens = {service: node.create_token(service, f"register:default/{service}") for service in (valid, revoked)}
+    register(agent, f"first-{agent.id}")  # a background save would pause after this one
+    for service, token in tokens.items():
+        register(agent, service, token, Port=80)
+    agent.kill()
+    agent.start().wait_ready()
+    assert node.request("DELETE", f"tokens/{revoked}").status == 204
+
+    restore(secured, backup)
+
+    eventually(lambda: ports(node, valid) == [80])
+    eventually(
+        lambda: f"cannot restore service '{revoked}'" in agent.log() or ports(node, revoked), what="the decision"
+    )
+    assert ports(node, revoked) == []
+
+
 def test_rebuilt_record_restores_only_the_entries_whose_tokens_it_has_got_again(
     secured: SecuredCluster, agent: Host
 ) -> None:
@@ -238,7 +259,7 @@ def test_rebuilt_record_restores_only_the_entries_whose_tokens_it_has_got_again(
     restore(secured, backup)
 
     eventually(lambda: ports(node, repeated) == [80])
-    refusal = f"cannot restore service '{revoked}': this agent does not have its client's token"
+    refusal = f"cannot restore service '{revoked}': this agent has no proof"
     eventually(lambda: refusal in agent.log() or ports(node, revoked), what="the decision")
     assert ports(node, revoked) == []
 
@@ -251,7 +272,7 @@ def test_restarted_edge_says_why_it_cannot_restore_the_entry_of_an_operator(secu
 
     restore(secured, backup)
 
-    eventually(lambda: "cannot restore service 'of-operator': this edge has saved no proof" in edge.log())
+    eventually(lambda: "cannot restore service 'of-operator': this agent has no proof" in edge.log())
 
 
 def test_drain_outlasts_a_restore_even_without_the_token_of_the_entry(secured: SecuredCluster, agent: Host) -> None:

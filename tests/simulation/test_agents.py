@@ -16,7 +16,7 @@ from discovery.consul.planner import CatalogPlan
 from discovery.raft.core.engine import Engine
 from discovery.store import Store
 from harness.fleet.model import Action, Kind
-from harness.fleet.plan import EDGES, NODES, Fault, FaultKind, Interruption, Operation, Plan, Round
+from harness.fleet.plan import EDGES, NODES, Fault, FaultKind, Interruption, LastOutage, Operation, Plan, Round, Setback
 from harness.scale import scaled
 from harness.sim.agents import AgentSimulation
 from harness.sim.invariants import Violation
@@ -45,7 +45,7 @@ def run_command(*arguments, **environment):
     return result.stdout
 
 
-@pytest.mark.parametrize("seed", scaled(["6"], ["6", "12"]))
+@pytest.mark.parametrize("seed", scaled(["5"], ["5", "12"]))
 def test_hosts_agree_with_the_model_after_every_fault(seed):
     assert "to match this host" in run_command("--seeds", seed, "--rounds", "2", "--verbose")
 
@@ -90,6 +90,16 @@ def test_entry_that_an_operator_held_and_removed_returns_from_a_backup_with_main
     assert (f"{NODES[0]}: DNS +{entry.id}" in after_restore) is (hold is Action.DRAIN)
 
 
+@pytest.mark.parametrize("host", scaled([EDGES[0]], [NODES[2], EDGES[0]]))
+@pytest.mark.parametrize("setback", scaled([None, Setback.REBOOT], [None, *Setback]))
+def test_writes_of_an_outage_outlast_a_setback_and_a_restore(host, setback):
+    simulation = AgentSimulation(1, Plan(last_outage=LastOutage(host, setback=setback, restore=True)))
+
+    simulation.run()  # compares every interface of every host with the running applications
+
+    assert "to match this host" in "\n".join(simulation.journal).partition("RESTORE")[2]
+
+
 # Tokens
 
 
@@ -111,22 +121,37 @@ def restore_backup_without(kind, host, *, revoke, interruption=None, remote=Fals
     return simulation
 
 
-def has_logged(simulation, text):
-    return any(text in line for line in simulation.journal)
+def was_restored(simulation):
+    [entry] = simulation.model
+    return any(f"{entry.host}: restored " in line and entry.id in line for line in simulation.journal)
 
 
-@pytest.mark.parametrize("host", [EDGES[0]])
+@pytest.mark.parametrize("host", [NODES[2], EDGES[0]])
 @pytest.mark.parametrize("revoke", [False, True])
 def test_agent_that_crashed_after_its_response_restores_the_entry_unless_its_token_is_revoked(host, revoke):
     simulation = restore_backup_without(Kind.PLAIN, host, revoke=revoke, interruption=Interruption.CRASH)
 
-    assert has_logged(simulation, f"{host}: restored service") != revoke
+    assert was_restored(simulation) != revoke
+
+
+def test_node_does_not_restore_a_revoked_entry_that_was_committed_after_its_error():
+    simulation = restore_backup_without(Kind.PLAIN, NODES[2], revoke=True, interruption=Interruption.LATE_COMMIT)
+
+    assert any("was committed after its error" in line for line in simulation.journal)
+    assert not was_restored(simulation)
+
+
+@pytest.mark.parametrize("revoke", scaled([True], [False, True]))
+def test_node_does_not_restore_the_entry_of_a_remote_client(revoke):
+    simulation = restore_backup_without(Kind.PROBED, NODES[2], revoke=revoke, remote=True)
+
+    assert not was_restored(simulation)
 
 
 def test_node_of_an_open_cluster_restores_the_entry_of_a_remote_client():
     simulation = restore_backup_without(Kind.PROBED, NODES[2], revoke=False, remote=True, secured=False)
 
-    assert has_logged(simulation, ": restored instance")
+    assert was_restored(simulation)
 
 
 # Mutants. Each scenario passes with its safeguard.

@@ -67,6 +67,7 @@ class Action(enum.StrEnum):
 
 
 OPERATOR: Final = frozenset({Action.DRAIN, Action.MAINTAIN, Action.RELEASE, Action.REMOVE, Action.REVOKE})
+_PROMISED: Final = frozenset({Action.REGISTER, Action.PAUSE, Action.UNPAUSE})
 _REVIVING: Final = frozenset({Action.REGISTER, Action.START, Action.UNPAUSE, Action.RELEASE})
 
 
@@ -92,6 +93,8 @@ class Entry:
     adopted: bool = False  # its agent has lost its record, and so does not know its client's token
     unknown: bool = False  # a fault may or may not have removed it
     report_unknown: bool = False  # a fault may or may not have voided its last report
+    disturbed: bool = False  # its agent may have been unable to write since the hosts last agreed
+    promised: frozenset[Action] = frozenset()  # its agent may have acknowledged these alone, and not delivered them
     pending: Action | None = None  # sent and not yet acknowledged
     registrations: int = 0
     dead_from: float = math.inf  # from then on, it must not reappear
@@ -150,12 +153,15 @@ class Entry:
     def complete(self, action: Action, now: float) -> None:
         """Record that an action was acknowledged."""
         self.pending = None
+        if self.disturbed and self.kind in CONSUL and action in _PROMISED:
+            self.promised |= {action}
         match action:
             case Action.REGISTER:
+                is_overruled = self.removed and self.operated  # its agent may have missed the removal
+                self.unknown = action in self.promised and is_overruled
                 self.registered = self.up = True
                 self.paused = self.removed = self.report_unknown = False
                 self.held = self.maintained
-                self.unknown = False
                 self.adopted = False
                 self.revoked = False
                 self.registrations += 1
@@ -167,6 +173,8 @@ class Entry:
                 self.up, self.report_unknown = action is Action.START, False
             case Action.PAUSE | Action.UNPAUSE:
                 self.paused = action is Action.PAUSE
+            case Action.DRAIN if Action.REGISTER in self.promised:  # it may have drained the previous process
+                self.unknown = True
             case Action.DRAIN | Action.MAINTAIN | Action.RELEASE:
                 self.held = action is not Action.RELEASE
                 if action is not Action.DRAIN:
@@ -179,7 +187,11 @@ class Entry:
     def _revoke(self) -> None:
         """Stop counting its heartbeats. A stale host still accepts them, so the time of its death is open."""
         self.revoked = True
-        self.unknown |= self.kind is Kind.LEASED  # a fault may be under way
+        self.unknown |= self.disturbed and self.kind is Kind.LEASED
+        if self.promised:  # its agent drops what it has not delivered
+            self.unknown = True
+            self.paused &= Action.PAUSE not in self.promised
+            self.may_reappear()
         if self.kind in BEATING and self.up:
             self.up = False
             self.may_reappear()
@@ -229,7 +241,8 @@ class Model:
     def settle(self, now: float) -> None:
         """Record that all hosts agree with the model."""
         for entry in self:
-            entry.unsettled = entry.operated = entry.pinned = False
+            entry.unsettled = entry.operated = entry.pinned = entry.disturbed = False
+            entry.promised = frozenset()
             entry.dead_from = min(entry.dead_from, now + TTL_S) if entry.alive is False else math.inf
 
     def pin(self, host: str) -> None:
@@ -237,10 +250,12 @@ class Model:
         for entry in self.on(host):
             entry.pinned = entry.alive_on_cut_host is True
 
-    def disturb(self, host: str) -> None:
-        """Record a fault of a host, during which the leases that its agent renews may expire."""
-        for entry in self.on(host):
-            entry.unknown |= entry.kind is Kind.LEASED and not entry.is_restorable
+    def disturb(self, hosts: Collection[str]) -> None:
+        """Record that some agents may be unable to write. The leases that they renew may then expire."""
+        for entry in self:
+            if entry.host in hosts:
+                entry.disturbed = True
+                entry.unknown |= entry.kind is Kind.LEASED and not entry.is_restorable
 
     def agent_failed(self, host: str, now: float, *, running: bool) -> None:
         """Record that the lease of an agent has expired. ``running`` says that the agent was only cut off."""

@@ -116,6 +116,12 @@ def dropped(fault: Fault) -> list[tuple[str, str]]:
     return outbound + [(other, fault.host) for other in others if fault.kind is not FaultKind.MUTE]
 
 
+def disturbed(faults: Sequence[Fault]) -> Collection[str]:
+    """Return the hosts whose agents may be unable to write during some faults."""
+    hosts = {fault.host for fault in faults}
+    return NAMES if len(hosts.intersection(NODES)) > len(NODES) // 2 else hosts
+
+
 @dataclass(frozen=True)
 class Contest:
     """A lock that one host holds when the faults start, and that another host wants."""
@@ -149,6 +155,30 @@ class Round:
     interrupted: Sequence[tuple[Operation, Interruption]] = ()
 
 
+class Setback(enum.StrEnum):
+    """What happens to a host that has undelivered writes."""
+
+    RESTART = "restart"
+    LONG_STOP = "long_stop"
+    REBOOT = "reboot"
+
+
+@dataclass(frozen=True)
+class LastOutage:
+    """The outage in which the simulator's applications start, move and stop.
+
+    Args:
+        loses_quorum: two nodes are cut off, instead of ``host``.
+        setback: what follows the writes.
+        restore: whether a backup from just before the outage is restored after that. It needs a quorum.
+    """
+
+    host: str = EDGES[0]
+    loses_quorum: bool = False
+    setback: Setback | None = None
+    restore: bool = False
+
+
 @dataclass
 class Plan:
     """The entries, none of them registered yet, and what happens to them."""
@@ -157,6 +187,7 @@ class Plan:
     setup: list[Operation] = field(default_factory=list)
     rounds: list[Round] = field(default_factory=list)
     secured: bool = True  # every request needs a token
+    last_outage: LastOutage = LastOutage()
 
     def add(self, kind: Kind, host: str, service: str, *, remote: bool = False) -> Entry:
         """Add an entry with a unique ID, address and port."""
@@ -231,8 +262,7 @@ class _Planner:
             self._model.copy_disk(host)
         if not first or reverted:
             self._add_quiet_operations(step, reverted)
-        for host in faulty:
-            self._model.disturb(host)
+        self._model.disturb(disturbed(faults))
         if step.restore:
             self._model.restore(faulty)
         for host in reverted:
@@ -248,6 +278,7 @@ class _Planner:
         step.late += [each for f in faults if f.kind is FaultKind.FULL_OFFLINE for each in self._deregister_one(f.host)]
         step.faults = [self._end(fault, failed=not step.brief_s) for fault in faults]
         step.contests = [] if step.restore else self._contests(faults, healthy)
+        self._model.settle(0)
         self.plan.rounds.append(step)
 
     def _add_quiet_operations(self, step: Round, reverted: Sequence[str]) -> None:
@@ -343,6 +374,13 @@ class _Planner:
 
 class _SimulatorPlanner(_Planner):
     """A generator that adds what only the simulated hosts and clients can do."""
+
+    def with_rounds(self, count: int) -> Plan:
+        rng = self._rng
+        loses_quorum = rng.random() < 0.5
+        restore = not loses_quorum and rng.random() < 0.5
+        self.plan.last_outage = LastOutage(rng.choice(NAMES), loses_quorum, rng.choice((None, None, *Setback)), restore)
+        return super().with_rounds(count)
 
     def _possible(self, entry: Entry) -> list[Action]:
         may_revoke = entry.secured and entry.registered and not entry.revoked

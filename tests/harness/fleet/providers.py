@@ -103,7 +103,7 @@ class Process:
 
     def _statuses_during_outage(self, write: _Write) -> tuple[int, ...]:
         if self._provider.kind in CONSUL:
-            return (500,) if write.body else (200, 500)
+            return (200,)
         if self._provider.kind is Kind.PERMANENT:
             return 503, 504
         return (504,)  # a 503 would promise that nothing is delivered

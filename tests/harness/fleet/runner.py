@@ -37,6 +37,7 @@ from harness.fleet.plan import (
     Operation,
     Plan,
     Round,
+    disturbed,
 )
 from harness.fleet.site import Host, Site, empty_site
 from harness.waiting import eventually
@@ -202,6 +203,7 @@ class Fleet:
         self.watcher.restarting = _hosts_with(faults, RESTARTING)
         self.watcher.copied = _hosts_with(faults, {FaultKind.COPY})
         with self._guard:
+            self.model.disturb(disturbed(faults))
             for name in _hosts_with(faults, UNINTERRUPTED):
                 self.model.pin(name)
             for name in _hosts_with(faults, {FaultKind.REVERT}):

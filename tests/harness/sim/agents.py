@@ -8,7 +8,8 @@ checked against :mod:`harness.fleet.model`:
 - After each event at a host, its DNS has not brought back a dead or deregistered entry, or a lease that ran out.
 - A host that is cut off follows its own checks, and keeps publishing its live entries across the link's return.
 - In a last outage, which is a cut or a lost quorum, applications start, move and stop (:mod:`harness.sim.outage`).
-  Every interface of their host follows within a second, and those of all hosts afterwards.
+  Every interface of their host follows within a second, and those of all hosts afterwards, even if the agent has
+  restarted or a backup was restored meanwhile.
 - No agent puts back an entry whose token is revoked. Each client has a token of its own, unless the cluster is open.
 - No agent logs an error.
 
@@ -51,9 +52,12 @@ from harness.fleet.plan import (
     Fault,
     FaultKind,
     Interruption,
+    LastOutage,
     Operation,
     Plan,
     Round,
+    Setback,
+    disturbed,
     generate_for_simulator,
 )
 from harness.sim.agent_clients import OUTSIDE, Client, Sender
@@ -61,7 +65,7 @@ from harness.sim.event_loop import SimLoop
 from harness.sim.hosts import AgentNode, Machine, SimEdge
 from harness.sim.invariants import Invariants, Violation
 from harness.sim.network import Network, World
-from harness.sim.outage import Applications
+from harness.sim.outage import APIS, Applications
 from harness.sim.sockets import Sockets
 
 ROUNDS: Final = 3
@@ -74,6 +78,7 @@ KINDS: Final = frozenset(FaultKind) - {
 """The faults that the simulated hosts can have. Of a reverted disk, only the agent's record goes back."""
 _CHANGES: Final = 6
 _NOTICE_S: Final = 5.0  # until an agent knows that it cannot write
+_LONG_STOP_S: Final = 20.0
 _OPERATION_GAP_S: Final = (0.0, 0.1)
 _HEAL_DELAY_S: Final = (0.0, 3.0)
 _RETRANSMISSION_S: Final = 0.2  # after this time without acknowledgments, TCP also stalls in the other direction
@@ -188,17 +193,16 @@ class AgentSimulation:
         for client in self._clients.values():  # the plan has ended
             client.stop_application()
         self._services = []
-        host = self.world.random.choice(list(self.agents))
-        token = ""
-        if self.plan.secured:
-            token = await self._operator.create_token(host, "applications", ["read", "register:default"])
-        applications = Applications(self._machines[host], Sender(self.sockets, token))
+        outage = self.plan.last_outage
+        host = outage.host
+        applications = await self._create_applications(outage)
         for _ in range(_CHANGES // 2):
             await applications.change()
+        backup = await self._back_up() if outage.restore else b""
 
-        loses_quorum = self.world.random.random() < 0.5
-        isolated = [name for name in NODES if name != host][:2] if loses_quorum else [host]
-        self._inject([Fault(FaultKind.CUT, name) for name in isolated])
+        isolated = [name for name in NODES if name != host][:2] if outage.loses_quorum else [host]
+        cuts = [Fault(FaultKind.CUT, name) for name in isolated]
+        self._inject(cuts)
         await asyncio.sleep(_NOTICE_S)
         for _ in range(_CHANGES):
             request = applications.change()
@@ -206,6 +210,10 @@ class AgentSimulation:
             for difference in await applications.differences(self._machines[host]):
                 raise Violation(f"during the outage, {difference}")
             await request
+        if outage.setback is not None:
+            await self._set_back(host, outage.setback)
+        if outage.restore:
+            await self._restore(backup, cuts)
 
         self.log("HEAL")
         self.network.heal()
@@ -215,6 +223,25 @@ class AgentSimulation:
                 if self.world.now > deadline:
                     raise Violation(f"after the outage, {found[0]}")
                 await asyncio.sleep(1)
+
+    async def _create_applications(self, outage: LastOutage) -> Applications:
+        token = ""
+        if self.plan.secured:
+            token = await self._operator.create_token(outage.host, "applications", ["read", "register:default"])
+        # Only a Consul client has been promised that its write outlasts these.
+        apis = ["consul"] if outage.setback in (Setback.LONG_STOP, Setback.REBOOT) else APIS
+        return Applications(self._machines[outage.host], Sender(self.sockets, token), apis)
+
+    async def _set_back(self, host: str, setback: Setback) -> None:
+        self.log(f"FAULT: {setback} {host}")
+        agent = self.agents[host]
+        agent.kill(power=setback is Setback.REBOOT)
+        if setback is Setback.REBOOT:
+            agent.machine.boots += 1
+        if setback is Setback.LONG_STOP:
+            await asyncio.sleep(_LONG_STOP_S)
+        agent.start()
+        await asyncio.sleep(_NOTICE_S)
 
     async def _play(self, step: Round) -> None:
         backup = await self._back_up() if step.restore else b""
@@ -380,15 +407,15 @@ class AgentSimulation:
         self._inject(faults)
         answer = await client.register_once()
         await self._heal(faults, began)
-        await self._converge()
+        await self._operator.insist(entry.host, "GET", "/api/v1/instances?consistency=strong")  # awaits the outcome
         if answer is None and leader.registry.store.instance("default", entry.service, entry.id):
             self.log(f"{entry.id} was committed after its error")
 
     def _inject(self, faults: Sequence[Fault]) -> None:
         self._watcher.restarting = [fault.host for fault in faults if fault.kind in RESTARTING]
+        self.model.disturb(disturbed(faults))
         for fault in faults:
             self.log(f"FAULT: {fault}")
-            self.model.disturb(fault.host)
             for source, target in self._dropped(fault):
                 self.network.block(source, target)
                 self.world.after(_RETRANSMISSION_S, partial(self.network.block, target, source))

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from functools import partial
+from collections.abc import Sequence
 from typing import Any, Final
 
 from harness.api.interfaces import offered
 from harness.sim.agent_clients import Sender
 from harness.sim.hosts import Machine
+from harness.sim.invariants import Violation
 
 SERVICE: Final = "changing"
 APIS: Final = ("native", "consul", "eureka")
@@ -29,23 +30,28 @@ async def interfaces(sender: Sender, host: str, service: str) -> dict[str, set[s
 class Applications:
     """One application for each API on a host. None repeats a request, so the agent must deliver them all."""
 
-    def __init__(self, machine: Machine, sender: Sender) -> None:
+    def __init__(self, machine: Machine, sender: Sender, apis: Sequence[str]) -> None:
+        self._apis = apis
         self._machine = machine
         self._sender = sender
         self._addresses: dict[str, str] = {}
         self._starts = 0
 
-    def change(self) -> asyncio.Task[object]:
+    def change(self) -> asyncio.Task[None]:
         """Start, move or stop a random application, and return its request."""
         machine = self._machine
-        api = machine.world.random.choice(APIS)
-        send = partial(self._sender.attempt, machine.name, timeout_s=_TIMEOUT_S)
+        api = machine.world.random.choice(self._apis)
         if api in self._addresses and machine.world.random.random() < 0.6:
             del self._addresses[api]
-            return asyncio.create_task(send(*_stop(api), None))
+            return asyncio.create_task(self._send(api, *_stop(api), None))
         self._starts += 1
         self._addresses[api] = f"{_SUBNET}{self._starts}"
-        return asyncio.create_task(send(*_start(api, self._addresses[api])))
+        return asyncio.create_task(self._send(api, *_start(api, self._addresses[api])))
+
+    async def _send(self, api: str, method: str, path: str, body: object) -> None:
+        answer = await self._sender.attempt(self._machine.name, method, path, body, _TIMEOUT_S)
+        if api == "consul" and (answer is None or answer.status != 200):
+            raise Violation(f"{path} must get 200 even during an outage, but got {answer or 'an error'}")
 
     async def differences(self, machine: Machine) -> list[str]:
         """Describe the interfaces of a host that do not offer exactly the running applications."""
