@@ -453,7 +453,7 @@ def reports(node: Host, text: str) -> bool:
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
-def test_edge_restores_a_service_that_was_registered_while_its_record_was_full(tmp_path: Path) -> None:
+def test_edge_restores_a_service_that_its_full_record_left_out_once_it_is_registered_again(tmp_path: Path) -> None:
     with empty_site(tmp_path) as site:
         site.start(nodes=1, edges=1)
         node, edge = site["n1"], site["n4"]
@@ -464,13 +464,15 @@ def test_edge_restores_a_service_that_was_registered_while_its_record_was_full(t
         register_jobs(edge, limits.HOST_ENTRIES_MAX, token)
         assert edge.request("PUT", REGISTER, {"Name": "web"}, token=token).status == 200
         eventually(lambda: reports(node, FULL_RECORD), 60, "the full record in `discovery status`")
-        wait_until_saved(edge, "web")
         edge.restart_agent()
         eventually(lambda: edge.call("GET", "/v1/health/service/web?consistent", token=token), 60, "the restarted edge")
         eventually(lambda: reports(node, FULL_RECORD), 60, "the full record after the restart")
 
         assert edge.request("DELETE", f"{JOBS}/instances/j0", token=token).status == 204
         eventually(lambda: not reports(node, FULL_RECORD), 60, "room in the record")
+        eventually(lambda: reports(node, "cannot restore service 'web'"), 60, "the missing proof in `discovery status`")
+        assert edge.request("PUT", REGISTER, {"Name": "web"}, token=token).status == 200
+        eventually(lambda: not advice_on_proof(node), 60, "the advice to end")
 
         assert node.request("PUT", "/api/v1/snapshot?force=true", backup, token=node.operator_token).status == 200
         eventually(lambda: node.call("GET", "/v1/health/service/web?consistent"), 60, "the agent's correction")
