@@ -67,7 +67,6 @@ class Action(enum.StrEnum):
 
 
 OPERATOR: Final = frozenset({Action.DRAIN, Action.MAINTAIN, Action.RELEASE, Action.REMOVE, Action.REVOKE})
-_PROMISED: Final = frozenset({Action.REGISTER, Action.PAUSE, Action.UNPAUSE})
 _REVIVING: Final = frozenset({Action.REGISTER, Action.START, Action.UNPAUSE, Action.RELEASE})
 
 
@@ -94,7 +93,7 @@ class Entry:
     unknown: bool = False  # a fault may or may not have removed it
     report_unknown: bool = False  # a fault may or may not have voided its last report
     disturbed: bool = False  # its agent may have been unable to write since the hosts last agreed
-    promised: frozenset[Action] = frozenset()  # its agent may have acknowledged these alone, and not delivered them
+    promised: bool = False  # its agent may have acknowledged its registration alone, and not delivered it yet
     pending: Action | None = None  # sent and not yet acknowledged
     registrations: int = 0
     dead_from: float = math.inf  # from then on, it must not reappear
@@ -153,12 +152,11 @@ class Entry:
     def complete(self, action: Action, now: float) -> None:
         """Record that an action was acknowledged."""
         self.pending = None
-        if self.disturbed and self.kind in CONSUL and action in _PROMISED:
-            self.promised |= {action}
         match action:
             case Action.REGISTER:
                 is_overruled = self.removed and self.operated  # its agent may have missed the removal
-                self.unknown = action in self.promised and is_overruled
+                self.promised = self.disturbed and self.kind in CONSUL
+                self.unknown = self.promised and is_overruled
                 self.registered = self.up = True
                 self.paused = self.removed = self.report_unknown = False
                 self.held = self.maintained
@@ -173,7 +171,7 @@ class Entry:
                 self.up, self.report_unknown = action is Action.START, False
             case Action.PAUSE | Action.UNPAUSE:
                 self.paused = action is Action.PAUSE
-            case Action.DRAIN if Action.REGISTER in self.promised:  # it may have drained the previous process
+            case Action.DRAIN if self.promised:  # it may have drained the previous process
                 self.unknown = True
             case Action.DRAIN | Action.MAINTAIN | Action.RELEASE:
                 self.held = action is not Action.RELEASE
@@ -190,7 +188,6 @@ class Entry:
         self.unknown |= self.disturbed and self.kind is Kind.LEASED
         if self.promised:  # its agent drops what it has not delivered
             self.unknown = True
-            self.paused &= Action.PAUSE not in self.promised
             self.may_reappear()
         if self.kind in BEATING and self.up:
             self.up = False
@@ -241,8 +238,7 @@ class Model:
     def settle(self, now: float) -> None:
         """Record that all hosts agree with the model."""
         for entry in self:
-            entry.unsettled = entry.operated = entry.pinned = entry.disturbed = False
-            entry.promised = frozenset()
+            entry.unsettled = entry.operated = entry.pinned = entry.disturbed = entry.promised = False
             entry.dead_from = min(entry.dead_from, now + TTL_S) if entry.alive is False else math.inf
 
     def pin(self, host: str) -> None:
