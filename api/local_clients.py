@@ -86,10 +86,10 @@ def _may_speak_for(host: Host, call: Call, name: Name) -> bool:
     """Return whether a client is local, and the cluster would let it change a recorded entry."""
     slot = host.record.slot(name)
     entry = slot.declared or slot.copy
-    if entry is None or not _is_local(call):
+    if entry is None or not _is_local(call) or offline_writes.lacks_token(host, call, slot):
         return False
     access = offline_writes.verified_access(host, call)
-    if access is None and slot.proof.has_token(request_token(call)) and not host.proofs.has_ended(slot.proof):
+    if access is None and slot.proof.has_token(request_token(call)) and not slot.proof.saved:
         access = call.access  # the cluster has accepted this token, although the edge's store does not have it
     return access is not None and offline_writes.may_change(access, entry)
 
@@ -282,11 +282,8 @@ def _has_failed(status: int) -> bool:
 
 async def _set_maintenance(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
     response = await handler(call)
-    name = Name("service", call.parameters["id"])
-    proof = host.record.slot(name).proof
-    # The caller may be an operator, whose token must not replace one that works.
-    if response.status < 300 and _is_local(call) and (not proof.is_usable or host.proofs.has_ended(proof)):
-        client_requests.vouch(host, name, request_token(call))
+    if response.status < 300 and _is_local(call):
+        client_requests.vouch(host, Name("service", call.parameters["id"]), request_token(call), is_own_client=False)
     return response
 
 
@@ -317,7 +314,9 @@ async def _deregister_service(host: Host, handler: Handler, call: Call) -> web.S
         async with client_requests.requesting(host, name):
             with IfSlow(host.slow_requests, withdraw_in_outage):
                 response = await handler(call)
-        if response.status < 300 and host.record.slot(name).is_owed:
+        current = host.record.slot(name)
+        is_still_shown = host.is_stale and current.entry is not None
+        if response.status < 300 and (current.is_owed or is_still_shown):
             withdraw()
             client_requests.removal_accepted(host, name, keeps_stop=False)
         if was_in_contact and _is_outcome_unknown(response.status):  # the outer wrapper sees only the 200
@@ -325,7 +324,8 @@ async def _deregister_service(host: Host, handler: Handler, call: Call) -> web.S
         if not (_has_failed(response.status) and may_withdraw()):
             return response
 
-    withdraw()
+    if _may_speak_for(host, call, name):  # anybody may repeat a deregistration, but that changes nothing
+        withdraw()
     return await _accept_saved(host, call)
 
 
@@ -369,7 +369,7 @@ async def _heartbeat(host: Host, handler: Handler, call: Call) -> web.StreamResp
     else:
         may_lack_proof = host.is_edge or host.record.unproven  # an edge's client may have logged in again
         if may_lack_proof and response.status < 300 and _is_local(call):
-            client_requests.vouch(host, Name.of_instance(*_location(call)), request_token(call))
+            client_requests.vouch(host, Name.of_instance(*_location(call)), request_token(call), is_own_client=False)
         if response.status < 300 or not await _is_restored(host, call, response.status, started_s):
             return response
 

@@ -214,8 +214,8 @@ async def _declare(attempt: _Attempt) -> None:
             after = replace(after, is_conditional=True)
         is_abandoned_registration = has_left and not each.is_removal and not after.is_status
         if not is_abandoned_registration and _is_allowed(host, call, access, each):
-            is_recorded = client_requests.declare(host, each.before, after, request_token(call), attempt.sent_s)
-            if is_recorded:
+            proof = host.proofs.of(request_token(call))
+            if client_requests.declare(host, each.before, after, proof, attempt.sent_s):
                 declared.append(each)
     if declared:
         await client_requests.show(host)
@@ -225,12 +225,12 @@ def _effects(host: Host, call: Call, rehearsal: _Rehearsal, service: Name | None
     for command in rehearsal.commands:
         if isinstance(command, Batch) and service is not None:
             entry = commands.after_batch(rehearsal.store, command, host.record.agent, service)
-            before = host.record.draft(host.store, service)
+            before = host.draft(service)
             if entry is not None:
                 changed = replace(before, declared=entry, is_new_process=before.follows_removal)
                 yield _Declared(before, changed, is_removal=False)
         elif isinstance(command, Register | Deregister | SetStatus):
-            before = host.record.draft(host.store, Name.of_instance(*commands.location_of(command)))
+            before = host.draft(Name.of_instance(*commands.location_of(command)))
             after = commands.after_command(before, command, rehearsal.store)
             if after is None:
                 continue
@@ -252,7 +252,14 @@ def verified_access(host: Host, call: Call) -> Access | None:
     secret = host.proofs.secret_of(text)
     if secret is not None:
         return access_of(secret, acl.global_access("none"), lambda: True)
-    return call.access if host.proofs.needs_no_token else None
+    has_expired = bool(text and host.store.token_table)
+    return call.access if host.proofs.needs_no_token and not has_expired else None
+
+
+def lacks_token(host: Host, call: Call, slot: Slot) -> bool:
+    """Return whether an edge's client has no token, although the cluster may need one for this entry."""
+    is_anonymous = host.is_edge and not request_token(call)
+    return is_anonymous and not slot.is_vacant and not host.proofs.is_open(slot.entry_proof)
 
 
 def may_change(access: Access, entry: Entry) -> bool:
@@ -265,6 +272,8 @@ def may_change(access: Access, entry: Entry) -> bool:
 
 def _is_allowed(host: Host, call: Call, access: Access, declared: _Declared) -> bool:
     """Return whether a write names only this host's instances and addresses, within the client's rules."""
+    if lacks_token(host, call, declared.before):
+        return False
     for each in filter(None, (declared.before.copy, declared.before.declared, declared.after.declared)):
         if each.is_from_file or not each.belongs_to(call.app.agent.name) or not may_change(access, each):
             return False

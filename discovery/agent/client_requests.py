@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from discovery.agent import transitions
 from discovery.agent.entries import Location, Name
 from discovery.agent.host import Host
+from discovery.agent.permission import Proof
 from discovery.agent.results import Source
 from discovery.agent.slot import Slot
 from discovery.agent.turns import Request
@@ -61,13 +62,17 @@ async def _wait_for_correction(host: Host, name: Name, is_done: Callable[[], boo
         host.awaited.pop(name, None)
 
 
-def vouch(host: Host, name: Name, token: str) -> None:
-    """Make a token with which a client may change an entry the proof of that entry."""
+def vouch(host: Host, name: Name, token: str, *, is_own_client: bool) -> None:
+    """Make a token with which a client may change an entry the proof of that entry.
+
+    A valid proof stays if the client may be an operator, or if an undelivered registration depends on it.
+    """
     slot = host.record.slots.get(name)
     if slot is None or slot.entry is None or slot.entry_proof.has_token(token):
         return
     proof = host.proofs.of(token)
-    if proof is not slot.entry_proof:
+    may_replace = (is_own_client and slot.declared is None) or not host.proofs.is_valid(slot.entry_proof)
+    if may_replace and proof is not slot.entry_proof:
         host.record.put(replace(slot, proof=proof) if slot.declared is None else replace(slot, write_proof=proof))
         host.changed()
 
@@ -140,11 +145,11 @@ def write_answered(host: Host, name: Name, sent_s: float, *, is_removal: bool, i
 # Writes that the host takes in place of the cluster
 
 
-def declare(host: Host, before: Slot, after: Slot, token: str, sent_s: float) -> bool:
+def declare(host: Host, before: Slot, after: Slot, proof: Proof, sent_s: float) -> bool:
     """Record a write that :mod:`.commands` has worked out, and return whether it counts. Then call :func:`show`."""
     if host.is_duplicate() or not _takes(host, before, after, sent_s):
         return False
-    host.record.put(transitions.written(before, after, host.proofs.of(token), sent_s, host.situation()))
+    host.record.put(transitions.written(before, after, proof, sent_s, host.situation()))
     return True
 
 
@@ -176,7 +181,7 @@ async def show(host: Host) -> int:
 
 def withdraw(host: Host, name: Name, token: str, sent_s: float) -> None:
     """Accept the deregistration of a Consul service. Then call :func:`show`."""
-    before = host.record.draft(host.store, name)
+    before = host.draft(name)
     if sent_s >= before.changed_s:
         after = transitions.withdrawn(before)
         host.record.put(transitions.written(before, after, host.proofs.of(token), sent_s, host.situation()))
@@ -217,7 +222,7 @@ def report(host: Host, id: str, status: CheckStatus, output: str, source: Source
     if (slot := host.record.with_ttl_check(id)) is None:
         return
     host.record.put(transitions.with_result(slot, id, status, output, source, sent_s))
-    vouch(host, slot.name, token)
+    vouch(host, slot.name, token, is_own_client=True)
     if host.record.changed:
         host.publisher.publish()
 
@@ -262,7 +267,7 @@ def renewing(host: Host, name: Name, lease: int, token: str, sent_s: float) -> b
     if slot is None:
         return False
     host.record.put(slot)
-    vouch(host, name, token)
+    vouch(host, name, token, is_own_client=True)
     host.changed()
     return True
 

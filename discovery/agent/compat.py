@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from discovery.agent import results
 from discovery.agent.entries import Correction, Entry, Location, Name
-from discovery.agent.permission import OPEN, Proof
+from discovery.agent.permission import OPEN, OWN, Proof
 from discovery.agent.record import Contents
 from discovery.agent.results import Result
 from discovery.agent.slot import Slot
@@ -98,8 +98,10 @@ def read_format_1(data: bytes, load_proof: Callable[[str], Proof]) -> Contents:
         update(name, lost_hold=entry)
     for name, voucher in saved.vouchers:
         update(name, proof=load_proof(voucher or OPEN), is_awaited=slots.get(name) is None)
+    # A declaration names no token if its client had the local one, or if the cluster needs none.
+    tokenless = OWN if all(voucher for _, voucher in saved.vouchers) else OPEN
     for name, declaration in saved.declarations:
-        update(name, write_proof=load_proof(declaration.token or OPEN))
+        update(name, write_proof=load_proof(declaration.token or tokenless))
         slots[name] = _with_declaration(slots[name], declaration, saved.agent)
     return Contents(old.history, old.revision, old.joined, list(slots.values()))
 
@@ -111,10 +113,9 @@ def _from_item(name: Name, item: _Item, saved: _Saved, *, is_stopped: bool) -> S
         found[id] = results.continued(item.results[id], found[id])
     history = "" if item.is_inherited else saved.contents.history
     slot = Slot(name, copy, history, copy.created, copy.location, results=found, is_stopped=item.is_leaving)
-    if not is_stopped or copy.is_container:
+    if not is_stopped or copy.is_container or copy.location is None:
         return replace(slot, is_distrusted=is_stopped)
     # Up to 0.9, that list also had the processes that had stopped during a cut.
-    assert copy.location is not None
     stop = Deregister(*copy.location, holder=copy.lease)
     return replace(slot, must_remove=True, stop=stop, is_stopped=True, results={})
 

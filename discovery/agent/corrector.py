@@ -117,9 +117,8 @@ class Corrector:
         if host.turns.is_busy(name):
             return
         with host.turns.correcting(name):
-            situation = host.situation()
-            sent_s = situation.now
-            record.put(transitions.sending(slot, correction, situation))
+            sent_s = host.situation().now
+            record.put(transitions.sending(record.slot(name), correction, is_stale=host.is_stale))
             outcome = await self._try(slot, correction)
             situation = host.situation()
             if outcome not in ("changed", "full") and correction.history == situation.store.history:

@@ -197,13 +197,14 @@ class FileApplier:
 
     def _declare_service(self, directory: Directory, definition: Definition) -> bool:
         host = self._host
-        before = host.record.draft(host.store, definition.name)
+        before = host.draft(definition.name)
         entry = self._rehearse(directory, definition)
         if entry is None or (before.copy is not None and versions.is_same_service(before.copy, entry)):
             return False
         after = replace(before, declared=entry)
         is_own = entry.belongs_to(host.record.agent) and host.has_addresses(after, self._transport.describe().address)
-        return is_own and client_requests.declare(host, before, after, definition.token, host.clock())
+        proof = host.proofs.of_file(definition.token)
+        return is_own and client_requests.declare(host, before, after, proof, host.clock())
 
     def _keep_declared(self, kept: dict[Name, Definition]) -> None:
         record = self._host.record

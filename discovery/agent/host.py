@@ -224,6 +224,10 @@ class Host:
         """Return the present circumstances, after checking for a pause."""
         return self.record.situation(self.state.store, self._now())
 
+    def draft(self, name: Name) -> Slot:
+        """Return the slot on which a client's write builds, after checking for a pause."""
+        return self.record.draft(self.situation().store, name)
+
     def _now(self) -> float:
         """Return the time. A process that resumes may read what has waited in a socket before :meth:`watch` runs."""
         now = self.clock()

@@ -69,6 +69,10 @@ class Proofs:
         proof.token = token
         return proof
 
+    def of_file(self, token: str) -> Proof:
+        """Return the proof for a service file. One without a token has the daemon's own rights."""
+        return self.of(token) if token else self.load(OWN)
+
     def or_default(self, proof: Proof) -> Proof:
         """Return a proof, unless it is of no use and the cluster has no tokens, so that it accepts any entry."""
         return proof if proof.is_usable or self._store().token_table else self.load(OPEN)
@@ -81,6 +85,10 @@ class Proofs:
         except Forbidden:
             return True
         return False
+
+    def is_valid(self, proof: Proof) -> bool:
+        """Return whether the cluster would accept a proof, as far as this host can tell."""
+        return proof.is_usable and not self.has_ended(proof)
 
     async def request_vouchers(self, on_change: Callable[[], None]) -> None:
         """Get the vouchers that an edge lacks. Raises ServerError."""
@@ -107,6 +115,10 @@ class Proofs:
         """Whether the cluster has no tokens, or has accepted an entry of this host without one."""
         return not self._store().token_table or OPEN in self._in_use
 
+    def is_open(self, proof: Proof) -> bool:
+        """Return whether the cluster would let a client without a token change the entry of a proof."""
+        return not self._store().token_table or proof.saved == OPEN
+
     def secret_of(self, token: str) -> Token | None:
         """Return the valid secret that a node would check. An edge sends its own in place of its local token."""
         if self._own_token is not None and _is_local(token):
@@ -115,12 +127,11 @@ class Proofs:
 
     def access_of_file(self, token: str) -> acl.Access:
         """Return the permissions of a service file with this token."""
-        if not token and self._own_token is not None:
-            token = self._own_token()
-        elif not token:
+        is_own_file_of_node = not token and self._own_token is None
+        if is_own_file_of_node or not self._store().token_table:
             return acl.FULL
-        if not self._store().token_table:
-            return acl.FULL
+        if self._own_token is not None:
+            token = token or self._own_token()
         secret = self._valid(token)
         rules = () if secret is None else secret.rules
         return acl.Access(list(filter(None, map(acl.parse_rule, rules))))

@@ -53,7 +53,7 @@ class Slot(msgspec.Struct, frozen=True, omit_defaults=True):
         own_removal: whether the host has sent that removal itself, or has passed on a client's without a response.
         declared: what the registry should have in the end.
         write_proof: the permission of the client that has last asked for ``must_remove`` or ``declared``.
-        revision: a deregistration from this revision on overrules ``declared``.
+        revision: that of the store on which the write is based. A later deregistration overrules ``declared``.
         sent: an earlier declared version of a Consul service, which the cluster may have committed without a response.
         is_new_process: ``declared`` is not the process that the registry has lost, so the drains of that one end.
         is_status: ``declared`` is the copy with another status.

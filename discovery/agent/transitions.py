@@ -442,9 +442,13 @@ def _settled(slot: Slot, entry: Entry, node_checks: Sequence[CheckRecord], situa
     return slot
 
 
-def sending(slot: Slot, correction: Correction, situation: Situation) -> Slot:
-    """Note a correction before it is sent, because the cluster may commit it although its receipt gets lost."""
-    if correction.action == "remove" and situation.in_contact:
+def sending(slot: Slot, correction: Correction, *, is_stale: bool) -> Slot:
+    """Note a correction before it is sent, because the cluster may commit it although its receipt gets lost.
+
+    Args:
+        is_stale: the store may be outdated, so its revision says nothing about that of a removal.
+    """
+    if correction.action == "remove" and not is_stale:
         return replace(slot, own_removal="sent")
     if correction.action == "restore" and slot.sent is not None:
         return replace(slot, sent=slot.declared)

@@ -23,12 +23,13 @@ from discovery.reserved_keys.agents import AgentInfo
 
 
 class Agent:
-    """The agent of the node that serves ``registry``."""
+    """The agent of the node that serves ``registry``. With ``is_edge``, it judges its clients as an edge does."""
 
-    def __init__(self, registry: Any, folder: Path, boot: str = "boot") -> None:
+    def __init__(self, registry: Any, folder: Path, boot: str = "boot", *, is_edge: bool = False) -> None:
         self.registry, self.now = registry, 0.0
         self.overrides: dict[str, str | None] = {}
-        self.host = Host(RecordFile(folder, "n1", boot), registry, self._override, clock=lambda: self.now)
+        own_token = (lambda: "") if is_edge else None
+        self.host = Host(RecordFile(folder, "n1", boot), registry, self._override, own_token, lambda: self.now)
         self.info = self.host.identify(AgentInfo("n1", "10.0.0.1"))
         authorizer = Authorizer(registry, acl.global_access("none"), None)
         self.transport = NodeTransport(registry, self.info, Allowlist(), authorizer)

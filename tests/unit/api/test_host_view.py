@@ -602,8 +602,10 @@ async def test_declared_restart_yields_only_to_a_deregistration(
     await heal(agent, *addresses)
 
 
-@pytest.mark.parametrize("api", STARTS)
-async def test_declared_restart_survives_a_lost_receipt(agent: Agent, api: str, monkeypatch: Any) -> None:
+@pytest.mark.parametrize(
+    ("api", "step"), [*((api, "send_due") for api in STARTS), ("consul", "send_removals")], ids=str
+)
+async def test_declared_restart_survives_a_lost_receipt(agent: Agent, api: str, step: str, monkeypatch: Any) -> None:
     await agent.client.request(*STARTS[api])
     agent.cut()
     await agent.client.request(*STOPS[api])
@@ -618,7 +620,7 @@ async def test_declared_restart_survives_a_lost_receipt(agent: Agent, api: str, 
     with monkeypatch.context() as patch:
         patch.setattr(agent.reconciler.corrector, "_send", lose_receipt)
         with pytest.raises(NotApplied):
-            await agent.run_for(1)
+            await getattr(agent.reconciler.corrector, step)()
 
     await heal(agent, OWN)
 
@@ -871,6 +873,18 @@ async def test_declared_check_must_pass_again_after_a_long_pause(agent: Agent, l
     await until(lambda: agent.overrides == {"web": "ready"}, 5)
 
 
+async def test_write_that_waited_through_a_long_pause_takes_no_result_from_before_it(agent: Agent) -> None:
+    service = {"Name": "web", "Port": 80, "Check": {"TTL": "1h"}}
+    await agent.put(REGISTER, service)
+    await agent.put("/v1/agent/check/pass/service:web")
+    agent.cut()
+
+    agent.now += 60
+    await agent.put(REGISTER, service | {"Tags": ["new"]})
+
+    assert agent.overrides == {"web": "not_ready"}
+
+
 @pytest.fixture
 def define(agent: Agent, listener: Any, tmp_path: Path) -> Any:
     """Return a function that makes the agent read a file with these services."""
@@ -903,6 +917,16 @@ async def test_service_file_counts_during_an_outage(agent: Agent, define: Any, w
     await heal(agent, "172.17.0.4")
     await define()
     await expect(agent.client)
+
+
+async def test_service_file_is_no_sign_that_the_cluster_needs_no_token(agent: Agent, define: Any) -> None:
+    agent.registry.apply(PutToken(tokens.generate("app", ("register:default",))[1]))
+    agent.cut()
+
+    await define(CONSUL)
+
+    await expect(agent.client, OWN)
+    assert not agent.host.proofs.needs_no_token
 
 
 async def test_check_in_a_service_file_runs_during_an_outage(agent: Agent, define: Any, listener: Any) -> None:

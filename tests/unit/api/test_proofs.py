@@ -7,18 +7,21 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
+from msgspec.structs import replace
 
+from discovery.access import token_lifecycle
 from discovery.agent import client_requests
 from discovery.agent.entries import Name
 from discovery.agent.record_file import FILE, RecordFile
 from discovery.checks.allowlist import Allowlist
-from discovery.command import DropToken, PutToken
+from discovery.command import DropToken, PutToken, Written
 from discovery.security import tokens
 from discovery.store import Store
 from harness.api.agent import Agent
 from harness.api.server import serving
 
 REGISTER = "/v1/agent/service/register"
+DEREGISTER = "/v1/agent/service/deregister/web"
 WEB = {"Name": "web", "Check": {"TTL": "1h", "Status": "passing"}}
 DB = "/api/v1/namespaces/default/services/db/instances/db"
 CHECKED = {
@@ -241,6 +244,103 @@ async def test_batch_notes_its_accepted_items_although_the_store_lags(agent):
     assert list(agent.host.record.slots) == [("instance", "default/db/db")]
 
 
+# An edge. The server admits every request, as an edge does with those that it forwards.
+
+
+@pytest.fixture
+async def edge(registry, agent_scope, tmp_path, monkeypatch):
+    monkeypatch.setattr(client_requests, "DELIVERY_WAIT_S", 0)
+    edge = Agent(registry, tmp_path, is_edge=True)
+
+    async def voucher(token):
+        return token_lifecycle.voucher_subject(edge.host.proofs.secret_of(token)) + "signature"
+
+    edge.host.proofs.request_voucher = voucher
+    async with serving(registry, agent=edge.info, host=edge.host) as edge.client:
+        await edge.register()
+        await edge.run_for(3)
+        yield edge
+
+
+async def test_repeated_deregistration_does_not_open_an_edge_to_anonymous_clients(edge):
+    headers = new_token(edge)
+    await put(edge.client, REGISTER, WEB, headers)
+    edge.cut()
+    await put(edge.client, DEREGISTER, None, headers)
+
+    await edge.put(DEREGISTER)
+
+    assert await edge.put(REGISTER, WEB | {"Name": "new"}) == 500
+    assert "new" not in edge.overrides
+
+
+@pytest.mark.parametrize(
+    ("path", "body"), [("/v1/agent/check/fail/service:web", None), (REGISTER, WEB | {"Port": 81}), (DEREGISTER, None)]
+)
+async def test_anonymous_client_of_a_cut_edge_cannot_change_the_entry_of_a_token(edge, path, body):
+    await put(edge.client, REGISTER, WEB | {"Name": "old"}, {})
+    await put(edge.client, REGISTER, WEB, new_token(edge))
+    edge.cut()
+
+    assert await edge.put(path, body) == 500
+    assert await edge.put("/v1/agent/check/fail/service:old") == 200
+
+
+async def test_expired_token_does_not_count_as_anonymous_at_a_cut_edge(edge):
+    await put(edge.client, REGISTER, WEB | {"Name": "old"}, {})
+    text, stored = tokens.generate("app", ("register:default",))
+    edge.registry.apply(PutToken(replace(stored, expires_ms=1)))
+    edge.cut()
+
+    response = await edge.client.request("PUT", REGISTER, WEB, {"Authorization": f"Bearer {text}"})
+
+    assert response.status >= 400
+    assert "web" not in edge.overrides
+
+
+async def test_report_keeps_the_proof_of_a_promised_registration(edge):
+    own = new_token(edge)
+    other = new_token(edge, "other")
+    edge.cut()
+    await put(edge.client, REGISTER, WEB, own)
+
+    await put(edge.client, "/v1/agent/check/pass/service:web", None, other)
+    edge.registry.apply(DropToken("other"))
+    edge.heal()
+    await edge.run_for(3)
+
+    assert edge.status("web") == "ready"
+
+
+@pytest.mark.parametrize(("is_revoked", "proof"), [(False, "app."), (True, "other.")])
+async def test_accepted_heartbeat_replaces_only_a_proof_that_has_ended(edge, is_revoked, proof):
+    own = new_token(edge)
+    other = new_token(edge, "other")
+    await put(edge.client, DB, {"address": "10.0.0.1", "ttl": 30}, own)
+    if is_revoked:
+        edge.registry.apply(DropToken("app"))
+
+    await put(edge.client, f"{DB}/heartbeat", None, other)
+
+    assert edge.host.record.slot(Name.of_instance("default", "db", "db")).proof.token.startswith(proof)
+
+
+async def test_deregistration_through_a_lagging_edge_leaves_its_dns_at_once(edge, monkeypatch):
+    await put(edge.client, REGISTER, WEB, {})
+    lagging = replace(edge.registry.status(), lagging=True)
+    monkeypatch.setattr(edge.registry, "status", lambda: lagging)
+    edge.registry.waiting.catalog_listeners.remove(edge.host)
+    edge.registry.stale_ms = 5_000
+    edge.host.record.lose_contact(edge.now)
+
+    with mock.patch.object(
+        edge.registry, "write", mock.AsyncMock(return_value=Written(1, True))
+    ):  # only the nodes have it
+        assert await edge.put(DEREGISTER) == 200
+
+    assert edge.overrides == {"web": None}
+
+
 # The record of 0.10.0. Each service is named after what had happened to it when its cut-off host saved the file.
 
 
@@ -293,6 +393,20 @@ def test_only_the_entries_of_format_1_without_a_voucher_lack_a_proof(registry, t
     migrated = open_format_1(registry, tmp_path)
 
     assert list(migrated.host.record.unproven) == [("service", "local")]
+
+
+@pytest.mark.parametrize("has_anonymous", [False, True])
+def test_declaration_of_format_1_without_a_token_opens_no_edge(registry, tmp_path, has_anonymous):
+    def without_tokens(saved):
+        saved["vouchers"] = [each for each in saved["vouchers"] if each[1] or has_anonymous]
+        for _, declaration in saved["declarations"]:
+            declaration.pop("token")
+
+    registry.apply(PutToken(tokens.generate("app", ("register:default",))[1]))
+
+    migrated = open_format_1(registry, tmp_path, without_tokens)
+
+    assert migrated.host.proofs.needs_no_token == has_anonymous
 
 
 def test_process_that_0_9_has_saved_as_stopped_stays_stopped(registry, tmp_path):
