@@ -48,7 +48,8 @@ class Hosts:
         for name in (self.bridge, *self.names):
             run("ip", "netns", "add", name)
             run("ip", "-n", name, "link", "set", "lo", "up")
-        run("ip", "-n", self.bridge, "link", "add", "br0", "type", "bridge")
+        # Without an address of its own, the gateway's would change when a host boots, and the others have cached it.
+        run("ip", "-n", self.bridge, "link", "add", "br0", "address", "02:00:00:00:01:00", "type", "bridge")
         for number, name in enumerate(self.names):
             link = ("link", "add", f"v{number}", "type", "veth", "peer", "name", "eth0", "netns", name)
             run("ip", "-n", self.bridge, *link)
