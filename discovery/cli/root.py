@@ -62,6 +62,7 @@ COMMANDS: Final = {
             "setup.commands:setup_engine",
             "Make Docker or Podman resolve names through this host.",
         ),
+        "setup-resolver": ("setup.commands:setup_resolver", "Make this host's programs resolve the cluster's names."),
         "upgrade": ("daemon.upgrade:upgrade", "Switch the running daemon to the installed version."),
         "set-address": ("setup.commands:set_address", "Change the IP address of this node or edge."),
         "check-config": (

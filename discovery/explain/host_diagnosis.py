@@ -165,11 +165,12 @@ def _not_connected(facts: Facts, host: Host, control: Lookup, zone: str) -> Find
         remedy = "Remove nameservers that do not reach the cluster, and check the firewall and /etc/nsswitch.conf."
         return Finding("warning", "resolver_failing", f"{problem} /etc/resolv.conf has {nameservers}.", remedy)
     if RESOLVED_STUBS.intersection(host.nameservers):
-        remedy = (
-            f'Put "[Resolve]", "DNS={servers}" and "Domains=~{zone}" in /etc/systemd/resolved.conf.d/discovery.conf, '
-            'and run `systemctl restart systemd-resolved`. Also give the link of your usual name servers "Domains=~.", '
-            "or a dead node will delay lookups; docs/deploy/hosts.md has the commands."
-        )
+        options = " ".join(f"--name-server {server}" for server in servers.split())
+        remedy = "Run `discovery setup-resolver` as root."
+        if not host.own_edge:
+            remedy += f" On a host without a node or an edge, add `--zone {facts.zone} {options}`."
+        if zone != facts.zone:
+            remedy = f'{remedy} Then add "Domains=~{zone}" to systemd-resolved, as docs/deploy/hosts.md#hosts shows.'
         return Finding("warning", "resolver_systemd", f"{problem} systemd-resolved does not forward the zone.", remedy)
     if DOCKER_RESOLVER in host.nameservers:
         remedy = "Start the container with --dns and the address of a node or edge that serves DNS on port 53."

@@ -37,6 +37,11 @@ def qualified_names(host_name: str, hosts: str, resolver: str) -> frozenset[str]
     return frozenset(name.rstrip(".") for name in found if short)
 
 
+def name_servers() -> list[str]:
+    """Return the name servers in this machine's resolv.conf(5), in order."""
+    return [words[1] for words in _lines(_read(RESOLVER_FILE)) if words[0] == "nameserver" and len(words) > 1]
+
+
 def _lines(text: str) -> list[list[str]]:
     return [words for line in text.lower().splitlines() if (words := line.partition("#")[0].split())]
 

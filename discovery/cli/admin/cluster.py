@@ -42,6 +42,7 @@ Its disk still holds a copy of the services and keys, and any token that it was 
 starts, unless you revoke that token.""",
 }
 """What a removed host keeps, by its role and by whether the removal revoked a token."""
+RESOLVER_REMAINS: Final = "If its resolver uses the daemon, run `discovery setup-resolver --undo` on that host."
 SETTINGS_EPILOG: Final = """\b
 A cluster created by release 0.1.0 has cluster-wide Consul IDs. To scope them to agents:
   discovery settings --consul-ids agent"""
@@ -144,6 +145,7 @@ def remove(id: str, as_json: bool, client: Client) -> None:
         return
     click.echo(printable(f"removed {id} from the cluster" + (revoked and f", and revoked its token {revoked}")))
     if revoked or role == "edge" or response.server.startswith("https:"):
+        click.echo(RESOLVER_REMAINS)
         click.echo(REMAINS[role, bool(revoked)])
 
 

@@ -24,6 +24,7 @@ from discovery.cli.admin.cluster import edge_table, fetch_agents, is_edge_withou
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Command
 from discovery.cli.setup.layout import default_layout
+from discovery.cli.setup.resolver.decision import DROP_IN as RESOLVER_DROP_IN
 from discovery.client.http import API, Client, Response, Unreachable
 from discovery.client.protocol import CONNECT_TIMEOUT_S
 from discovery.errors import ConfigError
@@ -76,7 +77,7 @@ def status(as_json: bool, client: Client) -> None:
     """Check the cluster's health, and list services that are down."""
     view = _best_view(client)
     host, blocked = _check_firewall(view)
-    findings = [*diagnose(view), *_advice_for_this_host(view, client)]
+    findings = [*diagnose(view), *_advice_for_this_host(view, client), *_advice_about_resolver()]
     commands: list[str] = []
     for each in blocked:
         findings.append(Finding("advice", host, f"lacks {each.firewall} rules for {each.summary}", FIREWALL_REMEDY))
@@ -150,6 +151,15 @@ def _advice_for_this_host(view: ClusterView, client: Client) -> list[Finding]:
     addresses = {agent["name"]: agent["address"] for agent in view.agents}
     advice = containers.advice(layout, addresses, is_registered)
     return [Finding(each.kind, host, each.what, each.remedy) for host, each in advice]
+
+
+def _advice_about_resolver() -> list[Finding]:
+    """Return what this host's resolver has lost since ``setup-resolver``."""
+    if not os.path.exists(RESOLVER_DROP_IN):
+        return []
+    from discovery.cli.setup.resolver import setting  # imported late, because it is slow to load
+
+    return [Finding(each.kind, os.uname().nodename, each.what, each.remedy) for each in setting.advice()]
 
 
 def _check_firewall(view: ClusterView) -> tuple[str, list[Blocked]]:

@@ -1,4 +1,4 @@
-"""The options and the output of ``discovery init``, ``join``, ``set-address`` and ``certs save``."""
+"""The options and the output of ``discovery init``, ``join`` and the other commands that set up a host."""
 
 from __future__ import annotations
 
@@ -21,9 +21,11 @@ from discovery.cli.common.progress import Progress
 from discovery.cli.setup import join_tokens, preflight
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import Layout, default_layout
+from discovery.cli.setup.resolver import decision as resolver_decision
 from discovery.client import profile
 from discovery.client.http import API, Client, Unreachable
 from discovery.errors import RegistryError
+from discovery.model import is_label
 from discovery.naming import environments
 from discovery.reserved_keys import overlay_blocks
 from discovery.reserved_keys.agents import LOCALITY_RULE, is_locality
@@ -38,6 +40,7 @@ if TYPE_CHECKING:
     from discovery.cli.setup.steps import Options
 
 TOKEN_VARIABLE: Final = "DISCOVERY_JOIN_TOKEN"  # noqa: S105
+DEFAULT_ZONE: Final = "cluster.local"
 INIT_EPILOG: Final = """\b
 On the first host:
   discovery init
@@ -145,6 +148,20 @@ def _peer(text: str) -> tuple[str, str]:
     if not separator:
         raise ValueError("must be ID=IP")
     return inputs.name(id), _address(address)
+
+
+def _name_server(text: str) -> str:
+    ip, port = inputs.host_port(text, resolver_decision.DNS_PORT)
+    if port == 0:
+        raise ValueError(inputs.PORT_RULE)
+    return resolver_decision.server_text(_address(ip), port)
+
+
+def _zone(text: str) -> str:
+    zone = inputs.name(text)
+    if len(zone) > limits.ZONE_CHARS_MAX or not all(map(is_label, zone.split("."))):
+        raise ValueError(f"must be DNS labels joined by dots, with at most {limits.ZONE_CHARS_MAX} characters")
+    return zone
 
 
 def environment_name(text: str) -> str:
@@ -255,7 +272,7 @@ _host_options: Final = options.combined(
 
 @click.command(cls=Command, epilog=INIT_EPILOG, option_sections=INIT_SECTIONS)
 @_host_options
-@click.option("--zone", type=_NAME, metavar="ZONE", help="DNS zone to serve  [default: cluster.local]")
+@click.option("--zone", type=_NAME, metavar="ZONE", help=f"DNS zone to serve  [default: {DEFAULT_ZONE}]")
 @click.option("--datacenter", type=_NAME, metavar="NAME", help="Datacenter in the Consul API  [default: dc1]")
 @click.option(
     "--external-url",
@@ -414,6 +431,7 @@ def set_address(
         containers,
         engine_setting,
     )
+    from discovery.cli.setup.resolver import setting as resolver_setting
 
     layout = layout_of(config_dir, timeout_s)
     ip = chosen.ip
@@ -424,7 +442,8 @@ def set_address(
         settings: list[str] = []
         if old not in ("", ip) and daemon.config.containers.engines:
             servers = engine_setting.choose_servers(daemon)
-            settings += filter(None, containers.resolver_notes(servers, daemon.config.zone))
+            resolver_note = resolver_setting.instructions(daemon.layout, daemon.config, servers) if servers.best else ""
+            settings += filter(None, [containers.second_server_note(servers), resolver_note])
             settings += engine_setting.instructions(daemon, servers, must_replace=True)
         rules = firewall_instructions(daemon)
         is_alone = not daemon.is_edge and len(daemon.members()) == 1
@@ -474,6 +493,60 @@ def setup_engine(replace: bool, yes: bool, config_dir: Path | None) -> None:
         for text in engine_setting.apply(daemon, may_replace=replace, is_confirmed=yes):
             progress.stop()
             click.echo(text)
+
+
+@click.command("setup-resolver", cls=Command)
+@click.option("--undo", is_flag=True, help="Remove the setting, also if the daemon is stopped or gone")
+@click.option("--replace", is_flag=True, help="Replace the values that differ")
+@click.option(
+    "--name-server",
+    "servers",
+    type=Parsed(_name_server),
+    multiple=True,
+    metavar="IP[:PORT]",
+    help="DNS address of a node, for a host without a daemon (repeatable)",
+)
+@click.option("--zone", type=Parsed(_zone), metavar="ZONE", help=f"Zone of those nodes  [default: {DEFAULT_ZONE}]")
+@config_dir_option
+def setup_resolver(
+    undo: bool, replace: bool, servers: tuple[str, ...], zone: str | None, config_dir: Path | None
+) -> None:
+    """Make this host's programs resolve the cluster's names.
+
+    Sends the zone from systemd-resolved to this host's daemon, and keeps all other names with the usual name servers.
+    The setting survives a reboot, and no link is reloaded. If names do not resolve afterwards, the previous settings
+    come back. Running the command again is harmless.
+    """
+    from discovery.cli.setup.resolver import setting  # imported late to keep --help and completion quick
+
+    if undo and (replace or servers or zone):
+        raise click.UsageError("--undo takes none of --replace, --name-server and --zone")
+    if zone and not servers:
+        raise click.UsageError("--zone needs --name-server; the daemon of this host knows its own zone")
+    layout = layout_of(config_dir)
+    with running(layout) as progress:
+        if os.geteuid() != 0:
+            raise SetupError("changing the host's resolver needs root", "run this with sudo")
+        progress.label = "configuring systemd-resolved"
+        if undo:
+            lines = setting.remove()
+        elif servers:
+            lines = setting.apply(servers, zone or DEFAULT_ZONE, may_replace=replace)
+        else:
+            lines = setting.apply_for(_responding_daemon(layout), may_replace=replace)
+    click.echo("\n".join(lines))
+
+
+def _responding_daemon(layout: Layout) -> LocalDaemon:
+    from discovery.cli.setup import steps
+
+    if not layout.config.exists():
+        hint = "run `discovery init` or `discovery join` first, or pass --name-server or --config-dir"
+        raise SetupError(f"this host has no daemon: {layout.config} does not exist", hint)
+    daemon = steps.local_daemon(layout, timeout_s=1)
+    if not daemon.address():
+        raise SetupError(f"{daemon.config.id} does not respond", "start it, then run this command again")
+    return daemon
 
 
 @click.command("save", cls=Command)
@@ -570,18 +643,18 @@ def _engines(values: Sequence[str], layout: Layout, systemd: bool) -> Sequence[F
 
 def _closing_texts(daemon: LocalDaemon, settings: Options) -> tuple[str, str]:
     """Return the notes about a host that was set up, and the end of the output, which has the user's next step."""
-    from discovery.cli.setup import containers, engine_setting, host_resolver, overlay
-    from discovery.supervisor.sockets import dialable
+    from discovery.cli.setup import containers, engine_setting, overlay
+    from discovery.cli.setup.resolver import setting as resolver_setting
 
     config = daemon.config
     notes = firewall_instructions(daemon)
     servers = engine_setting.NameServers()
     if settings.engines:
         servers = engine_setting.choose_servers(daemon)
-        notes += [containers.summary(daemon), *containers.resolver_notes(servers, config.zone)]
+        notes += [containers.summary(daemon), containers.second_server_note(servers)]
     notes.append(containers.hint(config))
-    if settings.systemd and not config.containers.engines:  # the notes about engines have these commands too
-        notes.append(host_resolver.instructions([dialable(config.dns.listen[-1])], config.zone))
+    if servers.best or (settings.systemd and not config.containers.engines):
+        notes.append(resolver_setting.instructions(daemon.layout, config, servers))
     end = [overlay.summary(daemon) if settings.overlay else "", *engine_setting.instructions(daemon, servers)]
     return "".join(f"\n\n{text}" for text in notes if text), "".join(f"\n{text}\n" for text in end if text)
 

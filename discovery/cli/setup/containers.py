@@ -15,7 +15,6 @@ from discovery.cli.common import output
 from discovery.cli.setup import (
     engine_setting,
     engine_survey,
-    host_resolver,
     name_servers,
     preflight,
     runners,
@@ -193,12 +192,10 @@ def summary(daemon: LocalDaemon) -> str:
     )
 
 
-def resolver_notes(servers: engine_setting.NameServers, zone: str) -> list[str]:
-    """Return the paragraphs about the name servers of this host's containers that need no action."""
-    if not servers.best:
-        return []
+def second_server_note(servers: engine_setting.NameServers) -> str:
+    """Return a paragraph if this host's containers have only one name server, although there are other nodes."""
     lacks_second = bool(servers.nodes) and len(servers.best) == 1
-    return [_NO_SECOND_SERVER if lacks_second else "", host_resolver.instructions(servers.best, zone)]
+    return _NO_SECOND_SERVER if lacks_second else ""
 
 
 def advice(

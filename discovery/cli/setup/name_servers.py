@@ -387,13 +387,14 @@ def _answers_alike(node: str, server: tuple[str, int]) -> bool:
     musl takes the first response of any name server, so one that knows fewer names is worse than none.
     """
     return (
-        _ask(server, "id.server", "TXT", "CH") == [node]
-        and _ask(server, "version.server", "TXT", "CH") == [f"discovery {__version__}"]
-        and _ask(server, "localhost", "A", "IN") == ["127.0.0.1"]  # the forwarder answers this without an upstream
+        ask(server, "id.server", "TXT", "CH") == [node]
+        and ask(server, "version.server", "TXT", "CH") == [f"discovery {__version__}"]
+        and ask(server, "localhost", "A", "IN") == ["127.0.0.1"]  # the forwarder answers this without an upstream
     )
 
 
-def _ask(server: tuple[str, int], name: str, rtype: str, rclass: str) -> list[str]:
+def ask(server: tuple[str, int], name: str, rtype: str, rclass: str) -> list[str]:
+    """Return the data of the records in a server's answer. Raises OSError."""
     family = socket.AF_INET6 if ":" in server[0] else socket.AF_INET
     with socket.socket(family, socket.SOCK_DGRAM) as sock:
         sock.settimeout(PROBE_TIMEOUT_S)

@@ -217,11 +217,11 @@ def test_findings_about_the_resolver(resolver, port, expected):
     assert (diagnose(facts).resolves, codes(facts)) == (True, expected)
 
 
-def test_remedy_for_systemd_resolved_keeps_other_names_from_the_nodes():
+def test_remedy_for_systemd_resolved_is_the_setup_command():
     facts = facts_of(instance(), host=Host(("127.0.0.53",), name=FAILED, control=FAILED))
     [finding] = diagnose(facts).findings
-    assert '"Domains=~cluster.local"' in finding.remedy
-    assert '"Domains=~."' in finding.remedy
+    assert "`discovery setup-resolver`" in finding.remedy
+    assert "`--zone cluster.local --name-server 10.0.0.1:53`" in finding.remedy
 
 
 def test_cname_that_the_resolver_does_not_follow_is_reported():
@@ -403,7 +403,7 @@ def test_host_behind_a_load_balancer_is_told_to_use_its_edge(monkeypatch, tmp_pa
     facts.host = collect.inspect_host(facts, lambda name: [])
 
     assert [server.host for server, _ in facts.host.dns_failures] == ["e1"]
-    assert any('"DNS=127.0.0.1:8600"' in finding.remedy for finding in diagnose(facts).findings)
+    assert "Run `discovery setup-resolver` as root." in [finding.remedy for finding in diagnose(facts).findings]
 
 
 @pytest.mark.parametrize(("mark", "reason"), marks.REASONS.items())

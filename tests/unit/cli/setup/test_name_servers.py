@@ -92,7 +92,7 @@ def test_only_a_lone_name_server_gets_a_longer_timeout():
 def test_second_name_server_must_answer_alike(monkeypatch, difference, second):
     answers = {"id.server": ["n1"], "version.server": [f"discovery {__version__}"], "localhost": ["127.0.0.1"]}
     answers |= difference
-    monkeypatch.setattr(name_servers, "_ask", lambda server, name, *_: answers[name])
+    monkeypatch.setattr(name_servers, "ask", lambda server, name, *_: answers[name])
     if difference:
         monkeypatch.setattr(name_servers, "SEARCH_S", 0.1)
     assert name_servers.find_second("n2", {"n1": "127.0.0.1"}) == second
