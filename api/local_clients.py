@@ -38,7 +38,7 @@ from discovery.api.request.context import CLIENT, Call
 from discovery.api.request.router import Route
 from discovery.api.schema import codec
 from discovery.consul.fields import ConsulError, object_field, string_field
-from discovery.errors import InvalidInput, NotApplied, NotFound, RegistryError, ServerError
+from discovery.errors import InvalidInput, NotApplied, NotFound, OutcomeUnknown, RegistryError, ServerError
 from discovery.reserved_keys import consul_names
 
 Handler = Callable[[Call], Awaitable[web.StreamResponse]]
@@ -247,13 +247,15 @@ async def _report(verb: str, host: Host, handler: Handler, call: Call) -> web.St
     def note(source: Source) -> None:
         client_requests.report(host, id, status, output, source, request_token(call), started_s)
 
-    def show_if_stale() -> None:  # the host's view must not wait for a slow or cut link
-        if host.is_stale and _may_speak_for(host, call, name):
+    def show_if_stale() -> bool:  # the host's view must not wait for a slow or cut link
+        is_shown = host.is_stale and _may_speak_for(host, call, name)
+        if is_shown:
             note("pending")
+        return is_shown
 
-    async def show_in_outage() -> None:
+    async def show_in_outage() -> bool:
         await host.outage.wait()
-        show_if_stale()
+        return show_if_stale()
 
     accepts_alone = client_requests.must_queue(host, host.record.slot(name)) and _may_speak_for(host, call, name)
     if not accepts_alone:
@@ -261,8 +263,7 @@ async def _report(verb: str, host: Host, handler: Handler, call: Call) -> web.St
         async with saving, client_requests.requesting(host, name):
             if name in host.record.unsettled:
                 show_if_stale()
-            with IfSlow(host.slow_requests, show_in_outage):
-                response = await handler(call)
+            response = await _until_outage(host, handler, call, show_in_outage)
             if response.status < 300:
                 note("host")
         if not (_has_failed(response.status) and _may_speak_for(host, call, name)):
@@ -273,6 +274,17 @@ async def _report(verb: str, host: Host, handler: Handler, call: Call) -> web.St
         return request.respond_empty() if is_known else await handler(call)
 
     return await with_plain_errors(accept)(call)
+
+
+async def _until_outage(
+    host: Host, handler: Handler, call: Call, accept_in_outage: Callable[[], Awaitable[bool]]
+) -> web.StreamResponse:
+    """Wait for the cluster's response, unless the agent has meanwhile accepted the request in its place."""
+    try:
+        with IfSlow(host.slow_requests, accept_in_outage):
+            return await handler(call)
+    except OutcomeUnknown as error:
+        return offline_writes.failure(call, error)
 
 
 def _has_failed(status: int) -> bool:
@@ -299,21 +311,21 @@ async def _deregister_service(host: Host, handler: Handler, call: Call) -> web.S
     def withdraw() -> None:
         client_requests.withdraw(host, name, request_token(call), started_s)
 
-    def may_withdraw() -> bool:
+    def may_withdraw(*, is_outage: bool) -> bool:
         current = host.record.slot(name)
-        is_repetition = current.is_withdrawn and current.declared is None
-        return is_repetition or _may_speak_for(host, call, name)
+        was_removed = is_outage and current.created > 0 and not current.is_awaited
+        is_repetition = current.entry is None and (current.is_withdrawn or was_removed)
+        if is_repetition and current.copy is None:
+            return offline_writes.verified_access(host, call) is not None
+        return _may_speak_for(host, call, name)
 
-    async def withdraw_in_outage() -> None:
+    async def withdraw_in_outage() -> bool:
         await host.outage.wait()
-        if _may_speak_for(host, call, name):
-            withdraw()
-            await client_requests.show(host)
+        return may_withdraw(is_outage=True)
 
-    if not (host.is_cut_off and may_withdraw()):
+    if not (host.is_cut_off and may_withdraw(is_outage=True)):
         async with client_requests.requesting(host, name):
-            with IfSlow(host.slow_requests, withdraw_in_outage):
-                response = await handler(call)
+            response = await _until_outage(host, handler, call, withdraw_in_outage)
         current = host.record.slot(name)
         is_still_shown = host.is_stale and current.entry is not None
         if response.status < 300 and (current.is_owed or is_still_shown):
@@ -321,11 +333,12 @@ async def _deregister_service(host: Host, handler: Handler, call: Call) -> web.S
             client_requests.removal_accepted(host, name, keeps_stop=False)
         if was_in_contact and _is_outcome_unknown(response.status):  # the outer wrapper sees only the 200
             client_requests.deregistered(host, name, is_unanswered=True)
-        if not (_has_failed(response.status) and may_withdraw()):
+        if not (_has_failed(response.status) and may_withdraw(is_outage=response.status >= 500)):
             return response
 
-    if _may_speak_for(host, call, name):  # anybody may repeat a deregistration, but that changes nothing
+    if _may_speak_for(host, call, name):  # otherwise the host has already removed it
         withdraw()
+    client_requests.deregistered(host, name, is_unanswered=False)
     return await _accept_saved(host, call)
 
 

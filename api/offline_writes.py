@@ -30,7 +30,7 @@ from discovery.api.http.server import connection_of
 from discovery.api.request.context import CLIENT, Call, ServedRegistry
 from discovery.api.request.token_access import access_of
 from discovery.command import Batch, Command, Deregister, Register, SetStatus
-from discovery.errors import NotApplied, Queued, RegistryError
+from discovery.errors import NotApplied, Queued, RegistryError, ServerError
 from discovery.reserved_keys import consul_names
 from discovery.store import Store
 
@@ -43,7 +43,11 @@ _QUEUED: Final = (
 
 
 async def _queued(host: Host, call: Call) -> web.StreamResponse:
-    error = Queued(_QUEUED)
+    return failure(call, Queued(_QUEUED))
+
+
+def failure(call: Call, error: ServerError) -> web.StreamResponse:
+    """Return the response to a write whose outcome is open."""
     if call.request.raw_path.startswith(CONSUL_PREFIX):  # Consul's clients retry after a 500
         return call.app.respond(500, problem.plain_text(error), problem.TEXT)
     return call.app.problem(error)
@@ -115,7 +119,7 @@ async def declaring(write: Write, host: Host, handler: Handler, call: Call) -> w
     declared = attempt.declared
     if host.record.unsettled or host.is_stale:
         await _declare(attempt)
-    if declared and host.is_cut_off and all(map(_must_not_wait, declared)):
+    if _needs_no_cluster(attempt):
         return await write.when_saved(host, call)
 
     try:
@@ -134,8 +138,11 @@ async def declaring(write: Write, host: Host, handler: Handler, call: Call) -> w
     return response
 
 
-async def _declare_while_waiting(attempt: _Attempt) -> None:
-    """Declare a slow request as soon as the agent notices an outage. The requests wake in the order of arrival."""
+async def _declare_while_waiting(attempt: _Attempt) -> bool:
+    """Declare a slow request as soon as the agent notices an outage, and return whether it may stop waiting.
+
+    The requests wake in the order of arrival.
+    """
     call = attempt.call
     if call.request.method == "DELETE":  # the removal of a container counts at once
         await _declare(attempt)
@@ -143,13 +150,16 @@ async def _declare_while_waiting(attempt: _Attempt) -> None:
     is_reading_body = call.request.body_exists and not call.body
     if not is_reading_body:
         await _declare(attempt)
+    return _needs_no_cluster(attempt)
+
+
+def _needs_no_cluster(attempt: _Attempt) -> bool:
+    """Return whether a request gets its response without an answer from the cluster."""
+    return bool(attempt.declared) and attempt.host.is_cut_off and all(map(_must_not_wait, attempt.declared))
 
 
 def _must_not_wait(declared: _Declared) -> bool:
-    """Return whether a request gets its response without an attempt to reach the cluster.
-
-    A Consul agent does not wait either. A tracker's next request, with the container's new address, follows this one.
-    """
+    """Return true for a Consul service, as in Consul, and for a tracker, whose next request follows this one."""
     entry = declared.after.declared or declared.before.declared or declared.before.copy
     return declared.after.name.kind == "service" or commands.is_tracked(entry)
 

@@ -145,7 +145,8 @@ class Corrector:
         log.warning(
             "correction refused, leaving it to the client: cannot %s %s: %s", correction.action, slot.name, reason
         )
-        self._host.dropped.add(slot.name, reason, self._host.clock())
+        if correction.action != "hold":  # even then, the cluster puts back the holds that keep traffic away
+            self._host.dropped.add(slot.name, reason, self._host.clock())
         return None
 
     async def _send(self, correction: Correction, credentials: list[Credentials]) -> Outcome:

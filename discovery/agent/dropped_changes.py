@@ -10,7 +10,7 @@ from discovery.conditions import Condition
 
 REPORTED_S: Final = 3600.0
 CHANGES_MAX: Final = 100
-_REMEDY: Final = "remove the cause, then repeat the request or restart its client"
+_REMEDY: Final = "if the service should run, remove the cause, and register it again from this host with a valid token"
 
 
 class _Dropped(NamedTuple):

@@ -58,7 +58,7 @@ _FULL_RECORD: Final = Condition(
 def _without_proof(names: list[Name]) -> Condition:
     others = f" and {len(names) - 1:,} more" if len(names) > 1 else ""
     what = f"cannot restore {names[0]}{others} after a fault, because it has no proof of the client's token"
-    remedy = "register each again from this host, for example by restarting its client"
+    remedy = "register each again from this host with a `register` token, for example by restarting its client"
     return Condition("host_record", what, remedy, "advice")
 
 

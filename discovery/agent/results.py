@@ -95,7 +95,7 @@ def unproven(result: Result, now: float) -> Result:
     """Return a result that is critical until its check passes again."""
     if result.status == "critical":
         return result
-    return replace(result, status="critical", output=UNPROVEN, source="host", at_s=now)
+    return replace(result, status="critical", output=UNPROVEN, source="host", at_s=now, probed_revision=-1)
 
 
 def expired(results: Results, entry: Entry, now: float) -> Results:

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from contextvars import copy_context
 from typing import Final
 
-from discovery.errors import RegistryError
+from discovery.errors import OutcomeUnknown, RegistryError
 
 SLOW_S: Final = 0.1
 """How long the host's view waits for the registry to remove a container. An outage takes seconds to notice."""
@@ -44,25 +44,35 @@ class SlowRequests:
 
 
 class IfSlow:
-    """A context manager that runs an action beside its block, once that has taken :data:`SLOW_S`."""
+    """A context manager that runs an action beside its block, once that has taken :data:`SLOW_S`.
 
-    __slots__ = ("_action", "_context", "_requests", "_task")
+    If the action returns true, the client need not wait any longer, and the block ends with OutcomeUnknown.
+    """
 
-    def __init__(self, requests: SlowRequests, action: Callable[[], Awaitable[None]]) -> None:
+    __slots__ = ("_action", "_block", "_context", "_is_interrupted", "_requests", "_task")
+
+    def __init__(self, requests: SlowRequests, action: Callable[[], Awaitable[bool]]) -> None:
         self._requests = requests
         self._action = action
         self._context = copy_context()  # the timer has that of another request
         self._task: asyncio.Task[None] | None = None
+        self._block = asyncio.current_task()
+        self._is_interrupted = False
 
     def __enter__(self) -> None:
         self._requests.add(self)
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
         if self._task is None:
             del self._requests.waiting[self]
         else:
             self._task.cancel()
             self._task = None  # its traceback will refer to this object, and such a cycle would keep the request
+        if self._is_interrupted:
+            assert self._block is not None
+            is_only_interrupted = self._block.uncancel() == 0
+            if error_type is asyncio.CancelledError and is_only_interrupted:
+                raise OutcomeUnknown("the cluster is out of reach")
 
     def start(self) -> None:
         """Start the action."""
@@ -70,4 +80,6 @@ class IfSlow:
 
     async def _run(self) -> None:
         with contextlib.suppress(RegistryError):  # the block decides on the response
-            await self._action()
+            if await self._action():
+                assert self._block is not None
+                self._is_interrupted = self._block.cancel()

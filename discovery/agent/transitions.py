@@ -165,7 +165,8 @@ def restored(slot: Slot, stored: Entry | None, situation: Situation) -> Slot:
     # The restoration of a Consul service brings its holds along. A native client may register at a node instead.
     needs_own_correction = slot.name.kind == "instance" or slot.is_owed
     record = None if slot.copy is None else slot.copy.instance
-    if needs_own_correction and record is not None and entries.missing_holds(store, record.spec):
+    is_lost = record is not None and store.has_lost(record.mod_revision) and entries.missing_holds(store, record.spec)
+    if needs_own_correction and is_lost:
         return replace(slot, lost_hold=slot.copy)
     return slot
 

@@ -290,11 +290,23 @@ def test_row_of_the_table(row):
     assert scene.state() == next_state
 
 
+def test_restore_into_a_running_cluster_loses_no_hold():
+    scene = Scene(is_consul=False)
+    register(scene)
+    scene.apply(SetHold(*WEB, "maintenance", "start"))
+
+    restore_empty(scene)
+
+    assert scene.slot.lost_hold is None
+
+
 def test_lost_hold_outlasts_its_entry_and_a_restart_until_it_is_put_back():
     scene = Scene(is_consul=False)
     register(scene)
     scene.apply(SetHold(*WEB, "maintenance", "start"))
-    scene.rebuild()
+    scene.store = Store()
+    scene.apply(StartHistory("rebuilt"))
+    scene.restore(scene.empty_backup)
     register(scene, host="")
     assert scene.state() == "unknown"
 

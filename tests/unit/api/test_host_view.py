@@ -684,6 +684,34 @@ async def test_waiting_write_counts_once_the_outage_is_noticed(
     await heal(agent, *([OWN] if shown == "ready" else []))
 
 
+@pytest.mark.parametrize(
+    ("write", "addresses"),
+    [
+        (("PUT", REGISTER, CONSUL | {"Address": "172.17.0.2"}), ["172.17.0.2"]),
+        (STOPS["consul"], []),
+        (("PUT", "/v1/agent/check/fail/service:web"), []),
+    ],
+)
+async def test_waiting_consul_write_gets_200_once_the_outage_is_noticed(agent, monkeypatch, write, addresses) -> None:
+    await agent.put(REGISTER, CONSUL | {"Check": {"TTL": "1h", "Status": "passing"}})
+    waiting = asyncio.Event()
+
+    async def hang(*arguments, **options):
+        waiting.set()
+        await asyncio.Event().wait()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(agent.registry, "write", hang)
+        request = asyncio.create_task(agent.client.request(*write))
+        await waiting.wait()
+        agent.cut()
+        agent.host.outage.set()
+        response = await asyncio.wait_for(request, 10)
+
+    assert response.status == 200
+    await heal(agent, *addresses)
+
+
 CHECKED = {"address": OWN, "port": 80, "checks": [{"type": "tcp"}]}
 
 

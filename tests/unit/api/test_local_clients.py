@@ -97,6 +97,35 @@ async def test_late_failure_from_a_substitute_node_does_not_reach_the_hosts_dns(
     assert agent.overrides["db"] == "ready"
 
 
+async def test_each_long_pause_discards_the_probe_that_was_under_way(agent: Agent) -> None:
+    assert await agent.put(DB, {"address": "10.0.0.1", "ttl": None, "checks": [{"type": "tcp", "port": 80}]}) == 201
+    await report_check(agent, "ready")
+    agent.host.prove = mock.Mock(return_value=True)
+
+    for pauses in (1, 2):
+        agent.now += 60
+        agent.host.tick()
+        assert agent.host.prove.call_count == pauses
+        agent.host.probed(("default", "db", "db"), "passing")
+
+
+async def test_deregistration_of_a_removed_service_gets_200_only_in_an_outage(agent: Agent) -> None:
+    await agent.put(REGISTER, WEB)
+    backup = await agent.backup()
+    await agent.registry.write(Deregister("default", "web", "web"))
+    await agent.run_for(1)
+    assert await agent.put("/v1/agent/service/deregister/web") == 404
+    agent.cut()
+
+    assert await agent.put("/v1/agent/service/deregister/web") == 200
+    assert await agent.put("/v1/agent/service/deregister/unknown") == 500
+
+    await agent.restore(backup)
+    agent.heal()
+    await agent.run_for(3)
+    assert agent.status("web") is None
+
+
 async def test_lease_returns_if_its_expiry_is_the_first_thing_that_a_paused_agent_sees(agent: Agent) -> None:
     lease = await register_lease(agent)
     agent.now += 18
