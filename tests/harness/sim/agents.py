@@ -279,7 +279,8 @@ class AgentSimulation:
         await client.perform(operation)
         if operation.action is not Action.REVOKE:
             return
-        if client.healing:
+        is_correcting = bool(self._machines[client.entry.host].host.turns.corrections)
+        if client.healing or is_correcting:
             await asyncio.sleep(_RACE_S)
         if client.entry.revoked and not client.token_name:
             self._revoked_at[operation.entry] = self._latest_revision()

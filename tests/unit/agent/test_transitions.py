@@ -43,6 +43,8 @@ class Scene:
         self.apply(StartHistory("first"))
         self.connect()
         self.empty_backup = self.backup()
+        self.empty_revision = self.store.revision
+        self.empty_serial = self.store.serial
 
     def start(self, saved, absent_s):
         self.record = HostRecord(AGENT.name, AGENT.record, AGENT.boot, self.proofs.or_default)
@@ -60,10 +62,10 @@ class Scene:
     def situation(self):
         return self.record.situation(self.store, self.now)
 
-    def apply(self, command):
+    def apply(self, command, *, is_seen=True):
         outcome = self.store.apply(encode(command), Meta(next(self._numbers), 1, 0, feature_levels.LEVEL))
         assert not isinstance(outcome.result, Failure), outcome.result
-        if outcome.group is not None:
+        if outcome.group is not None and is_seen:
             self.record.applied(self.store, outcome.group, self.now)
 
     def plan(self, change):
@@ -85,7 +87,9 @@ class Scene:
 
     def rebuild(self):
         self.store = Store()
-        self.apply(StartHistory("second"))
+        self.apply(StartHistory("empty"))
+        self.apply(self.empty_backup)
+        self.apply(Switch(1, 1, "second", self.empty_revision, self.empty_serial, True))
         self.record.replaced(self.store, self.now)
         self.connect()
 
@@ -294,6 +298,8 @@ def test_restore_into_a_running_cluster_loses_no_hold():
     scene = Scene(is_consul=False)
     register(scene)
     scene.apply(SetHold(*WEB, "maintenance", "start"))
+    scene.record.lose_contact(scene.now)
+    scene.apply(SetHold(*WEB, "maintenance", "end"), is_seen=False)
 
     restore_empty(scene)
 
@@ -304,9 +310,7 @@ def test_lost_hold_outlasts_its_entry_and_a_restart_until_it_is_put_back():
     scene = Scene(is_consul=False)
     register(scene)
     scene.apply(SetHold(*WEB, "maintenance", "start"))
-    scene.store = Store()
-    scene.apply(StartHistory("rebuilt"))
-    scene.restore(scene.empty_backup)
+    scene.rebuild()
     register(scene, host="")
     assert scene.state() == "unknown"
 
