@@ -78,6 +78,11 @@ class LiveNodes(LeaderLoop):
             if member.alive and member.last_contact_ms is not None and member.last_contact_ms < CONTACT_TIMEOUT_S * 1000
         ]
         nodes = frozenset((*reachable, status.node))
+        voters = {member.id for member in status.members if member.role == "voter"}
+        if 2 * len(voters & nodes) <= len(voters):
+            # The fault is then probably its own, so its probes of other hosts would fail, and be committed later.
+            self._update(frozenset())
+            return
         payload = msgspec.msgpack.encode(sorted(nodes))
         for node in nodes - {status.node}:
             self._registry.consensus().request(node, KIND, payload, BROADCAST_INTERVAL_S).add_done_callback(

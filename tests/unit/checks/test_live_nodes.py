@@ -11,8 +11,8 @@ import pytest
 from discovery.checks.live_nodes import CONTACT_TIMEOUT_S, KIND, LIST_TTL_S, LiveNodes
 
 
-def member(id, alive=True, contact_ms=10):
-    return SimpleNamespace(id=id, alive=alive, last_contact_ms=contact_ms)
+def member(id, alive=True, contact_ms=10, role="voter"):
+    return SimpleNamespace(id=id, role=role, alive=alive, last_contact_ms=contact_ms)
 
 
 class Node:
@@ -66,11 +66,22 @@ async def test_all_nodes_adopt_leader_list_and_start_empty(registries):
 async def test_dead_or_silent_member_is_omitted(registries):
     registries[0].members = [
         member("n1"),
-        member("n2", alive=False),
-        member("n3", contact_ms=CONTACT_TIMEOUT_S * 1000 + 1),
+        member("n2"),
+        member("n3"),
+        member("n4", alive=False),
+        member("n5", contact_ms=CONTACT_TIMEOUT_S * 1000 + 1),
     ]
     registries[0].live_nodes._broadcast()
-    assert registries[0].live_nodes.nodes() == {"n1"}
+    assert registries[0].live_nodes.nodes() == {"n1", "n2", "n3"}
+
+
+async def test_leader_without_a_majority_takes_over_no_checks(registries):
+    leader = registries[0]
+    leader.members = [member("n1"), member("n2", alive=False), member("n3", role="learner")]
+
+    leader.live_nodes._broadcast()
+
+    assert leader.live_nodes.nodes() == frozenset()
 
 
 async def test_expired_list_is_empty(registries):
