@@ -29,6 +29,7 @@ from discovery.conditions import Condition
 from discovery.edge.replica import Replica
 from discovery.errors import ConfigError, CorruptData, NotApplied, Unavailable
 from discovery.feed import edge_frames, frames
+from discovery.registry import lost_data
 from discovery.retry.backoff import retry_delay_s
 from discovery.retry.server_list import ServerList, entries
 from discovery.security import client_tls
@@ -52,11 +53,22 @@ RETRY_S_MAX: Final = 1.0
 WARNING_INTERVAL_S: Final = 10.0
 _DRIFT_MAX: Final = 0.001  # how much slower than this host's clock the node's may run; NTP slews by half of that
 _CERTIFICATE_DATES: Final = re.compile("certificate (is not yet valid|has expired)")
+# OpenSSL's X509_V_ERR codes for an unknown issuer, a self-signed chain, and an issuer with only the name of a known one
+_UNKNOWN_CA_CODES: Final = frozenset({2, 7, 18, 19, 20, 21})
+_REFUSED_TOKEN: Final = Condition(
+    "token",
+    "has a token that the nodes refuse: it was revoked, or has expired",
+    "run `discovery tokens join --edge` on a node, and the printed command on this edge's host",
+)
 _FAILURES: Final = (aiohttp.ClientError, OSError, TimeoutError, frames.FeedError, CorruptData, ValueError)
 
 
 class FollowError(OSError):
     """The current node cannot be followed. The message gives the reason."""
+
+    def __init__(self, reason: str, condition: Condition | None = None) -> None:
+        super().__init__(reason)
+        self.condition = condition  # what to report, if the failure lasts until an operator acts
 
 
 class Transit:
@@ -114,6 +126,7 @@ class FeedClient:
         self._following_timeout: asyncio.Timeout | None = None
         self._successor = ""
         self._reasons: Sequence[str] = ()  # why the last attempts ended
+        self._refusals: dict[str, Condition] = {}  # by node URL, what an operator must repair since its last attempt
         self._next_read: asyncio.Task[int] | None = None
         self._reading_done = asyncio.Event()
         self._reading_done.set()
@@ -150,6 +163,7 @@ class FeedClient:
     async def _try_nodes(self) -> list[str]:
         """Follow the first node that can be followed until it fails. Return why each attempt ended."""
         urls = dict.fromkeys(filter(None, [self._successor, *self.servers.order()]))
+        self._refusals = {url: condition for url, condition in self._refusals.items() if url in urls}
         reasons, self._made_contact, self._successor = [], False, ""
         for url in urls:
             self.switches += url != self.url
@@ -172,10 +186,8 @@ class FeedClient:
             self._warned_at = now
 
     def conditions(self) -> Iterator[Condition]:
-        """Yield a condition if a node refuses this edge's token, or the edge the dates of all nodes' certificates."""
-        if not self.following and any(": status 401: " in reason for reason in self._reasons):
-            remedy = "run `discovery tokens join --edge` on a node, and the printed command on this edge's host"
-            yield Condition("token", "has a token that the nodes refuse: it was revoked, or has expired", remedy)
+        """Yield a condition if a node and this edge refuse each other, or the edge the dates of all certificates."""
+        yield from dict.fromkeys(self._refusals.values())
         if self._reasons and not self.following and all(map(_CERTIFICATE_DATES.search, self._reasons)):
             remedy = "compare `date -u` here and on the nodes. If both are right, run `discovery status` on a node"
             yield Condition("clock", "rejects the dates of the nodes' certificates, so its clock may be wrong", remedy)
@@ -199,9 +211,26 @@ class FeedClient:
                 if self.needs_snapshot or not self._replica.store.history or not await self._follow_changes():
                     await self._load_snapshot()
         except _FAILURES as error:
+            self._note_refusal(error)
             return f"switching to {self._successor}" if self._successor else describe_error(error)
         finally:
             self.following = False
+
+    def _note_refusal(self, error: Exception) -> None:
+        self._refusals.pop(self.url, None)
+        if isinstance(error, FollowError) and error.condition is not None:
+            self._refusals[self.url] = error.condition
+        elif _is_unknown_ca(error):
+            self._refusals[self.url] = lost_data.other_ca(self._raft_addresses())
+
+    def _raft_addresses(self) -> list[str]:
+        return [member.raft for member in self._replica.status().members]
+
+    async def _check_feed_response(self, response: aiohttp.ClientResponse) -> None:
+        """Like :func:`_check_response`, but tell a refused token from another cluster, which knows no token of ours."""
+        if response.status == 401 and (history := response.headers.get("X-Registry-History")):
+            self._check_history(history, int(response.headers.get("X-Registry-Revision", "0")))
+        await _check_response(response)
 
     def _get(
         self, query: dict[str, str], read_timeout_s: float, path: str = PATH, *, url: str = "", anonymous: bool = False
@@ -279,7 +308,7 @@ class FeedClient:
         headers_at = asyncio.get_running_loop().time()
         if response.status in (200, 401) and response.headers.get("X-Registry-History") == self._replica.store.history:
             self._replica.token_required = await self._requires_token(response)
-        await _check_response(response)
+        await self._check_feed_response(response)
         splitter, transit = frames.Splitter(), Transit()
         if (started_ms := response.headers.get(edge_frames.CLOCK_HEADER)) is not None:
             transit.delay_s(int(started_ms), headers_at)
@@ -324,6 +353,7 @@ class FeedClient:
         if not self.following:
             self.following = self._made_contact = True
             self._refused_histories.pop(self.url, None)
+            self._refusals.clear()
             self._slow_urls.clear()
             self.synced.set()
             if not must_leave:
@@ -352,7 +382,7 @@ class FeedClient:
     async def _load_snapshot(self) -> None:
         """Replace the replica's state with a snapshot from the current node."""
         async with self._get({}, TRANSFER_TIMEOUT_S) as response:
-            await _check_response(response)
+            await self._check_feed_response(response)
             self._check_snapshot(response)
             chunks = []
             async for data in response.content.iter_any():
@@ -382,14 +412,18 @@ class FeedClient:
             raise FollowError(
                 "the node has no leader, and its history ID differs from this edge's (another cluster, or a restore)"
             )
-        if history == self._accept_history:
+        self._check_history(history, revision)
+
+    def _check_history(self, history: str, revision: int) -> None:
+        """Raise FollowError unless a node's history is this edge's, comes from a restore, or the operator named it."""
+        if self._replica.store.history in ("", history) or history == self._accept_history:
             return
         if history in self._replica.previous_histories:
-            self._refuse_history(history, "its cluster has been replaced; stop that node")
+            advice = "its cluster has been replaced; stop that node"
+            self._refuse_history(history, advice, lost_data.replaced_cluster(history))
         if revision < restore.STEP:  # a restore advances the revision by at least STEP; a new cluster counts from 0
-            self._refuse_history(
-                history, "its cluster was newly bootstrapped; restore a backup there (docs/recovery.md)"
-            )
+            advice = "its cluster was newly bootstrapped; restore a backup there (docs/recovery.md)"
+            self._refuse_history(history, advice, lost_data.new_cluster(history, self._raft_addresses()))
 
     async def _confirm_history(self, history: str) -> None:
         """Before changing to another history, raise FollowError unless a strong read at the node still shows it.
@@ -403,13 +437,13 @@ class FeedClient:
             if response.headers["X-Registry-History"] != history:
                 raise FollowError("the node sent outdated state from before a backup was restored")
 
-    def _refuse_history(self, history: str, advice: str) -> NoReturn:
+    def _refuse_history(self, history: str, advice: str, condition: Condition) -> NoReturn:
         """Raise FollowError with the remedy. Log it only the first time for each node and history."""
         reason = f"{advice}, or discard the state of this edge by restarting it with --accept-history {history}"
         if self._refused_histories.get(self.url) != history:
             self._refused_histories[self.url] = history
             logger.warning("refusing to follow an unrelated cluster: %s: %s", self.url, reason)
-        raise FollowError(reason)
+        raise FollowError(reason, condition)
 
     # Strong reads
 
@@ -470,10 +504,17 @@ class FeedClient:
             return describe_error(error)
 
 
+def _is_unknown_ca(error: Exception) -> bool:
+    if not isinstance(error, aiohttp.ClientConnectorCertificateError):
+        return False
+    return getattr(error.certificate_error, "verify_code", None) in _UNKNOWN_CA_CODES
+
+
 async def _check_response(response: aiohttp.ClientResponse) -> None:
     """Raise FollowError unless the response is a 200 from a node. A proxy might return 200 for everything."""
     if response.status != 200:
         text = await response.content.read(limits.HTTP_HEADER_BYTES_MAX)
-        raise FollowError(f"status {response.status}: {text.decode('utf-8', 'replace')}")
+        condition = _REFUSED_TOKEN if response.status == 401 else None
+        raise FollowError(f"status {response.status}: {text.decode('utf-8', 'replace')}", condition)
     if "X-Registry-History" not in response.headers:
         raise FollowError("the server is not a discovery node")

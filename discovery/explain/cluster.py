@@ -22,6 +22,7 @@ from discovery.client.instance import Instance
 from discovery.conditions import DISK_REMEDY, RENEW_REMEDY, Condition
 from discovery.explain import obstacles
 from discovery.explain.host_diagnosis import brief
+from discovery.registry import lost_data
 from discovery.reserved_keys import sync_keys, sync_tokens
 from discovery.reserved_keys.agents import learns_members
 from discovery.security import rotation_plan
@@ -44,6 +45,7 @@ SUMMARY_NO_LEADER: Final = "BROKEN: writes fail, leases do not expire, and DNS s
 SUMMARY_PARTITIONED: Final = "BROKEN as seen from this host, which cannot reach most nodes"
 SUMMARY_CUT_OFF: Final = "BROKEN as seen from this host, whose edge is cut off"
 SUMMARY_LEADERLESS_NODES: Final = "BROKEN as seen from this host, which reaches only nodes without a leader"
+SUMMARY_AWAITS_BACKUP: Final = "BROKEN: all data is lost, and the nodes wait for a backup"
 _AWAY: Final = "away for maintenance"
 RECOVER_REMEDY: Final = (
     "If a majority is lost permanently, stop all survivors, run `discovery recover --data-dir DIR` on the one with the "
@@ -111,6 +113,13 @@ class NodeReport(msgspec.Struct, frozen=True):
         """Whether the node was removed from its cluster or fenced off by a recovery."""
         return any(name == "member" for name, _ in self.readiness_failures)
 
+    @property
+    def is_refusing_edge(self) -> bool:
+        """Whether this is an edge that reports a refusal, or is cut off and so cannot verify the client's token."""
+        if self.error_status:
+            return dict(self.readiness_failures).get("leader", "").startswith(EDGE_NO_CONTACT)
+        return any(each["name"] in lost_data.EDGE_REFUSALS for each in self.cluster.get("conditions", ()))
+
 
 class Finding(msgspec.Struct, frozen=True):
     """A diagnosed condition and its remedy.
@@ -142,6 +151,7 @@ class ClusterView(msgspec.Struct, frozen=True):
     holds: Mapping[str, Any] | None = None  # the body of /api/v1/holds
     dns_failures: Mapping[NameServer, str] = {}  # why each name server did not answer this host
     settings: Mapping[str, Any] | None = None  # those of the cluster, if any host has private projects
+    refusing_edge: NodeReport | None = None  # the client's edge, if it does not follow the node that gave this view
 
     @property
     def failed_hosts(self) -> list[str]:
@@ -213,17 +223,24 @@ def diagnose(view: ClusterView) -> list[Finding]:
     if not view.reachable:
         return [_no_reports(view.nodes[0])]
     if edge := view.cut_off_edge:
-        raised = _conditions_of(edge)
-        own = [_finding(edge.id, condition) for condition in raised]
-        is_explained = any(condition.name in ("token", "lag") for condition in raised)
-        return own if is_explained else [_cut_off(edge, view), *own]
+        return _diagnose_edge(edge, view)
     if not view.bootstrapped:
         return [_not_bootstrapped(view)]
     # An empty node fails most checks, all for the same reason.
     empty = {member["id"]: _empty_member(member, view) for member in view.empty_members}
     findings = [finding for rule in RULES for finding in rule(view) if finding.node not in empty]
     findings += empty.values()
+    if view.refusing_edge:
+        findings = [*_diagnose_edge(view.refusing_edge, view), *findings]
     return sorted(dict.fromkeys(findings), key=lambda finding: finding.kind != "problem")
+
+
+def _diagnose_edge(edge: NodeReport, view: ClusterView) -> list[Finding]:
+    """Return the findings of an edge that follows no node."""
+    raised = _conditions_of(edge)
+    own = [_finding(edge.id, condition) for condition in raised]
+    is_explained = any(condition.name in ("token", lost_data.OTHER_CLUSTER, "lag") for condition in raised)
+    return own if is_explained else [_cut_off(edge, view), *own]
 
 
 def summarize(view: ClusterView, findings: Sequence[Finding]) -> str:
@@ -255,6 +272,8 @@ def _describe_services(count: int, state: str) -> str:
 
 
 def _summarize_problems(view: ClusterView, problems: Sequence[Finding]) -> str:
+    if _awaited_backup(view):
+        return SUMMARY_AWAITS_BACKUP
     if view.reachable and not view.bootstrapped:
         return "this node is not a member yet" if _peers_with_data(view) else "not bootstrapped yet"
     if view.has_leader:
@@ -302,8 +321,15 @@ def _peers_with_data(view: ClusterView) -> list[str]:
     return [member["id"] for member in view.members if member["alive"] and member["id"] not in empty]
 
 
+def _awaited_backup(view: ClusterView) -> Condition | None:
+    raised = (condition for node in view.reachable for condition in _conditions_of(node))
+    return next((condition for condition in raised if condition.name == lost_data.AWAITS_BACKUP), None)
+
+
 def _not_bootstrapped(view: ClusterView) -> Finding:
     """Explain why no node that this client may read belongs to a cluster."""
+    if awaited := _awaited_backup(view):
+        return _finding("", awaited)
     if peers := _peers_with_data(view):
         [own] = [member for member in view.members if member["id"] == view.cluster["node"]]
         remedy = f"{_rejoin_remedy(own)}. That needs a leader, so check `discovery status` on {peers[0]}"
@@ -331,10 +357,11 @@ def _cut_off(edge: NodeReport, view: ClusterView) -> Finding:
     if refusing := [node.id for node in view.reachable if node.error_status == 401]:
         verb = "refuses" if len(refusing) == 1 else "refuse"
         what += f"; {', '.join(refusing)} {verb} this host's token"
+    rebuild = lost_data.rebuild_remedy(member.get("raft", "") for member in view.members)
     remedy = (
-        "check its network, see its log, and run `discovery status` on a node. If the nodes refuse its token, or were "
-        "replaced, moved or rebuilt, run `discovery tokens join --edge` there, and the printed command on this "
-        "edge's host"
+        "check its network, see its log, and run `discovery status` on a node. "
+        f"If all nodes have lost their data, {rebuild}. If the nodes refuse its token, or were replaced or moved, "
+        "run `discovery tokens join --edge` on a node, and the printed command on this edge's host"
     )
     return Finding("problem", edge.id, what, remedy)
 

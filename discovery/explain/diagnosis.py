@@ -30,6 +30,7 @@ from discovery.explain.policy import SelectionReport
 from discovery.explain.projects import CallReport
 from discovery.explain.target import SIMILAR_MAX, similar
 from discovery.naming import sites
+from discovery.registry import lost_data
 from discovery.reserved_keys import consul_names
 
 REMOVALS_MAX: Final = 5
@@ -240,10 +241,9 @@ def _similar(facts: Facts) -> list[str]:
 
 def _about_server(facts: Facts) -> Iterator[Finding]:
     for each in (facts.cluster or {}).get("conditions", ()):
-        if each["name"] == "token":
-            yield Finding(
-                "warning", "edge_token", f"The edge {facts.server} {each['what']}.", f"Remedy: {each['remedy']}."
-            )
+        if each["name"] in lost_data.EDGE_REFUSALS:
+            code = "edge_token" if each["name"] == "token" else "stale"
+            yield Finding("warning", code, f"The edge {facts.server} {each['what']}.", f"Remedy: {each['remedy']}.")
     for gap in facts.gaps:
         message = f"Cannot read {gap.what}: {gap.detail or f'status {gap.status}'}"
         if facts.refusal_note and gap.detail.startswith("cannot verify the token"):  # a revoked edge cannot ask a node
@@ -281,7 +281,7 @@ def _about_hosts(facts: Facts, resolves: bool | None) -> list[Finding]:
     findings = []
     for host in sorted(facts.conditions, key=lambda host: host not in own):
         for condition in facts.conditions[host]:
-            if condition["name"] == "token":  # see _about_server
+            if condition["name"] in lost_data.EDGE_REFUSALS:  # see _about_server
                 continue
             is_own_problem = host in own and condition["kind"] == "problem"
             may_explain_absence = not resolves and condition["name"] in _REGISTERING

@@ -7,6 +7,9 @@ first history. A cluster that has a history is never changed here.
 
 An empty history starts with the settings of a new cluster. A restored one has those of its backup.
 
+The Helm chart marks the empty volumes of a release that has had a cluster. While any member has that mark, the cluster
+starts only once a running member is given a backup, or the order to start empty.
+
 The leader waits for a member that does not answer, unless the peer handshakes showed that no member has a backup.
 """
 
@@ -28,10 +31,11 @@ import msgspec
 from discovery import feature_levels
 from discovery.access import host_tokens
 from discovery.command import Failure, Meta, Put, Stage, Switch, encode
+from discovery.conditions import Condition
 from discovery.errors import ConfigError, CorruptData, NotApplied, NotFound, Overloaded, RegistryError, ServerError
 from discovery.node.agent import supports_agents
 from discovery.raft.node import Raft
-from discovery.registry import host_removal, restored_tokens
+from discovery.registry import host_removal, lost_data, restored_tokens
 from discovery.registry.agent_contacts import Lag
 from discovery.registry.service import Registry
 from discovery.reserved_keys import consul_names, core_keys
@@ -49,6 +53,10 @@ RETRY_S: Final = 0.25
 BAD_FILE_RETRY_S: Final = 5.0
 PENDING_FILE: Final = "restore-pending"
 """File in the data directory with the backup's path, so that a restart without ``--restore`` resumes the restore."""
+AWAITED_FILE: Final = "restore-awaited"
+"""File in the data directory that forbids an empty start. The node waits for a backup or for the next file."""
+START_EMPTY_FILE: Final = "start-empty"
+"""File in the data directory that allows an empty start again. It works once, because it is lost with the data."""
 REBUILT_FILE: Final = "rebuilt-from"
 """File in the data directory in which ``discovery init --restore`` names its backup."""
 RECONNECT_S: Final = 300.0
@@ -60,17 +68,29 @@ class Offer(msgspec.Struct, frozen=True):
     """A member's response to the bootstrap request.
 
     Args:
-        pending: whether the member was given a backup.
+        pending: whether the member was given a backup or awaits one. An older leader then does not start empty.
         backup: the revision and history of that backup, as text; empty until the file is verified.
+        awaits: whether the member awaits a backup, and has none.
+        may_start_empty: whether an operator has ordered an empty start.
     """
 
     pending: bool = False
     backup: str = ""
+    awaits: bool = False
+    may_start_empty: bool = False
+
+
+class NoBackup(NotApplied):
+    """The cluster may not start empty, and no member has a backup."""
 
 
 def choose_source(offers: Mapping[str, Offer]) -> str | None:
     """Return the member that restores its backup, or ``None`` to start empty. Raises NotApplied to keep waiting."""
-    backups = {node: offer.backup for node, offer in sorted(offers.items()) if offer.pending}
+    backups = {node: offer.backup for node, offer in sorted(offers.items()) if offer.pending and not offer.awaits}
+    is_awaited = any(offer.awaits for offer in offers.values())
+    may_start_empty = any(offer.may_start_empty for offer in offers.values())
+    if is_awaited and not backups and not may_start_empty:
+        raise NoBackup("the data of all nodes is lost, and they wait for a backup")
     if unverified := [node for node, name in backups.items() if not name]:
         raise NotApplied(
             f"the backup on {', '.join(unverified)} has not passed verification yet: see the log of each node named"
@@ -186,43 +206,66 @@ class Bootstrap:
     def __init__(self, registry: Registry, raft: Raft, data_dir: Path, file: str) -> None:
         self._registry, self._raft = registry, raft
         is_new = not raft.cluster
+        self._data_dir = data_dir
         self._marker = data_dir / PENDING_FILE
+        self._lacks_backup = False
         self._header: backup.Header | None = None
         try:
-            if not file and self._marker.exists():
-                file = os.fsdecode(self._marker.read_bytes())
-            self._file = Path(file).absolute() if file else None
+            self._must_restore = (data_dir / AWAITED_FILE).exists()
+            self._file = Path(file).absolute() if file else self._pending_file()
             if self._file is not None and is_new:
                 self._header = verify(self._file)
             if self._file is not None and (is_new or self._marker.exists()):
                 atomic_file.write(self._marker, bytes(self._file), temporary=self._marker.with_suffix(".part"))
         except OSError as error:
             raise ConfigError(f"cannot access {self._marker}: {error.strerror}; check the data directory") from error
-        if self._file is not None:
+        if self._file is not None or self._must_restore:
             raft.announce_backup()
-        self._is_rebuild = self._marker.exists() and (data_dir / REBUILT_FILE).exists()
+        self._is_rebuild = self._has_rebuild_files()
         self._awaited: dict[tuple[int, str], AwaitedLeases] = {}  # for the current term and history
         registry.lead.lessor.is_awaited = self._is_awaited
         raft.on_request(REQUEST, self._offer)
         registry.before_founding = self._prepare_empty_history
 
+    def _pending_file(self) -> Path | None:
+        path = os.fsdecode(self._marker.read_bytes()) if self._marker.exists() else ""
+        return Path(path).absolute() if path else None
+
+    def _has_rebuild_files(self) -> bool:
+        return self._marker.exists() and (self._data_dir / REBUILT_FILE).exists()
+
     async def run(self) -> None:
         """Restore this node's backup if it is chosen. Return once the cluster has a state."""
-        if self._file is None:
+        if self._file is None and not self._must_restore:
             return
         registry = self._registry
         while not registry.store.history:
             try:
-                await self._attempt(self._file)
+                await self._attempt()
             except RegistryError as error:
                 registry.bootstrap_status = error.detail
+                self._set_lacks_backup(isinstance(error, NoBackup))
                 await asyncio.sleep(BAD_FILE_RETRY_S if isinstance(error, ConfigError) else RETRY_S)
-        if self._header is None or not registry.store.restored:
+        is_restored = self._header is not None and registry.store.restored
+        if self._file is not None and not is_restored:
             logger.warning("ignoring --restore %s: the cluster already has a state", self._file)
         if self._is_rebuild:
             await self._finish_rebuild()
-        with contextlib.suppress(OSError):  # a leftover marker has no effect once there is a history
-            self._marker.unlink()
+        for name in (PENDING_FILE, AWAITED_FILE, START_EMPTY_FILE):
+            with contextlib.suppress(OSError):  # a leftover file has no effect once there is a history
+                (self._data_dir / name).unlink()
+
+    def _set_lacks_backup(self, lacks_backup: bool) -> None:
+        if lacks_backup and not self._lacks_backup:
+            logger.warning("the data of all nodes is lost, waiting for a backup")
+        self._lacks_backup = lacks_backup
+
+    def conditions(self) -> Iterator[Condition]:
+        """Yield a condition while all members are empty and wait for a backup."""
+        if self._lacks_backup and not self._registry.store.history:
+            for member in self._registry.status().members:
+                if member.id == self._registry.node_id:
+                    yield lost_data.awaits_backup(member.raft)
 
     async def _finish_rebuild(self) -> None:
         """Store the time of the rebuild, so that any later leader also waits for the clients."""
@@ -259,13 +302,20 @@ class Bootstrap:
             self._awaited = {promotion: AwaitedLeases(store)}
         return self._awaited[promotion]
 
-    async def _attempt(self, file: Path) -> None:
+    async def _attempt(self) -> None:
         await self._registry.barrier()  # after a restart, the history may still be on its way from the log
         if self._registry.store.history:
             return
-        if self._header is None:
+        if self._file is None:  # an awaited backup arrives while the node runs
+            self._file = self._pending_file()
+            self._is_rebuild = self._has_rebuild_files()
+        file = self._file
+        if file is not None and self._header is None:
             self._header = await asyncio.to_thread(verify, file)
-        if (source := await self._source()) != self._registry.node_id:
+        source = await self._source()
+        if source is None:
+            raise NotApplied("the leader is starting an empty cluster")
+        if file is None or source != self._registry.node_id:
             raise NotApplied(f"{source} is restoring a backup")
         try:
             await self._restore(file)
@@ -314,7 +364,13 @@ class Bootstrap:
             raise NotApplied(f"{node} does not answer and may have a backup to restore; start that node") from error
 
     def _offer(self, peer: str, payload: bytes) -> bytes:
-        return msgspec.msgpack.encode(Offer(self._file is not None, describe(self._header) if self._header else ""))
+        offer = Offer(
+            pending=self._file is not None or self._must_restore,
+            backup=describe(self._header) if self._header else "",
+            awaits=self._file is None and self._must_restore,
+            may_start_empty=(self._data_dir / START_EMPTY_FILE).exists(),
+        )
+        return msgspec.msgpack.encode(offer)
 
 
 def describe(header: backup.Header) -> str:

@@ -101,6 +101,7 @@ class Node:
         self._registry.attach(self._raft)
 
         self._bootstrap = Bootstrap(self._registry, self._raft, Path(settings.config.data_dir), settings.config.restore)
+        self._registry.conditions.append(self._bootstrap.conditions)
         self._member_reaper = MemberReaper(self._registry)
         self._raft.admin.after_removal = self._member_reaper.clean_up
         self._raft.on_copy(self._registry.agents.claims.refused)

@@ -8,8 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from harness.cluster.cli import run_cli
 from harness.cluster.edges import Edge, running_edge
 from harness.cluster.nodes import Node, running_node
+from harness.cluster.secured import SecuredCluster, secured_cluster
+from harness.cluster.setup_hosts import join_commands
 from harness.waiting import eventually
 
 
@@ -79,3 +82,46 @@ def test_edge_follows_an_unrelated_cluster_only_if_the_operator_names_it(site: t
     edge.restart()
     eventually(lambda: len(edge.query("web.default").answers) == 5, what="the accepted cluster")
     assert edge.query("db.default").rcode == "NXDOMAIN"
+
+
+def init_again(site: SecuredCluster, keeps_ca: bool) -> None:
+    site.node.close()
+    saved = shutil.move(site.node.data / "tls", site.node.data.with_name("saved-tls"))
+    shutil.rmtree(site.node.data)
+    (site.node.home / "discovery.toml").unlink()
+    if keeps_ca:
+        shutil.copytree(saved, site.node.data / "tls")
+    site.start()
+
+
+@pytest.mark.long
+def test_edge_names_the_restore_after_a_second_init_and_needs_no_join(tmp_path: Path) -> None:
+    with secured_cluster(tmp_path) as site:
+        on_edge = {"DISCOVERY_PROFILE": str(site.edge.profile)}
+        backup = str(tmp_path / "last.snapshot")
+        run_cli("snapshot", "save", backup)
+        init_again(site, keeps_ca=True)
+
+        eventually(lambda: "new cluster" in run_cli("status", code=None, env=on_edge).stdout, 60, "the refusal")
+        status = run_cli("status", code=1, env=on_edge).stdout
+        assert "`discovery snapshot restore last.snapshot --force`" in status
+        assert "tokens join" not in status
+        for_operator = run_cli("status", code=1, env=site.environment(site.edge)).stdout
+        assert "restore a backup" in for_operator
+
+        [join] = join_commands(run_cli("tokens", "join", "--edge").stdout)
+        refused = run_cli(*join.split()[1:], *site.edge.set_up_flags(), code=1, env=on_edge)
+        assert "snapshot restore" in refused.output
+
+        run_cli("snapshot", "restore", backup, "--force")
+        eventually(lambda: run_cli("status", code=None, env=on_edge).exit_code == 0, 60, "a healthy edge")
+
+
+@pytest.mark.long
+def test_edge_names_the_restore_after_a_second_init_with_a_new_ca(tmp_path: Path) -> None:
+    with secured_cluster(tmp_path) as site:
+        on_edge = {"DISCOVERY_PROFILE": str(site.edge.profile)}
+        init_again(site, keeps_ca=False)
+
+        eventually(lambda: "another cluster" in run_cli("status", code=None, env=on_edge).stdout, 60, "the refusal")
+        assert "discovery init --restore" in run_cli("status", code=1, env=on_edge).stdout

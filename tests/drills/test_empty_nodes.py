@@ -7,9 +7,12 @@ import json
 
 import pytest
 
+from discovery.cli.setup import steps
 from discovery.cli.setup.chart.members import Pod, ask_to_join, differences, is_empty
 from discovery.cli.setup.errors import SetupError
+from discovery.cli.setup.layout import Layout
 from discovery.client.http import Client
+from discovery.node import bootstrap
 from harness.cluster.cli import run_cli
 from harness.cluster.nodes import Cluster, Node
 from harness.cluster.recovery import assert_filled, discovery, fill, members, recover, view, wait_for_status, wipe
@@ -27,10 +30,13 @@ def cluster(tmp_path):
         yield cluster
 
 
-def lose_disks(*nodes: Node) -> None:
+def lose_disks(*nodes: Node, awaits_backup: bool = False) -> None:
     for node in nodes:
         node.kill()
         wipe(node)
+        if awaits_backup:  # as the chart's container setup marks a new volume
+            node.data.mkdir(exist_ok=True)
+            (node.data / bootstrap.AWAITED_FILE).touch()
     for node in nodes:
         node.start()
     for node in nodes:
@@ -58,6 +64,25 @@ def test_status_reports_an_empty_node_once_and_its_commands_work(cluster):
     assert_filled(lost)
 
 
+def test_marked_nodes_keep_waiting_after_a_crash_until_one_gets_a_backup(cluster, tmp_path):
+    backup = tmp_path / "last.snapshot"
+    backup.write_bytes(cluster.leader().request("GET", "snapshot").body)
+    lose_disks(*cluster.nodes, awaits_backup=True)
+    wait_for_status(cluster["n1"], "BROKEN: all data is lost", code=1)
+
+    for node in cluster:
+        node.kill()
+    for node in cluster:
+        node.start()
+    for node in cluster:
+        wait_for_status(node, "BROKEN: all data is lost", code=1)
+        assert eventually(lambda node=node: node.query("db.default"), 60, "a response").rcode == "SERVFAIL"
+
+    steps.stage_restore(Layout(tmp_path, cluster["n2"].data), backup, bootstrap.verify(backup))
+    wait_for_status(cluster["n1"], "healthy")
+    assert_filled(cluster["n3"])
+
+
 def pods(nodes) -> list[Pod]:
     return [Pod(node.id, node.raft, node.url, is_added=node.id > "n3") for node in nodes]
 
@@ -79,9 +104,10 @@ def join(nodes) -> None:
 
 def test_empty_node_rejoins_but_not_a_silent_or_a_removed_one(cluster):
     lost, other = cluster["n1"], cluster["n2"]
-    lose_disks(lost)
+    lose_disks(lost, awaits_backup=True)
     join(cluster.nodes)
     assert_filled(lost)
+    eventually(lambda: not (lost.data / bootstrap.AWAITED_FILE).exists(), 60, "the mark's removal")
     wait_for_status(other, "healthy")
     assert not list(differences(pods(cluster), members(other)))
 

@@ -4,14 +4,16 @@ Each class has its own host and its own release, which its tests share.
 """
 
 import json
+import re
 from dataclasses import dataclass
 
 import pytest
 
 from harness.cluster.debian_hosts import OUTSIDE_ADDRESS, OUTSIDE_NAME, TIMEOUT_S, Host, code_blocks
-from harness.kubernetes.kubelets import REPOSITORY, add_volume, running_kubernetes
+from harness.kubernetes.kubelets import CLUSTER_DNS, REPOSITORY, add_volume, running_kubernetes
 from harness.kubernetes.manual import (
     IN_NODE,
+    dns_address,
     edit_corefile,
     follow,
     no_failed_request,
@@ -31,7 +33,7 @@ HOSTS_PAGE = "deploy/kubernetes-and-hosts.md"
 RECOVERY_PAGE = "deploy/kubernetes-recovery.md"
 CHART_ZONE = "discovery.internal"
 FIRST_CHART = "0.9.0"
-SPARE_VOLUMES_PER_WORKER = 10
+SPARE_VOLUMES_PER_WORKER = 15
 
 
 @dataclass
@@ -149,6 +151,23 @@ def steady_requests(k1):
     return no_failed_request(k1, secret(k1, "discovery-operator"), published_ca(k1))
 
 
+def lose_all_volumes(k1):
+    """Delete the volumes of all nodes, and return the remedy once `status` in a pod reports the loss."""
+    k1.output("kubectl -n discovery delete pvc,pod -l app.kubernetes.io/component=node")
+
+    def remedy():
+        status = k1.shell(f"{IN_NODE} status").stdout
+        return status.startswith("BROKEN: all data is lost") and printed_command(status)
+
+    return eventually(remedy, TIMEOUT_S, "the wait for a backup")
+
+
+def printed_command(status):
+    """Return the `kubectl` command in the output of `status`, or None."""
+    match = re.search(r"`(kubectl [^`]+)`", status)
+    return match and match[1]
+
+
 class TestNodesOnHosts:
     @pytest.fixture(scope="class")
     @staticmethod
@@ -235,6 +254,56 @@ class TestNodesInKubernetes:
         site.wait_for_status()
         assert site.daemon_run() == edge
         assert read(k1, "service", "billing", "default")["metadata"]["uid"] == exported
+
+    def test_nodes_without_volumes_wait_and_the_printed_remedy_needs_no_join(self, site, k1):
+        ca = published_ca(k1)
+        edge = site.daemon_run()
+        billing = f"billing.default.svc.{CHART_ZONE}"
+        edit_corefile(k1)
+        wait_for_name(k1, billing, site.vm.address)
+        follow(k1, "Back up", RECOVERY_PAGE)
+
+        remedy = lose_all_volumes(k1)
+        assert printed_command(site.vm.shell("discovery status").stdout) == remedy
+        assert "status: SERVFAIL" in k1.output(f"dig @{CLUSTER_DNS} +timeout=10 {billing}")
+        assert "status: " not in k1.shell(f"dig @{dns_address(k1)} +tries=1 {billing}").stdout
+        for pod in read(k1, "pods", "-l app.kubernetes.io/component=node")["items"]:
+            assert "status: SERVFAIL" in k1.output(f"dig @{pod['status']['podIP']} -p 8600 {billing}")
+        assert k1.shell(f"{IN_NODE} sync status").returncode == 1
+        assert site.call_web() == site.web_pod()
+        assert site.call_billing() == site.vm.name
+
+        run(k1, remedy)
+        check_cluster(k1, 3, ca)
+        wait_for_name(k1, billing, site.vm.address)
+        site.check_kills()
+        site.wait_for_status()
+        assert site.daemon_run() == edge
+
+    def test_order_to_start_empty_works_once_and_the_edge_names_the_restore(self, site, k1):
+        ca = published_ca(k1)
+        edge = site.daemon_run()
+        follow(k1, "Back up", RECOVERY_PAGE)
+        start_empty = lose_all_volumes(k1).replace("<last.snapshot", "--start-empty")
+        run(k1, start_empty)
+        wait_until_healthy(k1)
+        assert "kept" not in k1.output(f"{IN_NODE} kv list")
+        assert "its cluster has data" in k1.shell(start_empty).stderr
+
+        assert lose_all_volumes(k1)
+        run(k1, start_empty)
+        wait_until_healthy(k1)
+        eventually(lambda: "new cluster" in site.vm.shell("discovery status").stdout, TIMEOUT_S, "the edge's refusal")
+        join = site.vm.shell(k1.output(site.blocks("Nodes in Kubernetes")[2]))
+        assert "snapshot restore" in join.stderr
+        status = site.vm.shell("discovery status")
+        assert status.returncode == 1
+
+        run(k1, printed_command(status.stdout))
+        check_cluster(k1, 3, ca)
+        site.check_kills()
+        site.wait_for_status()
+        assert site.daemon_run() == edge
 
 
 class TestReleaseOfTheFirstChart:

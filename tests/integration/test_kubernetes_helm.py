@@ -197,23 +197,3 @@ def test_forgotten_token_starts_no_nodes(api):
     admit(api, "deployments", release.namespace)
     with pytest.raises(ValueError, match="would start a new, empty registry"):
         release.upgrade(IMAGE, reuse="--reset-values")
-
-
-def test_restore_is_refused_if_only_the_ca_was_kept(api):
-    namespace = api.namespace()
-    target = (f"--kubeconfig={api.kubeconfig()}", f"--namespace={namespace}")
-    install = ("install", "discovery", str(CHART), IMAGE, QUICK, "--set=restore=true", *target)
-    helm(*install)
-    filled = '--patch={"stringData": {"cluster-ca.pem": "a CA"}}'
-    api.kubectl("patch", "secret/discovery-ca", filled, f"--namespace={namespace}").check_returncode()
-    helm("uninstall", "discovery", *target)
-    with pytest.raises(ValueError, match="would start an empty registry"):
-        helm(*install)
-
-    layout = {"discovery/layout": "nodes=3,tls.enabled=true,clusterDomain=cluster.local"}
-    claim = {
-        "metadata": {"name": "data-discovery-1", "annotations": layout},
-        "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}},
-    }
-    assert api.request("POST", f"/api/v1/namespaces/{namespace}/persistentvolumeclaims", claim).status == 201
-    helm(*install)  # a release with its volumes continues, whatever the value

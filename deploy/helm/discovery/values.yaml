@@ -13,7 +13,8 @@ clusterDomain: cluster.local
 tls:
   enabled: true # false gives HTTP, needs two Secrets that you create, and has no login or ServiceMonitor
 
-# A new cluster waits for a backup and its CA; see docs/deploy/kubernetes-recovery.md.
+# A new release waits for a backup and its CA, as one does that has lost all volumes; see
+# docs/deploy/kubernetes-recovery.md.
 restore: false
 
 # Existing namespaces that get the ConfigMap with the CA certificate.

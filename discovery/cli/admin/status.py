@@ -107,7 +107,15 @@ def _best_view(client: Client) -> ClusterView:
         view = _collect_view(cluster, response.server, token, timeout_s, balancer)
         if view.cluster["leader"]:
             break
-    return view
+    return _with_refusing_edge(view, configured[0], token, timeout_s)
+
+
+def _with_refusing_edge(view: ClusterView, server: str, token: str, timeout_s: float) -> ClusterView:
+    """Add the client's first server if it is an edge that does not follow the nodes. They cannot report that."""
+    if any(node.url == server for node in view.nodes):
+        return view
+    report = _probe_node("", server, token, timeout_s)
+    return msgspec.structs.replace(view, refusing_edge=report) if report.is_refusing_edge else view
 
 
 def _has_condition(cluster: Mapping[str, Any], name: str) -> bool:
@@ -199,9 +207,7 @@ def _collect_view(
     if not cluster["leader"]:
         for report in nodes:
             if report.cluster.get("leader"):
-                view = _collect_view(report.cluster, report.url, token, timeout_s, balancer)
-                refused = [each for each in nodes if _has_condition(each.cluster, "token")]  # only its edge knows that
-                return msgspec.structs.replace(view, nodes=[*view.nodes, *refused])
+                return _collect_view(report.cluster, report.url, token, timeout_s, balancer)
 
     level = cluster.get("level") or 0
     probed = ClusterView(cluster, nodes)

@@ -31,8 +31,10 @@ from discovery.config.schema import Config
 from discovery.edge import removal
 from discovery.errors import InvalidInput
 from discovery.node import keyrings
+from discovery.registry import lost_data
 from discovery.reserved_keys import agents
 from discovery.security import ca
+from discovery.store.apply import restore
 from discovery.system import atomic_file, user_files
 
 CONNECT_S: Final = 5.0  # the time that an edge gets to find a node by itself
@@ -48,7 +50,9 @@ def repair_edge(daemon: LocalDaemon, token: JoinToken, ca: str, progress: Progre
     server = token.servers[0]
     if token.external:  # this host may reach the members, or only the external URL
         _, server = remote.fetch_pinned_ca(token)
-    cluster = _enroll_edge(daemon, remote.Remote(token, ca, server))
+    nodes = remote.Remote(token, ca, server)
+    _check_would_follow(daemon, nodes)
+    cluster = _enroll_edge(daemon, nodes)
     if cluster is None:
         return daemon
     rewrite(daemon.token_file, cluster.token + "\n")
@@ -58,6 +62,17 @@ def repair_edge(daemon: LocalDaemon, token: JoinToken, ca: str, progress: Progre
         return daemon
     _set_follow(layout.config, follow)
     return daemon.restarted(runners.installed(layout, is_edge=True))
+
+
+def _check_would_follow(daemon: LocalDaemon, nodes: remote.Remote) -> None:
+    """Keep the token of an edge that would refuse these nodes with a new one too. A restore makes it valid again."""
+    refusal = next((each for each in daemon.conditions() or () if each.name == lost_data.OTHER_CLUSTER), None)
+    if refusal is None:
+        return
+    cluster = nodes.read("cluster")  # the edge may have refused other nodes than those of the join token
+    is_restored = cluster["revision"] >= restore.STEP
+    if not is_restored and cluster["history"] != daemon.read("cluster").get("history"):
+        raise SetupError(f"this edge {refusal.what}", refusal.remedy)
 
 
 def rules_of(token: JoinToken, ca: str) -> list[str] | None:

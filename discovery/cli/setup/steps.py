@@ -479,11 +479,11 @@ def _restore_files(layout: Layout) -> tuple[Path, Path, Path, Path]:
 
 
 def stage_restore(layout: Layout, backup: Path, header: Header) -> None:
-    """Make the node restore a backup when it first starts."""
+    """Make the node restore a backup when it first starts, or now if it awaits one."""
     temporary, copy, pending, rebuilt = _restore_files(layout)
     atomic_file.write(copy, user_files.read_blocks(backup), temporary=temporary)
-    write(pending, str(copy), PRIVATE)
     write(rebuilt, bootstrap.describe(header), PRIVATE)
+    write(pending, str(copy), PRIVATE)  # last, because a node that awaits a backup acts on it at once
 
 
 def _check_repeated_init(layout: Layout, paths: Sequence[Path], backup: Path | None) -> None:

@@ -25,7 +25,7 @@ _LAYER: Final = "kubernetes"
 _PROGRAMS: Final = "/opt/kubernetes"
 _KUBECONFIG: Final = "/share/kubernetes/admin.conf"
 _PKI: Final = "/share/kubernetes/pki"
-_CLUSTER_DNS: Final = "10.96.0.10"
+CLUSTER_DNS: Final = "10.96.0.10"
 _PAUSE: Final = "localhost/pause:1"
 IMAGE: Final = ":".join(re.findall(r"new(?:Name|Tag): (\S+)", (MANIFESTS / "kustomization.yaml").read_text()))
 REPOSITORY: Final = IMAGE.partition(":")[0]
@@ -52,7 +52,7 @@ _KUBELET: Final = f"""apiVersion: kubelet.config.k8s.io/v1beta1
 kind: KubeletConfiguration
 authentication: {{x509: {{clientCAFile: {_PKI}/ca.crt}}}}
 authorization: {{mode: AlwaysAllow}}
-clusterDNS: [{_CLUSTER_DNS}]
+clusterDNS: [{CLUSTER_DNS}]
 clusterDomain: cluster.local
 resolvConf: /run/systemd/resolve/resolv.conf
 cgroupsPerQOS: false
@@ -144,7 +144,7 @@ apiVersion: v1
 kind: Service
 metadata: {{name: kube-dns, namespace: kube-system}}
 spec:
-  clusterIP: {_CLUSTER_DNS}
+  clusterIP: {CLUSTER_DNS}
   selector: {{k8s-app: kube-dns}}
   ports: [{{name: dns, port: 53, protocol: UDP}}, {{name: dns-tcp, port: 53}}]
 """

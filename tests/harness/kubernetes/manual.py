@@ -71,10 +71,13 @@ def wait_until_healthy(k1: Host) -> None:
     eventually(lambda: k1.output(f"{IN_NODE} status --token-file operator-token"), TIMEOUT_S, "a healthy cluster")
 
 
+def dns_address(k1: Host) -> str:
+    return str(read(k1, "service", "discovery-dns")["spec"]["clusterIP"])
+
+
 def dig(k1: Host, name: str) -> str:
     """Send one query to the Service ``discovery-dns``, and return the response."""
-    address = k1.output("kubectl -n discovery get service discovery-dns -o jsonpath='{.spec.clusterIP}'")
-    return k1.output(f"dig @{address} +tries=1 +timeout=10 {name}")
+    return k1.output(f"dig @{dns_address(k1)} +tries=1 +timeout=10 {name}")
 
 
 @contextlib.contextmanager

@@ -17,6 +17,7 @@ from discovery.explain.cluster import (
     diagnose,
     summarize,
 )
+from discovery.registry import lost_data
 from discovery.traffic.name_servers import NameServer
 
 NOW = 1_800_000_000.0
@@ -435,3 +436,32 @@ def test_network_is_not_blamed_for_a_majority_that_has_lost_its_data():
     reports = {id: NodeReport(id, error_status=401) for id in ("n2", "n3")}
     findings = diagnose(view_with(*lost, cluster={"leader": None}, n1=survivor, **reports))
     assert [finding.node for finding in findings] == ["", "n2", "n3"]
+
+
+POD = "blue-0.blue-peers.infra.svc.cluster.local:8300"
+UPLOAD = "`kubectl -n infra exec -i blue-0 -c setup -- python3 -m discovery.cli.setup.chart.restore <last.snapshot`"
+NO_CONTACT = (("leader", "no contact with a node for 9 s"),)
+
+
+def test_nodes_that_wait_for_a_backup_name_the_restore():
+    empty = {"history": "", "conditions": [msgspec.to_builtins(lost_data.awaits_backup(POD))]}
+    view = view_with(cluster=empty, **{id: node(id, empty) for id in ("n1", "n2", "n3")})
+    [finding] = diagnose(view)
+    assert UPLOAD in finding.remedy
+    assert "--start-empty" in finding.remedy
+    assert summarize(view, [finding]).startswith("BROKEN")
+
+
+@pytest.mark.parametrize(("raft", "command"), [(POD, UPLOAD), ("10.0.0.1:8300", "discovery init --restore")])
+def test_edge_that_reaches_no_node_names_the_restore(raft, command):
+    report = node("w1", {"leader": None}, readiness_failures=NO_CONTACT)
+    view = ClusterView({**report.cluster, "members": [member("n1", raft=raft)]}, [NodeReport("n1", error="no"), report])
+    [finding] = diagnose(view)
+    assert command in finding.remedy
+
+
+def test_healthy_nodes_do_not_hide_an_edge_that_refuses_them():
+    refusal = lost_data.new_cluster("abc", [])
+    report = node("w1", {"history": "old", "conditions": [msgspec.to_builtins(refusal)]}, readiness_failures=NO_CONTACT)
+    assert report.is_refusing_edge
+    assert diagnose_with(refusing_edge=report) == [Finding("problem", "w1", refusal.what, refusal.remedy)]

@@ -12,7 +12,7 @@ from discovery.command import Failure, Grant, Meta, Put, Register, encode
 from discovery.errors import ConfigError, NotApplied
 from discovery.feature_levels import LEVEL
 from discovery.model import Instance
-from discovery.node.bootstrap import AwaitedLeases, Bootstrap, Offer, choose_source, verify
+from discovery.node.bootstrap import AwaitedLeases, Bootstrap, NoBackup, Offer, choose_source, verify
 from discovery.registry.agent_contacts import Lag
 from discovery.reserved_keys.agents import SETTINGS_KEY, liveness_key
 from discovery.reserved_keys.consul_names import NODES
@@ -35,6 +35,24 @@ def test_cluster_starts_empty_only_if_no_member_has_a_backup(offers):
     else:
         with pytest.raises(NotApplied):
             choose_source(offers)
+
+
+AWAITS = Offer(pending=True, awaits=True)
+ORDERED_EMPTY = Offer(pending=True, awaits=True, may_start_empty=True)
+
+
+def test_one_member_that_awaits_a_backup_prevents_an_empty_start():
+    with pytest.raises(NoBackup):
+        choose_source({"n1": Offer(), "n2": AWAITS, "n3": Offer()})
+
+
+def test_order_on_one_member_allows_an_empty_start():
+    assert choose_source({"n1": AWAITS, "n2": ORDERED_EMPTY, "n3": AWAITS}) is None
+
+
+@pytest.mark.parametrize("other", [AWAITS, ORDERED_EMPTY])
+def test_backup_on_one_member_ends_the_wait(other):
+    assert choose_source({"n1": other, "n2": Offer(True, "a"), "n3": AWAITS}) == "n2"
 
 
 @pytest.mark.parametrize(("name", "message"), [("missing", "No such file"), (".", "not a regular file")])

@@ -112,10 +112,3 @@
 {{- end }}
 {{- end }}
 {{- end }}
-
-{{- /* The nodes wait for a backup only while they lack a CA, and helm uninstall keeps the CA. */}}
-{{- if and .Values.restore .Release.IsInstall (not $hasVolumes) }}
-{{- if (lookup "v1" "Secret" .Release.Namespace (printf "%s-ca" $name)).data }}
-{{- fail (printf "the Secret %s-ca remains from an earlier release, so the nodes would start an empty registry and not wait for the backup: save its cluster-ca.pem, and delete it (docs/deploy/kubernetes-recovery.md)" $name) }}
-{{- end }}
-{{- end }}

@@ -7,11 +7,9 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 import signal
 import sys
 import time
-from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -19,8 +17,8 @@ import msgspec
 from discovery import limits
 from discovery.access import trust
 from discovery.cli.setup.chart import members
-from discovery.cli.setup.chart.apis import Field, registry, updating
-from discovery.cli.setup.chart.credentials import CA_FIELD, LAYOUT, publish, write_certificates
+from discovery.cli.setup.chart.apis import Field, own_node, registry, updating
+from discovery.cli.setup.chart.credentials import LAYOUT, operator_token, prepare_volume, publish, record_bootstrap
 from discovery.cli.setup.configuration import LOOPBACK, Host
 from discovery.client.http import Client, Unreachable, path
 from discovery.system import log
@@ -56,12 +54,14 @@ def _pods(settings: dict[str, Any]) -> list[members.Pod]:
 
 def _join(id: str, settings: dict[str, Any]) -> None:
     pods = _pods(settings)
-    token = Field(settings["tokens"]["chart-operator"]["secret"], "token").text  # empty until a cluster has formed
+    token = operator_token(settings)
     if pods and token:
         members.ask_to_join(id, pods, token)
 
 
 def _lead(node: Client, settings: dict[str, Any], errors: list[str]) -> None:
+    with updating(settings["ca"], errors):
+        record_bootstrap(settings)
     publish(node, settings, errors)
     if pods := _pods(settings):
         cluster = registry(node, "GET", path("cluster"))
@@ -74,13 +74,11 @@ def main(settings_path: str, id: str, *names: str) -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())  # PID 1 has no default action
     while not LAYOUT.cert.exists():
         with updating(str(LAYOUT.tls_dir), []):
-            settings = _read_settings(settings_path)
-            secret = Field(settings["ca"], CA_FIELD)
             host = Host(id, LOOPBACK, http_port=0, dns_port=0, raft_port=0, dns_names=names)
-            write_certificates(secret, host, is_restore=settings.get("restore", False))
+            prepare_volume(_read_settings(settings_path), host)
         time.sleep(1)
 
-    node = Client([os.environ["DISCOVERY_SERVER"]], token_file=Path(os.environ["DISCOVERY_TOKEN_FILE"]))
+    node = own_node()
     while True:
         with updating("the members", []):
             if members.is_empty(node):

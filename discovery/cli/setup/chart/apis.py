@@ -6,7 +6,9 @@ import base64
 import contextlib
 import json
 import logging
+import os
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any, Final
 
 import httpx2
@@ -27,6 +29,11 @@ def kubernetes(method: str, target: str, body: object = None) -> Any:
         return json.loads(Transport(api).request(method, target, timeout_s=10, body=body))
     except httpx2.TransportError as error:
         raise SetupError(f"cannot reach the Kubernetes API server: {error}") from None
+
+
+def own_node() -> Client:
+    """Return a client of the node in this pod."""
+    return Client([os.environ["DISCOVERY_SERVER"]], token_file=Path(os.environ["DISCOVERY_TOKEN_FILE"]))
 
 
 def registry(node: Client, method: str, target: str, body: object = None) -> Any:

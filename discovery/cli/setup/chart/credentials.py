@@ -12,21 +12,44 @@ from discovery.cli.setup import saved_ca, steps
 from discovery.cli.setup.chart import restore
 from discovery.cli.setup.chart.apis import Field, kubernetes, registry, updating
 from discovery.cli.setup.configuration import Host
-from discovery.cli.setup.layout import SYSTEM_DATA_DIR, Layout, NewFiles
+from discovery.cli.setup.layout import PRIVATE, SYSTEM_DATA_DIR, Layout, NewFiles, write
 from discovery.client.http import Client, path
 from discovery.config.loader import load
+from discovery.node import bootstrap
 from discovery.syntax.inputs import duration_s
 
 LAYOUT: Final = Layout(Path(), SYSTEM_DATA_DIR)
-CA_FIELD: Final = "cluster-ca.pem"
+_BOOTSTRAPPED_FIELD: Final = "bootstrapped"  # in the CA's Secret, which `helm uninstall` keeps
 
 
-def write_certificates(secret: Field, host: Host, is_restore: bool) -> None:
-    """Issue this pod's certificates with the CA in a Secret. The first pod puts the CA there."""
+def prepare_volume(settings: dict[str, Any], host: Host) -> None:
+    """Issue this pod's certificates with the CA in a Secret. The first pod puts the CA there.
+
+    If the release has had a cluster, the node may join it or restore it, but not start an empty one.
+    """
+    is_restore = settings.get("restore", False)
+    secret = Field(settings["ca"], restore.CA_FIELD)
     if not secret.text:  # of pods that race here, one succeeds and the others try again
         secret.write(restore.first_ca(LAYOUT, host.id, is_restore))
     (LAYOUT.data_dir / restore.CA_FILE).unlink(missing_ok=True)
+    if is_restore or _has_bootstrapped(settings):
+        write(LAYOUT.data_dir / bootstrap.AWAITED_FILE, "", PRIVATE)
     steps.write_certificates(NewFiles(LAYOUT), LAYOUT, host, saved_ca.decode(secret.text))
+
+
+def operator_token(settings: dict[str, Any]) -> str:
+    """Return the token in the operator's Secret, which is empty until a cluster has formed."""
+    return Field(settings["tokens"]["chart-operator"]["secret"], "token").text
+
+
+def _has_bootstrapped(settings: dict[str, Any]) -> bool:
+    """Return whether the release has had a cluster. Up to release 0.10.0, only the operator's token shows that."""
+    return bool(Field(settings["ca"], _BOOTSTRAPPED_FIELD).text or operator_token(settings))
+
+
+def record_bootstrap(settings: dict[str, Any]) -> None:
+    """Record outside the volumes that the release has a cluster."""
+    Field(settings["ca"], _BOOTSTRAPPED_FIELD).write("true")
 
 
 def _update_token(node: Client, name: str, secret: Field, allow: list[str]) -> None:
@@ -67,7 +90,7 @@ def publish(node: Client, settings: dict[str, Any], errors: list[str]) -> None:
     """Update the CA's Secret and bundles, the issuer and the tokens. Add their failures to ``errors``."""
     # A rotation is routine, and `discovery status` reports one that is unfinished.
     with updating(settings["ca"], errors), contextlib.suppress(saved_ca.RotationInProgress):
-        secret = Field(settings["ca"], CA_FIELD)
+        secret = Field(settings["ca"], restore.CA_FIELD)
         config = load(None, os.environ, {})
         secret.write(saved_ca.encode(saved_ca.of_node(LAYOUT, config)))
     for target in settings["bundles"]:

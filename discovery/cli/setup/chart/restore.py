@@ -1,19 +1,22 @@
-"""Give a release of the Helm chart its backup before any node starts; see docs/deploy/kubernetes-recovery.md.
+"""End the wait of a release of the Helm chart whose volumes are all empty; see docs/deploy/kubernetes-recovery.md.
 
-With the value ``restore``, the containers ``setup`` create no CA, so the nodes wait. This command puts the backup on
-the volume of one pod, and then the CA, which its ``setup`` shares with the others. The cluster's first state is then
-the backup, as after ``discovery init --restore``: no edge, sync or DNS client sees an empty registry.
+The nodes wait if the release has had a cluster, or has the value ``restore``. This command puts a backup, or the order
+to start empty, on the volume of one pod. The cluster's first state is then the backup, as after ``discovery init
+--restore``: no edge, sync or DNS client sees an empty registry. If the CA is lost too, the command adds it last, and
+the pod's container ``setup`` shares it with the others.
 """
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import os
 import sys
 import tempfile
 import time
+from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import Any, BinaryIO, Final
 
 import click
 
@@ -21,18 +24,24 @@ from discovery import limits
 from discovery.access import trust
 from discovery.cli.common import output
 from discovery.cli.setup import saved_ca, steps
+from discovery.cli.setup.chart.apis import Field, own_node, registry
 from discovery.cli.setup.configuration import Cluster
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import PRIVATE, SYSTEM_DATA_DIR, Layout, write
+from discovery.client.http import Unreachable, path
 from discovery.consul import agent_membership
 from discovery.errors import CorruptData, InvalidInput
 from discovery.node import bootstrap
+from discovery.registry import lost_data
 from discovery.security import ca
 from discovery.store import Store
 from discovery.store.snapshot import backup
+from discovery.sync.kubernetes.transport import ApiServerError
 from discovery.system import atomic_file, user_files
 
+CA_FIELD: Final = "cluster-ca.pem"
 CA_FILE: Final = "restore-ca.pem"
+NODES_TIMEOUT_S: Final = 120.0  # new pods can take 30 s to resolve each other's addresses
 _PROCEDURE: Final = "docs/deploy/kubernetes-recovery.md, Restore a backup"
 _INPUT_HINT: Final = "pipe `cat cluster-ca.pem last.snapshot` into `kubectl exec --stdin`"
 
@@ -42,26 +51,39 @@ def first_ca(layout: Layout, id: str, is_restore: bool) -> str:
     staged = layout.data_dir / CA_FILE
     if staged.exists():
         return staged.read_text("ascii")
-    if is_restore:
+    if is_restore and not (layout.data_dir / bootstrap.START_EMPTY_FILE).exists():
         raise SetupError(f"waiting for a backup and its CA, because the value restore is set ({_PROCEDURE})")
     unspecified = Cluster(ca="", zone="", datacenter="")
     return saved_ca.encode(steps.choose_cluster(layout, id, unspecified, paths=(), header=None))
 
 
-def stage(layout: Layout, source: BinaryIO, zone: str, force: bool) -> backup.Header:
-    """Verify a CA file that is followed by a backup, and store both. Raises SetupError, OSError."""
-    if layout.cert.exists():
-        hint = f"run `discovery snapshot restore --force`, or install again with restore=true ({_PROCEDURE})"
-        raise SetupError("this pod does not wait for a backup, because it already has a CA", hint)
+def confirm_wait(read_cluster: Callable[[], Mapping[str, Any]], timeout_s: float = NODES_TIMEOUT_S) -> None:
+    """Return once this pod's node reports that all members are empty and wait. Raises SetupError."""
+    deadline = time.monotonic() + timeout_s
+    while True:
+        cluster = read_cluster()
+        if cluster.get("history"):
+            hint = "to replace its data, run `discovery snapshot restore --force`"
+            raise SetupError("this pod does not wait for a backup, because its cluster has data", hint)
+        if any(each["name"] == lost_data.AWAITS_BACKUP for each in cluster.get("conditions", ())):
+            return
+        if time.monotonic() >= deadline:
+            hint = "check that all pods run, and run `discovery status` in each"
+            raise SetupError("the nodes do not wait for a backup: one is not running, or still has its data", hint)
+        time.sleep(1)
+
+
+def stage(layout: Layout, source: BinaryIO, zone: str, force: bool, kept_ca: str = "") -> backup.Header:
+    """Verify a CA file that is followed by a backup, and store both. Raises SetupError, OSError.
+
+    Args:
+        kept_ca: the CA file in the release's Secret. If there is one, ``source`` needs none.
+    """
     with tempfile.TemporaryDirectory(dir=layout.data_dir) as directory:
         ca_file = Path(directory, "ca")
         backup_file = Path(directory, "backup")
         _split(source, ca_file, backup_file)
-        try:
-            saved = saved_ca.decode(user_files.read_pem(ca_file))
-            _check_can_sign(saved)
-        except (ValueError, InvalidInput, user_files.InvalidFile) as error:
-            raise SetupError(f"cannot use the CA file: {error}", f"use an intact copy, and {_INPUT_HINT}") from error
+        saved = _choose_ca(ca_file, kept_ca)
         try:
             store, header = bootstrap.load(backup_file)
         except CorruptData as error:
@@ -70,6 +92,9 @@ def stage(layout: Layout, source: BinaryIO, zone: str, force: bool) -> backup.He
             _check_zone(header, zone)
             _check_ca(store, saved)
 
+        if kept_ca:
+            steps.stage_restore(layout, backup_file, header)
+            return header
         given = Cluster(ca="", zone=zone, datacenter="")
         cluster = steps.choose_cluster(layout, header.node, given, [ca_file], header)
         steps.stage_restore(layout, backup_file, header)
@@ -84,6 +109,20 @@ def _split(source: BinaryIO, ca_file: Path, backup_file: Path) -> None:
     rest = iter(lambda: source.read(user_files.BLOCK_BYTES), b"")
     atomic_file.create(ca_file, pem, durable=False)
     atomic_file.create(backup_file, itertools.chain([magic, start], rest), durable=False)
+
+
+def _choose_ca(ca_file: Path, kept_ca: str) -> Cluster:
+    """Return the CA that the nodes will use. One that the release has kept cannot be replaced."""
+    try:
+        given = saved_ca.decode(user_files.read_pem(ca_file) or kept_ca)
+        chosen = saved_ca.decode(kept_ca) if kept_ca else given
+        _check_can_sign(chosen)
+    except (ValueError, InvalidInput, user_files.InvalidFile) as error:
+        raise SetupError(f"cannot use the CA file: {error}", f"use an intact copy, and {_INPUT_HINT}") from error
+    if not set(trust.fingerprints(given.ca)) <= set(trust.fingerprints(chosen.ca + chosen.former)):
+        hint = f"pass only the backup to keep that CA, or erase the release and install it again ({_PROCEDURE})"
+        raise SetupError("this release already has another CA", hint)
+    return chosen
 
 
 def _check_can_sign(saved: Cluster) -> None:
@@ -112,16 +151,40 @@ def _check_ca(store: Store, saved: Cluster) -> None:
         )
 
 
+def _kept_ca() -> str:
+    """Return the CA file in the Secret of this pod's release, or an empty string."""
+    release = os.environ["POD_NAME"].rpartition("-")[0]
+    secret = f"/api/v1/namespaces/{os.environ['POD_NAMESPACE']}/secrets/{release}-ca"
+    return Field(secret, CA_FIELD).text
+
+
+def _read_cluster(layout: Layout) -> Mapping[str, Any]:
+    """Return the cluster status of this pod's node, which is empty until the node has started."""
+    if layout.cert.exists():  # the client needs the CA
+        with contextlib.suppress(Unreachable, SetupError), own_node() as node:
+            return dict(registry(node, "GET", path("cluster")))
+    return {}
+
+
 @click.command()
 @click.option("--force", is_flag=True, help="Accept a backup of another zone, or one that was taken under another CA")
-def main(force: bool) -> None:
-    """Start this release from the CA file and the backup on stdin, in that order."""
+@click.option("--start-empty", is_flag=True, help="Start without a backup, this one time. Each edge must join again")
+def main(force: bool, start_empty: bool) -> None:
+    """Start this release from the backup on stdin. If the release has no CA, the CA file must precede the backup."""
+    layout = Layout(Path(), SYSTEM_DATA_DIR)
     try:
-        header = stage(Layout(Path(), SYSTEM_DATA_DIR), sys.stdin.buffer, os.environ["DISCOVERY_ZONE"], force)
+        kept_ca = _kept_ca()
+        if kept_ca:  # without a CA, no node has started
+            confirm_wait(lambda: _read_cluster(layout))
+        if start_empty:
+            write(layout.data_dir / bootstrap.START_EMPTY_FILE, "", PRIVATE)
+            click.echo("the nodes now start empty; `discovery status` on each edge says how it can follow them")
+            return
+        header = stage(layout, sys.stdin.buffer, os.environ["DISCOVERY_ZONE"], force, kept_ca)
     except SetupError as error:
         output.fail(str(error), hint=error.hint)
-    except OSError as error:
-        output.fail(f"cannot store the backup: {error}", hint="fix the cause, then run this command again")
+    except (OSError, ApiServerError) as error:
+        output.fail(f"cannot start the nodes: {error}", hint="fix the cause, then run this command again")
     click.echo(f"the nodes now start from the backup of {output.timestamp(header.time_ms / 1000)}")
 
 

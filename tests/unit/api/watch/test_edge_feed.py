@@ -180,6 +180,36 @@ async def test_unrelated_cluster_changes_neither_state_nor_access(registry, clos
         assert (edge.replica.store.history, edge.replica.token_required) == ("h1", closed)
 
 
+def new_cluster() -> MemoryRegistry:
+    other = MemoryRegistry()
+    other.store = Store()
+    other.apply(StartHistory("h2"))
+    return other
+
+
+def conditions(edge: Edge) -> list[str]:
+    return [condition.name for condition in edge.follower.conditions()]
+
+
+@pytest.mark.parametrize("anonymous", ["none", "read"])
+async def test_edge_reports_a_new_cluster_whether_or_not_that_needs_a_token(registry, anonymous: str) -> None:
+    async with serving(new_cluster(), anonymous) as client, following(client, store=copy(registry)) as edge:
+        await until(lambda: conditions(edge))
+        assert conditions(edge) == ["other_cluster"]
+
+
+@pytest.mark.parametrize("cluster", ["same", "restored", "accepted"])
+async def test_edge_reports_its_token_if_it_would_follow_the_cluster_that_refuses_it(registry, cluster: str) -> None:
+    own = copy(registry)
+    if cluster == "restored":
+        registry.store = with_new_history(copy(registry), "h3", 0)
+    elif cluster == "accepted":
+        registry = new_cluster()
+    async with serving(registry, "none") as client, following(client, store=own, accept_history="h2") as edge:
+        await until(lambda: conditions(edge))
+        assert conditions(edge) == ["token"]
+
+
 async def test_closing_a_cluster_closes_a_chain_of_edges(registry) -> None:
     first = Replica("e0", FeedHub())
     first.install(copy(registry))

@@ -89,8 +89,30 @@ def test_force_accepts_another_ca_and_zone(layout):
     assert upload(layout, ca_file(OLD) + snapshot(NEW.cert, "corp.test"), force=True) == OLD.cert
 
 
-def test_pod_that_has_started_refuses_a_backup(layout):
-    layout.tls_dir.mkdir()
-    layout.cert.touch()
-    with pytest.raises(SetupError, match="does not wait for a backup"):
-        upload(layout, ca_file(NEW) + snapshot(NEW.cert))
+@pytest.mark.parametrize("given", [b"", ca_file(NEW), ca_file(OLD)], ids=["none", "same", "earlier"])
+def test_release_that_has_kept_its_ca_needs_only_the_backup(layout, given):
+    kept = ca_file(NEW, former=OLD.cert).decode()
+    restore.stage(layout, io.BytesIO(given + snapshot(NEW.cert)), ZONE, False, kept)
+    assert layout.backup.read_bytes() == snapshot(NEW.cert)
+    assert not (layout.data_dir / restore.CA_FILE).exists()
+
+
+@pytest.mark.parametrize(("given", "message"), [(b"", "does not match"), (ca_file(OLD), "already has another CA")])
+def test_release_that_has_kept_its_ca_refuses_the_files_of_another_cluster(layout, given, message):
+    with pytest.raises(SetupError, match=message):
+        restore.stage(layout, io.BytesIO(given + snapshot(OLD.cert)), ZONE, False, ca_file(NEW).decode())
+    assert not list(layout.data_dir.iterdir())
+
+
+def test_order_to_start_empty_ends_the_wait_for_a_ca(layout):
+    (layout.data_dir / bootstrap.START_EMPTY_FILE).touch()
+    assert saved_ca.decode(restore.first_ca(layout, "n1", is_restore=True)).ca_key
+
+
+@pytest.mark.parametrize(
+    ("cluster", "message"),
+    [({"history": "h1"}, "its cluster has data"), ({"history": "", "conditions": []}, "still has its data")],
+)
+def test_pod_refuses_a_backup_unless_all_members_wait(cluster, message):
+    with pytest.raises(SetupError, match=message):
+        restore.confirm_wait(lambda: cluster, timeout_s=0)

@@ -1,0 +1,79 @@
+"""The conditions and remedies of a cluster that has lost the data of all nodes. No I/O.
+
+Nodes and edges print the same commands. The Raft addresses of the members show whether those are for Kubernetes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from discovery.access import join_token
+from discovery.conditions import Condition
+
+AWAITS_BACKUP: Final = "awaits_backup"
+OTHER_CLUSTER: Final = "other_cluster"
+OTHER_CA: Final = "other_ca"
+EDGE_REFUSALS: Final = frozenset({"token", OTHER_CLUSTER, OTHER_CA})
+"""The conditions of an edge that reaches a node and does not follow it. Only that edge can report them."""
+
+_HOSTS_PAGE: Final = "docs/recovery.md, All are lost"
+_KUBERNETES_PAGE: Final = "docs/deploy/kubernetes-recovery.md, All volumes are lost"
+
+
+def _kubectl_exec(raft_addresses: Iterable[str]) -> str:
+    """Return the start of a command that runs in the first pod, or an empty string if no member is a pod."""
+    for address in sorted(filter(join_token.is_pod_address, raft_addresses)):
+        pod, _service, namespace, *_ = address.split(".")
+        return f"kubectl -n {namespace} exec -i {pod}"
+    return ""
+
+
+def rebuild_remedy(raft_addresses: Iterable[str]) -> str:
+    """Return how to give a backup to nodes that have no state."""
+    if in_pod := _kubectl_exec(raft_addresses):
+        command = f"{in_pod} -c setup -- python3 -m discovery.cli.setup.chart.restore <last.snapshot"
+        return f"restore a backup with `{command}` ({_KUBERNETES_PAGE})"
+    return f"restore a backup with `discovery init --restore last.snapshot --ca cluster-ca.pem` ({_HOSTS_PAGE})"
+
+
+def awaits_backup(raft_address: str) -> Condition:
+    """Return the condition of the node at this address, whose cluster may not start empty."""
+    remedy = (
+        f"{rebuild_remedy([raft_address])}. Edges then reconnect by themselves. "
+        "If you have no backup, replace `<last.snapshot` with `--start-empty`"
+    )
+    return Condition(AWAITS_BACKUP, "has lost the data of all nodes, and answers no DNS until it has a backup", remedy)
+
+
+def new_cluster(history: str, raft_addresses: Iterable[str]) -> Condition:
+    """Return the condition of an edge whose nodes have started empty, with this history."""
+    if in_pod := _kubectl_exec(raft_addresses):
+        restore = f"`{in_pod} -- discovery snapshot restore - --force <last.snapshot`"
+    else:
+        restore = "`discovery snapshot restore last.snapshot --force` on a node"
+    what = "refuses to follow the nodes, because they have formed a new cluster without its data"
+    return Condition(OTHER_CLUSTER, what, f"restore a backup with {restore}; no join is needed. {_discard(history)}")
+
+
+def replaced_cluster(history: str) -> Condition:
+    """Return the condition of an edge that reaches a node with a history that the edge has left."""
+    what = "refuses to follow a node whose cluster was replaced by a restore or a recovery"
+    return Condition(OTHER_CLUSTER, what, f"stop that node; the edge's log names it. {_discard(history)}")
+
+
+def other_ca(raft_addresses: Iterable[str]) -> Condition:
+    """Return the condition of an edge that does not know the CA of a node, as after a second ``discovery init``."""
+    what = "does not trust a node's CA: that node is in another cluster, or this edge has missed a rotation"
+    remedy = (
+        f"if the nodes were set up anew, erase them and {rebuild_remedy(raft_addresses)}. "
+        "After a rotation, run `discovery tokens join --edge` on a node, and the printed command on this edge's host"
+    )
+    return Condition(OTHER_CA, what, remedy)
+
+
+def _discard(history: str) -> str:
+    return (
+        f"To discard this edge's data instead, restart it with --accept-history {history} "
+        "(docs/edge.md, When the cluster is replaced)"
+    )
