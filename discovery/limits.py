@@ -393,6 +393,7 @@ KUBERNETES_PAGE_BYTES_MAX: Final = 64 * 1024 * 1024  # 500 objects, each at most
 KUBERNETES_LINE_BYTES_MAX: Final = 4 * 1024 * 1024  # one object in a watch, or an error body
 KUBERNETES_SLICE_ENDPOINTS_MAX: Final = 1000  # per exported EndpointSlice; the API server rejects more
 KUBERNETES_EXPORT_PORTS_MAX: Final = 100
+KUBERNETES_EXPORT_WARNINGS_MAX: Final = 20  # per replica, in its key
 
 # Consul as the source of a sync
 CONSUL_SOURCE_BYTES_MAX: Final = 512 * 1024 * 1024  # the catalog is one response, with about 1 KiB per instance

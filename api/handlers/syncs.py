@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from operator import attrgetter
 from typing import Final, TypedDict
 
 from aiohttp import web
@@ -19,7 +20,10 @@ from discovery.store import Store
 
 
 class SyncView(TypedDict):
-    """A sync. ``connected`` counts replicas that follow the source. ``reason`` is why it is stale or incomplete."""
+    """A sync. ``connected`` counts replicas that follow the source. ``reason`` is why it is stale or incomplete.
+
+    For an export to Kubernetes, ``instances`` counts those exported, and ``warnings`` say what it cannot express.
+    """
 
     sync: str
     kind: str
@@ -30,6 +34,7 @@ class SyncView(TypedDict):
     stale: bool
     stale_since: str | None
     reason: str
+    warnings: tuple[str, ...]
 
 
 class Syncs(TypedDict):
@@ -68,7 +73,7 @@ def _view(call: Call, store: Store, kind: str, name: str) -> SyncView | None:
     if not may_read_keys and not (kind == sync_keys.CLUSTER and _may_read_site(call, store, name)):
         return None
     leases, replicas, followers = (
-        {key.lease: key.value for _, key in store.keys(f"{prefix}{part}/", None, limits.LIST_LIMIT_MAX) if key.lease}
+        {key.lease: key for _, key in store.keys(f"{prefix}{part}/", None, limits.LIST_LIMIT_MAX) if key.lease}
         for part in (sync_keys.LEASE, sync_keys.REPLICA, sync_keys.CONNECTED)
     )
     record = store.key(sync_keys.stale_key(sync))
@@ -77,7 +82,9 @@ def _view(call: Call, store: Store, kind: str, name: str) -> SyncView | None:
     mark = sync_keys.decode_stale(record.value) if record else None
     others = (record, store.key(f"{prefix}{sync_keys.SOURCE}"))
     keys = len(leases) + sum(key is not None and key.lease in leases for key in others)
-    problems = [text for text in map(sync_keys.connected_problem, followers.values()) if text is not None]
+    states = [sync_keys.connected_problem(key.value) for key in followers.values()]
+    problems = [text for text in states if text is not None]
+    report = sync_keys.current_report([key.value for key in sorted(replicas.values(), key=attrgetter("mod_revision"))])
     reason = mark.reason if mark else max(problems, default="")
     return {
         "sync": sync,
@@ -85,10 +92,11 @@ def _view(call: Call, store: Store, kind: str, name: str) -> SyncView | None:
         "name": name,
         "replicas": len(replicas),
         "connected": len(problems),
-        "instances": sum(map(store.lease_weight, leases)) - keys,
+        "instances": sum(map(store.lease_weight, leases)) - keys + sum(count for _, count in report.instances),
         "stale": record is not None,
         "stale_since": views.timestamp(round(mark.since * 1000)) if mark else None,
         "reason": reason if may_read_keys else "",
+        "warnings": report.warnings,
     }
 
 

@@ -4,7 +4,8 @@ An *owner* is the name that the replicas of one sync share. Its keys are below `
 
 ==========================  ==========================================================================
 ``lease/SHARD``             the ID of a lease that holds instances; attached to that lease
-``replica/LEASE``           the namespaces that one replica mirrors; attached to that replica's lease
+``replica/LEASE``           the namespaces that one replica mirrors; attached to that replica's lease.
+                            That of an export also has an :class:`ExportReport`
 ``connected/LEASE``         empty while a replica follows the source, or the parts that it follows; short lease.
                             A JSON string says what a replica that follows all of it cannot write
 ``stale``                   a :class:`Stale`, while no replica does; attached to a lease of the instances
@@ -57,6 +58,17 @@ class Stale(msgspec.Struct, frozen=True):
     reason: str = ""
 
 
+class ExportReport(msgspec.Struct, frozen=True):
+    """The number of instances that a replica exports from each namespace, and what Kubernetes cannot express."""
+
+    instances: tuple[tuple[str, Annotated[int, msgspec.Meta(ge=0)]], ...] = ()
+    warnings: tuple[str, ...] = ()
+
+
+class _Replica(msgspec.Struct):
+    report: ExportReport | None = None
+
+
 class Port(msgspec.Struct, frozen=True, omit_defaults=True):
     """A port of a virtual service."""
 
@@ -105,6 +117,19 @@ def stale_key(sync: str) -> str:
 def decode_stale(value: bytes) -> Stale | None:
     """Return the value of a stale key, or ``None`` if no sync wrote it."""
     return _decode(value, Stale)
+
+
+def current_report(replicas: Sequence[bytes]) -> ExportReport:
+    """Merge the reports in some replica keys, given from oldest to newest. The key of a stopped replica lingers."""
+    instances: dict[str, int] = {}
+    warnings: set[str] = set()
+    for value in reversed(replicas):
+        replica = _decode(value, _Replica)
+        report = None if replica is None else replica.report
+        if report is not None and any(namespace not in instances for namespace, _ in report.instances):
+            instances = dict(report.instances) | instances
+            warnings.update(report.warnings)
+    return ExportReport(tuple(instances.items()), tuple(sorted(warnings)))
 
 
 def connected_problem(value: bytes) -> str | None:

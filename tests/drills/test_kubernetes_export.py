@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import http.client
 import http.server
+import json
 import socket
 import socketserver
 import ssl
@@ -20,6 +21,7 @@ import pytest
 
 from harness.cluster.hosts import NETWORK, Hosts, hosts, in_namespace
 from harness.cluster.nodes import HOST, running_cluster
+from harness.cluster.releases import source_of
 from harness.cluster.requirements import require_root, require_tool
 from harness.cluster.secured import secured_cluster
 from harness.cluster.setup_hosts import join_commands, machines
@@ -165,6 +167,93 @@ def test_traffic_avoids_a_suspect_instance_unless_min_healthy_needs_it(tmp_path)
             node.output("discovery service set system/defaults --min-healthy 0.75")
         eventually(lambda: "suspect" in node.output("discovery instances shop/web"), WAIT_S, "the mark")
         throughout(lambda: readiness() == [True, True], 3, "both endpoints")
+
+
+@contextlib.contextmanager
+def calling(network, address):
+    """Call an address from the host of kube-proxy without a pause. Yield the list of the hosts that have answered."""
+    answers = []
+    is_over = threading.Event()
+
+    def call():
+        with in_namespace(network.names[0]):
+            while not is_over.wait(0.005):
+                with socket.create_connection(address, timeout=WAIT_S) as connection:
+                    answers.append(int(connection.recv(8)))
+
+    with ThreadPoolExecutor(1) as pool:
+        calls = pool.submit(call)
+        try:
+            yield answers
+        finally:
+            is_over.set()
+        calls.result()
+
+
+@pytest.mark.timeout(600)
+def test_upgrade_fails_no_call_and_a_standby_waits_for_its_primary(tmp_path, print_result):
+    require_tool("nft", "nftables")
+    with contextlib.ExitStack() as stack:
+        worker, node, edge = stack.enter_context(machines(tmp_path, ["worker", "n1", "w1"]))
+        network = worker.network
+        edge.output(join_commands(node.output("discovery init"))[1])
+        stack.enter_context(network.inside())
+        api = stack.enter_context(running_api_server(tmp_path / "kubernetes", host=f"{NETWORK}.254"))
+        stack.enter_context(running_kube_proxy(api, network, worker.number))
+        allow_export(api, api.namespace("shop"))
+        login = tmp_path / "login"
+        login.write_text(node.output("discovery tokens kubernetes --namespace shop --export shop"))
+        options = ("--kubeconfig", str(account_kubeconfig(api)), "--login-file", str(login), "--ttl=10s")
+        options += ("--export", "shop", "--no-import")
+        old = SyncProcess(tmp_path / "old.log", *options, env={"PYTHONPATH": str(source_of("0.10.0"))})
+        stack.callback(old.kill)
+        token = node.output("discovery tokens create db --allow register:shop/db").strip()
+
+        def register(host, more):
+            port = 8080 + host.number
+            host.output(f"DISCOVERY_TOKEN={token} discovery register shop/db --port sql={port} --ttl none {more}")
+
+        def target_port():
+            [service] = api.items("services", "shop")
+            return service["spec"]["ports"][0]["targetPort"]
+
+        def wait_for(*hosts):
+            numbers = {host.number for host in hosts}
+            eventually(lambda: served_by(network, address) == numbers, WAIT_S, f"traffic to {numbers}")
+
+        for host, priority in ((node, 0), (edge, 1)):
+            stack.enter_context(backend(network, host.number))
+            register(host, f"--id {host.number} --priority {priority} --meta protocol=tcp")
+        node.output("discovery service set shop/db --use-priority")
+        [service] = eventually(lambda: api.items("services", "shop"), WAIT_S, "the Service")
+        address = service["spec"]["clusterIP"], service["spec"]["ports"][0]["port"]
+        wait_for(node, edge)
+
+        with calling(network, address) as answers:
+            stack.callback(SyncProcess(tmp_path / "new.log", *options).kill)
+            old.kill()
+            eventually(lambda: target_port() == "sql", WAIT_S, "the name as targetPort")
+            wait_for(node)
+            upgrade_calls = len(answers)
+            eventually(lambda: len(answers) > upgrade_calls + 300, WAIT_S, "more calls")
+            assert set(answers[upgrade_calls + 1 :]) == {node.number}
+
+            node.output(f"discovery drain shop/db {node.number}")
+            wait_for(edge)
+            node.output(f"discovery undrain shop/db {node.number}")
+            wait_for(node)
+        print_result(f"none of {len(answers)} calls failed, {upgrade_calls} of them during the upgrade")
+
+        register(edge, f"--id {edge.number} --weight 9")
+        warning = "shop/db: its instances have different weights"
+        eventually(lambda: warning in node.output("discovery sync status"), WAIT_S, "the warning")
+        [export] = json.loads(node.output("discovery sync status --json"))["syncs"]
+        assert export["instances"] == 2
+
+        register(edge, f"--id {edge.number} --priority 1")
+        wait_for(node)
+        node.output(f"discovery deregister shop/db {node.number}")
+        wait_for(edge)
 
 
 @contextlib.contextmanager

@@ -348,6 +348,39 @@ def test_endpoints_survive_the_upgrade_from_0_9_and_changes_of_other_ports(expor
             assert http <= consumer.merged
 
 
+def test_replica_writes_the_objects_of_0_10_until_the_last_such_replica_has_gone(export, request) -> None:
+    crd = install_crd(export.api, "httproutes")
+    request.addfinalizer(lambda: export.api.kubectl("delete", "crd", crd))  # other tests share the API server
+    export.call("PUT", "web", {"use_priority": True, "split": {"v1": 100, "v2": 0}})
+    export.register("web", "10.1.0.1", tags=["v1"], ports=TWO_PORTS, meta={"protocol": "tcp"})
+    export.register("web", "10.1.0.2", tags=["v1"], priority=1)
+    export.register("web", "10.1.0.3", tags=["v2"])
+    old = export.start("--ttl=5s", env={"PYTHONPATH": str(source_of("0.10.0"))})
+    eventually(lambda: export.objects("httproutes"), WAIT_S, "the route")
+    export.wait_for_status(lambda view: view["connected"] == 1)
+    before = export.versions("httproutes")
+
+    export.start()
+    export.wait_for_status(lambda view: view["connected"] == 2)
+    export.assert_quiet("httproutes")
+    assert export.versions("httproutes") == before
+
+    old.kill()
+    export.wait_for("web", "10.1.0.1", "10.1.0.1")
+    ports = export.objects("services")["web"]["spec"]["ports"]
+    assert [(port["targetPort"], port["appProtocol"]) for port in ports] == [("http", "http"), ("metrics", "tcp")]
+
+
+def test_kubernetes_accepts_every_target_port(export: Export) -> None:
+    names = ["80-80", "a__b", "a-name-of-more-than-15-characters"]
+    export.register("web", "10.1.0.1", ports=[{"name": name, "port": n} for n, name in enumerate(names, 1)])
+
+    result = export.once()
+
+    assert result.returncode == 0, result.stderr
+    assert len(export.objects("services")["web"]["spec"]["ports"]) == len(names)
+
+
 def ports_per_slice(export: Export) -> set[int]:
     return {len(body["ports"]) for body in export.objects("endpointslices").values()}
 

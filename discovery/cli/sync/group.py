@@ -16,6 +16,7 @@ from discovery.client.http import API, Client
 from discovery.naming import sites
 from discovery.reserved_keys import sync_keys
 from discovery.syntax import inputs
+from discovery.text import printable
 
 REAPPEAR_S: Final = 3.0  # a running replica restores its keys within a few polls
 _HEADINGS: Final = ("SYNC", "STATE", "REPLICAS", "CONNECTED", "INSTANCES", "STALE SINCE", "REASON")
@@ -24,7 +25,7 @@ _HEADINGS: Final = ("SYNC", "STATE", "REPLICAS", "CONNECTED", "INSTANCES", "STAL
 @click.command(cls=Command)
 @options.client
 def status(as_json: bool, client: Client) -> None:
-    """List the syncs, and whether their data is stale."""
+    """List the syncs, whether their data is stale, and what an export cannot express."""
     response = client.get(f"{API}syncs")
     if response.status == HTTPStatus.NOT_FOUND:
         output.fail("cannot list the syncs: the server is of an earlier release; upgrade it")
@@ -37,6 +38,9 @@ def status(as_json: bool, client: Client) -> None:
         for v in body["syncs"]
     ]
     click.echo(output.table(_HEADINGS, rows))
+    for view in body["syncs"]:
+        for text in view.get("warnings", ()):
+            click.echo(printable(f"warning from {view['sync']}: {text}"))
 
 
 def _state(view: dict[str, Any]) -> str:

@@ -234,7 +234,8 @@ def kubernetes(
 def _export_tasks(
     config: ApiConfig, cluster: str, namespaces: Sequence[str], grace_s: float, common: SyncOptions
 ) -> list[Task]:
-    from discovery.sync.kubernetes.export.writer import Exporter, ExportStatus
+    from discovery.sync.kubernetes.export.status import ExportStatus
+    from discovery.sync.kubernetes.export.writer import Exporter
 
     logger.info("exporting the namespace%s %s", "s" if len(namespaces) > 1 else "", ", ".join(namespaces))
     owner = Owner(cluster, kind=sync_keys.EXPORT)

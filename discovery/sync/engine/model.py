@@ -236,12 +236,14 @@ class Owner(msgspec.Struct, frozen=True):
 class Coverage(msgspec.Struct, frozen=True):
     """The namespaces that a replica mirrors: ``namespaces``, or all if that is ``None``, except ``excluded``.
 
-    ``layout`` is the newest version of its output that the replica can write. Only the Kubernetes export has several.
+    ``layout`` is the newest version of its output that the replica can write. Only the Kubernetes export has several,
+    and a ``report``.
     """
 
     namespaces: tuple[str, ...] | None = None
     excluded: tuple[str, ...] = ()
     layout: int = 0
+    report: sync_keys.ExportReport | None = None
 
     def includes(self, namespace: str) -> bool:
         """Return whether the namespace is mirrored."""

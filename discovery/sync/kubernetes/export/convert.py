@@ -7,77 +7,35 @@ route. The name of every object but the main Service ends with a digest, so that
 from __future__ import annotations
 
 import hashlib
-import ipaddress
-import itertools
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from discovery import limits, model
-from discovery.access import mesh
-from discovery.reserved_keys import consul_names
-from discovery.sync.engine.model import CLUSTER_META_KEY, Body
+from discovery.sync.engine.model import Body
+from discovery.sync.kubernetes.export import readiness
+from discovery.sync.kubernetes.export.instances import (
+    HTTP_PROTOCOLS,
+    NAME_CHARS_MAX,
+    PROTOCOL_META,
+    ExportedSettings,
+    Instance,
+    Port,
+    family,
+    label,
+)
+from discovery.sync.kubernetes.export.readiness import Offer
 from discovery.sync.kubernetes.objects import Resource
-from discovery.traffic import selection
-from discovery.traffic.selection import Profile
 
 DUAL_STACK: Final = "PreferDualStack"
 """The policy that gives a Service a cluster IP of each family that the cluster has."""
-_NAME_CHARS_MAX: Final = 63
 _DIGEST_CHARS: Final = 8
 _PORT_MAX: Final = 65535
-_HTTP_PROTOCOLS: Final = ("http", "http2", "grpc")
 _APP_PROTOCOLS: Final = {"http": "http", "https": "https", "http2": "kubernetes.io/h2c", "grpc": "kubernetes.io/h2c"}
-_PROTOCOL_META: Final = "protocol"
 _STATUS_ORDER: Final = ("ready", "draining", "not_ready", "maintenance")
-
-
-class Port(NamedTuple):
-    """A port, with the name and the protocol that it has in Kubernetes."""
-
-    name: str
-    protocol: str
-    number: int
-
-    @property
-    def application(self) -> str:
-        """The protocol that the name of a TCP port suggests. As in Istio, ``http-admin`` starts with it."""
-        return self.name.partition("-")[0] if self.protocol == "TCP" else ""
-
-
-_UNMARKED: Final = Profile(tags=(), priority=0, distance=0)
-
-
-class Instance(NamedTuple):
-    """The exportable part of an instance: at most one address per family. ``notes`` say what was left out.
-
-    ``spelling`` is the name of its service in the Consul API, if that is known.
-    """
-
-    addresses: tuple[str, ...]
-    ports: tuple[Port, ...]
-    status: str
-    tags: frozenset[str] = frozenset()
-    notes: tuple[str, ...] = ()
-    spelling: str = ""
-    profile: Profile = _UNMARKED
-
-
-class ExportedSettings(NamedTuple):
-    """The settings that the export uses. ``split`` has each tag with its share in hundredths of a percent."""
-
-    type: str = "headless"
-    split: tuple[tuple[str, int], ...] = ()
-    min_healthy_ppm: int | None = None  # None stands for the cluster's default
-
-
-class _Offer(NamedTuple):
-    """One port at one address of an instance."""
-
-    address: str
-    port: Port
-    status: str
+_TARGET_PORT: Final = re.compile(r"(?=.{1,15}$)(?=.*[a-z])[a-z0-9]+(-[a-z0-9]+)*")
+"""The names that Kubernetes accepts as a ``targetPort`` (RFC 6335, section 5.1)."""
 
 
 class Wanted(NamedTuple):
@@ -89,91 +47,8 @@ class Wanted(NamedTuple):
     services: tuple[str, ...] = ()
 
 
-def settings(view: Mapping[str, Any]) -> ExportedSettings:
-    """Convert the settings of a service from the API."""
-    split = tuple((tag, round(share * 100)) for tag, share in view.get("split", {}).items())
-    min_healthy = view.get("min_healthy")
-    min_healthy_ppm = None if min_healthy is None else round(min_healthy * selection.KEEP_ALL_PPM)
-    return ExportedSettings(view["type"], split, min_healthy_ppm)
-
-
-def instance(view: Mapping[str, Any]) -> Instance | None:
-    """Convert an instance from the API. Return ``None`` if it came from Kubernetes, to which it must not return."""
-    if CLUSTER_META_KEY in view["meta"]:
-        return None
-    notes: list[str] = []
-    networks = dict(zip(view["addresses"], view.get("networks") or (), strict=False))
-    addresses: dict[bool, str] = {}
-    for address in sorted(view["addresses"], key=lambda address: networks.get(address) is not None):
-        if reason := _rejection(address):
-            notes.append(f"skipping the address {address}, which is {reason}; register one that pods can reach")
-        else:
-            addresses.setdefault(":" in address, address)
-    ports = _ports(_with_protocol(view["ports"], view["meta"].get(_PROTOCOL_META, "").lower()), notes)
-    if not ports:
-        notes.append("skipping instances that have no port, or only those of a sidecar")
-    usable = tuple(addresses.values()) if ports else ()
-    origin = view.get("mirror") or view.get("consul") or {}
-    spelling = origin.get("name") or view["meta"].get(consul_names.SPELLING_META, "")
-    tags = frozenset(view["tags"])
-    return Instance(usable, ports, view["status"], tags, tuple(notes), spelling, _profile(view))
-
-
-def _profile(view: Mapping[str, Any]) -> Profile:
-    """Return what the rule for suspects reads. Slices have neither priorities nor weights."""
-    suspect = view.get("suspect", "")
-    silent_host = view.get("host", "") if suspect == "host" else ""
-    return _UNMARKED._replace(is_suspect=bool(suspect), is_refusing=suspect == "port", silent_host=silent_host)
-
-
-def _with_protocol(ports: Sequence[Mapping[str, Any]], protocol: str) -> Sequence[Mapping[str, Any]]:
-    """Name the first unnamed TCP port after an HTTP protocol. The ``Port`` of a Consul service has no name."""
-    if protocol not in _HTTP_PROTOCOLS or any(port["name"] == protocol for port in ports):
-        return ports
-    first = next((port for port in ports if not port["name"] and port["protocol"] == "tcp"), None)
-    return [{**port, "name": protocol} if port is first else port for port in ports]
-
-
-def family(address: str) -> str:
-    """Return the family of an IP address, as Kubernetes spells it."""
-    return "IPv6" if ":" in address else "IPv4"
-
-
-def _rejection(text: str) -> str:
-    """Return why an address cannot be an endpoint, or an empty string."""
-    try:
-        address = ipaddress.ip_address(text)
-    except ValueError:
-        return "a host name"
-    if isinstance(address, ipaddress.IPv6Address) and address.ipv4_mapped:
-        return "IPv4-mapped"
-    kinds = {"loopback": address.is_loopback, "link-local": address.is_link_local, "multicast": address.is_multicast}
-    return "unspecified" if address.is_unspecified else next((kind for kind, holds in kinds.items() if holds), "")
-
-
-def _ports(views: Sequence[Mapping[str, Any]], notes: list[str]) -> tuple[Port, ...]:
-    """Name the ports. Kubernetes demands DNS labels that are unique across protocols."""
-    ports: dict[str, Port] = {}
-    named = {(view["protocol"], view["port"]) for view in views if view["name"]}
-    views = [view for view in views if view["name"] or (view["protocol"], view["port"]) not in named]
-    unnamed = Counter(view["protocol"] for view in views if not view["name"])
-    for view in views:
-        given, protocol, number = view["name"] or "", view["protocol"], view["port"]
-        if given.startswith(mesh.PORT_PREFIX) or given == mesh.METRICS_PORT:
-            continue
-        suffix = "" if protocol == "tcp" or given.endswith(protocol) else f"-{protocol}"
-        stem = given or ("default" if unnamed[protocol] == 1 else f"port-{number}")
-        name = _label(stem, _NAME_CHARS_MAX - len(suffix)) + suffix
-        if ports.setdefault(name, port := Port(name, protocol.upper(), number)) != port:
-            notes.append(f"skipping the port {stem}/{protocol}, because another is also exported as {name}; rename it")
-    return tuple(sorted(ports.values()))
-
-
-def _label(text: str, chars_max: int) -> str:
-    return re.sub("[^a-z0-9]", "-", text.lower())[:chars_max].strip("-")
-
-
-def _digest(*parts: object) -> str:
+def digest(*parts: object) -> str:
+    """Return a digest in hexadecimal digits."""
     return hashlib.sha256("\0".join(map(str, parts)).encode()).hexdigest()
 
 
@@ -184,8 +59,8 @@ def is_valid_name(service: str) -> bool:
 
 def derived_name(service: str, part: str) -> str:
     """Return the name for a tag or port of a service. It is valid whatever they are, and no other pair has it."""
-    stem = _label(f"{service}-{part}", _NAME_CHARS_MAX - _DIGEST_CHARS - 1)
-    return f"{stem}-{_digest(service, part)[:_DIGEST_CHARS]}"
+    stem = label(f"{service}-{part}", NAME_CHARS_MAX - _DIGEST_CHARS - 1)
+    return f"{stem}-{digest(service, part)[:_DIGEST_CHARS]}"
 
 
 def defer_renames(instances: Sequence[Instance], chosen: Sequence[Port]) -> list[Instance]:
@@ -226,43 +101,29 @@ def choose_ports(instances: Sequence[Instance], chosen: Sequence[Port]) -> tuple
 
 
 def objects(
-    name: str,
-    settings: ExportedSettings,
-    instances: Sequence[Instance],
-    ports: Sequence[Port],
-    routes: Resource | None,
-    is_legacy: bool,
+    name: str, settings: ExportedSettings, instances: Sequence[Instance], ports: Sequence[Port], routes: Resource | None
 ) -> Iterator[Wanted]:
-    """Yield the objects of a service.
+    """Yield the objects of a service, starting with its main Service. ``routes`` is the resource for a split."""
+    protocols = _app_protocols(instances, ports)
+    yield _service(name, instances, ports, protocols)
+    yield from _slices(name, readiness.offers(settings, instances, ports), protocols)
 
-    Args:
-        routes: the cluster's resource for a split.
-        is_legacy: yield the slices of 0.9.0, instead of one of any size for each port.
-    """
-    yield from _service(name, settings, instances, ports, is_legacy)
-    served = _tags_with_traffic(settings, instances)
     weights = {}
     for tag, share in settings.split:
-        tagged = [instance for instance in instances if tag in instance.tags]
-        yield from _service(derived_name(name, tag), settings, tagged, ports, is_legacy)
-        if tag in served:
-            weights[derived_name(name, tag)] = share, {p.name for i in tagged if i.status == "ready" for p in i.ports}
+        backend = derived_name(name, tag)
+        offers = list(readiness.offers(settings, instances, ports, tag))
+        yield _service(backend, [instance for instance in instances if tag in instance.tags], ports, protocols)
+        yield from _slices(backend, offers, protocols)
+        ready_ports = {offer.port.name for offer in offers if offer.status == "ready"}
+        if share and ready_ports:
+            weights[backend] = share, ready_ports
     if routes == "trafficsplits" and weights:
         spec = {"service": name, "backends": [{"service": to, "weight": share} for to, (share, _) in weights.items()]}
         yield Wanted(routes, name, {"spec": spec}, (name, *weights))
     for port in ports if routes == "httproutes" else ():
         shares = {to: share for to, (share, names) in weights.items() if port.name in names}
-        if shares and port.application in _HTTP_PROTOCOLS:
+        if shares and port.application in HTTP_PROTOCOLS:
             yield _http_route(name, port, shares)
-
-
-def _tags_with_traffic(settings: ExportedSettings, instances: Sequence[Instance]) -> set[str]:
-    counts: Counter[Profile] = Counter()
-    for instance in instances:
-        tags = tuple(tag for tag, share in settings.split if share and tag in instance.tags)
-        if tags and instance.status == "ready":
-            counts[instance.profile._replace(tags=tags)] += 1
-    return selection.tags_with_traffic(counts, settings.min_healthy_ppm or 0)
 
 
 def _http_route(name: str, port: Port, shares: Mapping[str, int]) -> Wanted:
@@ -276,12 +137,25 @@ def _http_route(name: str, port: Port, shares: Mapping[str, int]) -> Wanted:
     return Wanted("httproutes", derived_name(name, port.name), {"spec": spec}, (name, *shares))
 
 
-def _service(
-    name: str, settings: ExportedSettings, instances: Sequence[Instance], ports: Sequence[Port], is_legacy: bool
-) -> Iterator[Wanted]:
+def _app_protocols(instances: Sequence[Instance], ports: Sequence[Port]) -> dict[str, str]:
+    """Return the ``appProtocol`` of each port that gets one. Gateways reject one that they do not know.
+
+    Without it, a mesh waits for the client's first bytes, so a protocol in which the server speaks first hangs.
+    """
+    plain = {port.name for instance in instances if instance.is_plain_tcp for port in instance.ports}
+    protocols = {port.name: "tcp" for port in ports if port.name in plain and port.protocol == "TCP"}
+    return protocols | named_protocols(ports)
+
+
+def named_protocols(ports: Iterable[Port]) -> dict[str, str]:
+    """Return the ``appProtocol`` of each port whose name implies one."""
+    return {port.name: _APP_PROTOCOLS[port.application] for port in ports if port.application in _APP_PROTOCOLS}
+
+
+def _service(name: str, instances: Sequence[Instance], ports: Sequence[Port], protocols: Mapping[str, str]) -> Wanted:
     spec: Body = {
         "type": "ClusterIP",
-        "ports": [{**_port(port), "targetPort": port.number} for port in ports],
+        "ports": [{**_port(port, protocols), "targetPort": _target_port(port)} for port in ports],
         "internalTrafficPolicy": "Cluster",
         **dict.fromkeys(("externalName", "externalIPs", "publishNotReadyAddresses")),
     }
@@ -290,69 +164,43 @@ def _service(
         spec |= {"ipFamilyPolicy": "SingleStack", "ipFamilies": list(families)}
     elif families:
         spec["ipFamilyPolicy"] = DUAL_STACK
-    yield Wanted("services", name, {"spec": spec})
-    if is_legacy:
-        yield from _legacy_slices(name, instances)
-    else:
-        offers = _offers(instances, ports, settings.min_healthy_ppm or 0)
-        for (address_type, port), statuses in sorted(_statuses(offers).items()):
-            yield _slice(name, address_type, [port], statuses)
+    return Wanted("services", name, {"spec": spec})
 
 
-def _slice(name: str, address_type: str, ports: Sequence[Port], statuses: Mapping[str, str], part: str = "") -> Wanted:
+def _target_port(port: Port) -> str:
+    """Return a name. Given a number, Istio's ambient mode would dial it even on an endpoint that has another port."""
+    if _TARGET_PORT.fullmatch(port.name):
+        return port.name
+    return f"port-{digest(port.name)[:_DIGEST_CHARS]}"
+
+
+def _slices(name: str, offers: Iterable[Offer], protocols: Mapping[str, str]) -> Iterator[Wanted]:
+    """Yield a slice of any size for each family and port."""
+    for (address_type, port), statuses in sorted(_statuses(offers).items()):
+        yield endpoint_slice(name, address_type, [port], protocols, statuses)
+
+
+def endpoint_slice(
+    name: str,
+    address_type: str,
+    ports: Sequence[Port],
+    protocols: Mapping[str, str],
+    statuses: Mapping[str, str],
+    part: str = "",
+) -> Wanted:
+    """Return a slice of a Service, given the status of each address. ``part`` tells it from one with the same ports."""
     endpoints = [_endpoint(address, status) for address, status in sorted(statuses.items())]
-    content = {"addressType": address_type, "ports": list(map(_port, ports)), "endpoints": endpoints}
-    digest = _digest(name, address_type, part, *map(tuple, ports))[: 2 * _DIGEST_CHARS]
-    return Wanted("endpointslices", f"{name}-{digest}", content, (name,))
+    content = {"addressType": address_type, "ports": [_port(port, protocols) for port in ports], "endpoints": endpoints}
+    suffix = digest(name, address_type, part, *map(tuple, ports))[: 2 * _DIGEST_CHARS]
+    return Wanted("endpointslices", f"{name}-{suffix}", content, (name,))
 
 
-def _legacy_slices(name: str, instances: Sequence[Instance]) -> Iterator[Wanted]:
-    """Yield slices that have all ports of their instances. A replica of 0.9.0 reverts any difference from its own."""
-    groups: dict[tuple[str, tuple[Port, ...]], dict[str, str]] = {}
-    for instance in sorted(instances, key=_status_rank):
-        for address in instance.addresses:
-            groups.setdefault((family(address), instance.ports), {}).setdefault(address, instance.status)
-    for (address_type, ports), statuses in sorted(groups.items()):
-        for part, addresses in _halve(list(statuses)):
-            yield _slice(name, address_type, ports, {address: statuses[address] for address in addresses}, part)
-
-
-def _halve(addresses: Sequence[str], part: str = "") -> Iterator[tuple[str, Sequence[str]]]:
-    """Halve a list by the bits of a digest until each part fits a slice."""
-    if len(addresses) > limits.KUBERNETES_SLICE_ENDPOINTS_MAX:
-        bits = {address: int(_digest(address), 16) >> len(part) & 1 for address in addresses}
-        for bit in (0, 1):
-            yield from _halve([address for address in addresses if bits[address] == bit], f"{part}{bit}")
-    elif addresses:
-        yield part, addresses
-
-
-def _status_rank(item: Instance | _Offer) -> int:
+def status_rank(item: Instance | Offer) -> int:
+    """Return a key that sorts the best status first."""
     return _STATUS_ORDER.index(item.status)
 
 
-def _offers(instances: Sequence[Instance], ports: Sequence[Port], min_healthy_ppm: int) -> Iterator[_Offer]:
-    """Yield the ports with a name in ``ports``. A suspect is not ready where the selection rule would hide it."""
-    exported = {port.name for port in ports}
-    # kube-proxy chooses among the endpoints with one family and port name, so only those can replace each other.
-    pools: dict[tuple[str, str], list[tuple[_Offer, Profile]]] = defaultdict(list)
-    for instance in instances:
-        for address, port in itertools.product(instance.addresses, instance.ports):
-            if port.name in exported:
-                offer = _Offer(address, port, instance.status)
-                pools[family(address), port.name].append((offer, instance.profile))
-
-    for pool in pools.values():
-        ready = Counter(profile for offer, profile in pool if offer.status == "ready")
-        hidden = selection.hidden(ready, min_healthy_ppm)
-        for offer, profile in pool:
-            if profile in hidden and offer.status == "ready":
-                yield offer._replace(status="not_ready")
-            else:
-                yield offer
-
-
-def _statuses(offers: Iterable[_Offer]) -> dict[tuple[str, Port], dict[str, str]]:
+def _statuses(offers: Iterable[Offer]) -> dict[tuple[str, Port], dict[str, str]]:
     """Return the best status of each address, by family and port.
 
     Istio keeps one endpoint per address and port name, whatever its health. An unready one is therefore left out if
@@ -360,7 +208,7 @@ def _statuses(offers: Iterable[_Offer]) -> dict[tuple[str, Port], dict[str, str]
     """
     ready: set[tuple[str, str]] = set()
     groups: dict[tuple[str, Port], dict[str, str]] = {}
-    for address, port, status in sorted(offers, key=_status_rank):
+    for address, port, status, _ in sorted(offers, key=status_rank):
         if status == "ready":
             ready.add((address, port.name))
         elif (address, port.name) in ready:
@@ -369,9 +217,8 @@ def _statuses(offers: Iterable[_Offer]) -> dict[tuple[str, Port], dict[str, str]
     return groups
 
 
-def _port(port: Port) -> Body:
-    """Return a port. Gateways reject an ``appProtocol`` that they do not know, and meshes detect a missing one."""
-    known = {"appProtocol": _APP_PROTOCOLS[port.application]} if port.application in _APP_PROTOCOLS else {}
+def _port(port: Port, protocols: Mapping[str, str]) -> Body:
+    known = {"appProtocol": protocols[port.name]} if port.name in protocols else {}
     return {"name": port.name, "protocol": port.protocol, "port": port.number, **known}
 
 
@@ -385,14 +232,25 @@ def warnings(
     settings: ExportedSettings, instances: Sequence[Instance], ports: Sequence[Port], routes: Resource | None
 ) -> Iterator[str]:
     """Yield what the consumers of the objects will miss."""
-    counts = Counter(address for instance in instances for address in instance.addresses)
-    if shared := [address for address, count in counts.items() if count > 1]:
+    usable = [instance for instance in instances if instance.addresses]
+    ready = [offer for offer in readiness.offers(settings, instances, ports) if offer.status == "ready"]
+    if not ready and any(instance.status == "ready" for instance in usable):
+        yield "pods reach no instance, because those that its policy selects are not ready or cannot be exported"
+
+    counts = Counter((offer.address, offer.port.name) for offer in ready)
+    if shared := [address for (address, _), count in counts.items() if count > 1]:
         yield f"several instances have the address {min(shared)}, and Istio uses only one of them"
-    if len({port.name for instance in instances for port in instance.ports}) > len(ports):
+    weights: dict[str, set[int]] = defaultdict(set)
+    for offer in ready:
+        weights[offer.port.name].add(offer.weight)
+    if any(len(each) > 1 for each in weights.values()):
+        yield "its instances have different weights, but get equal shares from pods; use a split instead"
+
+    if len({port.name for instance in usable for port in instance.ports}) > len(ports):
         yield f"only {len(ports)} of its ports fit a Service"
-    plain = [port.name for port in ports if port.application not in _HTTP_PROTOCOLS]
+    plain = [port.name for port in ports if port.application not in HTTP_PROTOCOLS]
     if settings.split and routes == "httproutes" and plain:
         yield (
             f"its split does not apply to the port {plain[0]}; an HTTPRoute needs a port named http, http2 or grpc, "
-            f"or an unnamed one and the metadata {_PROTOCOL_META}=http"
+            f"or an unnamed one and the metadata {PROTOCOL_META}=http"
         )

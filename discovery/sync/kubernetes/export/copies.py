@@ -10,8 +10,7 @@ from discovery.sync.cluster.changes import instance_path, settings_path
 from discovery.sync.cluster.remote import Remote, View
 from discovery.sync.engine.model import Body, Outage
 from discovery.sync.kubernetes.client import Item
-from discovery.sync.kubernetes.export import convert
-from discovery.sync.kubernetes.export.convert import ExportedSettings, Instance
+from discovery.sync.kubernetes.export.instances import ExportedSettings, Instance, read_instance, read_settings
 from discovery.sync.kubernetes.export.plan import Ref, names_itself, owner
 from discovery.sync.kubernetes.objects import KINDS, Resource
 
@@ -43,12 +42,12 @@ class Services:
     @staticmethod
     def instance(view: View) -> Entry:
         """Convert an instance from the API."""
-        return instance_path(view), convert.instance(view)
+        return instance_path(view), read_instance(view)
 
     @staticmethod
     def settings(name: str, view: View) -> Entry:
         """Convert the settings of a service."""
-        return settings_path(name), convert.settings(view)
+        return settings_path(name), read_settings(view)
 
     def replace(self, entries: Iterable[Entry]) -> None:
         """Start again from a complete listing."""

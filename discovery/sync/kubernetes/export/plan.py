@@ -19,8 +19,9 @@ import msgspec
 from discovery import model
 from discovery.reserved_keys import sync_keys
 from discovery.sync.engine.model import Body
-from discovery.sync.kubernetes.export import convert, slices
-from discovery.sync.kubernetes.export.convert import ExportedSettings, Instance, Port, Wanted
+from discovery.sync.kubernetes.export import compat, convert, slices
+from discovery.sync.kubernetes.export.convert import Wanted
+from discovery.sync.kubernetes.export.instances import ExportedSettings, Instance, Port, family
 from discovery.sync.kubernetes.objects import (
     CUSTOM_RESOURCES,
     KINDS,
@@ -66,7 +67,7 @@ class Target(NamedTuple):
         unknown: the resources that cannot be listed now. Their objects are left alone.
         grace_s: how long a Service, or its cluster IP of one family, outlives its last instance.
         now: the Unix time.
-        is_legacy: a replica of 0.9.0 may be running, so the slices must be those that it would write.
+        layout: the newest one that all replicas can write (:mod:`.compat`).
     """
 
     namespace: str
@@ -75,7 +76,7 @@ class Target(NamedTuple):
     unknown: tuple[Resource, ...]
     grace_s: float
     now: float
-    is_legacy: bool = False
+    layout: int = compat.LAYOUT
 
 
 @dataclass
@@ -131,13 +132,14 @@ def plan(
     """Return the plan for a service. ``owned`` are its objects, and ``find`` returns any object of the namespace."""
     result = Plan(warnings=sorted({note for instance in instances for note in instance.notes}))
     main, other = owned.get(("services", name)), find(("services", name))
-    if not convert.is_valid_name(name) and instances:
+    if not convert.is_valid_name(name) and any(instance.ports or instance.notes for instance in instances):
         result.warnings = ["skipping it, because the name of a Service must start with a letter and have no underscore"]
     elif settings.type != "headless" and (main or not other):  # otherwise the settings were probably imported
         result.warnings.append(f"the addresses of {settings.type} services are not exported, only instances")
     usable = [instance for instance in instances if instance.addresses and convert.is_valid_name(name)]
     chosen, empty_since = _remembered(main, target.now)
     usable = convert.defer_renames(usable, chosen)
+    candidates = usable + [instance for instance in instances if not instance.addresses]
     ports, remembered = convert.choose_ports(usable, chosen)
     annotations = {PORTS_ANNOTATION: msgspec.json.encode(remembered).decode(), EMPTY_ANNOTATION: None}
 
@@ -147,14 +149,14 @@ def plan(
     if other and names_itself(other) and (handover := _handover(other)):
         result.notices.append(f"its Service {handover}, so it is now the user's and gets no exported endpoints")
     elif usable or (ports and target.now < empty_since + target.grace_s):
-        wanted = list(convert.objects(name, settings, usable, ports, target.routes, target.is_legacy))
+        wanted = list(compat.objects(target.layout, name, settings, candidates, ports, target.routes))
         unmatched = stored_slices.keys() - {item.name for item in wanted}
         if unmatched:
-            earlier = convert.objects(name, settings, usable, ports, routes=None, is_legacy=True)
+            earlier = compat.objects(compat.SHARED_SLICES, name, settings, usable, ports, routes=None)
             legacy = {item.name: item for item in earlier if item.name in unmatched}
         for spelling in sorted({i.spelling for i in usable if i.spelling.lower() not in ("", name)}):
             result.notices.append(f"the Consul service {spelling} has this name in the registry and in Kubernetes")
-        result.warnings += convert.warnings(settings, usable, ports, target.routes)
+        result.warnings += convert.warnings(settings, candidates, ports, target.routes)
         result.problems += _missing_family(main["spec"], usable) if main else ()
         if settings.split and not (target.routes or target.unknown):
             result.warnings.append("its split has no route; install the CRD HTTPRoute of the Gateway API")
@@ -162,10 +164,11 @@ def plan(
             annotations[EMPTY_ANNOTATION] = str(empty_since)
             result.expires_at = empty_since + target.grace_s
 
-    if not target.is_legacy:
+    shares_slices = target.layout == compat.SHARED_SLICES
+    if not shares_slices:
         wanted = list(slices.divide(wanted, stored_slices))
     wanted = list(_unobstructed(wanted, owned, find, target.registry, result))
-    migration = slices.Migration({}, set()) if target.is_legacy else slices.migration(wanted, stored_slices, legacy)
+    migration = slices.Migration({}, set()) if shares_slices else slices.migration(wanted, stored_slices, legacy)
     marks: dict[Ref, Body] = {("services", name): annotations}
     for successor, mark in migration.successors.items():
         marks["endpointslices", successor] = {slices.MIGRATING_ANNOTATION: mark}
@@ -177,7 +180,10 @@ def plan(
         in_use |= _used_by_old_routes(unwanted, owned)
     # A quota can refuse their replacements for any time, so the slices must still follow the registry.
     lingering = [owned[ref] for ref in sorted(in_use) if _is_slice(ref)]
-    kept = _write(name, slices.refresh(lingering, wanted, legacy), {}, owned, target, result)
+    unsplit = wanted
+    if lingering and wanted:  # an old route still uses the tags that have lost their share
+        unsplit = list(compat.objects(target.layout, name, settings._replace(split=()), candidates, ports, None))
+    kept = _write(name, slices.refresh(lingering, unsplit, legacy), {}, owned, target, result)
     kept.update(ref for ref in in_use if not _is_slice(ref))
     for ref in sorted(unwanted, key=_deletion_order):
         resource, _ = ref
@@ -190,6 +196,16 @@ def plan(
 def _is_slice(ref: Ref) -> bool:
     resource, _ = ref
     return resource == "endpointslices"
+
+
+def _write_order(item: Wanted) -> int:
+    """Return a key by which calls get their new target before they lose the old one, as when a primary returns."""
+    if item.resource == "services":
+        return 0
+    if item.resource in CUSTOM_RESOURCES:
+        return 2
+    has_ready_endpoint = any(endpoint["conditions"]["ready"] for endpoint in item.content["endpoints"])
+    return 1 if has_ready_endpoint else 3
 
 
 def _deletion_order(ref: Ref) -> tuple[bool, Ref]:
@@ -213,7 +229,7 @@ def _deletion(ref: Ref, obj: Body) -> list[Write]:
 def _missing_family(spec: Body, instances: Sequence[Instance]) -> list[str]:
     """Return a problem if a Service has asked for both families, and has not got one that an instance needs."""
     granted = set(spec.get("ipFamilies", ())) if spec.get("ipFamilyPolicy") == convert.DUAL_STACK else None
-    if not granted or all(granted.intersection(map(convert.family, instance.addresses)) for instance in instances):
+    if not granted or all(granted.intersection(map(family, instance.addresses)) for instance in instances):
         return []
     missing = "IPv6" if "IPv4" in granted else "IPv4"
     return [f"the cluster gave it no {missing} address, which instances need; {FAMILY_REMEDY} and delete the Service"]
@@ -273,7 +289,7 @@ def _write(
     """Add the creations and updates to a plan, and return the objects that must stay."""
     kept = set()
     labels = {"app.kubernetes.io/managed-by": "discovery", REGISTRY_LABEL: target.registry, SERVICE_LABEL: name}
-    for item in sorted(wanted, key=lambda item: (item.resource != "services", item.resource in CUSTOM_RESOURCES)):
+    for item in sorted(wanted, key=_write_order):
         kept.add(ref := (item.resource, item.name))
         version, kind = KINDS[item.resource]
         marks: Body = {OBJECT_ANNOTATION: object_path(kind, target.namespace, item.name)}

@@ -14,12 +14,9 @@ import math
 import secrets
 import threading
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable
 from http import HTTPStatus
 from typing import Final, TypeVar
-
-from msgspec.structs import replace
-from prometheus_client.core import GaugeMetricFamily, Metric
 
 from discovery import model
 from discovery.reserved_keys import sync_keys
@@ -27,15 +24,12 @@ from discovery.retry.backoff import retry_delay_s
 from discovery.retry.server_list import RESTORED_REVISION
 from discovery.sync.cluster.follower import Follower
 from discovery.sync.cluster.remote import HISTORY, Remote
-from discovery.sync.engine.leases import Leases
-from discovery.sync.engine.model import Body, Coverage, Owner, SourceHealth, SourceUnavailable, excerpt
-from discovery.sync.engine.observer import Observer
+from discovery.sync.engine.model import Body, Owner, SourceUnavailable, excerpt
 from discovery.sync.engine.registry import PermanentError, RegistryClient
-from discovery.sync.engine.source_status import Staleness
 from discovery.sync.engine.tasks import TaskContext, start_loop
 from discovery.sync.engine.work_queue import WorkQueue
 from discovery.sync.kubernetes import client
-from discovery.sync.kubernetes.export import replicas
+from discovery.sync.kubernetes.export import compat, replicas
 from discovery.sync.kubernetes.export.copies import Objects, Services, Stored
 from discovery.sync.kubernetes.export.plan import FAMILY_REMEDY, Plan, Ref, Target, Write, plan
 from discovery.sync.kubernetes.objects import CUSTOM_RESOURCES, KINDS, Resource
@@ -49,8 +43,7 @@ TICK_S: Final = 0.1
 ECHO_S_MAX: Final = 1.0  # how long a step waits to see its writes, so that the next does not repeat them
 RETRY_S_MAX: Final = 10.0
 ATTEMPTS_MAX: Final = 5  # steps in which --once may write a service
-STATUS_INTERVAL_S: Final = 0.5
-LAYOUT_INTERVAL_S: Final = 1.0  # time between checks whether the last replica of 0.9.0 has gone
+LAYOUT_INTERVAL_S: Final = 1.0  # time between checks whether the last replica of an earlier release has gone
 
 T = TypeVar("T")
 
@@ -66,6 +59,7 @@ class Exporter:
         outage: why nothing can be exported, or empty.
         problems: why each failing service is not exported.
         is_loaded: both sides have been read, or have failed.
+        warnings: what Kubernetes cannot express of each service.
         exported: the number of instances of each service that has objects.
     """
 
@@ -75,6 +69,7 @@ class Exporter:
         self.outage = ""
         self.is_loaded = False
         self.problems: dict[str, list[str]] = {}
+        self.warnings: dict[str, list[str]] = {}
         self.exported: dict[str, int] = {}
         self._config, self._owner = config, owner
         self._remote = remote
@@ -86,7 +81,6 @@ class Exporter:
         self._thread: threading.Thread | None = None
         self._history = ""  # the one from which the ID in the target was read
         self._target = Target(namespace, "", None, (), grace_s, 0)
-        self._warnings: dict[str, list[str]] = {}
         self._notices: dict[str, list[str]] = {}
         self._denials: dict[str, str] = {}  # the problems that need an administrator of the cluster, by service
         self._attempts: dict[str, int] = {}
@@ -168,7 +162,7 @@ class Exporter:
     def _step(self, context: TaskContext) -> bool:
         """Reconcile the next service. Return whether none is left to try."""
         self._retarget(context)
-        if self._target.is_legacy and time.monotonic() >= self._layout_due_at:
+        if self._target.layout < compat.LAYOUT and time.monotonic() >= self._layout_due_at:
             with contextlib.suppress(SourceUnavailable):  # the follower finds another server, or reports the outage
                 self._choose_layout()
         self._add((name for name, due in self._retry_at.items() if due <= time.monotonic()), background=True)
@@ -205,14 +199,14 @@ class Exporter:
         self._history = history
 
     def _choose_layout(self) -> None:
-        """Select the slices that every replica accepts. Raises SourceUnavailable."""
+        """Select the objects that every replica accepts. Raises SourceUnavailable."""
         self._layout_due_at = time.monotonic() + LAYOUT_INTERVAL_S
-        is_legacy = replicas.has_legacy_replica(self._remote, self._follower.url, self._owner, self.namespace)
-        if is_legacy and not self._target.is_legacy:
-            logger.info("%s keeps the EndpointSlices of 0.9.0 until all its replicas are upgraded", self.name)
-        elif self._target.is_legacy and not is_legacy:
-            logger.info("%s now writes one EndpointSlice per port", self.name)
-        self._set_target(self._target._replace(is_legacy=is_legacy))
+        layout = replicas.common_layout(self._remote, self._follower.url, self._owner, self.namespace)
+        if layout < self._target.layout:
+            logger.info("%s writes the objects of an earlier release until all its replicas are upgraded", self.name)
+        elif layout > self._target.layout:
+            logger.info("%s upgrades its objects", self.name)
+        self._set_target(self._target._replace(layout=layout))
 
     def _set_target(self, target: Target) -> None:
         if target != self._target:
@@ -221,12 +215,13 @@ class Exporter:
 
     def _plan(self, name: str, owned: dict[Ref, Body]) -> Plan:
         settings, instances = self._services.get(name)
-        if settings.min_healthy_ppm is None and any(instance.profile.is_suspect for instance in instances):
+        if settings.min_healthy_ppm is None and any(instance.suspect for instance in instances):
             settings = settings._replace(min_healthy_ppm=self._default_min_healthy_ppm(name))
         result = plan(name, settings, instances, owned, self._objects.find, self._target._replace(now=time.time()))
-        if settings.split and instances and self._target.routes is None and self._target.unknown:
+        count = sum(bool(instance.addresses) for instance in instances)
+        if settings.split and count and self._target.routes is None and self._target.unknown:
             result.problems += filter(None, [self._list_error(self._target.unknown[0])])
-        _assign(self.exported, name, sum(bool(i.addresses) for i in instances), ("services", name) in owned)
+        _assign(self.exported, name, count, ("services", name) in owned)
         return result
 
     def _default_min_healthy_ppm(self, name: str) -> int:
@@ -295,13 +290,13 @@ class Exporter:
         _assign(self._retry_at, name, due, due < math.inf and not context.settings.dry_run)
         for text in set(result.problems).difference(self.problems.get(name, ()), self._denials.values()):
             logger.warning("cannot export service %s/%s: %s", self.namespace, name, excerpt(text))
-        for text in sorted(set(result.warnings).difference(self._warnings.get(name, ()))):
+        for text in sorted(set(result.warnings).difference(self.warnings.get(name, ()))):
             logger.warning("incomplete export of %s/%s: %s", self.namespace, name, excerpt(text))
         for text in sorted(set(result.notices).difference(self._notices.get(name, ()))):
             logger.info("export of %s/%s: %s", self.namespace, name, excerpt(text))
         _assign(self._notices, name, result.notices, bool(result.notices))
         _assign(self.problems, name, result.problems, bool(result.problems))
-        _assign(self._warnings, name, result.warnings, bool(result.warnings))
+        _assign(self.warnings, name, result.warnings, bool(result.warnings))
 
 
 def _assign(mapping: dict[str, T], name: str, value: T, is_present: bool) -> None:
@@ -333,67 +328,3 @@ def read_registry_id(registry: RegistryClient, history: str, known: str, dry_run
     if not model.is_label(id := response.body.decode(errors="replace").strip() if response.ok else new):
         raise PermanentError(f"the key {sync_keys.EXPORT_ID} is not a DNS label; correct or delete it")
     return id
-
-
-class ExportStatus:
-    """The task that shows the export in ``discovery sync status`` and the metrics, with the keys that every sync uses.
-
-    It has its own thread, since a write may block those of the exporters.
-    """
-
-    name: Final = "the status of the export"
-
-    def __init__(self, owner: Owner, exporters: Sequence[Exporter]) -> None:
-        self._owner = owner
-        self._exporters = exporters
-        self._state: tuple[Observer, Leases, Staleness] | None = None
-
-    def run(self, context: TaskContext) -> None:
-        """Publish until ``context.stopped`` is set. Raises the errors of the registry."""
-        if self._state is None:
-            context.metrics.register(self)
-            registry = RegistryClient(context.client, self._owner)
-            settings = replace(context.settings, keep_stale_s=math.inf)
-            observer = Observer(registry)
-            leases = Leases(registry, observer, settings.ttl_s, time.monotonic, lambda lease: None)
-            self._state = observer, leases, Staleness(registry, observer, leases, settings, time.monotonic, time.time)
-        observer, leases, staleness = self._state
-        namespaces = tuple(sorted(exporter.namespace for exporter in self._exporters))
-        while not context.stopped.is_set():
-            observer.refresh_keys()
-            leases.adopt()
-            leases.renew_if_due()
-            leases.announce(Coverage(namespaces, layout=replicas.LAYOUT))
-            staleness.renew_if_due()
-            outage = next(filter(None, (exporter.outage for exporter in self._exporters)), "")
-            is_loaded = all(exporter.is_loaded for exporter in self._exporters)
-            staleness.update(SourceHealth(is_loaded and not outage, excerpt(outage), problem=self._problem()))
-            context.completed()
-            context.stopped.wait(STATUS_INTERVAL_S)
-        staleness.disconnect()
-
-    def _problem(self) -> str:
-        """Return why the first failing service is not exported, and how many others fail."""
-        failures = sorted(
-            f"{exporter.namespace}/{name}: {texts[0]}"
-            for exporter in self._exporters
-            for name, texts in exporter.problems.copy().items()
-        )
-        more = f" (and {len(failures) - 1} more)" if len(failures) > 1 else ""
-        return f"cannot export {excerpt(failures[0])}{more}" if failures else ""
-
-    def collect(self) -> Iterator[Metric]:
-        """Yield the metrics of each exported namespace."""
-        labels = ["namespace"]
-        families = (
-            GaugeMetricFamily("discovery_sync_export_up", "Whether changes are exported", labels=labels),
-            GaugeMetricFamily("discovery_sync_export_services", "Exported services", labels=labels),
-            GaugeMetricFamily("discovery_sync_export_instances", "Exported instances", labels=labels),
-            GaugeMetricFamily("discovery_sync_export_failing_services", "Services that fail to export", labels=labels),
-        )
-        for exporter in self._exporters:
-            counts = list(exporter.exported.values())
-            values = exporter.is_loaded and not exporter.outage, len(counts), sum(counts), len(exporter.problems)
-            for family, value in zip(families, values, strict=True):
-                family.add_metric([exporter.namespace], value)
-        yield from families

@@ -13,15 +13,19 @@ from typing import Any
 import pytest
 
 from discovery import limits
-from discovery.sync.kubernetes.export import convert
-from discovery.sync.kubernetes.export.convert import ExportedSettings, derived_name
+from discovery.model import Policy
+from discovery.sync.kubernetes.export import compat, convert
+from discovery.sync.kubernetes.export.convert import derived_name
 from discovery.sync.kubernetes.export.copies import Objects, Stored
+from discovery.sync.kubernetes.export.instances import ExportedSettings, read_instance, read_settings
 from discovery.sync.kubernetes.export.plan import Plan, Ref, Target, Write, owner, plan
+from discovery.traffic import selection
 from harness.kubernetes.consumer import Consumer, Endpoint, readiness
 
 Json = dict[str, Any]
 SPLIT = ExportedSettings(split=(("v1", 9000), ("v2", 1000)))
 PLAIN = ExportedSettings()
+STANDBYS = read_settings({"type": "headless", "use_priority": True})
 GRACE_S = 600
 CLUSTER_IPS = {"IPv4": "10.96.0.1", "IPv6": "fd00:96::1"}
 
@@ -30,7 +34,8 @@ def view(*addresses: str, ports: str = "http=8080", **fields: Any) -> Json:
     """Return an instance as the API shows it. ``ports`` is like ``http=80 dns=53/udp =9000``."""
     parsed = re.findall(r"(\S*)=(\d+)/?(\w*)", ports)
     listed = [{"name": name or None, "port": int(port), "protocol": kind or "tcp"} for name, port, kind in parsed]
-    return {"addresses": addresses, "ports": listed, "status": "ready", "tags": [], "meta": {}, **fields}
+    defaults = {"status": "ready", "tags": [], "meta": {}, "priority": 0, "weight": 1}
+    return {"addresses": addresses, "ports": listed, **defaults, **fields}
 
 
 class Kubernetes:
@@ -67,6 +72,7 @@ class Kubernetes:
             ports = write.body["spec"]["ports"]
             assert re.fullmatch("[a-z]([a-z0-9-]{0,61}[a-z0-9])?", write.name)
             assert all(re.fullmatch("[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", port["name"]) for port in ports)
+            assert all(is_valid_target(port["targetPort"]) for port in ports)
             assert len({p["name"] for p in ports}) == len({(p["port"], p["protocol"]) for p in ports}) == len(ports) > 0
             write = write._replace(body={**write.body, "spec": self._with_cluster_ips(ref, write.body["spec"])})
         elif write.resource == "endpointslices":
@@ -86,7 +92,7 @@ class Kubernetes:
         return {**spec, "ipFamilies": families, "clusterIPs": [CLUSTER_IPS[family] for family in families]}
 
     def plan(self, name: str, views: list[Json], settings: ExportedSettings = PLAIN) -> Plan:
-        instances = [instance for instance in map(convert.instance, views) if instance]
+        instances = list(map(read_instance, views))
         owned = self.cache.owned(self.target.registry, name)
         return plan(name, settings, instances, owned, self.cache.find, self.target)
 
@@ -110,6 +116,13 @@ class Kubernetes:
         slices = self.of("endpointslices").values()
         own = [s for s in slices if s["metadata"].get("labels", {}).get("kubernetes.io/service-name") == name]
         return sorted((e["addresses"][0], e["conditions"]["ready"]) for s in own for e in s["endpoints"])
+
+
+def is_valid_target(target):
+    if isinstance(target, int):
+        return True
+    is_label = re.fullmatch("[a-z0-9]([a-z0-9-]{0,13}[a-z0-9])?", target)
+    return is_label and "--" not in target and re.search("[a-z]", target)
 
 
 def backends(route: Json) -> dict[str, int]:
@@ -143,7 +156,7 @@ def test_suspect_stays_ready_if_no_instance_can_take_its_calls(k8s, other):
 
 
 def test_suspect_stays_ready_if_min_healthy_needs_it(k8s):
-    settings = convert.settings({"type": "headless", "min_healthy": 0.75})
+    settings = read_settings({"type": "headless", "min_healthy": 0.75})
     k8s.export("web", [view("10.0.0.1", suspect="host"), view("10.0.0.2")], settings)
     assert k8s.endpoints() == [("10.0.0.1", True), ("10.0.0.2", True)]
 
@@ -153,6 +166,150 @@ def test_suspect_does_not_hide_its_replacement_on_the_same_address(k8s):
     [found] = k8s.of("endpointslices").values()
     assert found["ports"][0]["port"] == 9090
     assert k8s.endpoints() == [("10.0.0.1", True)]
+
+
+@pytest.mark.parametrize(
+    ("primary", "is_ready"),
+    [
+        (view("10.0.0.1"), False),
+        (view("10.0.0.1", ports="http=9090"), False),
+        (view("10.0.0.1", suspect="port"), False),
+        (view("fd00::1"), False),
+        (view("db.example.com"), False),
+        (view("10.0.0.1", ports=""), False),
+        (view("10.0.0.1", meta={"kubernetes-cluster": "green"}), False),
+        (view("10.0.0.1", status="not_ready"), True),
+        (view("10.0.0.1", status="draining"), True),
+    ],
+)
+def test_standby_is_ready_only_if_dns_returns_it(k8s, primary, is_ready):
+    k8s.export("web", [primary, view("10.0.0.2", priority=1)], STANDBYS)
+
+    assert ("10.0.0.2", is_ready) in k8s.endpoints()
+
+
+def test_priorities_count_only_with_their_policy(k8s):
+    k8s.export("web", [view("10.0.0.1"), view("10.0.0.2", priority=1)])
+
+    assert k8s.endpoints() == [("10.0.0.1", True), ("10.0.0.2", True)]
+
+
+@pytest.mark.parametrize(
+    ("primary", "settings"),
+    [
+        (view("10.0.0.1", meta={"kubernetes-cluster": "green"}), STANDBYS),
+        (view("10.0.0.1", status="not_ready"), STANDBYS._replace(publish_not_ready=True)),
+    ],
+)
+def test_primary_that_pods_cannot_reach_has_a_warning(k8s, primary, settings):
+    [warning] = k8s.export("web", [primary, view("10.0.0.2", priority=1)], settings).warnings
+
+    assert "pods reach no instance" in warning
+    assert ("10.0.0.2", False) in k8s.endpoints()
+
+
+def test_standby_is_not_ready_in_the_service_of_its_tag(k8s):
+    views = [view("10.0.0.1", tags=["v1"]), view("10.0.0.2", tags=["v2"], priority=1)]
+
+    k8s.export("web", views, SPLIT._replace(use_priority=True))
+
+    [route] = k8s.of("httproutes").values()
+    assert backends(route) == {derived_name("web", "v1"): 9000}
+    assert k8s.endpoints(derived_name("web", "v2")) == [("10.0.0.2", False)]
+
+
+def test_instance_without_a_share_is_ready_only_in_the_service_of_its_tag(k8s):
+    views = [view("10.0.0.1", tags=["v1"]), view("10.0.0.2", tags=["v2"]), view("10.0.0.3")]
+
+    k8s.export("web", views, ExportedSettings(split=(("v1", 10000), ("v2", 0))))
+
+    assert k8s.endpoints() == [("10.0.0.1", True), ("10.0.0.2", False), ("10.0.0.3", False)]
+    assert k8s.endpoints(derived_name("web", "v2")) == [("10.0.0.2", True)]
+
+
+@pytest.mark.parametrize("ports", [("http=80", "http=81"), ("http=81", "http=80")])
+def test_returning_primary_leaves_no_moment_without_an_endpoint(k8s, ports):
+    primary = view("10.0.0.1", ports=ports[0], tags=["v1"])
+    standby = view("10.0.0.2", ports=ports[1], tags=["v2"], priority=1)
+    settings = SPLIT._replace(use_priority=True)
+    k8s.export("web", [primary | {"status": "not_ready"}, standby], settings)
+
+    for write in k8s.plan("web", [primary, standby], settings).writes:
+        k8s.apply(write)
+        [route] = k8s.of("httproutes").values()
+        for service in ("web", *backends(route)):
+            assert any(is_ready for _, is_ready in k8s.endpoints(service))
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_ready_endpoints_are_those_that_the_selection_rule_gives_hosts(k8s, seed):
+    rng = random.Random(seed)
+    views = [
+        view(
+            f"10.0.0.{number}",
+            tags=rng.sample(["v1", "v2"], rng.randrange(3)),
+            status=rng.choice(["ready", "ready", "ready", "draining"]),
+            priority=rng.randrange(2),
+            weight=rng.randrange(2),
+            suspect=rng.choice(["", "", "", "port", "host"]),
+        )
+        for number in range(1, rng.randrange(2, 8))
+    ]
+    settings = rng.choice([PLAIN, SPLIT])._replace(use_priority=rng.random() < 0.5)
+    candidates = [read_instance(each) for each in views if each["status"] == "ready"]
+    policy = Policy(use_priority=settings.use_priority, split=settings.split)
+    groups = selection.select(candidates, policy, selection.Position()).members
+
+    k8s.export("web", views, settings)
+
+    ready = {address for address, is_ready in k8s.endpoints() if is_ready}
+    assert ready == {instance.addresses[0] for group in groups for instance in group}
+
+
+@pytest.mark.parametrize("name", ["http", "80-80", "a__b", "a-name-of-more-than-15-characters"])
+def test_target_port_is_a_name(k8s, name):
+    k8s.export("web", [view("10.0.0.1", ports=f"{name}=80")])
+
+    [port] = k8s.of("services")["web"]["spec"]["ports"]
+    assert isinstance(port["targetPort"], str)
+    assert (port["targetPort"] == port["name"]) == (name == "http")
+
+
+def test_upgrade_from_numeric_targets_changes_only_the_service(k8s):
+    views = [view("10.0.0.1", ports="http=80 grpc=90"), view("10.0.0.2", ports="http=81 grpc=91")]
+    k8s.target = k8s.target._replace(layout=compat.NUMERIC_TARGETS)
+    k8s.export("web", views)
+    assert [port["targetPort"] for port in k8s.of("services")["web"]["spec"]["ports"]] == [90, 80]
+
+    k8s.target = k8s.target._replace(layout=compat.LAYOUT)
+    k8s.export("web", views)
+
+    assert [write[:3] for write in k8s.writes] == [("update", "services", "web")]
+
+
+def test_meta_protocol_tcp_marks_the_ports_and_renames_none(k8s):
+    k8s.export("web", [view("10.0.0.1", ports="=1 db=2 http=3 dns=4/udp", meta={"protocol": "TCP"})])
+
+    protocols = {port["name"]: port.get("appProtocol") for port in k8s.of("services")["web"]["spec"]["ports"]}
+    assert protocols == {"default": "tcp", "db": "tcp", "http": "http", "dns-udp": None}
+
+
+@pytest.mark.parametrize(
+    ("other", "warnings"),
+    [
+        (view("10.0.0.2", weight=9), ["different weights"]),
+        (view("10.0.0.2", weight=9, status="draining"), []),
+        (view("10.0.0.2", weight=9, priority=1), []),
+        (view("10.0.0.1", ports="http=81"), ["Istio uses only one"]),
+        (view("10.0.0.1", ports="http=81", priority=1), []),
+        (view("10.0.0.1", ports="admin=81"), []),
+    ],
+)
+def test_only_instances_that_get_calls_cause_a_warning(k8s, other, warnings):
+    found = k8s.export("web", [view("10.0.0.1"), other], STANDBYS).warnings
+
+    assert len(found) == len(warnings)
+    assert all(part in text for part, text in zip(warnings, found, strict=True))
 
 
 def test_statuses_become_conditions(k8s: Kubernetes) -> None:
@@ -483,7 +640,8 @@ def test_two_registries_converge_and_touch_only_their_own_objects(k8s: Kubernete
             usable = [v for v in views if v["addresses"] != ("127.0.0.1",) and v["ports"][0]["name"] != "mesh-http"]
             owned = [body for ref, body in k8s.cache.owned(registry, name).items() if ref[0] == "endpointslices"]
             found = {e["addresses"][0] for body in owned for e in body["endpoints"] if e["conditions"]["ready"]}
-            assert found == {v["addresses"][0] for v in usable if v["status"] == "ready"}
+            ready = {v["addresses"][0] for v in usable if v["status"] == "ready"}
+            assert found <= ready if settings.split else found == ready
     for registry, name, _ in itertools.product(["ours", "theirs"], names, range(2)):
         k8s.target = k8s.target._replace(registry=registry, now=k8s.target.now + GRACE_S)
         k8s.export(name, [])
@@ -591,9 +749,9 @@ def test_migration_that_a_quota_stops_leaves_no_dead_endpoint(
     rng, consumer = random.Random(seed), Consumer()
     monkeypatch.setattr(limits, "KUBERNETES_SLICE_ENDPOINTS_MAX", rng.choice([2, 1000]))
     views = [{**_random_instance(rng), "addresses": [f"10.0.0.{number}"]} for number in range(1, 9)]
-    k8s.target = k8s.target._replace(is_legacy=True)
+    k8s.target = k8s.target._replace(layout=compat.SHARED_SLICES)
     _export_within_quota(k8s, consumer, views, math.inf)
-    k8s.target = k8s.target._replace(is_legacy=False)
+    k8s.target = k8s.target._replace(layout=compat.LAYOUT)
     slices_max = len(consumer.slices) + rng.randrange(3)
 
     for _ in range(4):
@@ -618,7 +776,7 @@ def test_dead_addresses_leave_while_a_quota_refuses_the_service_of_a_new_tag(k8s
         if write.verb != "create":
             k8s.apply(write)
 
-    assert k8s.endpoints() == [("10.0.0.1", True), ("10.0.0.2", True), ("10.0.0.5", False)]
+    assert k8s.endpoints() == [("10.0.0.1", False), ("10.0.0.2", True), ("10.0.0.5", False)]
     assert k8s.endpoints(derived_name("web", "v1")) == [("10.0.0.1", True), ("10.0.0.5", False)]
 
 
