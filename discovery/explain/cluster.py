@@ -360,7 +360,7 @@ def _cut_off(edge: NodeReport, view: ClusterView) -> Finding:
     rebuild = lost_data.rebuild_remedy(member.get("raft", "") for member in view.members)
     remedy = (
         "check its network, see its log, and run `discovery status` on a node. "
-        f"If all nodes have lost their data, {rebuild}. If the nodes refuse its token, or were replaced or moved, "
+        f"If all nodes have lost their data, {rebuild}. If the nodes refuse its token, or have new addresses, "
         "run `discovery tokens join --edge` on a node, and the printed command on this edge's host"
     )
     return Finding("problem", edge.id, what, remedy)
@@ -857,6 +857,11 @@ def _check_sync_tokens(view: ClusterView) -> Iterator[Finding]:
         if token["name"] == sync_tokens.CHART_NAME and kinds.isdisjoint((sync_keys.KUBERNETES, sync_keys.EXPORT)):
             what = "has a token for the Helm chart's sync, which is not running or cannot connect"
             yield Finding("advice", "", what, "read the log of its pods; to remove it, upgrade with sync.enabled=false")
+        is_for_export = token["name"] != sync_tokens.CHART_NAME and sync_tokens.EXPORT_RULE in token["allow"]
+        if is_for_export and sync_keys.EXPORT not in kinds:
+            what = "has a token for an export to Kubernetes, which is not running, so pods keep their last endpoints"
+            remedy = f"start it, or read its log; if it was removed, run `discovery tokens revoke {token['name']}`"
+            yield Finding("advice", "", what, remedy)
         for cluster in sync_tokens.clusters(token["allow"]):
             importer = f"{sync_keys.KUBERNETES}/{cluster}"
             exporter = f"{sync_keys.EXPORT}/{cluster}"

@@ -66,7 +66,8 @@ def other_ca(raft_addresses: Iterable[str]) -> Condition:
     """Return the condition of an edge that does not know the CA of a node, as after a second ``discovery init``."""
     what = "does not trust a node's CA: that node is in another cluster, or this edge has missed a rotation"
     remedy = (
-        f"if the nodes were set up anew, erase them and {rebuild_remedy(raft_addresses)}. "
+        "if the nodes were set up anew, stop them, move their configuration and data aside, and "
+        f"{rebuild_remedy(raft_addresses)}. Without a backup, move this edge's aside instead, and join it again. "
         "After a rotation, run `discovery tokens join --edge` on a node, and the printed command on this edge's host"
     )
     return Condition(OTHER_CA, what, remedy)

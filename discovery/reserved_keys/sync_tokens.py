@@ -15,6 +15,8 @@ from discovery.reserved_keys import sync_keys
 NAME_PREFIX: Final = "sync-"
 CHART_NAME: Final = "chart-sync"
 """The token of a sync that the Helm chart runs beside the nodes. Its rules name no cluster."""
+EXPORT_RULE: Final = f"register:key:{sync_keys.ALL}{sync_keys.EXPORT}/*"
+"""The rule of a token that may export under any cluster's name."""
 _OWN_KEYS: Final = re.compile(rf"register:key:{sync_keys.ROOT}([a-z0-9-]+)/\*")
 _LOGIN_TOKEN: Final = re.compile(r"discovery-login-[A-Za-z0-9_\s-]*")
 

@@ -374,8 +374,9 @@ def _comparisons(options: Options, config: Config) -> list[tuple[str, object, ob
 def start_over(layout: Layout) -> str:
     """Return the hint for a host that must be set up again."""
     return (
-        "to start over, stop the daemon, run `discovery members remove ID` on another node, and move "
-        f"{layout.config} and {layout.data_dir} aside"
+        "to start over, stop the daemon, move "
+        f"{layout.config} and {layout.data_dir} aside, and, if its cluster still runs, "
+        "run `discovery members remove ID` on another of its nodes"
     )
 
 

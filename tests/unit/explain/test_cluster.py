@@ -73,6 +73,16 @@ def test_stopped_sync_of_the_chart_is_reported():
     assert diagnose(msgspec.structs.replace(stopped, syncs=[sync])) == []
 
 
+def test_stopped_export_is_reported_while_its_token_exists():
+    token = {"name": "export", "allow": ["read:shop", "register:key:sync/kubernetes-export/*"], "expires": None}
+    stopped = msgspec.structs.replace(view_with(), tokens=[token])
+    [finding] = diagnose(stopped)
+    assert "discovery tokens revoke export" in finding.remedy
+
+    sync = {"sync": "kubernetes-export/kubernetes", "stale": False, "reason": "", "connected": True}
+    assert diagnose(msgspec.structs.replace(stopped, syncs=[sync])) == []
+
+
 def test_disconnected_sync_is_not_blamed_on_its_source():
     sync = {"sync": "kubernetes/blue", "stale": False, "reason": "", "connected": 0}
     [finding] = diagnose(msgspec.structs.replace(view_with(), syncs=[sync]))
