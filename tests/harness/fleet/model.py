@@ -89,6 +89,7 @@ class Entry:
     maintained: bool = False  # that hold outlasts its registration
     paused: bool = False
     removed: bool = False  # by an operator at another host
+    returned: bool = False  # a restore has undone that removal since the hosts last agreed
     adopted: bool = False  # its agent has lost its record, and so does not know its client's token
     unknown: bool = False  # a fault may or may not have removed it
     report_unknown: bool = False  # a fault may or may not have voided its last report
@@ -131,6 +132,15 @@ class Entry:
         """Whether its host resolves it during a cut. That host misses operators' changes and expires no lease."""
         lease_only = self.kind is Kind.SHARED or (self.kind is Kind.HEARTBEAT and not self.up)
         return None if self.operated or lease_only else self.alive
+
+    @property
+    def awaits_cut_host(self) -> bool:
+        """Whether its host must answer its pending request even during a cut, if the host's record has it."""
+        if self.kind not in CONSUL or self.adopted:
+            return False
+        if self.pending in (Action.START, Action.FAIL):
+            return not self.returned  # a host that has missed the restore knows no such check
+        return self.pending is Action.DEREGISTER
 
     def must_stay_dead(self, now: float) -> bool:
         """Return whether a host that does not resolve it at ``now`` may never resolve it again."""
@@ -239,6 +249,7 @@ class Model:
         """Record that all hosts agree with the model."""
         for entry in self:
             entry.unsettled = entry.operated = entry.pinned = entry.disturbed = entry.promised = False
+            entry.returned = False
             entry.dead_from = min(entry.dead_from, now + TTL_S) if entry.alive is False else math.inf
 
     def pin(self, host: str) -> None:
@@ -310,6 +321,7 @@ class Model:
             entry.may_reappear()
             if saved.registered and entry.removed:
                 entry.registered, entry.removed, entry.dead_from = True, False, math.inf
+                entry.returned = True
                 entry.held = entry.maintained  # the removal has ended a drain
                 entry.operated, entry.pinned = True, False
                 entry.report_unknown |= entry.kind is Kind.REPORTED  # its agent asks for a new result

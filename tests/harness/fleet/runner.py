@@ -20,7 +20,7 @@ from harness.fleet import callers, freshness, symptoms, views
 from harness.fleet.clients import Client, attempt
 from harness.fleet.faults import BALLAST, Ballast, Injector
 from harness.fleet.locks import Contender
-from harness.fleet.model import BEATING, CONSUL, COPY_AGE_S, TTL_S, Action, Model
+from harness.fleet.model import BEATING, COPY_AGE_S, TTL_S, Action, Model
 from harness.fleet.plan import (
     EDGES,
     FAILING,
@@ -294,8 +294,7 @@ class Fleet:
             services = {entry.service for entry in self.model.on(name)}
             offers = {service: callers.ask(self.hosts[name], service) for service in services}
             for entry in self.model.on(name):
-                recorded = entry.kind in CONSUL and entry.listed(expired=False) and not entry.adopted
-                if recorded and entry.pending in (Action.START, Action.FAIL, Action.DEREGISTER):
+                if entry.awaits_cut_host and entry.listed(expired=False):
                     yield f"no answer to {entry.pending} {entry.id}"
                 elif (alive := entry.alive_on_cut_host) is not None:
                     yield from views.compare(entry, f"offered by {name}", alive, offers[entry.service])

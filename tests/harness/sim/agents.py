@@ -40,7 +40,7 @@ from discovery.access import host_tokens
 from discovery.consul import agent_membership
 from discovery.model import lease_text
 from harness.fleet import views
-from harness.fleet.model import BEATING, CONSUL, COPY_AGE_S, TTL_S, Action, Model
+from harness.fleet.model import BEATING, COPY_AGE_S, TTL_S, Action, Model
 from harness.fleet.plan import (
     EDGES,
     FAILING,
@@ -84,7 +84,6 @@ _HEAL_DELAY_S: Final = (0.0, 3.0)
 _RETRANSMISSION_S: Final = 0.2  # after this time without acknowledgments, TCP also stalls in the other direction
 _PEER_SILENCE_S: Final = 3.0  # after this time, the nodes give up a Raft stream that is blocked
 _RACE_S: Final = 1.0  # a correction whose token was checked just before its revocation may still be committed
-_LOCAL_ACTIONS: Final = (Action.START, Action.FAIL, Action.DEREGISTER)
 _NETWORK_FAULTS: Final = ISOLATING | {FaultKind.LINK}
 
 
@@ -369,7 +368,7 @@ class AgentSimulation:
             published = {"DNS": self._machines[name].published()}
             for entry in self.model.on(name):
                 may_be_gone = not entry.listed(expired=False)  # only the registry answers for an unknown entry
-                if entry.kind in CONSUL and entry.pending in _LOCAL_ACTIONS and not (may_be_gone or entry.adopted):
+                if entry.awaits_cut_host and not may_be_gone:
                     yield f"no answer to {entry.pending} {entry.id}"
                 elif (alive := entry.alive_on_cut_host) is not None:
                     yield from views.compare(entry, f"in the DNS of {name}", alive, published)
