@@ -76,7 +76,7 @@ from discovery.registry import forwarded, unconfirmed
 from discovery.registry.agent_directory import AgentDirectory
 from discovery.registry.metrics import Exposition, HttpCounters, ReadCounts, XdsStats
 from discovery.registry.token_index import TokenIndex
-from discovery.reserved_keys import consul_names
+from discovery.reserved_keys import consul_names, core_keys
 from discovery.reserved_keys.agents import AgentInfo, Caller
 from discovery.reserved_keys.consul_records import node_named, service_at
 from discovery.store import Store
@@ -496,11 +496,11 @@ class App:
         store = store or self.registry.store
         if spec.namespace != consul_names.NAMESPACE:
             return None
-        key = consul_names.key(consul_names.SERVICES, spec.service, spec.id)
+        key = core_keys.key(consul_names.SERVICES, spec.service, spec.id)
         record = service_at(spec.service, spec.id, store.key(key))
         if record is None:
             return None
-        node = node_named(record.node, store.key(consul_names.key(consul_names.NODES, record.node)))
+        node = node_named(record.node, store.key(core_keys.key(core_keys.NODES, record.node)))
         return ConsulView(record.node, node.address if node else "", record.id, record.name)
 
     def problem(self, error: RegistryError) -> web.Response:

@@ -22,7 +22,7 @@ from discovery.api.request.context import CLIENT, Call
 from discovery.api.request.token_access import AGENT_RULE, speaks_for
 from discovery.errors import Forbidden, NotApplied, Unauthorized
 from discovery.model import is_label
-from discovery.reserved_keys import consul_names, consul_records
+from discovery.reserved_keys import consul_names, consul_records, core_keys
 from discovery.reserved_keys.agents import AgentInfo, Caller, ClientPlace
 from discovery.system import netlink
 
@@ -172,5 +172,5 @@ def require_registered(caller: Caller) -> Caller:
 
 
 def _node_record(call: Call, name: str) -> consul_records.NodeRecord | None:
-    stored = call.store.key(consul_names.key(consul_names.NODES, name))
+    stored = call.store.key(core_keys.key(core_keys.NODES, name))
     return None if stored is None else consul_records.read(stored, consul_records.NodeRecord)

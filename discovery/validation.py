@@ -36,7 +36,7 @@ from discovery.model import (
     is_port_name,
 )
 from discovery.naming import sites
-from discovery.reserved_keys import consul_names
+from discovery.reserved_keys import core_keys
 from discovery.syntax.inputs import IPV4
 from discovery.traffic.selection import TIERS
 
@@ -754,7 +754,7 @@ def has_container_rule(spec: Token) -> bool:
 
 def is_extended_key(key: str, value: bytes = b"") -> bool:
     """Return whether a key or its value has a size that is valid only from feature level 8."""
-    return key.startswith(consul_names.ALL) and (
+    return key.startswith(core_keys.ALL) and (
         len(value) > limits.VALUE_BYTES_MAX or len(key.encode("utf-8", "surrogatepass")) > limits.KEY_BYTES_MAX
     )
 
@@ -799,7 +799,7 @@ def key(text: str, *, prefix: bool = False, level: int = LEVEL) -> list[FieldErr
 
 
 def _has_consul_limits(key: str, level: int) -> bool:
-    return level >= AGENTS and key.startswith(consul_names.ALL)
+    return level >= AGENTS and key.startswith(core_keys.ALL)
 
 
 def value_limit(key: str, level: int = LEVEL) -> int:

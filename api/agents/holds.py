@@ -22,7 +22,7 @@ from discovery.consul.reader import CatalogReader
 from discovery.consul.writer import CatalogWriter
 from discovery.errors import NotFound
 from discovery.model import HoldKind, Instance, InstanceRecord
-from discovery.reserved_keys import consul_names
+from discovery.reserved_keys import consul_names, core_keys
 from discovery.traffic import holds
 
 _STARTED_HERE: Final[tuple[HoldKind, ...]] = ("drain", "host_drain", "maintenance")
@@ -165,7 +165,7 @@ async def _host(call: Call) -> tuple[str, str, list[Instance]]:
 async def start_host_maintenance(call: Call) -> web.StreamResponse:
     """Put a host into maintenance, with its present and later instances."""
     name, address, specs = await _host(call)
-    is_node = call.store.key(consul_names.key(consul_names.NODES, call.parameters["name"])) is not None
+    is_node = call.store.key(core_keys.key(core_keys.NODES, call.parameters["name"])) is not None
     if not (address or is_node or specs or name in call.store.held_hosts):
         raise NotFound(f"no agent or instance has the host {name}: see `discovery members` and `discovery instances`")
     result = await call.write(SetHostMaintenance(name, is_on=True, address=address))

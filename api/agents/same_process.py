@@ -11,7 +11,7 @@ from discovery.agent import entries
 from discovery.agent.entries import Correction, Location
 from discovery.command import ExpectReturn, SetHold
 from discovery.model import Instance
-from discovery.reserved_keys import consul_names, core_keys
+from discovery.reserved_keys import core_keys
 from discovery.store import Store
 from discovery.traffic import holds
 
@@ -59,7 +59,7 @@ def is_successor(store: Store, correction: Correction) -> bool:
     if not correction.is_inherited or record is None:
         return False
     names = entries.location_of(record.spec)
-    key = store.key(consul_names.key(core_keys.HOLDS, *names))
+    key = store.key(core_keys.key(core_keys.HOLDS, *names))
     if key is None or store.intent(*names).absence is None:
         return False
     # The backup lacks this registration. Had the same process returned, it would show the holds.

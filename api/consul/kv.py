@@ -30,7 +30,7 @@ from discovery.model import KeyRecord
 from discovery.registry import topics
 from discovery.registry.topics import Topic
 from discovery.registry.write_locks import WriteLocks
-from discovery.reserved_keys import consul_names, kv_entry
+from discovery.reserved_keys import consul_names, core_keys, kv_entry
 from discovery.reserved_keys.kv_entry import KVEntry
 from discovery.store import Store
 
@@ -100,7 +100,7 @@ def key_json(store: Store, key: str, entry: KVEntry, *, with_value: bool = True)
     """Format a key as Consul does. ``Session`` is included only while that session exists."""
     fields: dict[str, Any] = {"LockIndex": entry.lock_index, "Key": key, "Flags": entry.flags}
     fields["Value"] = entry.value if with_value and entry.value else None
-    if entry.session and store.key(consul_names.key(consul_names.SESSIONS, entry.session)) is not None:
+    if entry.session and store.key(core_keys.key(consul_names.SESSIONS, entry.session)) is not None:
         fields["Session"] = entry.session
     return {**fields, "CreateIndex": entry.create, "ModifyIndex": entry.modify}
 

@@ -46,7 +46,7 @@ from discovery.consul.plan import Plan, commit_keys
 from discovery.consul.reader import SERVER_SERVICE, CatalogReader, ServiceEntry
 from discovery.registry import topics
 from discovery.registry.topics import Topic
-from discovery.reserved_keys import consul_names
+from discovery.reserved_keys import consul_names, core_keys
 from discovery.reserved_keys.consul_records import LockRecord, QueryRecord, decode, encode, state_of
 from discovery.reserved_keys.prepared_queries import TemplateError, failover_names, failover_sites, render_template
 from discovery.store import Store
@@ -64,12 +64,12 @@ _INT32_MAX: Final = 2**31 - 1
 
 
 def _key(id: str) -> str:
-    return consul_names.key(consul_names.QUERIES, id)
+    return core_keys.key(consul_names.QUERIES, id)
 
 
 def _has_ended(store: Store, query: QueryRecord) -> bool:
     """Return whether the query's session has ended. The leader deletes such a query together with its locks."""
-    return bool(query.session) and store.key(consul_names.key(consul_names.SESSIONS, query.session)) is None
+    return bool(query.session) and store.key(core_keys.key(consul_names.SESSIONS, query.session)) is None
 
 
 def _queries(store: Store) -> list[QueryRecord]:
@@ -262,7 +262,7 @@ def _check_unique_name(query: QueryRecord, queries: list[QueryRecord]) -> None:
 
 def _bind_to_session(plan: Plan, query: QueryRecord) -> None:
     """Add the marker through which the end of the session deletes the query, as it does a locked key."""
-    if plan.key(consul_names.key(consul_names.SESSIONS, query.session)) is None:
+    if plan.key(core_keys.key(consul_names.SESSIONS, query.session)) is None:
         reject(f'invalid session "{query.session}"', 500)
     key = _key(query.id)
     plan.put(consul_names.lock_key(query.session, key), encode(LockRecord(key, query.session, "delete", 0)))

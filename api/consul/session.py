@@ -30,7 +30,7 @@ from discovery.lease.ids import new_lease_id
 from discovery.model import KeyRecord
 from discovery.registry import topics
 from discovery.registry.topics import Topic
-from discovery.reserved_keys import consul_names
+from discovery.reserved_keys import consul_names, core_keys
 from discovery.reserved_keys.agents import LIVENESS_CHECK
 from discovery.reserved_keys.consul_records import LOCK_DELAY_MS_MAX, SessionRecord, encode, session_at
 from discovery.store import Store
@@ -44,7 +44,7 @@ _TOPIC: Final[Topic] = topics.prefix(consul_names.SESSIONS)
 
 def find(store: Store, id: str) -> SessionRecord | None:
     """Return the session with this ID, if it exists."""
-    key = consul_names.key(consul_names.SESSIONS, id)
+    key = core_keys.key(consul_names.SESSIONS, id)
     return session_at(key, store.key(key))
 
 
@@ -107,7 +107,7 @@ async def _put(request: ConsulRequest, plan: Plan, id: str, value: bytes, lifeti
     lease = new_lease_id() if lifetime_ms else 0
     if lease:
         plan.grant(lease, lifetime_ms)
-    plan.put(consul_names.key(consul_names.SESSIONS, id), value, lease)
+    plan.put(core_keys.key(consul_names.SESSIONS, id), value, lease)
     return await commit_keys(plan, partial(_write, request), request.call.registry.level)
 
 
@@ -205,7 +205,7 @@ def _node_keys(request: ConsulRequest, reader: CatalogReader, session: SessionRe
             reject(f"Missing check '{LIVENESS_CHECK}' registration", 500)
     cluster_nodes = {consul_names.CLUSTER_NODE, *(server.name for server in reader.servers())}
     if agent is None and not node.left and node.name not in cluster_nodes:
-        yield consul_names.key(consul_names.NODES, node.name)
+        yield core_keys.key(core_keys.NODES, node.name)
 
 
 # Renew, destroy and read
@@ -217,7 +217,7 @@ def _id_in_path(request: ConsulRequest) -> str:
 
 async def renew(request: ConsulRequest) -> web.Response:
     """Handle ``PUT /v1/session/renew/{id}``: restart the TTL and return the session in a one-element list."""
-    key = consul_names.key(consul_names.SESSIONS, _id_in_path(request))
+    key = core_keys.key(consul_names.SESSIONS, _id_in_path(request))
     for attempt in range(ATTEMPTS_MAX):
         record = request.call.store.key(key)
         session = session_at(key, record)
@@ -236,7 +236,7 @@ async def _renew_lease(request: ConsulRequest, session: SessionRecord, record: K
     """Renew the lease, and replace one that an older version made too short. Return false if the record is stale."""
     lifetime_ms = _lifetime_ms(request, duration_ms("TTL", session.ttl or "0"))
     plan = Plan(request.call.store)
-    plan.key(consul_names.key(consul_names.SESSIONS, session.id))
+    plan.key(core_keys.key(consul_names.SESSIONS, session.id))
     try:
         lease = await request.call.registry.renew_lease(record.lease)
     except NotFound:
@@ -258,7 +258,7 @@ async def destroy(request: ConsulRequest) -> web.Response:
 
 async def info(request: ConsulRequest) -> web.Response:
     """Handle ``GET /v1/session/info/{id}``: a list with the session, or an empty list."""
-    watched = topics.key(consul_names.key(consul_names.SESSIONS, _id_in_path(request)))
+    watched = topics.key(core_keys.key(consul_names.SESSIONS, _id_in_path(request)))
     await wait_consistent(request, watched)
     session = find(request.call.store, _id_in_path(request))
     return request.respond([] if session is None else [_session_json(session)], watched)

@@ -28,7 +28,7 @@ from discovery.consul.reader import ServiceEntry
 from discovery.consul.sessions import expired_delays
 from discovery.errors import RegistryError, TooLarge
 from discovery.model import Instance, InstanceRecord, KeyRecord, Port
-from discovery.reserved_keys import consul_names
+from discovery.reserved_keys import consul_names, core_keys
 from discovery.reserved_keys.consul_records import CheckRecord, NodeRecord, ServiceRecord, instance_of, key_of
 from discovery.store.apply.batch import target
 from discovery.traffic import holds
@@ -109,7 +109,7 @@ class CatalogTxn:
 
     def _service_indexes(self, record: ServiceRecord) -> tuple[int, int]:
         instance = self._plan.instance(record.label, instance_of(record))
-        stored = self._plan.key(consul_names.key(consul_names.SERVICES, record.label, instance_of(record)))
+        stored = self._plan.key(core_keys.key(consul_names.SERVICES, record.label, instance_of(record)))
         if instance is None or stored is None:
             return 0, 0
         return instance.create_revision, stored.mod_revision and max(stored.mod_revision, instance.mod_revision)
@@ -173,7 +173,7 @@ class CatalogTxn:
             record = self._catalog.service(op.node, op.id)
             return None if record is None else self._service_result(record)
         if op.kind == "Node" and (node := self._node(op.node)):
-            return self._key_result(node_json(node, self._datacenter), consul_names.key(consul_names.NODES, node.name))
+            return self._key_result(node_json(node, self._datacenter), core_keys.key(core_keys.NODES, node.name))
         if op.kind == "Check" and (check := self._catalog.check(op.node, op.id)):
             service = self._catalog.service(op.node, check.service_id) if check.service_id else None
             output = self._plan.key(consul_names.output_key(key_of(check)))

@@ -16,7 +16,7 @@ from discovery.api.schema.types import FLAG, TEXT, Body, Field, Kind, described
 from discovery.config.addresses import HOST_NAME, PEER_RULE, WILDCARDS, listen_address, split_address
 from discovery.errors import NotApplied, NotFound
 from discovery.registry import host_removal
-from discovery.reserved_keys import consul_names
+from discovery.reserved_keys import core_keys
 from discovery.store.tables import agent_records
 
 _URL_RULE: Final = "must be a URL such as http://10.0.0.1:8500"
@@ -62,7 +62,7 @@ async def remove(call: Call) -> web.StreamResponse:
 
 def _is_edge(call: Call, id: str) -> bool:
     """Return whether a former member's ID now belongs to an edge."""
-    role = agent_records.role(call.store.key(consul_names.NODES + id))
+    role = agent_records.role(call.store.key(core_keys.NODES + id))
     return role == "edge" or host_removal.is_granted(call.store, host_tokens.of_edge(id))
 
 

@@ -20,7 +20,7 @@ from discovery.api.request.counts import add_counts
 from discovery.api.request.search import Row, Search, State, row_of, state_of
 from discovery.model import OWN_SERVICE, Event, Instance, InstanceRecord
 from discovery.naming import sites
-from discovery.reserved_keys import consul_names
+from discovery.reserved_keys import consul_names, core_keys
 from discovery.reserved_keys.consul_records import service_at
 from discovery.store import Store
 from discovery.store.tables.instance_index import Names
@@ -125,14 +125,14 @@ def consul_name(store: Store, namespace: str, service: str) -> str:
     if namespace != consul_names.NAMESPACE:
         return ""
     for key, stored in store.keys(f"{consul_names.SERVICES}{service}/", None, 1):
-        id = consul_names.parts(key, consul_names.SERVICES)[-1]
+        id = core_keys.parts(key, consul_names.SERVICES)[-1]
         if record := service_at(service, id, stored):
             return record.name
     return ""
 
 
 def _consul_id(store: Store, service: str, id: str) -> str:
-    record = service_at(service, id, store.key(consul_names.key(consul_names.SERVICES, service, id)))
+    record = service_at(service, id, store.key(core_keys.key(consul_names.SERVICES, service, id)))
     return "" if record is None else record.id.lower()
 
 

@@ -14,7 +14,7 @@ import msgspec
 
 from discovery.command import Deregister
 from discovery.model import CONTAINER_ID, OWN_SERVICE, HoldKind, Instance, InstanceRecord
-from discovery.reserved_keys import consul_names, consul_records
+from discovery.reserved_keys import consul_names, consul_records, core_keys
 from discovery.reserved_keys.agents import is_loopback
 from discovery.reserved_keys.consul_records import LIVENESS, MAINTENANCE, CheckRecord, ServiceRecord
 from discovery.store import Store
@@ -247,14 +247,14 @@ def probes_host(store: Store, agent: str, spec: Instance) -> bool:
 
 def checks_of(store: Store, label: str, instance: str) -> tuple[CheckRecord, ...]:
     """Return the checks of an instance, or those of the node ``instance`` if ``label`` is empty."""
-    stored = store.keys(consul_names.key(consul_names.CHECKS, label, instance) + "/")
+    stored = store.keys(core_keys.key(consul_names.CHECKS, label, instance) + "/")
     return tuple(check for key, value in stored if (check := consul_records.check_at(key, value)) is not None)
 
 
 def name_of(store: Store, spec: Instance) -> Name:
     """Return the name of a stored instance."""
     if spec.namespace == consul_names.NAMESPACE:
-        stored = store.key(consul_names.key(consul_names.SERVICES, spec.service, spec.id))
+        stored = store.key(core_keys.key(consul_names.SERVICES, spec.service, spec.id))
         service = None if stored is None else consul_records.service_at(spec.service, spec.id, stored)
         if service is not None:
             return Name("service", service.id)
@@ -270,7 +270,7 @@ def candidates(store: Store, agent: str) -> Iterator[Name]:
 
 def check_subject(key: str) -> tuple[str, str, str]:
     """Return the label, the instance or node, and the ID in the key of a check."""
-    label, instance, id = [*consul_names.parts(key, consul_names.CHECKS), "", ""][:3]
+    label, instance, id = [*core_keys.parts(key, consul_names.CHECKS), "", ""][:3]
     return label, instance, id
 
 

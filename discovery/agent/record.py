@@ -28,7 +28,7 @@ from discovery.agent.results import NATIVE
 from discovery.agent.slot import FOREVER, NEVER, Situation, Slot
 from discovery.checks.subjects import Key, consul_key
 from discovery.model import Change, Group, InstanceRecord
-from discovery.reserved_keys import agents, consul_names, consul_records
+from discovery.reserved_keys import agents, consul_names, consul_records, core_keys
 from discovery.reserved_keys.consul_records import LIVENESS, CheckRecord
 from discovery.store import Store
 from discovery.traffic.health import CheckStatus
@@ -86,7 +86,7 @@ class HostRecord:
         self._vacant: Final[dict[Name, Slot]] = {}  # oldest first
         self._awaited_s: Final[dict[Name, float]] = {}  # when the registry acknowledged each awaited entry
         self._index: Final[dict[Location | str | int, Name]] = {}  # by location, check ID and lease
-        self._own_keys: Final = (consul_names.key(consul_names.NODES, agent), agents.liveness_key(agent))
+        self._own_keys: Final = (core_keys.key(core_keys.NODES, agent), agents.liveness_key(agent))
         self._needs_scan = True  # the store may have entries of this host that no revision has shown
         self._refilled_s = NEVER
         self._is_following = True  # false while the agent's name may be another host's
@@ -418,7 +418,7 @@ def _include(table: dict[Name, Slot], slot: Slot, is_included: bool) -> None:
 
 def _joined(store: Store, agent: str) -> int:
     """Return the revision at which an agent was added to the registry, or 0 if the registry does not have it."""
-    check = store.key(consul_names.key(consul_names.CHECKS, "", agent, agents.LIVENESS_CHECK))
+    check = store.key(core_keys.key(consul_names.CHECKS, "", agent, agents.LIVENESS_CHECK))
     return 0 if check is None else check.create_revision
 
 

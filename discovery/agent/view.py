@@ -23,7 +23,7 @@ from discovery.agent.entries import Entry, Location
 from discovery.mappings import changed_keys
 from discovery.model import Change, Group, Instance, InstanceRecord, KeyRecord
 from discovery.registry.waiters import ChangeNotifier
-from discovery.reserved_keys import consul_names, consul_records
+from discovery.reserved_keys import consul_names, consul_records, core_keys
 from discovery.reserved_keys.consul_records import CheckRecord
 from discovery.store import Store
 from discovery.store.layered import VIEW_REASON
@@ -273,7 +273,7 @@ def _subject(change: Change) -> tuple[str, ...]:
     """Return the location of the instance that a change concerns. The result is no location if there is none."""
     for prefix in (consul_names.SERVICES, consul_names.CHECKS):  # the keys that `_key_changes` reads
         if change.name.startswith(prefix):
-            label_and_id = consul_names.parts(change.name, prefix)[:2]
+            label_and_id = core_keys.parts(change.name, prefix)[:2]
             return consul_names.NAMESPACE, *label_and_id
     return change.namespace, change.service, change.name
 
@@ -300,7 +300,7 @@ def _key_changes(store: Store, location: Location, entry: Entry) -> Iterator[Cha
     namespace, label, id = location
     if namespace != consul_names.NAMESPACE:
         return
-    key = consul_names.key(consul_names.SERVICES, label, id)
+    key = core_keys.key(consul_names.SERVICES, label, id)
     stored = consul_records.service_at(label, id, store.key(key))
     service = entry.service
     if service is None and stored is None:
@@ -326,8 +326,8 @@ def _check_changes(store: Store, checks: Sequence[CheckRecord]) -> Iterator[Chan
         if stored is not None and stored == replace(check, output=stored.output):
             continue  # as in the store, a new output alone wakes nobody
         yield _put(key, consul_records.encode(check), check.modify)
-        yield _put(consul_names.key(consul_names.CHECK_IDS, check.node, check.id), key.encode(), check.modify)
-        yield _delete(consul_names.key(consul_names.OUTPUTS, check.label, check.instance, check.id))
+        yield _put(core_keys.key(consul_names.CHECK_IDS, check.node, check.id), key.encode(), check.modify)
+        yield _delete(core_keys.key(consul_names.OUTPUTS, check.label, check.instance, check.id))
 
 
 def _put(key: str, value: bytes, revision: int) -> Change:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from discovery.registry.leader_loop import LeaderLoop
-from discovery.reserved_keys import agents, consul_names
+from discovery.reserved_keys import agents, core_keys
 from discovery.store import Store
 
 if TYPE_CHECKING:  # an edge uses this module too, and has no Raft
@@ -30,7 +30,7 @@ LIST_TTL_S: Final = 3.0
 """How long a received list stays valid."""
 
 _decoder: Final = msgspec.msgpack.Decoder(list[str])
-_AGENT_KEYS: Final = (consul_names.NODES, f"{consul_names.ALIVE}/")
+_AGENT_KEYS: Final = (core_keys.NODES, f"{core_keys.ALIVE}/")
 
 
 class LiveNodes(LeaderLoop):
@@ -117,7 +117,7 @@ class _Agent(msgspec.Struct):
 
 def is_edge(store: Store, name: str) -> bool:
     """Return whether an edge has registered as an agent under this name."""
-    record = store.key(consul_names.NODES + name)
+    record = store.key(core_keys.NODES + name)
     try:
         return record is not None and msgspec.json.decode(record.value, type=_Agent).role == "edge"
     except (msgspec.MsgspecError, ValueError, RecursionError):

@@ -21,7 +21,7 @@ from discovery.errors import Conflict, NotFound
 from discovery.feed.frames import Sample
 from discovery.lease.leadership import require_level
 from discovery.registry import host_removal
-from discovery.reserved_keys import consul_names
+from discovery.reserved_keys import consul_names, core_keys
 from discovery.reserved_keys.agents import (
     DUPLICATE_REMEDY,
     LIVENESS_CHECK,
@@ -50,7 +50,7 @@ def find(store: Store, name: str) -> NodeRecord | None:
 def all_agents(store: Store) -> Iterator[NodeRecord]:
     """Yield the agents in name order. Only they have a liveness check, so other nodes are not visited."""
     checks = (key for key, _ in store.keys(consul_names.NODE_CHECKS) if key.endswith(f"/{LIVENESS_CHECK}"))
-    for name in sorted({consul_names.parts(key, consul_names.NODE_CHECKS)[0] for key in checks}):
+    for name in sorted({core_keys.parts(key, consul_names.NODE_CHECKS)[0] for key in checks}):
         if (node := find(store, name)) is not None:
             yield node
 
@@ -62,12 +62,12 @@ def is_alive(store: Store, name: str) -> bool:
 
 def check_key(name: str) -> str:
     """Return the key of an agent's ``serfHealth`` check."""
-    return consul_names.key(consul_names.CHECKS, "", name, LIVENESS_CHECK)
+    return core_keys.key(consul_names.CHECKS, "", name, LIVENESS_CHECK)
 
 
 def lease_of(store: Store, name: str, registration: str) -> int:
     """Return the lease that an agent's heartbeat renews. Raises NotFound if the agent must register again."""
-    record, alive = store.key(consul_names.key(consul_names.NODES, name)), store.key(liveness_key(name))
+    record, alive = store.key(core_keys.key(core_keys.NODES, name)), store.key(liveness_key(name))
     if record is None or alive is None or not alive.lease or _digest(record.value) != registration:
         raise NotFound(f"agent {name} has failed, or its registration was removed or replaced: register it again")
     return alive.lease

@@ -28,7 +28,7 @@ from discovery.model import Change, Group, InstanceRecord
 from discovery.registry import host_removal
 from discovery.registry.leader_loop import LeaderLoop, scan_keys
 from discovery.registry.service import Registry
-from discovery.reserved_keys import consul_names
+from discovery.reserved_keys import consul_names, core_keys
 from discovery.reserved_keys.consul_records import MAINTENANCE, CheckRecord, ServiceRecord
 
 log: Final = logging.getLogger(__name__)
@@ -98,7 +98,7 @@ class CheckReaper(LeaderLoop):
             self.wake()
         is_planned = _is_planned(group, self._registry.store.last_command)
         for change in group.changes:
-            if change.resource == "key" and change.name.startswith((consul_names.ALIVE, consul_names.CHECKS)):
+            if change.resource == "key" and change.name.startswith((core_keys.ALIVE, consul_names.CHECKS)):
                 self._queue_check(change.name, change.kind == "delete", is_planned)
             elif change.resource == "instance" and change.namespace == consul_names.NAMESPACE:
                 self._queue_instance(change, is_planned)
@@ -108,13 +108,13 @@ class CheckReaper(LeaderLoop):
             is_settled = is_planned and not key.startswith(consul_names.NODE_CHECKS)  # a node may take several plans
             self._due[key] = self._due.get(key, False) or not is_settled
         elif deleted:
-            self._due[consul_names.CHECKS + key.removeprefix(consul_names.ALIVE)] = True
+            self._due[consul_names.CHECKS + key.removeprefix(core_keys.ALIVE)] = True
         self.wake()
 
     def _queue_instance(self, change: Change, is_planned: bool) -> None:
         """Queue a Consul service whose instance was removed or became ready, perhaps through ``/api/v1``."""
         is_ready = isinstance(change.record, InstanceRecord) and change.record.spec.status == "ready"
-        key = consul_names.key(consul_names.SERVICES, change.service, change.name)
+        key = core_keys.key(consul_names.SERVICES, change.service, change.name)
         if self._registry.store.key(key) is None:
             return
         if change.kind == "delete" or (is_ready and not is_planned):
@@ -193,7 +193,7 @@ class CheckReaper(LeaderLoop):
     async def _reconcile(self, key: str) -> None:
         """Make instances match their checks, and remove the records of those that are gone."""
         prefix = consul_names.CHECKS if key.startswith(consul_names.CHECKS) else consul_names.SERVICES
-        label, instance, *_ = [*consul_names.parts(key, prefix), ""]
+        label, instance, *_ = [*core_keys.parts(key, prefix), ""]
         stored = self._registry.store.instance(consul_names.NAMESPACE, label, instance)
         if prefix == consul_names.CHECKS and stored is not None and stored.spec.status == "not_ready":
             check = self._reader().check_at(key)

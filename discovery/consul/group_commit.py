@@ -16,7 +16,7 @@ from typing import Final, Protocol
 from discovery.command import Batch, Command, Guards, Put, Register, TxnDone, Written
 from discovery.errors import ClientError, OutcomeUnknown, Overloaded, RegistryError
 from discovery.registry import forwarded, unconfirmed
-from discovery.reserved_keys import consul_names
+from discovery.reserved_keys import core_keys
 from discovery.store.apply.batch import target
 
 BATCHES_MAX: Final = 64  # in one command
@@ -49,7 +49,7 @@ class MergedBatch:
             return False
         read = dict(batch.guards.keys)
         for key in self._keys.keys() & [*keys, *read]:
-            creates_node = key.startswith(consul_names.NODES) and key in keys and read.get(key) == 0
+            creates_node = key.startswith(core_keys.NODES) and key in keys and read.get(key) == 0
             if not (creates_node and keys[key] == self._keys[key]):  # it would find just that node, and leave it
                 return False
         for prefix, _, _ in batch.guards.prefixes:
@@ -123,7 +123,7 @@ class GroupCommit:
         else:
             group = _Group()
             outcome = self._send(group, batch, actor)
-        nodes = [put.key for put in batch.puts if put.key.startswith(consul_names.NODES)]
+        nodes = [put.key for put in batch.puts if put.key.startswith(core_keys.NODES)]
         self._new_nodes.update(dict.fromkeys(nodes, group))
         try:
             await outcome

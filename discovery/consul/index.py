@@ -368,18 +368,18 @@ class CatalogIndex:
         if key == core_keys.SETTINGS:
             self._mark_service(consul_names.SERVER_SERVICE, revision)
             self._mark_lists(revision, *self._lists)
-        folder = key[: key.find("/", len(consul_names.ALL)) + 1]
+        folder = key[: key.find("/", len(core_keys.ALL)) + 1]
         if folder == consul_names.SERVICE_IDS and change.record is None:
             self._service_left(store, key.removeprefix(folder), revision)
         if folder not in (
             consul_names.SERVICES,
             consul_names.CHECKS,
             consul_names.OUTPUTS,
-            consul_names.NODES,
-            consul_names.ALIVE,
+            core_keys.NODES,
+            core_keys.ALIVE,
         ):
             return
-        match folder, consul_names.parts(key, folder):
+        match folder, core_keys.parts(key, folder):
             case consul_names.SERVICES, [label, id]:
                 instances.add((label, id))
                 self._mark_lists(revision, ALL_SERVICES)
@@ -395,9 +395,9 @@ class CatalogIndex:
                 self._nodes_due.setdefault(node, 0)
             case consul_names.OUTPUTS, [label, id, _]:
                 self._invalidate(label, id)
-            case consul_names.ALIVE, [label, id, agents.LIVENESS_CHECK] if label:  # the brake hides its agent's failure
+            case core_keys.ALIVE, [label, id, agents.LIVENESS_CHECK] if label:  # the brake hides its agent's failure
                 instances.add((label, id))
-            case consul_names.NODES, [node]:
+            case core_keys.NODES, [node]:
                 self._node_record_changed(node, change, revision)
 
     def _invalidate(self, label: str, id: str) -> None:
@@ -408,7 +408,7 @@ class CatalogIndex:
 
     def _instance_changed(self, store: Store, label: str, id: str, revision: int) -> None:
         self._invalidate(label, id)
-        stored = store.key(consul_names.key(consul_names.SERVICES, label, id))
+        stored = store.key(core_keys.key(consul_names.SERVICES, label, id))
         record = None if stored is None else decode(stored.value, ServiceRecord)
         if stored is not None and record is not None:
             self._mark_node(record.node, revision)
@@ -469,7 +469,7 @@ class CatalogIndex:
 
 
 def _stored_node(store: Store, name: str) -> KeyRecord | None:
-    return store.key(consul_names.key(consul_names.NODES, name))
+    return store.key(core_keys.key(core_keys.NODES, name))
 
 
 def _edits_service_ids(group: Group) -> bool:
@@ -501,5 +501,5 @@ def _instances_on(store: Store, node: str) -> Iterator[tuple[str, str]]:
 
 
 def _is_on(store: Store, label: str, id: str, node: str) -> bool:
-    record = service_at(label, id, store.key(consul_names.key(consul_names.SERVICES, label, id)))
+    record = service_at(label, id, store.key(core_keys.key(consul_names.SERVICES, label, id)))
     return record is not None and record.node == node

@@ -24,7 +24,7 @@ from discovery.consul.plan import Plan, Write
 from discovery.consul.sessions import Remaining, expired_delays
 from discovery.errors import PreconditionFailed
 from discovery.model import KeyRecord
-from discovery.reserved_keys import consul_names, kv_entry
+from discovery.reserved_keys import consul_names, core_keys, kv_entry
 from discovery.reserved_keys.consul_records import LockRecord, SessionRecord, encode, session_at
 from discovery.reserved_keys.kv_entry import KVEntry
 from discovery.store import Store
@@ -192,7 +192,7 @@ class TxnPlan:
 
     def _session(self, id: str) -> SessionRecord | None:
         """Return the session with this ID, if it exists."""
-        key = consul_names.key(consul_names.SESSIONS, id)
+        key = core_keys.key(consul_names.SESSIONS, id)
         return session_at(key, self._record(key)) if id else None
 
     def lock(self, op: Op) -> None:

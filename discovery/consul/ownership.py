@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from discovery.consul.plan import Plan
 from discovery.model import KeyRecord
-from discovery.reserved_keys import consul_names
+from discovery.reserved_keys import consul_names, core_keys
 from discovery.reserved_keys.consul_records import Owner, encode
 
 Action = Literal["keep_alive", "read", "disrupt"]
@@ -100,14 +100,14 @@ class OwnerIndex:
     def __init__(self, plan: Plan, kind: IdKind, id: str) -> None:
         self._plan = plan
         self._id = (kind, hashlib.sha256(id.encode()).hexdigest()[:32])
-        self._prefix = consul_names.key(consul_names.OWNERS, *self._id) + "/"
+        self._prefix = core_keys.key(consul_names.OWNERS, *self._id) + "/"
 
     def _key(self, origin: str, node: str) -> str:
-        return consul_names.key(self._prefix, origin or "-", node)
+        return core_keys.key(self._prefix, origin or "-", node)
 
     def former_key(self, origin: str) -> str:
         """Return the key that exists for a while after the entry of a remote client was removed."""
-        return consul_names.key(consul_names.FORMER_OWNERS, *self._id, origin)
+        return core_keys.key(consul_names.FORMER_OWNERS, *self._id, origin)
 
     def _owners(self, keys: Iterable[tuple[str, KeyRecord | None]]) -> list[Owner]:
         decoded = ((key, _read(record)) for key, record in keys)

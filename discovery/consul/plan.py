@@ -32,7 +32,7 @@ from discovery.command import (
 )
 from discovery.errors import ClientError, NotFound, Overloaded, PreconditionFailed
 from discovery.model import InstanceRecord, KeyRecord
-from discovery.reserved_keys import consul_names
+from discovery.reserved_keys import consul_names, core_keys
 from discovery.reserved_keys.consul_records import (
     EXPIRED,
     LIVENESS,
@@ -204,7 +204,7 @@ class CatalogView:
 
     def node(self, name: str) -> NodeRecord | None:
         """Find a stored node."""
-        stored = self.plan.key(consul_names.key(consul_names.NODES, name))
+        stored = self.plan.key(core_keys.key(core_keys.NODES, name))
         if name not in self._nodes or self._nodes[name][0] is not stored:
             self._nodes[name] = stored, node_named(name, stored)
         return self._nodes[name][1]
@@ -215,7 +215,7 @@ class CatalogView:
 
     def service_at(self, label: str, instance: str) -> ServiceRecord | None:
         """Find the service of an instance."""
-        return service_at(label, instance, self.plan.key(consul_names.key(consul_names.SERVICES, label, instance)))
+        return service_at(label, instance, self.plan.key(core_keys.key(consul_names.SERVICES, label, instance)))
 
     def services_of(self, node: str, after: str = "") -> Iterator[ServiceRecord]:
         """Yield the stored services of a node, without adding guards. Start behind the service ID key ``after``."""
@@ -236,7 +236,7 @@ class CatalogView:
 
     def checks_of(self, label: str, instance: str) -> list[CheckRecord]:
         """Return the checks of an instance, or those of the node ``instance`` if ``label`` is empty."""
-        records = self.plan.keys(consul_names.key(consul_names.CHECKS, label, instance) + "/")
+        records = self.plan.keys(core_keys.key(consul_names.CHECKS, label, instance) + "/")
         return [check for key, record in records if (check := check_at(key, record)) is not None]
 
     def current(self, check: CheckRecord) -> CheckRecord:
@@ -257,7 +257,7 @@ def needs_lease(check: CheckRecord) -> bool:
 
 def lease_key(check: CheckRecord) -> str:
     """Return the key that is attached to the lease of a check."""
-    return consul_names.key(consul_names.ALIVE, check.label, check.instance, check.id)
+    return core_keys.key(core_keys.ALIVE, check.label, check.instance, check.id)
 
 
 # Committing

@@ -195,9 +195,7 @@ class CatalogPlan:
 
     def _write_node(self, node: NodeRecord, stored: NodeRecord | None) -> bool:
         """Return whether the record changes. Services that inherit the node's address or locality follow it."""
-        changed = self.plan.ensure(
-            consul_names.key(consul_names.NODES, node.name), encode(replace(node, create=1, modify=1))
-        )
+        changed = self.plan.ensure(core_keys.key(core_keys.NODES, node.name), encode(replace(node, create=1, modify=1)))
         if changed and stored is not None and self.level >= feature_levels.AGENTS:
             self.instances.affected.add(("", node.name))
         return changed
@@ -213,7 +211,7 @@ class CatalogPlan:
             )
         if not (self._remove_services(name) and self._delete_checks("", name)):
             self.remainder = lambda catalog: catalog.remove_node(name)
-        elif self.plan.key(key := consul_names.key(consul_names.NODES, name)) is not None:
+        elif self.plan.key(key := core_keys.key(core_keys.NODES, name)) is not None:
             self.plan.delete(key)
 
     def _remove_services(self, node: str, *, only_local: bool = False) -> bool:
@@ -282,7 +280,7 @@ class CatalogPlan:
         if not any(
             consul_names.service_id_key(name, record.id) in remaining for record in self._view.services_of(name)
         ):
-            self.plan.delete(consul_names.key(consul_names.NODES, name))
+            self.plan.delete(core_keys.key(core_keys.NODES, name))
 
     # Services
 
@@ -424,7 +422,7 @@ class CatalogPlan:
             return False
         qualified = consul_names.qualified_id(record.node, record.id)
         service = (consul_names.NAMESPACE, record.label)
-        keys = [consul_names.key(core_keys.HOLDS, *service, instance) for instance in (plain, qualified)]
+        keys = [core_keys.key(core_keys.HOLDS, *service, instance) for instance in (plain, qualified)]
         if all(self.plan.key(key) is None for key in keys):
             return False  # these reads are guarded, so the usual registration needs no read barrier
         store = self.plan.store
@@ -446,7 +444,7 @@ class CatalogPlan:
             self._claim_service(record, self.instances.specs[record.label, instance])
         self.plan.ensure(consul_names.service_id_key(record.node, record.id), service_pointer(record))
         self.changes_definitions |= self.plan.ensure(
-            consul_names.key(consul_names.SERVICES, record.label, instance), encode(record)
+            core_keys.key(consul_names.SERVICES, record.label, instance), encode(record)
         )
         if previous is not None and moves:
             for check in self._view.checks_of(record.label, instance):
@@ -470,7 +468,7 @@ class CatalogPlan:
         record = self._view.service_at(check.label, check.instance) if check.label else None
         if record is not None and record.local:
             self.plan.put(
-                consul_names.key(consul_names.SERVICES, check.label, check.instance),
+                core_keys.key(consul_names.SERVICES, check.label, check.instance),
                 encode(replace(record, local=False)),
             )
             self.instances.affected.add((check.label, check.instance))
@@ -556,7 +554,7 @@ class CatalogPlan:
             self.plan.change(Deregister(consul_names.NAMESPACE, record.label, instance, reason=reason, detail=detail))
         if not self._delete_checks(record.label, instance):
             return False
-        self.plan.delete(consul_names.key(consul_names.SERVICES, record.label, instance))
+        self.plan.delete(core_keys.key(consul_names.SERVICES, record.label, instance))
         self.plan.delete(consul_names.service_id_key(record.node, record.id))
         if stored.local and self.plan.key(brake := consul_names.brake_key(record.label, instance)) is not None:
             self.plan.delete(brake)
@@ -816,11 +814,11 @@ def _reject_liveness(check: CheckRecord) -> None:
 
 
 def _deregistration_key(node: str, id: str) -> str:
-    return consul_names.key(consul_names.FORMER_OWNERS, "agent", consul_names.qualified_id(node, id))
+    return core_keys.key(consul_names.FORMER_OWNERS, "agent", consul_names.qualified_id(node, id))
 
 
 def _id_key(check: CheckRecord) -> str:
-    return consul_names.key(consul_names.CHECK_IDS, check.node, check.id)
+    return core_keys.key(consul_names.CHECK_IDS, check.node, check.id)
 
 
 def _definition(check: CheckRecord) -> bytes:

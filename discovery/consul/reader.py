@@ -23,7 +23,7 @@ from discovery.config.addresses import parse_ip, split_address
 from discovery.consul.index import MirrorIndex
 from discovery.model import Instance, InstanceRecord
 from discovery.raft.protocol.types import MemberStatus
-from discovery.reserved_keys import consul_names, mirrored
+from discovery.reserved_keys import consul_names, core_keys, mirrored
 from discovery.reserved_keys.agents import LIVENESS_CHECK
 from discovery.reserved_keys.consul_names import node_id
 from discovery.reserved_keys.consul_records import (
@@ -224,12 +224,12 @@ class CatalogReader:
             return
         virtual = () if self.agent_scoped else (self.agent(),)
         cluster_nodes = {member.name: member for member in (*virtual, *self.servers())}
-        stored = {} if self.is_hidden("") else dict(self._store.keys(consul_names.NODES))
-        unstored = (key for name in cluster_nodes if (key := consul_names.key(consul_names.NODES, name)) not in stored)
-        for key in sorted([*stored, *unstored], key=consul_names.unescape):
+        stored = {} if self.is_hidden("") else dict(self._store.keys(core_keys.NODES))
+        unstored = (key for name in cluster_nodes if (key := core_keys.key(core_keys.NODES, name)) not in stored)
+        for key in sorted([*stored, *unstored], key=core_keys.unescape):
             node = read(stored[key], NodeRecord) if key in stored else None
-            if node is None or consul_names.key(consul_names.NODES, node.name) != key:
-                node = cluster_nodes.get(key.removeprefix(consul_names.NODES))
+            if node is None or core_keys.key(core_keys.NODES, node.name) != key:
+                node = cluster_nodes.get(key.removeprefix(core_keys.NODES))
             if node is not None:
                 yield node
 
@@ -246,9 +246,7 @@ class CatalogReader:
 
     def record(self, instance_id: str, label: str) -> ServiceRecord | None:
         """Return the Consul record of an instance of the service ``label``."""
-        return service_at(
-            label, instance_id, self._store.key(consul_names.key(consul_names.SERVICES, label, instance_id))
-        )
+        return service_at(label, instance_id, self._store.key(core_keys.key(consul_names.SERVICES, label, instance_id)))
 
     def find(self, node: str, id: str) -> ServiceRecord | None:
         """Find a service registered through the Consul API by its node and service ID."""
@@ -294,7 +292,7 @@ class CatalogReader:
             return None
         if self.site:
             return ServiceEntry(mirrored.node(spec).record(), instance, None, is_mirrored=True)
-        stored = self._store.key(consul_names.key(consul_names.SERVICES, spec.service, spec.id))
+        stored = self._store.key(core_keys.key(consul_names.SERVICES, spec.service, spec.id))
         record = service_at(spec.service, spec.id, stored)
         if record is None and self._store.instance(consul_names.NAMESPACE, spec.service, spec.id) is None:
             return None  # deregistered while a long list was being built
@@ -326,9 +324,7 @@ class CatalogReader:
 
     def liveness(self, node: NodeRecord) -> CheckRecord | None:
         """Return the ``serfHealth`` check of a node. Only that of an agent is stored, and external nodes have none."""
-        stored = (
-            self.check_at(consul_names.key(consul_names.CHECKS, "", node.name, LIVENESS_CHECK)) if node.role else None
-        )
+        stored = self.check_at(core_keys.key(consul_names.CHECKS, "", node.name, LIVENESS_CHECK)) if node.role else None
         if stored is not None and stored.kind == LIVENESS:
             return stored
         if node.external or node.left:
@@ -413,7 +409,7 @@ class CatalogReader:
 
     def stored_checks(self, label: str, instance: str) -> list[CheckRecord]:
         """Return the stored checks of an instance, or those of the node ``instance`` if ``label`` is empty."""
-        stored = self._store.keys(consul_names.key(consul_names.CHECKS, label, instance) + "/")
+        stored = self._store.keys(core_keys.key(consul_names.CHECKS, label, instance) + "/")
         return [check for key, _ in stored if (check := self.check_at(key)) is not None]
 
     def check_at(self, key: str) -> CheckRecord | None:

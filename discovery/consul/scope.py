@@ -19,7 +19,7 @@ from discovery.consul.parsing import ServiceRegistration
 from discovery.consul.plan import CatalogView, Plan
 from discovery.consul.planner import CatalogPlan
 from discovery.model import Instance
-from discovery.reserved_keys import consul_names
+from discovery.reserved_keys import consul_names, core_keys
 from discovery.reserved_keys.agents import AgentInfo, Caller
 from discovery.reserved_keys.consul_records import (
     CheckRecord,
@@ -292,4 +292,4 @@ def _is_loopback(address: str) -> bool:
 
 def _is_agent_address(store: Store, address: str) -> bool:
     needle = b'"address":' + encode(address)  # faster than decoding every node
-    return any(needle in node.value and b'"role":' in node.value for _, node in store.keys(consul_names.NODES))
+    return any(needle in node.value and b'"role":' in node.value for _, node in store.keys(core_keys.NODES))

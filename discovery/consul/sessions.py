@@ -27,7 +27,7 @@ from discovery.errors import ClientError, Overloaded, PreconditionFailed, Regist
 from discovery.lease.ids import new_lease_id
 from discovery.model import Change, Group, KeyRecord
 from discovery.registry.leader_loop import scan_keys
-from discovery.reserved_keys import consul_names, kv_entry
+from discovery.reserved_keys import consul_names, core_keys, kv_entry
 from discovery.reserved_keys.agents import LIVENESS_CHECK, TTL_MS
 from discovery.reserved_keys.consul_records import (
     LOCK_DELAY_MS_MAX,
@@ -79,7 +79,7 @@ class SessionInvalidator:
         if self._level() >= feature_levels.ATOMIC and (plan := _plan_destroy(self._store(), session)) is not None:
             with contextlib.suppress(PreconditionFailed, TooLarge, Overloaded):
                 await self._write(plan.batch())
-        key = consul_names.key(consul_names.SESSIONS, session)
+        key = core_keys.key(consul_names.SESSIONS, session)
         while (record := self._store().key(key)) is not None:  # a renewal may move it to another lease
             await self._write(Revoke(record.lease) if record.lease else Delete(key))
 
@@ -92,7 +92,7 @@ class SessionInvalidator:
     async def _release_lock(self, session: str, marker: str) -> bool:
         """Release one lock. Return false if the session still exists or a concurrent write interfered."""
         plan = Plan(self._store())
-        if plan.key(consul_names.key(consul_names.SESSIONS, session)) is not None:
+        if plan.key(core_keys.key(consul_names.SESSIONS, session)) is not None:
             return False
         _plan_release(plan, marker)
         return await commit_keys(plan, self._write, self._level())
@@ -100,7 +100,7 @@ class SessionInvalidator:
 
 def _plan_destroy(store: Store, session: str) -> Plan | None:
     """Plan the end of a session with all its locks; return ``None`` if it is gone or needs several commands."""
-    plan, key = Plan(store), consul_names.key(consul_names.SESSIONS, session)
+    plan, key = Plan(store), core_keys.key(consul_names.SESSIONS, session)
     record = plan.key(key)
     if record is None or (record.lease and not store.lease_terms()[record.lease].implicit):
         return None  # a separately granted lease would outlive the key and still accept renewals
@@ -203,7 +203,7 @@ class SessionReaper:
         async for key, record in scan_keys(lambda: self._registry.store, consul_names.SESSIONS):
             self._on_session_change(key, record)
         async for key, _ in scan_keys(lambda: self._registry.store, consul_names.LOCKS):
-            self.due[consul_names.parts(key, consul_names.LOCKS)[0]] = None
+            self.due[core_keys.parts(key, consul_names.LOCKS)[0]] = None
 
     def reset(self) -> None:
         """Clear the tracked sessions after losing leadership."""
@@ -224,7 +224,7 @@ class SessionReaper:
             self._on_session_change(change.name, change.record if isinstance(change.record, KeyRecord) else None)
 
     def _on_session_change(self, key: str, record: KeyRecord | None) -> None:
-        [id, *_] = consul_names.parts(key, consul_names.SESSIONS)
+        [id, *_] = core_keys.parts(key, consul_names.SESSIONS)
         session = session_at(key, record)
         self._unwatch(id)
         if session is not None:
@@ -291,7 +291,7 @@ class SessionReaper:
 
     def _has_ended(self, id: str) -> bool:
         """Return whether a session is gone or no longer valid."""
-        key = consul_names.key(consul_names.SESSIONS, id)
+        key = core_keys.key(consul_names.SESSIONS, id)
         record = self._registry.store.key(key)
         session = session_at(key, record)
         if session is None:

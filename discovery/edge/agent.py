@@ -31,7 +31,7 @@ from discovery.edge.replica import Replica
 from discovery.errors import Conflict, NotApplied, RegistryError
 from discovery.model import is_host_name
 from discovery.registry.clocks import EdgeClock
-from discovery.reserved_keys import consul_names, consul_records
+from discovery.reserved_keys import consul_records, core_keys
 from discovery.reserved_keys.agents import TTL_MS, AgentInfo, Registration
 from discovery.retry.server_list import ServerList
 from discovery.security import client_tls
@@ -259,7 +259,7 @@ async def _node_addresses(replica: Replica) -> list[str]:
     polls = round(NODE_WAIT_S / NODE_POLL_S)
     while True:
         status = replica.status()
-        stored = (replica.store.key(consul_names.key(consul_names.NODES, member.id)) for member in status.members)
+        stored = (replica.store.key(core_keys.key(core_keys.NODES, member.id)) for member in status.members)
         nodes = [
             node for key in stored if key is not None and (node := consul_records.read(key, consul_records.NodeRecord))
         ]

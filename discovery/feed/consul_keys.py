@@ -16,8 +16,8 @@ from discovery import model, validation
 from discovery.naming.zones import CONSUL_ZONE
 from discovery.reserved_keys import service_addresses, sync_keys
 from discovery.reserved_keys.agents import read_settings
-from discovery.reserved_keys.consul_names import NODES, QUERIES
-from discovery.reserved_keys.core_keys import SETTINGS
+from discovery.reserved_keys.consul_names import QUERIES
+from discovery.reserved_keys.core_keys import NODES, SETTINGS
 from discovery.reserved_keys.prepared_queries import failover_names
 from discovery.reserved_keys.sync_keys import SITE_ROOT
 from discovery.traffic import placement

@@ -24,7 +24,7 @@ from discovery.node.address_plan import AddressPlan, Surroundings
 from discovery.registry.agent_directory import AgentDirectory
 from discovery.reserved_keys import core_keys, service_addresses
 from discovery.reserved_keys.agents import stored_settings
-from discovery.reserved_keys.consul_names import ALIVE
+from discovery.reserved_keys.core_keys import ALIVE
 from discovery.system.state_file import StateFile, follow_directory
 from discovery.traffic.hosts import AddressState
 from discovery.traffic.selection import Position

@@ -38,7 +38,7 @@ from discovery.raft.node import Raft
 from discovery.registry import host_removal, lost_data, restored_tokens
 from discovery.registry.agent_contacts import Lag
 from discovery.registry.service import Registry
-from discovery.reserved_keys import consul_names, core_keys
+from discovery.reserved_keys import core_keys
 from discovery.reserved_keys.agents import NEW_CLUSTER, SETTINGS_KEY, liveness_key
 from discovery.store import Store
 from discovery.store.snapshot import backup
@@ -182,12 +182,12 @@ class AwaitedLeases:
 def _nodes(store: Store, hosts: Iterable[str]) -> set[str]:
     """Return the names of the nodes in a store, and those of the ``hosts`` that were nodes before their removal."""
     nodes = {
-        key.removeprefix(consul_names.NODES)
-        for key, record in store.keys(consul_names.NODES)
+        key.removeprefix(core_keys.NODES)
+        for key, record in store.keys(core_keys.NODES)
         if agent_records.role(record) == "node"
     }
     for host in hosts:
-        if store.key(consul_names.NODES + host) is None and host_removal.is_revoked(store, host_tokens.of_node(host)):
+        if store.key(core_keys.NODES + host) is None and host_removal.is_revoked(store, host_tokens.of_node(host)):
             nodes.add(host)  # the leader has already deleted its agent
     return nodes
 

@@ -12,7 +12,7 @@ import msgspec
 from discovery.model import Group, Instance, KeyRecord, is_label
 from discovery.registry.waiters import ChangeNotifier
 from discovery.reserved_keys.agents import LIVENESS_CHECK, is_loopback, liveness_key
-from discovery.reserved_keys.consul_names import ALIVE, NODES
+from discovery.reserved_keys.core_keys import ALIVE, NODES
 from discovery.store import Store
 from discovery.traffic import placement, reach
 from discovery.traffic.hosts import Host, HostNetwork, Hosts

@@ -58,7 +58,7 @@ from discovery.registry.disk_health import DiskHealth
 from discovery.registry.metrics import conditions_of
 from discovery.registry.readiness import REMOVED, Freshness, Problem, problems
 from discovery.registry.waiters import ChangeNotifier
-from discovery.reserved_keys.consul_names import NODES
+from discovery.reserved_keys.core_keys import NODES
 from discovery.store import Outcome, Store
 from discovery.store.failure_text import to_exception
 

@@ -1,7 +1,7 @@
 """The reserved keys of the store: their names and records. No I/O.
 
 - The table of all own keys, and the rules for wide prefixes and direct writes: :mod:`.own_keys`.
-- Holds, marks, issuers and the cluster settings: :mod:`.core_keys`.
+- The keys of agents, holds, marks, issuers and the cluster settings: :mod:`.core_keys`.
 - Consul clients: :mod:`.consul_names`, :mod:`.consul_records`, :mod:`.kv_entry` and :mod:`.prepared_queries`.
 - Agents and the cluster settings: :mod:`.agents`. :mod:`.edge_keys` says which keys stay off edges.
 - Syncs: :mod:`.sync_keys`. :mod:`.mirrored` describes their instances in Consul's terms.

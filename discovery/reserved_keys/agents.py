@@ -218,4 +218,4 @@ def stored_settings(key: Callable[[str], KeyRecord | None]) -> ClusterSettings:
 
 def liveness_key(name: str) -> str:
     """Return the key that is attached to an agent's lease. It exists while the agent is alive."""
-    return f"{consul_names.ALIVE}/{name}/{LIVENESS_CHECK}"
+    return f"{core_keys.ALIVE}/{name}/{LIVENESS_CHECK}"

@@ -16,6 +16,8 @@ from urllib.parse import unquote
 from discovery import limits, model
 from discovery.access.acl import EVERYTHING, AccessTarget, Permission
 from discovery.naming import sites
+from discovery.reserved_keys import core_keys
+from discovery.reserved_keys.core_keys import ALIVE, ALL, escape, escape_chars, unescape
 
 DATACENTER: Final = "dc1"
 """The default name of the datacenter."""
@@ -32,9 +34,7 @@ AS_CONSUL: Final = " as consul"
 
 
 # Key prefixes. They are a stored format; :mod:`.consul_records` describes the values, and :mod:`.own_keys` lists them.
-ALL: Final = "consul/"  # every key that the Consul API writes, and those of :mod:`.core_keys`
 KV: Final = "consul/kv/"  # the clients' key-value data; all other keys are the API's own records
-NODES: Final = "consul/node/"  # agents, and the nodes registered through catalog/register
 SERVICES: Final = "consul/service/"
 SERVICE_IDS: Final = "consul/service-id/"  # index: node and service ID -> service label, and "/INSTANCE" if stored
 CHECKS: Final = "consul/check/"
@@ -42,7 +42,6 @@ NODE_CHECKS: Final = f"{CHECKS}/"  # they have an empty service label
 CHECK_IDS: Final = "consul/check-id/"  # index: node and check ID -> key of the check
 OWNERS: Final = "consul/owner/"  # index: service or check ID -> the nodes that have it
 FORMER_OWNERS: Final = "consul/former-owner/"  # on a lease: a remote client's replica of a shared ID was removed
-ALIVE: Final = "consul/alive/"  # SERVICE/INSTANCE/CHECK, which exists while the lease of a TTL check lives
 OUTPUTS: Final = "consul/says/"  # not longer than CHECKS, so that any valid check key has a valid output key
 INHERITED: Final = "consul/inherited/"  # on a lease: the mirrored status of a check that is not registered yet
 SESSIONS: Final = "consul/session/"
@@ -58,9 +57,6 @@ _DIGEST_CHARS: Final = 8
 _INVALID_LABEL_CHARS: Final = re.compile(r"[^a-z0-9]+")
 _INVALID_ID_CHARS: Final = re.compile(r"[^A-Za-z0-9._:-]+")
 _RULE_TO_MAP: Final = re.compile(rf"(?P<scope>\w+:[^:/]+)/(?P<service>[^*]+){AS_CONSUL}")
-
-
-_ESCAPE_SEQUENCE: Final = re.compile(r"%(25|2F|00|2E)")
 _DOT_SEGMENT: Final = re.compile(r"\.(?<![^/]\.)(?=\.?(?:/|\Z))")  # the first dot of a segment "." or ".."
 
 
@@ -140,37 +136,9 @@ def node_id(name: str) -> str:
 # Keys of records
 
 
-def escape(part: str) -> str:
-    """Escape text for use as one key segment, which cannot contain a slash or NUL, or be ``.`` or ``..``."""
-    if "/" in part or "%" in part or "\0" in part:
-        return _escape_chars(part)
-    return f"%2E{part[1:]}" if part in (".", "..") else part
-
-
-def _escape_chars(text: str) -> str:
-    return text.replace("%", "%25").replace("/", "%2F").replace("\0", "%00")
-
-
-def unescape(segment: str) -> str:
-    """Reverse :func:`escape`."""
-    return _ESCAPE_SEQUENCE.sub(lambda match: chr(int(match[1], 16)), segment) if "%" in segment else segment
-
-
-def key(prefix: str, *parts: str) -> str:
-    """Build a key under ``prefix`` with one escaped segment per part."""
-    text = "".join(parts)
-    is_plain = not ("/" in text or "%" in text or "\0" in text or "." in parts or ".." in parts)
-    return prefix + "/".join(parts if is_plain else map(escape, parts))
-
-
-def parts(key: str, prefix: str) -> list[str]:
-    """Reverse :func:`key`."""
-    return list(map(unescape, key.removeprefix(prefix).split("/")))
-
-
 def service_id_key(node: str, id: str) -> str:
     """Return the index key of a service ID on a node."""
-    return key(SERVICE_IDS, instance_id(node, id))
+    return core_keys.key(SERVICE_IDS, instance_id(node, id))
 
 
 def service_ids_prefix(node: str) -> str:
@@ -221,7 +189,7 @@ def kv_prefixes(prefix: str) -> list[str]:
     """
     *parents, last = prefix.split("/")
     head = KV + "".join(f"{escape(segment)}/" for segment in parents)
-    plain = head + _escape_chars(last)
+    plain = head + escape_chars(last)
     return [plain, head + escape(last)] if last in (".", "..") else [plain]
 
 

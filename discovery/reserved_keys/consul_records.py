@@ -13,7 +13,7 @@ import msgspec
 
 from discovery import limits
 from discovery.model import KeyRecord
-from discovery.reserved_keys import consul_names
+from discovery.reserved_keys import consul_names, core_keys
 from discovery.reserved_keys.agents import LIVENESS_CHECK, ClientPlace
 from discovery.traffic import health
 from discovery.traffic.hosts import HostNetwork
@@ -276,7 +276,7 @@ def service_pointer(record: ServiceRecord) -> bytes:
 def pointer_target(id_key: str, pointer: KeyRecord) -> tuple[str, str]:
     """Return the label and the instance ID that a key in the index of service IDs points to."""
     label, _, instance = pointer.value.decode("utf-8", "replace").partition("/")
-    return label, instance or consul_names.unescape(id_key.removeprefix(consul_names.SERVICE_IDS))
+    return label, instance or core_keys.unescape(id_key.removeprefix(consul_names.SERVICE_IDS))
 
 
 def service_by_id(get: Callable[[str], KeyRecord | None], id_key: str) -> ServiceRecord | None:
@@ -285,7 +285,7 @@ def service_by_id(get: Callable[[str], KeyRecord | None], id_key: str) -> Servic
     if pointer is None:
         return None
     label, instance = pointer_target(id_key, pointer)
-    record = service_at(label, instance, get(consul_names.key(consul_names.SERVICES, label, instance)))
+    record = service_at(label, instance, get(core_keys.key(consul_names.SERVICES, label, instance)))
     return record if record is not None and consul_names.service_id_key(record.node, record.id) == id_key else None
 
 
@@ -297,12 +297,12 @@ def find_service(get: Callable[[str], KeyRecord | None], node: str, id: str) -> 
 
 def find_node(get: Callable[[str], KeyRecord | None], name: str) -> NodeRecord | None:
     """Find a stored node by its name. ``get`` reads a key."""
-    return node_named(name, get(consul_names.key(consul_names.NODES, name)))
+    return node_named(name, get(core_keys.key(core_keys.NODES, name)))
 
 
 def check_by_id(get: Callable[[str], KeyRecord | None], node: str, id: str) -> CheckRecord | None:
     """Find a check by its node and ID, without its latest output. ``get`` reads a key."""
-    pointer = get(consul_names.key(consul_names.CHECK_IDS, node, id))
+    pointer = get(core_keys.key(consul_names.CHECK_IDS, node, id))
     if pointer is None:
         return None
     key = pointer.value.decode("utf-8", "replace")
@@ -360,7 +360,7 @@ def service_at(label: str, instance: str, stored: KeyRecord | None) -> ServiceRe
 
 def key_of(check: CheckRecord) -> str:
     """Return the key of a check."""
-    return consul_names.key(consul_names.CHECKS, check.label, check.instance, check.id)
+    return core_keys.key(consul_names.CHECKS, check.label, check.instance, check.id)
 
 
 def check_at(key: str, stored: KeyRecord | None, output: KeyRecord | None = None) -> CheckRecord | None:
@@ -376,7 +376,7 @@ def check_at(key: str, stored: KeyRecord | None, output: KeyRecord | None = None
 def session_at(key: str, stored: KeyRecord | None) -> SessionRecord | None:
     """Decode a session; ``None`` if it is absent, invalid or belongs to another key."""
     session = None if stored is None else read(stored, SessionRecord)
-    return session if session is not None and consul_names.key(consul_names.SESSIONS, session.id) == key else None
+    return session if session is not None and core_keys.key(consul_names.SESSIONS, session.id) == key else None
 
 
 def liveness_check(node: str, *, alive: bool, kind: str = LIVENESS) -> CheckRecord:

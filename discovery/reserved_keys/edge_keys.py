@@ -11,13 +11,13 @@ from collections.abc import Callable
 from typing import Final
 
 from discovery.model import KeyRecord
-from discovery.reserved_keys import consul_names, sync_keys
+from discovery.reserved_keys import consul_names, core_keys, sync_keys
 from discovery.reserved_keys.agents import stored_settings
 
 Lookup = Callable[[str], KeyRecord | None]
 """Returns the record of a key in a state."""
 
-MARKER: Final = f"{consul_names.ALL}withheld"
+MARKER: Final = f"{core_keys.ALL}withheld"
 _PRIVATE: Final = (consul_names.KV, consul_names.LOCKS, consul_names.DELAYS)  # locks name keys
 _SYNC_PARTS: Final = (
     sync_keys.LEASE, sync_keys.REPLICA, sync_keys.CONNECTED, sync_keys.STALE, sync_keys.SOURCE, sync_keys.CLAIM
@@ -26,7 +26,7 @@ _SYNC_PARTS: Final = (
 
 def is_of_users(key: str, prefix: bool = False) -> bool:
     """Return whether a key, or with ``prefix`` any key that starts with it, stays off edges."""
-    if key.startswith(consul_names.ALL):
+    if key.startswith(core_keys.ALL):
         return key.startswith(_PRIVATE) or (prefix and any(private.startswith(key) for private in _PRIVATE))
     return not (key.startswith(sync_keys.ALL) and sync_keys.split(key)[1] in _SYNC_PARTS) or (prefix and key[-1] != "/")
 

@@ -105,7 +105,7 @@ def _is_object(key: str, value: bytes) -> bool:
 
 
 def _is_hold(key: str, value: bytes) -> bool:
-    names = consul_names.parts(key, core_keys.HOLDS)
+    names = core_keys.parts(key, core_keys.HOLDS)
     is_host_or_instance = len(names) in (1, 3) and all(names)
     intent = core_keys.read_intent(value)
     return is_host_or_instance and bool(intent.holds) and _record(Intent)(key, value)
@@ -133,11 +133,11 @@ def _is_opening(key: str, value: bytes) -> bool:
 
 
 def _is_key_of_node(key: str, node: consul_records.NodeRecord) -> bool:
-    return key == consul_names.key(consul_names.NODES, node.name)
+    return key == core_keys.key(core_keys.NODES, node.name)
 
 
 def _is_key_of_service(key: str, service: consul_records.ServiceRecord) -> bool:
-    return key == consul_names.key(consul_names.SERVICES, service.label, consul_records.instance_of(service))
+    return key == core_keys.key(consul_names.SERVICES, service.label, consul_records.instance_of(service))
 
 
 def _is_key_of_check(key: str, check: consul_records.CheckRecord) -> bool:
@@ -145,7 +145,7 @@ def _is_key_of_check(key: str, check: consul_records.CheckRecord) -> bool:
 
 
 def _is_key_of_session(key: str, session: consul_records.SessionRecord) -> bool:
-    return key == consul_names.key(consul_names.SESSIONS, session.id)
+    return key == core_keys.key(consul_names.SESSIONS, session.id)
 
 
 def _points_to_service(key: str, value: bytes) -> bool:
@@ -196,7 +196,7 @@ TABLE: Final = (
         "service",
     ),
     # The catalog of agents and Consul clients
-    Entry(consul_names.NODES, "a node", _record(consul_records.NodeRecord, _is_key_of_node), has_agent_records=True),
+    Entry(core_keys.NODES, "a node", _record(consul_records.NodeRecord, _is_key_of_node), has_agent_records=True),
     Entry(consul_names.SERVICES, "a Consul service", _record(consul_records.ServiceRecord, _is_key_of_service)),
     Entry(consul_names.SERVICE_IDS, "the index of Consul services", _points_to_service),
     Entry(
@@ -204,7 +204,7 @@ TABLE: Final = (
     ),
     Entry(consul_names.CHECK_IDS, "the index of checks", _points_to_check, has_agent_records=True),
     Entry(consul_names.OUTPUTS, "the output of a check", _any, has_agent_records=True),
-    Entry(consul_names.ALIVE, "the lease of a check", _is_empty, has_agent_records=True),
+    Entry(core_keys.ALIVE, "the lease of a check", _is_empty, has_agent_records=True),
     Entry(consul_names.INHERITED, "the status of a mirrored check", _is_status),
     Entry(consul_names.OWNERS, "the owner of a Consul ID", _record(consul_records.Owner)),
     Entry(consul_names.FORMER_OWNERS, "the former owner of a Consul ID", _is_former_owner),

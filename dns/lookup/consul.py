@@ -33,7 +33,7 @@ from discovery.dns.zone.service import ServiceView
 from discovery.dns.zone.tag_index import PASSING, PASSING_TAG, Criteria, InstanceGroup, lower_tags
 from discovery.feed import consul_keys
 from discovery.model import OWN_SERVICE, Instance
-from discovery.reserved_keys import consul_names
+from discovery.reserved_keys import consul_names, core_keys
 from discovery.reserved_keys.prepared_queries import failover_sites
 from discovery.traffic.default_port import consul_port
 
@@ -351,7 +351,7 @@ def _node(catalog: Catalog, zone: Origin, labels: Labels, rtype: int) -> LookupR
             result.view = None
             return result
     if node is None and (mirror := catalog.mirrors.node(label)) is not None:  # 4
-        nodes = catalog.origin.new_view(*consul_keys.DNS_LOCATIONS[consul_names.NODES])
+        nodes = catalog.origin.new_view(*consul_keys.DNS_LOCATIONS[core_keys.NODES])
         nodes.put(consul_keys.mirrored_node(mirror))
         node = cname_chain.named(nodes, label)
     if nodes is None or node is None:

@@ -40,7 +40,7 @@ from discovery.model import DEFAULTS_SERVICE, Instance, Service
 from discovery.naming import name_text, sites, static_records
 from discovery.naming.static_records import StaticRecords
 from discovery.naming.zones import CONSUL_ZONE, Zones, ancestors, forward_zones, is_reverse, is_within
-from discovery.reserved_keys import consul_names, core_keys, service_addresses, sync_keys
+from discovery.reserved_keys import core_keys, service_addresses, sync_keys
 from discovery.traffic import marks
 from discovery.traffic.hosts import Hosts
 from discovery.traffic.networks import Networks
@@ -60,7 +60,7 @@ SPEC_VERSION: Final = b"1.1.0"  # Kubernetes DNS-Based Service Discovery, sectio
 ADDRESS_TYPES: Final = (codes.A, codes.AAAA)
 ADDRESS_SIZES: Final = {codes.A: 2 + 4, codes.AAAA: 2 + 16}  # RDATA with its length prefix
 HINFO_RFC8482: Final = rdata(b"\x07RFC8482\x00")
-CONSUL_NODES: Final = tuple(part.encode() for part in consul_keys.DNS_LOCATIONS[consul_names.NODES])
+CONSUL_NODES: Final = tuple(part.encode() for part in consul_keys.DNS_LOCATIONS[core_keys.NODES])
 """The pseudo-service whose instances are the Consul nodes."""
 CONSUL_SWITCH: Final = tuple(part.encode() for part in consul_keys.DNS_LOCATIONS[core_keys.SETTINGS])
 """The pseudo-service that exists while the cluster settings enable the Consul zone."""
@@ -484,8 +484,8 @@ class Zone:
             if own is not None:
                 ends_full_sync = is_first and own.network.has_service_addresses
                 self.service_addresses.set_state(own.service_addresses, ends_full_sync=ends_full_sync)
-        elif store_key.startswith(consul_names.NODES):
-            self.hosts.put(store_key.removeprefix(consul_names.NODES), consul_keys.host_of(spec))
+        elif store_key.startswith(core_keys.NODES):
+            self.hosts.put(store_key.removeprefix(core_keys.NODES), consul_keys.host_of(spec))
 
     def _put_address(self, key: str, value: str) -> None:
         """Take over the key of a service address. Its value is empty if it was deleted."""

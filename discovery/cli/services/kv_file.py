@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from discovery import limits, validation
-from discovery.reserved_keys import consul_names, own_keys
+from discovery.reserved_keys import consul_names, core_keys, own_keys
 from discovery.syntax import inputs
 
 """The native keys that store the Consul API's keys, sessions and catalog."""
@@ -254,7 +254,7 @@ def _parse_entry(item: dict[str, Any], prefix: str) -> Entry:
 
 def is_cluster_state(key: str) -> bool:
     """Return whether a key has a record that is valid only in its cluster, so that no file may carry it."""
-    return key.startswith(consul_names.ALL) and own_keys.find(key) is not None
+    return key.startswith(core_keys.ALL) and own_keys.find(key) is not None
 
 
 def _validate_native(entry: Entry) -> None:

@@ -22,13 +22,13 @@ from discovery.reserved_keys.agents import read_settings
 from discovery.traffic.health import hold_of
 
 _INTERNAL: Final = (
-    consul_names.ALL,
-    *(entry.prefix for entry in own_keys.TABLE if entry.folder != consul_names.ALL and not entry.is_audited),
+    core_keys.ALL,
+    *(entry.prefix for entry in own_keys.TABLE if entry.folder != core_keys.ALL and not entry.is_audited),
 )
 _NODE_MAINTENANCE: Final = "/_node_maintenance"
 _DESCRIBED: Final = (
     core_keys.SETTINGS,
-    consul_names.NODES,
+    core_keys.NODES,
     consul_names.QUERIES,
     consul_names.NODE_CHECKS,
     openings.PREFIX,
@@ -81,8 +81,8 @@ def internal_key(key: str, old: KeyRecord | None, value: bytes | None, level: in
     if key == core_keys.SETTINGS:
         changes = _differences(asdict(read_settings(before)), asdict(read_settings(value)))
         return Entry("setting", "changed", "cluster", changes) if changes else None
-    if key.startswith(consul_names.NODES):
-        return _edge(key.removeprefix(consul_names.NODES), _edge_address(before), _edge_address(value))
+    if key.startswith(core_keys.NODES):
+        return _edge(key.removeprefix(core_keys.NODES), _edge_address(before), _edge_address(value))
     if key.startswith(consul_names.QUERIES):
         return Entry("setting", _action(before, value), key, "prepared query")
     if key.startswith(openings.PREFIX):

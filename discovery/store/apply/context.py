@@ -41,7 +41,7 @@ from discovery.model import (
     lease_text,
 )
 from discovery.naming import sites
-from discovery.reserved_keys import consul_names, core_keys
+from discovery.reserved_keys import core_keys
 from discovery.reserved_keys.agents import liveness_key, stored_settings
 from discovery.store.apply import audit, intents
 from discovery.store.tables.agent_records import is_agent, liveness_agent
@@ -57,9 +57,9 @@ from discovery.validation import summary
 
 _KEYS_THAT_END_MARKS: Final = (
     core_keys.SETTINGS,
-    consul_names.NODES,
+    core_keys.NODES,
     core_keys.SUSPECTS,
-    f"{consul_names.ALIVE}/",
+    f"{core_keys.ALIVE}/",
 )
 
 
@@ -261,7 +261,7 @@ class ApplyContext:
     def _follow_hold_keys(self) -> None:
         """Serve what the changed holds imply. Any command that writes or removes keys may have changed them."""
         has_ended_maintenance = any(
-            key not in self.tables.keys.records and len(consul_names.parts(key, core_keys.HOLDS)) == 1
+            key not in self.tables.keys.records and len(core_keys.parts(key, core_keys.HOLDS)) == 1
             for key in self._hold_keys
         )
         if has_ended_maintenance:
@@ -446,8 +446,8 @@ class ApplyContext:
                 self._doubt_port_marks(host)
             else:  # an agent that registers has a running host
                 self.unmark(host, "host")
-        elif key.startswith(consul_names.NODES) and not is_agent(stored):
-            self.unmark(key.removeprefix(consul_names.NODES), "host", "port")
+        elif key.startswith(core_keys.NODES) and not is_agent(stored):
+            self.unmark(key.removeprefix(core_keys.NODES), "host", "port")
         elif key.startswith(core_keys.SUSPECTS) and stored is None:
             self.unmark(key.removeprefix(core_keys.SUSPECTS), "host")
         elif key == core_keys.SETTINGS and not stored_settings(keys.records.get).suspects:

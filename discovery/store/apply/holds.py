@@ -116,7 +116,7 @@ def _too_many(subjects: str) -> Failure:
 
 
 def _is_consul_service(ctx: ApplyContext, spec: Instance) -> bool:
-    key = consul_names.key(consul_names.SERVICES, spec.service, spec.id)
+    key = core_keys.key(consul_names.SERVICES, spec.service, spec.id)
     return spec.namespace == consul_names.NAMESPACE and key in ctx.tables.keys.records
 
 
@@ -191,7 +191,7 @@ def set_host_maintenance(ctx: ApplyContext, command: SetHostMaintenance) -> Resu
     """Start or end the maintenance of a host, and serve its instances accordingly."""
     host = command.host
     hosts = ctx.tables.keys.holds.hosts
-    key = consul_names.key(core_keys.HOLDS, host)
+    key = core_keys.key(core_keys.HOLDS, host)
     if errors := validation.node(host) + validation.key(key, level=ctx.level):
         return invalid(errors)
 

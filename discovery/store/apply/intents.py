@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from discovery import limits
 from discovery.command import AuditKind, Deregister
 from discovery.model import CONTAINER_ID, HoldKind, Instance, InstanceRecord
-from discovery.reserved_keys import consul_names, core_keys
+from discovery.reserved_keys import core_keys
 from discovery.store.tables.departures import INVOLUNTARY
 from discovery.store.tables.drains import InstanceKey
 from discovery.store.tables.state import Tables
@@ -78,7 +78,7 @@ def own(tables: Tables, spec: Instance) -> Instance:
 
 def write(ctx: Context, names: tuple[str, ...], intent: Intent) -> None:
     """Store the intent for a host or an instance, unless it is unchanged. One without holds is removed."""
-    key = consul_names.key(core_keys.HOLDS, *names)
+    key = core_keys.key(core_keys.HOLDS, *names)
     stored = ctx.tables.keys.records.get(key)
     if intent.holds:
         value = msgspec.json.encode(intent)
@@ -150,7 +150,7 @@ def affected_by(tables: Tables, keys: Iterable[str]) -> list[InstanceRecord]:
     found: dict[InstanceKey, InstanceRecord] = {}
     hosts = set()
     for key in keys:
-        match consul_names.parts(key, core_keys.HOLDS):
+        match core_keys.parts(key, core_keys.HOLDS):
             case [host]:
                 hosts.add(host)
             case [namespace, service, id]:

@@ -14,7 +14,7 @@ from discovery import feature_levels, limits, validation
 from discovery.command import Compare, Delete, Failure, Get, OpResult, Put, Result, Txn, TxnDone, TxnOp
 from discovery.errors import FieldError
 from discovery.model import KeyRecord
-from discovery.reserved_keys import consul_names
+from discovery.reserved_keys import core_keys
 from discovery.store.apply.catalog import check_attachment_limit
 from discovery.store.apply.context import ApplyContext, check_revision, invalid, limit_reached, unknown_lease
 from discovery.store.apply.quotas import Growth, fits_any_keys
@@ -103,7 +103,7 @@ def _matching(ctx: ApplyContext, op: Delete | Get) -> Iterable[str]:
 def _legacy_matching(ctx: ApplyContext, op: Delete | Get) -> Iterable[str]:
     """Return the keys that a prefix covers below feature level 15. From level 8, it skips agents and settings."""
     keys = ctx.tables.keys
-    names_folder = isinstance(op, Get) and op.key.startswith(consul_names.ALL)
+    names_folder = isinstance(op, Get) and op.key.startswith(core_keys.ALL)
     if ctx.level < feature_levels.AGENTS or names_folder:
         return keys.with_prefix(op.key)
     return keys.without_agent_records(keys.with_prefix(op.key))

@@ -9,7 +9,7 @@ from discovery import limits, validation
 from discovery.command import MarkHost, MarkPorts, Result
 from discovery.errors import FieldError
 from discovery.model import InstanceRecord
-from discovery.reserved_keys import consul_names, consul_records, core_keys
+from discovery.reserved_keys import consul_records, core_keys
 from discovery.reserved_keys.agents import liveness_key, stored_settings
 from discovery.store.apply.context import ApplyContext, invalid
 from discovery.store.tables.agent_records import is_agent
@@ -33,7 +33,7 @@ def mark_host(ctx: ApplyContext, command: MarkHost) -> Result:
     has_returned_since = max(registered_revision, unmarked_revision) > command.revision
     if has_returned_since or key in keys.records:
         return ctx.written()
-    if not is_agent(keys.records.get(consul_names.NODES + host)) or not _is_enabled(ctx):
+    if not is_agent(keys.records.get(core_keys.NODES + host)) or not _is_enabled(ctx):
         return ctx.written()
 
     ctx.put_key(key, b"%d" % ctx.wall_ms, lease=0)

@@ -22,7 +22,7 @@ from discovery.access.token_lifecycle import is_expired, is_expiring_login, logi
 from discovery.command import Failure, Result, Stage, Switch, Unstage, Written
 from discovery.errors import CorruptData, FieldError, InvalidInput
 from discovery.model import OWN_SERVICE, InstanceRecord, KeyRecord, Token
-from discovery.reserved_keys import consul_names, core_keys, overlay_blocks, own_keys
+from discovery.reserved_keys import core_keys, overlay_blocks, own_keys
 from discovery.store.apply import restored_holds
 from discovery.store.apply.context import ApplyContext, invalid
 from discovery.store.apply.leases import check_history_id
@@ -402,7 +402,7 @@ def _keep_agents(old: Tables, fresh: Tables) -> None:
 
 def _live_agents(tables: Tables) -> dict[int, str]:
     """Return the names of the agents that have a lease, by lease ID."""
-    leases = (tables.keys.records[key].lease for key in tables.keys.with_prefix(f"{consul_names.ALIVE}/"))
+    leases = (tables.keys.records[key].lease for key in tables.keys.with_prefix(f"{core_keys.ALIVE}/"))
     return {id: agent for id in leases if id and (agent := agent_records.lease_agent(tables.leases.records[id]))}
 
 

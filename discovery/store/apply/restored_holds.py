@@ -10,7 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from discovery.model import KeyRecord
-from discovery.reserved_keys import consul_names, core_keys
+from discovery.reserved_keys import core_keys
 from discovery.store.apply import intents
 from discovery.store.tables.drains import InstanceKey
 from discovery.store.tables.state import Tables
@@ -61,7 +61,7 @@ def _hold_instance(fresh: Tables, names: InstanceKey, intent: Intent) -> None:
 
 def _put(fresh: Tables, names: tuple[str, ...], intent: Intent) -> str:
     """Store the intent for a host or an instance, and return its key."""
-    key = consul_names.key(core_keys.HOLDS, *names)
+    key = core_keys.key(core_keys.HOLDS, *names)
     stored = fresh.keys.records.get(key)
     if stored is not None and stored.lease:  # an operator can write this key like any other
         fresh.leases.detach(stored.lease, key)

@@ -33,7 +33,7 @@ from discovery.model import (
     canonical_token,
 )
 from discovery.naming import sites
-from discovery.reserved_keys import consul_names, core_keys, edge_keys
+from discovery.reserved_keys import core_keys, edge_keys
 from discovery.reserved_keys.issuer_record import issuer_level
 from discovery.store.tables.agent_records import is_record
 from discovery.store.tables.arrivals import Arrival
@@ -334,7 +334,7 @@ class Snapshot:
 
     def _has_extended_data(self) -> bool:
         """Return whether anything needs feature level 8."""
-        keys = (key for key in self._keys if key.startswith(consul_names.ALL))
+        keys = (key for key in self._keys if key.startswith(core_keys.ALL))
         return (
             any(is_record(key, self._keys) or validation.is_extended_key(key, self._keys[key].value) for key in keys)
             or any(spec.is_extended or validation.has_extended_value(spec) for spec in self._specs())

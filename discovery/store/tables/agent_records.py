@@ -15,8 +15,8 @@ import msgspec
 
 from discovery.model import KeyRecord
 from discovery.reserved_keys.agents import LIVENESS_CHECK, SETTINGS_KEY
-from discovery.reserved_keys.consul_names import ALIVE, CHECK_IDS, NODE_CHECKS, NODES, OUTPUTS
-from discovery.reserved_keys.core_keys import SUSPECTS
+from discovery.reserved_keys.consul_names import CHECK_IDS, NODE_CHECKS, OUTPUTS
+from discovery.reserved_keys.core_keys import ALIVE, NODES, SUSPECTS
 from discovery.store.tables.leases import LeaseRecord
 
 _CHECK_PREFIXES: Final = (NODE_CHECKS, f"{ALIVE}/", CHECK_IDS, f"{OUTPUTS}/")

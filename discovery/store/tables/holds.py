@@ -8,7 +8,7 @@ from __future__ import annotations
 from bisect import bisect_left, insort
 
 from discovery.model import Instance
-from discovery.reserved_keys import consul_names, core_keys
+from discovery.reserved_keys import core_keys
 from discovery.store.tables.drains import InstanceKey
 from discovery.traffic import holds
 from discovery.traffic.holds import NO_INTENT, Intent
@@ -33,8 +33,8 @@ class Holds:
     def track(self, key: str, value: bytes) -> None:
         """Follow a change of a key under ``core_keys.HOLDS``. The value of a deleted key is empty."""
         intent = core_keys.read_intent(value)
-        parts = consul_names.parts(key, core_keys.HOLDS)
-        if key != consul_names.key(core_keys.HOLDS, *parts):
+        parts = core_keys.parts(key, core_keys.HOLDS)
+        if key != core_keys.key(core_keys.HOLDS, *parts):
             return  # with two spellings of one name, the index would depend on the order of loading
         match parts:
             case [host] if intent.holds:

@@ -21,7 +21,7 @@ _LAST_CHAR: Final = "\U0010ffff"
 
 def key_scope(key: str) -> Scope:
     """Return the quota that a key counts against: the Consul API's own records have a separate one."""
-    return CONSUL_RECORDS if key.startswith(consul_names.ALL) and not key.startswith(consul_names.KV) else KEYS
+    return CONSUL_RECORDS if key.startswith(core_keys.ALL) and not key.startswith(consul_names.KV) else KEYS
 
 
 class Keyspace:

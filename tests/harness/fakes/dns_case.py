@@ -114,7 +114,7 @@ class Registry:
         """Return the keys of the Consul nodes, the prepared queries, the cluster settings and the syncs."""
         values: dict[str, dict[str, Any]] = {
             **{
-                f"{consul_names.NODES}{name}": {"name": name, **({"address": node} if isinstance(node, str) else node)}
+                f"{core_keys.NODES}{name}": {"name": name, **({"address": node} if isinstance(node, str) else node)}
                 for name, node in self.nodes.items()
             },
             **{sync_keys.stale_key(sync_keys.site_sync(site)): {"since": 1} for site in sorted(self.stale_sites)},

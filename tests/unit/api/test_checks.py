@@ -14,7 +14,7 @@ from discovery.checks.scheduler import Scheduler
 from discovery.command import Delete
 from discovery.consul.active_checks import StoredChecks
 from discovery.model import Verdict
-from discovery.reserved_keys import consul_names
+from discovery.reserved_keys import consul_names, core_keys
 from discovery.reserved_keys.agents import ClusterSettings, liveness_key
 
 pytestmark = pytest.mark.usefixtures("agent_scope")
@@ -159,7 +159,7 @@ async def test_failing_node_check_takes_out_the_services_of_its_agent(client, ed
     assert (
         await edge.request("PUT", "/v1/agent/check/register", {"Name": "ssh", "Status": "passing", **TCP})
     ).status == 200
-    check = SOURCE.load(registry.store, consul_names.key(consul_names.CHECKS, "", "e1", "ssh"))
+    check = SOURCE.load(registry.store, core_keys.key(consul_names.CHECKS, "", "e1", "ssh"))
     assert ready(registry) == 2
     await post(client, consul=(ConsulResult(check.key, check.revision, "critical", "refused"),))
     assert ready(registry) == 1

@@ -15,7 +15,7 @@ from discovery.consul.check_reaper import BATCH_SIZE, CheckReaper
 from discovery.consul.writer import CatalogWriter
 from discovery.feature_levels import ATOMIC, LEVEL
 from discovery.registry import write_locks
-from discovery.reserved_keys import consul_names, own_keys
+from discovery.reserved_keys import consul_names, core_keys, own_keys
 from harness.scale import scaled
 
 pytestmark = pytest.mark.usefixtures("level")
@@ -425,7 +425,7 @@ async def test_invalid_record_under_any_key_is_ignored(
 @pytest.mark.parametrize("level", [feature_levels.LEVEL], indirect=True)
 async def test_atomic_registration_is_not_reconciled_again(client: Any, reaper: CheckReaper) -> None:
     await add_checked(client, Status="passing")
-    assert reaper._due == {consul_names.key(consul_names.CHECKS, "web", "web-1", "c"): False}
+    assert reaper._due == {core_keys.key(consul_names.CHECKS, "web", "web-1", "c"): False}
 
 
 @pytest.mark.parametrize("level", [feature_levels.LEVEL], indirect=True)
@@ -434,4 +434,4 @@ async def test_new_port_is_reconciled_only_if_it_comes_from_the_native_api(clien
     await client.register_consul(ID="web-1", Address="10.0.0.7", Port=81)
     assert not reaper._due
     await client.request("PUT", f"{NATIVE}/web-1", {"address": "10.0.0.7", "ports": {"http": 82}})
-    assert list(reaper._due) == [consul_names.key(consul_names.SERVICES, "web", "web-1")]
+    assert list(reaper._due) == [core_keys.key(consul_names.SERVICES, "web", "web-1")]

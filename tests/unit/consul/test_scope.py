@@ -16,7 +16,7 @@ from discovery.consul.planner import CatalogPlan
 from discovery.consul.reader import CatalogReader
 from discovery.consul.writer import CatalogWriter
 from discovery.model import Instance
-from discovery.reserved_keys import consul_names
+from discovery.reserved_keys import consul_names, core_keys
 from discovery.reserved_keys.agents import AgentInfo, ClusterSettings, liveness_key
 from discovery.reserved_keys.consul_records import NodeRecord
 from discovery.security import tokens
@@ -37,7 +37,7 @@ async def start_edge(registry: Any, name: str, address: str) -> None:
 async def kill(registry: Any, name: str) -> None:
     """End an agent's lease, and do what the leader does then."""
     await registry.write(Revoke(registry.store.key(liveness_key(name)).lease))
-    await plan(registry, lambda catalog: catalog.expire(consul_names.key(consul_names.CHECKS, "", name, "serfHealth")))
+    await plan(registry, lambda catalog: catalog.expire(core_keys.key(consul_names.CHECKS, "", name, "serfHealth")))
 
 
 @pytest.fixture
@@ -339,7 +339,7 @@ async def test_removed_agent_leaves_its_node_to_remote_services(hosts: Any, regi
         await plan(registry, lambda catalog, name=name: catalog.remove_agent(name))
     assert (ready(registry), await nodes_of(hosts.n1, "?passing")) == (["10.0.0.9"], ["h2"])
     assert await put(hosts.n1.remote("10.0.0.9"), "agent/service/deregister/far") == 200
-    assert [key for key, _ in registry.store.keys(consul_names.ALL)] == ["consul/settings"]
+    assert [key for key, _ in registry.store.keys(core_keys.ALL)] == ["consul/settings"]
 
 
 # Addresses

@@ -7,7 +7,7 @@ import pytest
 
 from discovery.command import Evict
 from discovery.consul.check_reaper import CheckReaper
-from discovery.reserved_keys import consul_names
+from discovery.reserved_keys import consul_names, core_keys
 
 SESSIONS = 100
 
@@ -64,6 +64,6 @@ async def test_expired_check_does_not_wait_for_all_sessions(registry, commits):
     expire(registry, 60_000)
     for _ in range(2):
         await commits()
-    [(_, check)] = registry.store.keys(consul_names.key(consul_names.CHECKS, "web") + "/")
+    [(_, check)] = registry.store.keys(core_keys.key(consul_names.CHECKS, "web") + "/")
     assert b"TTL expired" in check.value
     assert registry.store.keys(consul_names.SESSIONS)

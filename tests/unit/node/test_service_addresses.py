@@ -21,7 +21,7 @@ from discovery.node.address_plan import GRACE_S, RESTORE_S
 from discovery.registry.readiness import ALL, Problem
 from discovery.reserved_keys import overlay_blocks, service_addresses
 from discovery.reserved_keys.agents import ClusterSettings, liveness_key
-from discovery.reserved_keys.consul_names import NODES
+from discovery.reserved_keys.core_keys import NODES
 from discovery.store import Store
 from discovery.system.state_file import StateFile
 from harness.api.registry import MemoryRegistry

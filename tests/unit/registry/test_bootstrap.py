@@ -15,7 +15,7 @@ from discovery.model import Instance
 from discovery.node.bootstrap import AwaitedLeases, Bootstrap, NoBackup, Offer, choose_source, verify
 from discovery.registry.agent_contacts import Lag
 from discovery.reserved_keys.agents import SETTINGS_KEY, liveness_key
-from discovery.reserved_keys.consul_names import NODES
+from discovery.reserved_keys.core_keys import NODES
 from discovery.store import Store
 from discovery.store.apply.restore import STEP
 from discovery.store.snapshot import backup

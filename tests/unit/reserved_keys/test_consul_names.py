@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from discovery import model, validation
-from discovery.reserved_keys import consul_names
+from discovery.reserved_keys import consul_names, core_keys
 
 texts = st.text(max_size=200).filter(lambda text: not any("\ud800" <= c <= "\udfff" for c in text))
 
@@ -35,7 +35,7 @@ def test_kv_key_round_trips_and_is_valid(text: str) -> None:
 
 @given(st.text("./%\0\na", max_size=8))
 def test_kv_key_escapes_each_segment(text: str) -> None:
-    assert consul_names.kv_key(text) == consul_names.KV + "/".join(map(consul_names.escape, text.split("/")))
+    assert consul_names.kv_key(text) == consul_names.KV + "/".join(map(core_keys.escape, text.split("/")))
 
 
 @given(texts, texts)
@@ -45,6 +45,6 @@ def test_kv_key_preserves_prefixes(folder: str, rest: str) -> None:
 
 @given(texts)
 def test_escaped_segment_round_trips(text: str) -> None:
-    segment = consul_names.escape(text)
+    segment = core_keys.escape(text)
     assert "/" not in segment
-    assert consul_names.unescape(segment) == text
+    assert core_keys.unescape(segment) == text

@@ -29,7 +29,7 @@ from discovery.command import (
     encode,
 )
 from discovery.model import Service, Token
-from discovery.reserved_keys import consul_names, own_keys
+from discovery.reserved_keys import consul_names, core_keys, own_keys
 from discovery.reserved_keys.agents import NEW_CLUSTER, SETTINGS_KEY, liveness_key
 from discovery.store import Store
 from discovery.store.recovery import with_new_history
@@ -194,7 +194,7 @@ def test_external_node_with_a_check_named_like_an_agents_is_client_data(log):
     assert log.store.snapshot().level() == 0
     assert log(Delete(consul_names.CHECKS, prefix=True)).deleted == 1
     assert log(Delete(consul_names.CHECK_IDS, prefix=True)).deleted == 1
-    assert log(Delete(consul_names.NODES, prefix=True)).deleted == 1
+    assert log(Delete(core_keys.NODES, prefix=True)).deleted == 1
 
 
 def test_recovery_keeps_agents_settings_and_local_instances(hosts):

@@ -9,13 +9,13 @@ from msgspec.structs import replace
 from discovery import command as c
 from discovery import feature_levels, limits
 from discovery.model import Check, Checks, Instance, Verdict
-from discovery.reserved_keys import consul_names, core_keys
+from discovery.reserved_keys import core_keys
 from discovery.reserved_keys.agents import SETTINGS_KEY, ClusterSettings, liveness_key
 from discovery.store import Store
 
 WEB = Instance("default", "web", "a", ("10.0.0.1",), host="e1", inherits_host=True)
 NAMES = ("default", "web", "a")
-NODE = consul_names.NODES + "e1"
+NODE = core_keys.NODES + "e1"
 AGENT_LEASE = 101
 BOTH = ("host", "port")
 OFF = c.Put(SETTINGS_KEY, ClusterSettings(suspects=False).encode())
@@ -23,7 +23,7 @@ OFF = c.Put(SETTINGS_KEY, ClusterSettings(suspects=False).encode())
 
 def agent(name, lease):
     node = msgspec.json.encode({"name": name, "address": "10.0.0.1", "role": "edge"})
-    puts = (c.Put(consul_names.NODES + name, node), c.Put(liveness_key(name), b"", lease))
+    puts = (c.Put(core_keys.NODES + name, node), c.Put(liveness_key(name), b"", lease))
     return c.Batch(c.Guards(), (c.Grant(lease, 12_000),), puts)
 
 
@@ -290,7 +290,7 @@ def test_failed_agent_is_marked_once(log):
 
 
 def test_only_agents_are_marked(log, refused):
-    log(c.Put(consul_names.NODES + "external", b'{"name":"external","address":"10.0.0.9"}'))
+    log(c.Put(core_keys.NODES + "external", b'{"name":"external","address":"10.0.0.9"}'))
 
     assert not log(c.MarkHost("external", True, log.store.revision)).changed
     assert not log(c.MarkHost("unknown", True, log.store.revision)).changed

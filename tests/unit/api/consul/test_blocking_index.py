@@ -10,7 +10,7 @@ import pytest
 from discovery import limits
 from discovery.command import Delete, Put
 from discovery.consul import index as catalog_index
-from discovery.reserved_keys import consul_names
+from discovery.reserved_keys import consul_names, core_keys
 from discovery.store import Store
 from harness.api.registry import MemoryRegistry
 from harness.api.server import serving
@@ -167,7 +167,7 @@ async def test_node_change_reaches_a_service_whose_id_key_was_edited(client: Any
         assert b'"rack":"7"' in (await client.request("GET", f"/v1/{path}")).body
     assert await asyncio.wait_for(asyncio.gather(*queries), 30) == [registry.store.revision] * len(paths)
     assert "web" in (await client.request("GET", "/v1/catalog/services")).json
-    await registry.write(Delete(consul_names.key(consul_names.NODES, "h1")))
+    await registry.write(Delete(core_keys.key(core_keys.NODES, "h1")))
     assert "web" not in (await client.request("GET", "/v1/catalog/services")).json
 
 

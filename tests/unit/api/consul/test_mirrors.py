@@ -266,7 +266,7 @@ async def test_loading_a_state_does_not_replay_its_mirrors(registry: Any, monkey
 async def test_alias_check_follows_a_mirror(h1: Any, registry: Any, alias: Any, check: Any, ids: Any) -> None:
     await registry.write(Put(core_keys.SETTINGS, msgspec.json.encode(ClusterSettings(consul_ids=ids))))
     await write(h1, REGISTER, {"Name": "proxy", "Check": alias})
-    ((key, _),) = registry.store.keys(consul_names.key(consul_names.CHECKS, "proxy") + "/")
+    ((key, _),) = registry.store.keys(core_keys.key(consul_names.CHECKS, "proxy") + "/")
     node = alias.get("AliasNode", "h1")
     await put(registry, copy_of("h3"))
     assert StoredChecks().alias(registry.store, key).status == "critical"

@@ -11,7 +11,7 @@ from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.zone.settings import DnsSettings
 from discovery.feed.consul_keys import dns_instance
 from discovery.model import Mirror, Policy, Service
-from discovery.reserved_keys import consul_names
+from discovery.reserved_keys import core_keys
 from harness.fakes.dns_case import Case, Registry, check, instance, query_packet, responder
 
 SETTINGS = DnsSettings(consul_zone="consul")
@@ -54,7 +54,7 @@ def test_srv_target_follows_the_address_of_the_node() -> None:
     srv = "vault.service.consul. 5 IN SRV 1 1 8200 n1.node.dc1.consul."
     check(server, Case("vault.service.consul SRV", srv, extra="n1.node.dc1.consul. 5 IN A 10.9.0.1"))
     server.handle_datagram(query_packet("vault.service.consul", "SRV"))
-    server.catalog.put_instance(dns_instance(f"{consul_names.NODES}n1", b'{"name": "n1", "address": "10.9.0.7"}'))
+    server.catalog.put_instance(dns_instance(f"{core_keys.NODES}n1", b'{"name": "n1", "address": "10.9.0.7"}'))
     reply = dnslib.DNSRecord.parse(server.handle_datagram(query_packet("vault.service.consul", "SRV")))
     assert [str(record.rdata) for record in reply.ar] == ["10.9.0.7"]
 

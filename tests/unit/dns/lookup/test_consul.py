@@ -17,7 +17,7 @@ from discovery.dns.zone.settings import DnsSettings
 from discovery.dns.zone.tag_index import Criteria
 from discovery.feed.consul_keys import dns_instance
 from discovery.model import Instance, Port, Service
-from discovery.reserved_keys import consul_names
+from discovery.reserved_keys import consul_names, core_keys
 from harness.fakes.dns_case import Case, Registry, check, content, instance, query_packet, responder
 from harness.scale import scaled
 
@@ -441,7 +441,7 @@ def _change(registry: Registry, zone: Zone, step: object) -> None:
         zone.put_instance(step)
     elif isinstance(step, tuple):
         registry.nodes[step[0]] = {"address": "10.9.0.2", "meta": {"rack": step[1]}}
-        [(key, record)] = registry.keys(consul_names.NODES + step[0])
+        [(key, record)] = registry.keys(core_keys.NODES + step[0])
         zone.put_instance(dns_instance(key, record.value))
     else:
         registry.specs.pop(("default", "web", f"w{step}"), None)

@@ -14,7 +14,7 @@ from discovery.dns.zone import build, service
 from discovery.dns.zone.settings import DnsSettings
 from discovery.feed import consul_keys
 from discovery.model import Policy, Service
-from discovery.reserved_keys.consul_names import NODES
+from discovery.reserved_keys.core_keys import NODES
 from discovery.traffic.hosts import UNDELIVERED, HostNetwork
 from harness.fakes.container_hosts import DOCKER, container, host
 from harness.fakes.dns_case import Registry, query_packet

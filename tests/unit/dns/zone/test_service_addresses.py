@@ -14,7 +14,7 @@ from discovery.dns.zone.settings import DnsSettings
 from discovery.feed import consul_keys
 from discovery.model import Policy, Service
 from discovery.reserved_keys import service_addresses
-from discovery.reserved_keys.consul_names import NODES
+from discovery.reserved_keys.core_keys import NODES
 from discovery.reserved_keys.service_addresses import AddressRecord
 from discovery.traffic.hosts import AddressState
 from harness.fakes.container_hosts import DOCKER, container, host

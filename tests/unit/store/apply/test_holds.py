@@ -25,7 +25,7 @@ from discovery.command import (
     encode,
 )
 from discovery.model import CONTAINER_ID, EUREKA_TIMESTAMP, Check, Checks, Mirror, Token, Verdict
-from discovery.reserved_keys import consul_names
+from discovery.reserved_keys import consul_names, core_keys
 from discovery.store import Store
 from discovery.store.snapshot.writer import NODE_ONLY
 from discovery.traffic import holds
@@ -349,7 +349,7 @@ def audit(log):
 
 
 def register_through_consul(log, **fields):
-    log(Put(consul_names.key(consul_names.SERVICES, "web", "web-0"), b"{}"))
+    log(Put(core_keys.key(consul_names.SERVICES, "web", "web-0"), b"{}"))
     return register(log, **fields)
 
 
