@@ -25,12 +25,12 @@ from discovery.access import acl
 from discovery.agent.host import Host
 from discovery.agent.view import HostView
 from discovery.api import caller as callers
+from discovery.api import integrations
 from discovery.api.auth import Authorizer, audited, make_authorizer
 from discovery.api.consul import routes as consul
 from discovery.api.edge.forwarder import Forwarder, Link
-from discovery.api.edge.routes import KeyReads, edge_routes, is_key_read
+from discovery.api.edge.routes import KeyReads, at_edge, is_key_read
 from discovery.api.edge.upstream import Upstream
-from discovery.api.eureka import routes as eureka
 from discovery.api.http import problem, read_budget
 from discovery.api.http.body import Uploads, read_body
 from discovery.api.http.chunked import Transfers, is_large
@@ -42,7 +42,6 @@ from discovery.api.http.server import Runner, Server, client_of, connection_of
 from discovery.api.identity import routes as identity
 from discovery.api.join.authority import Authority
 from discovery.api.local_clients import with_record
-from discovery.api.login import consul as consul_login
 from discovery.api.login.exchange import Logins
 from discovery.api.request import blocking, local_reads, member_news
 from discovery.api.request.candidate_cache import CandidateCache
@@ -88,8 +87,7 @@ _NODE: Final = istr("X-Registry-Node")
 _NOSNIFF: Final = istr("X-Content-Type-Options")
 _CSP: Final = istr("Content-Security-Policy")
 _ABSOLUTE: Final = re.compile(r"https?://([^/?#]*)(.*)", re.IGNORECASE)
-_API_PREFIXES: Final = ("/api/v1/", consul.PREFIX, eureka.PREFIX)
-_FOREIGN_PREFIXES: Final = (consul.PREFIX, eureka.PREFIX)
+_FOREIGN_PATTERNS: Final = frozenset(route.pattern for route in integrations.ROUTES)
 _VERSIONS: Final = (HttpVersion11, HttpVersion10)
 _ELECTION_MS: Final = 500
 
@@ -204,21 +202,19 @@ class App:
 
         self._key_reads: KeyReads | None = None
         self._router: Final = Router(self._set_up_routes(settings))
-        patterns = (route.pattern for route in self._router.routes)
-        self._foreign_patterns: Final = {pattern for pattern in patterns if pattern.startswith(_FOREIGN_PREFIXES)}
         self._now: Final = now
 
     def _set_up_routes(self, settings: ApiSettings) -> Iterable[Route]:
         """Return the routes of all APIs, wrapped so that an edge forwards them and an agent records its services."""
-        node_routes = (*ROUTES, *consul.ROUTES, *eureka.ROUTES, *consul_login.ROUTES)
+        node_routes = (*ROUTES, *integrations.ROUTES)
         routes: Iterable[Route] = node_routes
         if self.link is not None:
             forwarder = Forwarder(self.link, self.registry, settings.anonymous, self.authorizer, settings.own)
-            routes = edge_routes(routes, forwarder)
+            routes = [route.with_each(partial(at_edge, forwarder)) for route in routes]
             self._key_reads = KeyReads(self.registry, forwarder)
         if settings.host is not None:
             routes = with_record(routes, node_routes, settings.host)
-        return map(audited, eureka.translated(routes))
+        return [route.with_each(_translated).with_each(audited) for route in routes]
 
     # Requests
 
@@ -238,8 +234,6 @@ class App:
             self._guard.check(headers)
 
             match = self._router.match(path)
-            if match is None and path.startswith(eureka.PREFIX):  # Eureka ignores a final slash
-                match = self._router.match(path.removesuffix("/"))
             if match is None:
                 response = self._no_route(request.method, path, query)
             else:
@@ -325,14 +319,14 @@ class App:
             self.member_news.add(request, call.access, response)
         if endpoint.permission == "read" and method != "HEAD" and is_large(response):
             return await self.transfers.send(request, response)
-        if route.pattern in self._foreign_patterns:  # native handlers serialize their own responses
+        if route.pattern in _FOREIGN_PATTERNS:  # native handlers serialize their own responses
             return self._serialized(request, response)
         return response
 
     async def _run_handler(self, call: Call, route: Route, endpoint: Endpoint, query: str) -> web.StreamResponse:
         """Prepare what the handler of an authorized request needs, and run it."""
-        if self._key_reads is not None and is_key_read(route, call):
-            endpoint = self._key_reads.start(route, endpoint, call)
+        if self._key_reads is not None and is_key_read(call):
+            endpoint = self._key_reads.start(endpoint, call)
         if self.view.edition:  # this host knows of changes that the cluster lacks
             call.edition = local_reads.edition_for(call)
 
@@ -352,16 +346,18 @@ class App:
         self, request: web.BaseRequest, route: Route, endpoint: Endpoint, parameters: dict[str, str], query: str
     ) -> Call:
         """Reject a request that this host would serve to no client. Otherwise return it with its query parsed."""
-        if route.pattern in self._foreign_patterns and route.pattern.startswith(consul.PREFIX):
+        is_foreign = route.pattern in _FOREIGN_PATTERNS
+        if is_foreign and route.pattern.startswith(consul.PREFIX):
             # Check here, before an edge forwards the request or an agent accepts it alone.
             consul.check_supported(route.pattern, query, request.headers)
-        if self.registry.removal and route.pattern.startswith(_API_PREFIXES):
+        if self.registry.removal and (is_foreign or route.pattern.startswith("/api/v1/")):
             raise Unavailable(self.registry.removal)
         if not self.registry.store.history and self._is_member:  # no history ID: the node has no state yet
-            await require_state(self.registry, route, endpoint)
+            await require_state(self.registry, endpoint)
 
         call = Call(self, request, parameters, query)
         call.route = route.name
+        call.facts = endpoint.facts
         if query and endpoint.kind != "plain":
             call.query = parse_query(query, endpoint.query | QUERY_BY_KIND[endpoint.kind])
         return call
@@ -565,6 +561,12 @@ class App:
     def watches_ended(self) -> Mapping[str, int]:
         """The number of ended watches, by reason."""
         return self.watches.ended
+
+
+def _translated(route: Route, method: str, endpoint: Endpoint) -> Endpoint:
+    if route.translate is None:
+        return endpoint
+    return msgspec.structs.replace(endpoint, handler=partial(route.translate, endpoint.handler))
 
 
 def _check_write_options(call: Call) -> None:

@@ -28,6 +28,7 @@ from discovery.api.http.log_limit import REASON_CHARS_MAX, LogLimit
 from discovery.api.http.problem import BadRequest
 from discovery.api.request import containers
 from discovery.api.request.context import Call, ServedRegistry
+from discovery.api.request.facts import Fact
 from discovery.api.request.router import Endpoint, Route, Scope
 from discovery.api.request.token_access import EdgeAccess, TokenAccess, access_of
 from discovery.api.schema import codec
@@ -42,8 +43,6 @@ log: Final = logging.getLogger("discovery.audit")
 RECHECK_INTERVAL_S: Final = 2.0  # how often the tokens of open watches are checked
 CATCH_UP_INTERVAL_S: Final = 0.05  # limits the load that unknown tokens can put on the leader
 CONSUL_PREFIX: Final = "/v1/"
-BASIC_PREFIX: Final = "/eureka/"  # its clients can send a token only as the password in a URL
-_BACKUP_ROUTES: Final = ("snapshot", "consul_snapshot")
 _TOKEN_PATHS: Final = ("/api/v1/tokens/", "/v1/acl/")
 _CONSUL_TOKEN: Final = istr("X-Consul-Token")
 
@@ -131,7 +130,7 @@ class Authorizer:
         if endpoint.scope == "each":  # the handler checks each resource that it touches
             call.log_denial = self.log_denial
             if not access.allows_any(endpoint.permission):
-                if not text and call.request.raw_path.startswith(BASIC_PREFIX):
+                if not text and Fact.TAKES_TOKEN_AS_PASSWORD in endpoint.facts:
                     raise Unauthorized("a token is required: make it the password in the URL (eureka:TOKEN@HOST)")
                 raise permission_error(access, endpoint.permission, "anything")
             return
@@ -327,9 +326,9 @@ def request_token(call: Call) -> str:
         return text
     if call.request.raw_path.startswith(CONSUL_PREFIX):
         return headers.get(_CONSUL_TOKEN, "") or (_consul_request(call).param("token") if call.raw_query else "")
-    return (
-        _basic_password(headers.get(hdrs.AUTHORIZATION, "")) if call.request.raw_path.startswith(BASIC_PREFIX) else ""
-    )
+    if Fact.TAKES_TOKEN_AS_PASSWORD in call.facts:
+        return _basic_password(headers.get(hdrs.AUTHORIZATION, ""))
+    return ""
 
 
 def _basic_password(authorization: str) -> str:
@@ -349,18 +348,15 @@ def bearer_token(authorization: str) -> str:
     return text.strip() if scheme.lower() == "bearer" else ""
 
 
-def audited(route: Route) -> Route:
-    """Return the route with its ``operate`` requests logged, including those that fail and so leave no audit record.
+def audited(route: Route, method: str, endpoint: Endpoint) -> Endpoint:
+    """Return the endpoint with its ``operate`` requests logged, also those that fail and so leave no audit record.
 
     Reads are not logged, because clients poll them. The exception is a backup, which exports every key.
     """
-    methods = {
-        method: structs.replace(endpoint, handler=_audited(endpoint.handler))
-        if endpoint.permission == "operate" and (method != "GET" or route.name in _BACKUP_ROUTES)
-        else endpoint
-        for method, endpoint in route.methods.items()
-    }
-    return structs.replace(route, methods=methods)
+    is_plain_read = method == "GET" and Fact.TRANSFERS_BACKUP not in endpoint.facts
+    if endpoint.permission != "operate" or is_plain_read:
+        return endpoint
+    return structs.replace(endpoint, handler=_audited(endpoint.handler))
 
 
 def _audited(handler: Callable[[Call], Awaitable[web.StreamResponse]]) -> Callable[[Call], Awaitable[object]]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial, update_wrapper
-from typing import Final
+from typing import Any
 
 from aiohttp import web
 from msgspec import structs
@@ -35,7 +35,8 @@ from discovery.api.http.raw_response import body_of
 from discovery.api.http.server import connection_of
 from discovery.api.offline_writes import Write
 from discovery.api.request.context import CLIENT, Call
-from discovery.api.request.router import Route
+from discovery.api.request.facts import Fact
+from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec
 from discovery.consul.fields import ConsulError, object_field, string_field
 from discovery.errors import InvalidInput, NotApplied, NotFound, OutcomeUnknown, RegistryError, ServerError
@@ -48,28 +49,67 @@ Wrapper = Callable[[Host, Handler, Call], Awaitable[web.StreamResponse]]
 def with_record(routes: Iterable[Route], node_routes: Iterable[Route], host: Host) -> Iterator[Route]:
     """Yield the routes, with those that concern the record wrapped. ``node_routes`` are their versions at a node."""
     for route, at_node in zip(routes, node_routes, strict=True):
-        methods = {}
-        for method, endpoint in route.methods.items():
-            handler = endpoint.handler
-            for wrapper in _wrappers(method, at_node):
-                handler = update_wrapper(partial(wrapper, host, handler), handler)
-            methods[method] = structs.replace(endpoint, handler=handler)
-        yield structs.replace(route, methods=methods)
+        yield route.with_each(partial(_recorded, host, at_node))
 
 
-def _wrappers(method: str, at_node: Route) -> Iterator[Wrapper]:
-    """Yield the wrappers of an endpoint, from the innermost to the outermost."""
-    key = (method, at_node.name)
-    if key in _WRAPPERS:
-        yield _WRAPPERS[key]
-    if key in _DEREGISTRATIONS:
-        yield partial(_note_deregistration, _DEREGISTRATIONS[key])
-    if key in _WITHDRAWALS:
-        yield _save
-    if key in _DECLARABLE:
-        yield partial(offline_writes.declaring, _DECLARABLE[key](at_node.methods[method].handler))
-    if key == ("DELETE", "instance"):
-        yield _hide_exited_container  # last, so that it lasts until a declaration takes over
+def _recorded(host: Host, at_node: Route, route: Route, method: str, endpoint: Endpoint) -> Endpoint:
+    handler = endpoint.handler
+    for fact in endpoint.facts:
+        for wrapper in _wrappers(fact, route, at_node.methods[method]):
+            handler = update_wrapper(partial(wrapper, host, handler), handler)
+    return structs.replace(endpoint, handler=handler)
+
+
+def _wrappers(fact: Fact, route: Route, at_node: Endpoint) -> list[Wrapper]:
+    """Return the wrappers that a fact calls for, from the innermost to the outermost.
+
+    ``_save`` is for a request that takes a service out of DNS, and ``declaring`` for one that counts on this host
+    during an outage. The wrappers of a Consul client's deregistration and reports do that by themselves.
+    """
+
+    def declaring(**options: Any) -> Wrapper:
+        return partial(offline_writes.declaring, Write(at_node.handler, **options))
+
+    match fact:
+        case Fact.REGISTERS_INSTANCE:
+            return [_register_instance, declaring()]
+        case Fact.REGISTERS_INSTANCES:
+            return [_register_instances, declaring()]
+        case Fact.RENEWS_INSTANCE:
+            return [_heartbeat]
+        case Fact.RENEWS_INSTANCES:
+            return [_heartbeats]
+        case Fact.SETS_STATUS:
+            return [_change_instance, _save, declaring()]
+        case Fact.REMOVES_INSTANCE:
+            wrappers: list[Wrapper] = [
+                _change_instance,
+                partial(_note_deregistration, _named_in_path),
+                _save,
+                declaring(),
+            ]
+            if "lease" in at_node.query:
+                wrappers.append(_hide_exited_container)  # last, so that it lasts until a declaration takes over
+            return wrappers
+        case Fact.WITHDRAWS_INSTANCES:
+            return [_save]
+        case Fact.REGISTERS_SERVICE:
+            return [partial(_register_consul, False), declaring(service_of=_service_in_body, when_saved=_accept_saved)]
+        case Fact.REGISTERS_CHECK:
+            return [partial(_register_consul, True)]
+        case Fact.REPORTS_CHECK:
+            verb = route.pattern.split("/")[-2]
+            return [partial(_report, verb)]
+        case Fact.SETS_MAINTENANCE:
+            # It gets no 200, because the agent's return puts the service into DNS again just before this is delivered.
+            return [_set_maintenance, _save, declaring(service_of=_service_in_path)]
+        case Fact.REMOVES_SERVICE:
+            return [_deregister_service, partial(_note_deregistration, _named_by_service_id), _save]
+        case Fact.REMOVES_FROM_CATALOG:
+            return [partial(_note_deregistration, _named_in_catalog_request), _save]
+        case Fact.REMOVES_IN_TRANSACTION:
+            return [partial(_note_deregistration, _named_in_transaction), _save]
+    return []
 
 
 def _is_local(call: Call) -> bool:
@@ -138,6 +178,10 @@ def _is_outcome_unknown(status: int) -> bool:
 def _named_in_path(call: Call) -> set[Name]:
     stored = call.store.instance(*_location(call))  # it may be a Consul service
     return {Name.of_instance(*_location(call)) if stored is None else name_of(call.store, stored.spec)}
+
+
+def _named_by_service_id(call: Call) -> set[Name]:
+    return {Name("service", call.parameters["id"])}
 
 
 def _own_service(call: Call, node: str, id: str) -> set[Name]:
@@ -420,51 +464,3 @@ async def _heartbeats(host: Host, handler: Handler, call: Call) -> web.StreamRes
 async def _change_instance(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
     async with client_requests.requesting(host, Name.of_instance(*_location(call))):
         return await handler(call)
-
-
-_WRAPPERS: Final[dict[tuple[str, str], Wrapper]] = {
-    ("PUT", "consul_agent_service_register"): partial(_register_consul, False),
-    ("PUT", "consul_agent_check_register"): partial(_register_consul, True),
-    ("PUT", "consul_agent_service_deregister"): _deregister_service,
-    ("PUT", "consul_agent_service_maintenance"): _set_maintenance,
-    **{("PUT", f"consul_agent_check_{verb}"): partial(_report, verb) for verb in ("pass", "warn", "fail", "update")},
-    ("PUT", "instance"): _register_instance,
-    ("POST", "registrations"): _register_instances,
-    ("PUT", "heartbeat"): _heartbeat,
-    ("POST", "heartbeats"): _heartbeats,
-    ("PUT", "status"): _change_instance,
-    ("DELETE", "instance"): _change_instance,
-    ("POST", "eureka_app"): _register_instance,
-    ("PUT", "eureka_instance"): _heartbeat,
-    ("DELETE", "eureka_instance"): _change_instance,
-}
-_DECLARABLE: Final[dict[tuple[str, str], Callable[[Handler], Write]]] = {
-    ("PUT", "consul_agent_service_register"): partial(Write, service_of=_service_in_body, when_saved=_accept_saved),
-    # It gets no 200, because the agent's return puts the service into DNS again just before this is delivered.
-    ("PUT", "consul_agent_service_maintenance"): partial(Write, service_of=_service_in_path),
-    ("PUT", "instance"): Write,
-    ("POST", "registrations"): Write,
-    ("PUT", "status"): Write,
-    ("DELETE", "instance"): Write,
-    ("POST", "eureka_app"): Write,
-    ("DELETE", "eureka_instance"): Write,
-}
-"""The requests that count on this host during an outage, besides a Consul client's deregistration and reports."""
-_DEREGISTRATIONS: Final[dict[tuple[str, str], Callable[[Call], set[Name]]]] = {
-    ("DELETE", "instance"): _named_in_path,
-    ("DELETE", "eureka_instance"): _named_in_path,
-    ("PUT", "consul_agent_service_deregister"): lambda call: {Name("service", call.parameters["id"])},
-    ("PUT", "consul_catalog_deregister"): _named_in_catalog_request,
-    ("POST", "consul_catalog_deregister"): _named_in_catalog_request,
-    ("PUT", "consul_txn"): _named_in_transaction,
-}
-"""The requests that can deregister a service, each with the entries that it names."""
-_WITHDRAWALS: Final = frozenset(
-    {
-        *_DEREGISTRATIONS,
-        ("DELETE", "lease"),
-        ("PUT", "eureka_status"),
-        *(("PUT", name) for name in ("status", "consul_agent_maintenance", "consul_agent_service_maintenance")),
-    }
-)
-"""The requests, besides TTL reports, with which a client takes a service out of DNS."""

@@ -37,6 +37,7 @@ from discovery.api.identity import routes as identity
 from discovery.api.join import routes as join
 from discovery.api.login import routes as login
 from discovery.api.request.context import BYTES, JSON
+from discovery.api.request.facts import Fact
 from discovery.api.request.pagination import PAGE_QUERY
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import requests, responses, views
@@ -59,6 +60,7 @@ _API_ROUTES: Final = (
             responses={200: responses.Namespaces},
             permission="read",
             scope="each",
+            facts=[Fact.SHOWS_INSTANCES],
         ),
     ),
     Route.of(
@@ -73,6 +75,7 @@ _API_ROUTES: Final = (
             responses={200: responses.Services},
             permission="read",
             scope="each",
+            facts=[Fact.SHOWS_INSTANCES],
         ),
     ),
     Route.of(
@@ -85,6 +88,7 @@ _API_ROUTES: Final = (
             etag=True,
             responses={200: views.ServiceView},
             permission="read",
+            facts=[Fact.SHOWS_INSTANCES],
         ),
         PUT=Endpoint(
             services.put,
@@ -93,8 +97,16 @@ _API_ROUTES: Final = (
             body=requests.SERVICE,
             responses={200: views.ServiceView, 201: views.ServiceView},
             permission="operate",
+            facts=[Fact.HONORS_IDEMPOTENCY_KEY],
         ),
-        DELETE=Endpoint(services.delete, "write", _IF_REVISION, responses={204: None}, permission="operate"),
+        DELETE=Endpoint(
+            services.delete,
+            "write",
+            _IF_REVISION,
+            responses={204: None},
+            permission="operate",
+            facts=[Fact.HONORS_IDEMPOTENCY_KEY],
+        ),
     ),
     Route.of(
         "service_address",
@@ -109,7 +121,14 @@ _API_ROUTES: Final = (
     Route.of(
         "outages",
         "/api/v1/outages",
-        GET=Endpoint(outages.list_all, "plain", responses={200: outages.Outages}, permission="read", scope="each"),
+        GET=Endpoint(
+            outages.list_all,
+            "plain",
+            responses={200: outages.Outages},
+            permission="read",
+            scope="each",
+            facts=[Fact.NEEDS_NODE],
+        ),
     ),
     Route.of(
         "service_instances",
@@ -123,6 +142,7 @@ _API_ROUTES: Final = (
             is_cheap=instances.has_short_cached_list,
             responses={200: responses.Instances},
             permission="read",
+            facts=[Fact.SHOWS_INSTANCES],
         ),
     ),
     Route.of(
@@ -137,6 +157,7 @@ _API_ROUTES: Final = (
             per_agent=True,
             responses={200: responses.Selection},
             permission="read",
+            facts=[Fact.SHOWS_INSTANCES],
         ),
     ),
     Route.of(
@@ -148,6 +169,7 @@ _API_ROUTES: Final = (
             topic=service_sites.topic,
             responses={200: service_sites.ServiceSites},
             permission="read",
+            facts=[Fact.SHOWS_INSTANCES],
         ),
     ),
     Route.of(
@@ -160,6 +182,7 @@ _API_ROUTES: Final = (
             topic=instance_checks.topic,
             responses={200: instance_checks.CheckResults},
             permission="read",
+            facts=[Fact.SHOWS_INSTANCES],
         ),
     ),
     Route.of(
@@ -173,6 +196,7 @@ _API_ROUTES: Final = (
             etag=True,
             responses={200: views.InstanceView},
             permission="read",
+            facts=[Fact.SHOWS_INSTANCES],
         ),
         PUT=Endpoint(
             instances.put,
@@ -182,6 +206,7 @@ _API_ROUTES: Final = (
             responses={200: views.InstanceView, 201: views.InstanceView},
             permission="register",
             scope="instance",
+            facts=[Fact.REGISTERS_INSTANCE, Fact.HONORS_IDEMPOTENCY_KEY],
         ),
         DELETE=Endpoint(
             instance_status.delete,
@@ -190,6 +215,7 @@ _API_ROUTES: Final = (
             responses={204: None},
             permission="register",
             scope="holder",
+            facts=[Fact.REMOVES_INSTANCE, Fact.HONORS_IDEMPOTENCY_KEY],
         ),
     ),
     Route.of(
@@ -202,6 +228,7 @@ _API_ROUTES: Final = (
             responses={200: responses.Heartbeat},
             permission="register",
             scope="holder",
+            facts=[Fact.RENEWS_INSTANCE, Fact.CHANGES_NO_STATE],
         ),
     ),
     Route.of(
@@ -215,6 +242,7 @@ _API_ROUTES: Final = (
             responses={200: views.InstanceView},
             permission="register",
             scope="holder",
+            facts=[Fact.SETS_STATUS, Fact.HONORS_IDEMPOTENCY_KEY],
         ),
     ),
     Route.of(
@@ -232,13 +260,21 @@ _API_ROUTES: Final = (
     Route.of(
         "hold",
         _INSTANCE + "/holds/{kind}",
-        PUT=Endpoint(holds.put, "write", _IF_REVISION, responses={200: views.InstanceView}, permission="register"),
+        PUT=Endpoint(
+            holds.put,
+            "write",
+            _IF_REVISION,
+            responses={200: views.InstanceView},
+            permission="register",
+            facts=[Fact.HONORS_IDEMPOTENCY_KEY],
+        ),
         DELETE=Endpoint(
             holds.delete,
             "write",
             _IF_REVISION | {"status"},
             responses={200: views.InstanceView, 204: None},
             permission="register",
+            facts=[Fact.HONORS_IDEMPOTENCY_KEY],
         ),
     ),
     Route.of(
@@ -252,6 +288,7 @@ _API_ROUTES: Final = (
             responses={200: responses.Registrations},
             permission="register",
             scope="each",
+            facts=[Fact.REGISTERS_INSTANCES, Fact.HONORS_IDEMPOTENCY_KEY],
         ),
     ),
     Route.of(
@@ -265,6 +302,7 @@ _API_ROUTES: Final = (
             responses={200: responses.Heartbeats},
             permission="register",
             scope="each",
+            facts=[Fact.RENEWS_INSTANCES, Fact.CHANGES_NO_STATE],
         ),
     ),
     Route.of(
@@ -279,6 +317,7 @@ _API_ROUTES: Final = (
             responses={200: overview.AllInstances},
             permission="read",
             scope="each",
+            facts=[Fact.SHOWS_INSTANCES],
         ),
     ),
     Route.of(
@@ -304,6 +343,7 @@ _API_ROUTES: Final = (
             responses={201: responses.Granted},
             permission="register",
             scope="each",
+            facts=[Fact.HONORS_IDEMPOTENCY_KEY],
         ),
     ),
     Route.of(
@@ -316,9 +356,24 @@ _API_ROUTES: Final = (
             responses={200: responses.LeaseState},
             permission="read",
             scope="each",
+            facts=[Fact.NEEDS_NODE],
         ),
-        PUT=Endpoint(leases.renew, "write", responses={200: views.LeaseView}, permission="register", scope="each"),
-        DELETE=Endpoint(leases.revoke, "write", responses={204: None}, permission="register", scope="each"),
+        PUT=Endpoint(
+            leases.renew,
+            "write",
+            responses={200: views.LeaseView},
+            permission="register",
+            scope="each",
+            facts=[Fact.RENEWS_LEASE, Fact.CHANGES_NO_STATE, Fact.HONORS_IDEMPOTENCY_KEY],
+        ),
+        DELETE=Endpoint(
+            leases.revoke,
+            "write",
+            responses={204: None},
+            permission="register",
+            scope="each",
+            facts=[Fact.WITHDRAWS_INSTANCES, Fact.HONORS_IDEMPOTENCY_KEY],
+        ),
     ),
     Route.of(
         "kv",
@@ -331,6 +386,7 @@ _API_ROUTES: Final = (
             etag=True,
             responses={200: {BYTES: bytes, JSON: responses.Keys}},
             permission="read",
+            facts=[Fact.SHOWS_KEYS],
         ),
         PUT=Endpoint(
             kv.put,
@@ -339,8 +395,16 @@ _API_ROUTES: Final = (
             kv.BODY_BYTES_MAX,
             responses={200: responses.Revision},
             permission="register",
+            facts=[Fact.HONORS_IDEMPOTENCY_KEY],
         ),
-        DELETE=Endpoint(kv.delete, "write", kv.DELETE_QUERY, responses={200: responses.Deleted}, permission="register"),
+        DELETE=Endpoint(
+            kv.delete,
+            "write",
+            kv.DELETE_QUERY,
+            responses={200: responses.Deleted},
+            permission="register",
+            facts=[Fact.HONORS_IDEMPOTENCY_KEY],
+        ),
     ),
     Route.of(
         "txn",
@@ -353,6 +417,7 @@ _API_ROUTES: Final = (
             responses={200: responses.Transacted},
             permission="register",
             scope="each",
+            facts=[Fact.HONORS_IDEMPOTENCY_KEY],
         ),
     ),
     Route.of(
@@ -365,6 +430,7 @@ _API_ROUTES: Final = (
             responses={200: {watch.LINES: bytes, watch.EVENTS: bytes}},
             permission="read",
             scope="query",
+            facts=[Fact.SHOWS_INSTANCES],
         ),
     ),
     Route.of(
@@ -391,12 +457,20 @@ _API_ROUTES: Final = (
             responses={200: responses.Cluster},
             permission="read",
             scope="each",
+            facts=[Fact.NEEDS_NO_STATE],
         ),
     ),
     Route.of(
         "quotas",
         "/api/v1/quotas",
-        GET=Endpoint(operator.quotas, "plain", responses={200: responses.Quotas}, permission="read", scope="each"),
+        GET=Endpoint(
+            operator.quotas,
+            "plain",
+            responses={200: responses.Quotas},
+            permission="read",
+            scope="each",
+            facts=[Fact.NEEDS_NODE],
+        ),
     ),
     Route.of(
         "members",
@@ -408,6 +482,7 @@ _API_ROUTES: Final = (
             responses={200: responses.Cluster},
             permission="operate",
             scope="all",
+            facts=[Fact.NEEDS_NO_STATE],
         ),
     ),
     Route.of(
@@ -420,8 +495,16 @@ _API_ROUTES: Final = (
             responses={200: responses.Cluster},
             permission="operate",
             scope="all",
+            facts=[Fact.NEEDS_NO_STATE],
         ),
-        DELETE=Endpoint(members.remove, "write", responses={204: None}, permission="operate", scope="all"),
+        DELETE=Endpoint(
+            members.remove,
+            "write",
+            responses={204: None},
+            permission="operate",
+            scope="all",
+            facts=[Fact.NEEDS_NO_STATE],
+        ),
     ),
     Route.of(
         "leader",
@@ -433,6 +516,7 @@ _API_ROUTES: Final = (
             responses={200: responses.Cluster},
             permission="operate",
             scope="all",
+            facts=[Fact.NEEDS_NO_STATE],
         ),
     ),
     Route.of(
@@ -446,6 +530,7 @@ _API_ROUTES: Final = (
             media=BYTES,
             permission="operate",
             scope="all",
+            facts=[Fact.TRANSFERS_BACKUP],
         ),
         PUT=Endpoint(
             snapshot.put,
@@ -455,6 +540,7 @@ _API_ROUTES: Final = (
             responses={200: responses.Restored},
             permission="operate",
             scope="all",
+            facts=[Fact.TRANSFERS_BACKUP],
         ),
     ),
     Route.of(
@@ -469,6 +555,7 @@ _API_ROUTES: Final = (
             responses={200: responses.Resolved},
             permission="read",
             scope="each",
+            facts=[Fact.SHOWS_INSTANCES],
         ),
     ),
     Route.of(
@@ -483,6 +570,7 @@ _API_ROUTES: Final = (
             responses={200: {JSON: list[responses.Targets]}},
             permission="read",
             scope="each",
+            facts=[Fact.SHOWS_INSTANCES],
         ),
     ),
     Route.of(
@@ -495,6 +583,7 @@ _API_ROUTES: Final = (
             responses={200: responses.Endpoints, 304: None},
             permission="read",
             scope="each",
+            facts=[Fact.SHOWS_INSTANCES],
         ),
     ),
     identity.ROUTE,

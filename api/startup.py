@@ -10,19 +10,17 @@ import asyncio
 from typing import Final
 
 from discovery.api.request.context import ServedRegistry
-from discovery.api.request.router import Endpoint, Route
+from discovery.api.request.facts import Fact
+from discovery.api.request.router import Endpoint
 from discovery.errors import NotApplied
 
 WAIT_S: Final = 1.0  # a new cluster gets its state just after the election
 POLL_S: Final = 0.05
-STATELESS_ROUTES: Final = frozenset(
-    {"metrics", "cluster", "members", "member", "leader", "consul_status_leader", "consul_status_peers"}
-)
 
 
-async def require_state(registry: ServedRegistry, route: Route, endpoint: Endpoint) -> None:
+async def require_state(registry: ServedRegistry, endpoint: Endpoint) -> None:
     """Wait briefly for the state if the endpoint needs it. Raises NotApplied if there is still none."""
-    if endpoint.permission == "open" or route.name in STATELESS_ROUTES:
+    if endpoint.permission == "open" or Fact.NEEDS_NO_STATE in endpoint.facts:
         return
     for _ in range(round(WAIT_S / POLL_S)):
         await asyncio.sleep(POLL_S)

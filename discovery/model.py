@@ -42,8 +42,6 @@ CONTAINER_HOST: Final = "container.host"
 CONTAINER_NAME: Final = "container.name"
 CONTAINER_ID: Final = "container.id"
 """The key of the metadata that marks an instance as a container."""
-EUREKA_TIMESTAMP: Final = "eureka.lastDirtyTimestamp"
-"""The key of the metadata that marks an instance as registered by a Eureka client."""
 OWN_SERVICE: Final = ("system", "discovery")
 """Namespace and name of the service whose instances are the nodes themselves."""
 DRILL_NAMESPACE: Final = "drill"

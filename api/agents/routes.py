@@ -16,6 +16,7 @@ from discovery.api.agents import (
     settings,
     vouchers,
 )
+from discovery.api.request.facts import Fact
 from discovery.api.request.router import Endpoint, Route
 from discovery.registry import topics
 from discovery.reserved_keys.agents import ClusterSettings, Registration
@@ -32,6 +33,7 @@ ROUTES: Final = (
             responses={200: membership.Agents},
             permission="read",
             scope="each",
+            facts=[Fact.NEEDS_NODE],
         ),
     ),
     Route.of(
@@ -57,6 +59,7 @@ ROUTES: Final = (
             responses={204: None},
             permission="register",
             scope="each",
+            facts=[Fact.CHANGES_NO_STATE],
         ),
     ),
     Route.of(
@@ -135,7 +138,14 @@ ROUTES: Final = (
     Route.of(
         "host_maintenance",
         "/api/v1/hosts/{name}/maintenance",
-        PUT=Endpoint(holds.start_host_maintenance, "write", responses={204: None}, permission="operate", scope="all"),
+        PUT=Endpoint(
+            holds.start_host_maintenance,
+            "write",
+            responses={204: None},
+            permission="operate",
+            scope="all",
+            facts=[Fact.HONORS_IDEMPOTENCY_KEY],
+        ),
         DELETE=Endpoint(
             holds.end_host_maintenance,
             "write",
@@ -143,6 +153,7 @@ ROUTES: Final = (
             responses={204: None},
             permission="operate",
             scope="all",
+            facts=[Fact.HONORS_IDEMPOTENCY_KEY],
         ),
     ),
     Route.of(

@@ -1,6 +1,6 @@
 """Find out whether a process has outlived its instance, where its registration cannot show that.
 
-The store applies the rule (:func:`discovery.traffic.holds.is_same_process`). Agents and Eureka's heartbeats know more
+The store applies the rule (:func:`discovery.traffic.holds.is_same_process`). Agents and heartbeats can know more
 than the store does, and :func:`expectation` tells it.
 """
 
@@ -42,7 +42,7 @@ def has_restarted(store: Store, recorded: Instance, *, is_consul: bool) -> bool:
     """Return whether another process than the recorded one has registered since the restore. It may have left again."""
     stored = store.instance(*entries.location_of(recorded))
     process = holds.process_of(recorded)
-    if process and stored is not None:  # a Eureka client names no lease
+    if process and stored is not None:  # a client with a stamp names no lease
         return process != holds.process_of(stored.spec)
     events = store.events(namespace=recorded.namespace, service=recorded.service)
     own_events = (event for event in events if event.id == recorded.id and event.revision > store.base)

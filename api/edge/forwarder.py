@@ -37,8 +37,9 @@ from discovery.api.http.problem import TEXT
 from discovery.api.http.server import connection_of
 from discovery.api.request.blocking import check_open
 from discovery.api.request.context import REVISION, VISIBLE, Call, ServedRegistry
+from discovery.api.request.facts import Fact
 from discovery.api.request.fence import Fence
-from discovery.api.request.router import Endpoint, Route
+from discovery.api.request.router import Endpoint
 from discovery.api.schema import codec
 from discovery.errors import Conflict, Forbidden, NotApplied, Overloaded, ServerError, Unavailable
 from discovery.model import Token, lease_text
@@ -53,39 +54,6 @@ REGISTRATION_WAIT_S: Final = 2.0
 POLL_S: Final = 0.02
 BLOCKING_READS_MAX: Final = IN_FLIGHT_MAX * 3 // 4  # leaves connections for writes
 
-RENEWALS: Final = frozenset(
-    {
-        ("PUT", "heartbeat"),
-        ("POST", "heartbeats"),
-        ("PUT", "lease"),
-        ("POST", "renewals"),
-        ("PUT", "agent_heartbeat"),
-        ("PUT", "consul_session_renew"),
-        ("POST", "identity"),
-        ("PUT", "eureka_instance"),
-    }
-)
-"""Requests that change no state that an edge has."""
-CHECK_UPDATES: Final = frozenset(f"consul_agent_check_{verb}" for verb in ("pass", "warn", "fail", "update"))
-HONOR_IDEMPOTENCY_KEY: Final = frozenset(
-    {"service", "instance", "registrations", "status", "hold", "host_maintenance", "leases", "lease", "kv", "txn"}
-)
-BACKUPS: Final = frozenset({"snapshot", "consul_snapshot"})
-TOKENS: Final = frozenset(
-    {
-        "tokens",
-        "token",
-        "token_rotate",
-        "token_retire",
-        "token_extend",
-        "login",
-        "issuer",
-        "consul_acl_login",
-        "consul_acl_logout",
-    }
-)
-_AGENT_SCOPED: Final = ("consul_agent_service", "consul_agent_check", "consul_agent_maintenance")
-_REGISTRATIONS: Final = frozenset({("PUT", "instance"), ("POST", "registrations"), ("POST", "eureka_app")})
 _CREDENTIALS: Final = (hdrs.AUTHORIZATION.lower(), ANONYMOUS.lower())
 _NOT_RELAYED: Final = frozenset(
     {
@@ -165,28 +133,28 @@ class Forwarder:
         self._fences: Final = CheckFences(lambda: registry.store)
         self._blocking_reads = 0
 
-    async def forward(self, route: Route, endpoint: Endpoint, call: Call) -> web.StreamResponse:
+    async def forward(self, endpoint: Endpoint, call: Call) -> web.StreamResponse:
         """Return the node's response to the request. Raises RegistryError."""
         try:
             require_copy(call)
             self._check_old_nodes(call, endpoint)
             if self._link.registration.is_contested:
-                await self._require_name(route, call)
+                await self._require_name(call)
             headers = self._identity.client_headers(call) | self._identity.limits(call)
-            if (renewed := await self._renew_in_batch(route, call, headers)) is not None:
+            if (renewed := await self._renew_in_batch(endpoint, call, headers)) is not None:
                 return call.heartbeat_response(renewed)
-            request = await self._request(route, endpoint, call, headers)
-            reply = await self._send(route, call, request)
+            request = await self._request(endpoint, call, headers)
+            reply = await self._send(call, request)
         except ServerError as error:
             if not call.request.raw_path.startswith(CONSUL_PREFIX):
                 raise
             # Consul clients retry after a 500.
             return call.app.respond(500, problem.plain_text(error), TEXT, problem.headers(error))
         if reply.stream is not None:
-            return await (self._relay_watch if route.name == "watch" else _relay_stream)(call, reply, reply.stream)
+            return await (self._relay_watch if call.route == "watch" else _relay_stream)(call, reply, reply.stream)
         response = _relay(call, reply)
-        if reply.status < 300 and call.request.method not in ("GET", "HEAD") and not _is_renewal(route, call):
-            visible = await self._wait_until_visible(route, reply)
+        if reply.status < 300 and _changes_state(call):
+            visible = await self._wait_until_visible(call, reply)
             if call.option("visible") and response.headers.get(VISIBLE) == "false":
                 visible = False  # the client asked about all nodes, and X-Registry-Missing omits the one that responded
             if VISIBLE in response.headers or not visible:
@@ -206,12 +174,12 @@ class Forwarder:
         if reply.status != 200:
             raise reply.error()
 
-    async def _require_name(self, route: Route, call: Call) -> None:
+    async def _require_name(self, call: Call) -> None:
         """Hold a write until the edge has its name. The applications on a copied host have the original's IDs too.
 
         Raises Conflict or NotApplied.
         """
-        if call.request.method in ("GET", "HEAD") or _is_renewal(route, call) or is_relayed(call):
+        if not _changes_state(call) or is_relayed(call):
             return
         registration = self._link.registration
         for _ in range(round(TTL_MS / 1000 / POLL_S)):
@@ -234,16 +202,17 @@ class Forwarder:
         if not checks_tokens and registry.status().level < feature_levels.AGENTS:
             call.require(endpoint.permission, acl.EVERYTHING)
 
-    async def _request(self, route: Route, endpoint: Endpoint, call: Call, headers: Mapping[str, str]) -> Request:
-        method, is_backup = call.request.method, route.name in BACKUPS
+    async def _request(self, endpoint: Endpoint, call: Call, headers: Mapping[str, str]) -> Request:
+        method = call.request.method
+        is_backup = Fact.TRANSFERS_BACKUP in call.facts
         body: bytes | Upload = call.body
         if is_backup and method == "PUT":
             body = Upload(stream_body(call.request))
         elif endpoint.kind == "plain" and method not in ("GET", "HEAD"):
             body = call.body or await read_body(call.app.bodies, call.request, limits.HTTP_BATCH_BYTES_MAX)
-        is_agent = not is_relayed(call) and await self._is_agent(route, call)
-        is_renewal = _is_renewal(route, call) or route.name in CHECK_UPDATES
-        has_key = call.has_idempotency_key and route.name in HONOR_IDEMPOTENCY_KEY
+        is_agent = not is_relayed(call) and await self._is_agent(call)
+        is_renewal = Fact.CHANGES_NO_STATE in call.facts or Fact.REPORTS_CHECK in call.facts
+        has_key = call.has_idempotency_key and Fact.HONORS_IDEMPOTENCY_KEY in call.facts
         attempt_s = RENEWAL_ATTEMPT_S if is_renewal else ATTEMPT_TIMEOUT_S
         if isinstance(body, Upload) or _blocks(call):
             attempt_s += limits.HTTP_RESTORE_S_MAX if is_backup else limits.WAIT_S_MAX
@@ -255,7 +224,7 @@ class Forwarder:
             repeatable=method in ("GET", "HEAD") or is_renewal or has_key,
             attempt_s=attempt_s,
             retry_s=0.0 if is_relayed(call) else self._retry_s(),  # only the first edge of a chain waits
-            streams=(is_backup or route.name == "watch") and method == "GET",
+            streams=(is_backup or call.route == "watch") and method == "GET",
             history=self._history,
             is_renewal=is_renewal,
             needs_leader=method not in ("GET", "HEAD") and not is_renewal and not is_backup,
@@ -267,34 +236,34 @@ class Forwarder:
     def _retry_s(self) -> float:
         return RETRY_S if self._registry.staleness_ms() < OUTAGE_MS else 0.0
 
-    def _waits_for_agent(self, route: Route, call: Call) -> bool:
+    def _waits_for_agent(self, call: Call) -> bool:
         """Return whether a request waits for the edge to register. During an outage, most fail fast instead."""
         if self._registry.status().level < feature_levels.AGENTS:
             return False
         # The outage may just have ended. A node would then register the instance as that of a remote client.
-        is_registration = (call.request.method, route.name) in _REGISTRATIONS
+        is_registration = Fact.REGISTERS_INSTANCE in call.facts or Fact.REGISTERS_INSTANCES in call.facts
         return is_registration or self._retry_s() > 0
 
-    async def _is_agent(self, route: Route, call: Call) -> bool:
+    async def _is_agent(self, call: Call) -> bool:
         """Return whether this edge is an agent. Raises Forbidden or NotApplied if it must be one."""
         registration = self._link.registration
-        if not registration.registered and self._waits_for_agent(route, call):
+        if not registration.registered and self._waits_for_agent(call):
             for _ in range(round(REGISTRATION_WAIT_S / POLL_S)):
                 if registration.registered or registration.refusal:
                     break
                 await asyncio.sleep(POLL_S)
-        if registration.registered or not (route.name.startswith(_AGENT_SCOPED) and call.agent_scoped):
+        if registration.registered or not (Fact.NEEDS_AGENT in call.facts and call.agent_scoped):
             return registration.registered
         if not registration.refusal:
             raise NotApplied("this edge has not registered as an agent yet, and nothing was changed; retry")
         # As remote clients of one node, two hosts would overwrite each other's IDs.
         raise Forbidden(f"this edge cannot accept /v1/agent writes, because it is not an agent: {registration.refusal}")
 
-    async def _send(self, route: Route, call: Call, request: Request) -> Reply:
+    async def _send(self, call: Call, request: Request) -> Reply:
         if _blocks(call):
             async with call.app.quorum.required() if _is_consistent(call) else contextlib.nullcontext():
                 return await self._send_blocking(call, request)
-        if route.name not in CHECK_UPDATES or self._registry.level < feature_levels.CONVERGENCE:
+        if Fact.REPORTS_CHECK not in call.facts or self._registry.level < feature_levels.CONVERGENCE:
             return await self._link.upstream.send(request)
 
         def send_fenced(fence: Fence) -> Awaitable[Reply]:
@@ -361,9 +330,9 @@ class Forwarder:
             waiter.close()
             exchange.cancel()
 
-    async def _wait_until_visible(self, route: Route, reply: Reply) -> bool:
+    async def _wait_until_visible(self, call: Call, reply: Reply) -> bool:
         revision = reply.headers.get(REVISION, "")
-        if route.name in TOKENS:  # they have no revision
+        if Fact.CHANGES_TOKENS in call.facts:  # they have no revision
             try:
                 async with asyncio.timeout(limits.TOKEN_CATCH_UP_S_MAX):
                     await self._registry.tokens()
@@ -373,12 +342,14 @@ class Forwarder:
 
     # Batches
 
-    async def _renew_in_batch(self, route: Route, call: Call, headers: Mapping[str, str]) -> object | None:
+    async def _renew_in_batch(self, endpoint: Endpoint, call: Call, headers: Mapping[str, str]) -> object | None:
         """Return the response body if the request is a renewal that succeeded in a batch. Raises ServerError."""
-        if call.request.method != "PUT" or route.name not in ("heartbeat", "lease") or is_relayed(call):
+        is_lease = Fact.RENEWS_LEASE in call.facts
+        is_native_heartbeat = Fact.RENEWS_INSTANCE in call.facts and "lease" in endpoint.query
+        if not (is_lease or is_native_heartbeat) or is_relayed(call):
             return None
         credentials = tuple(sorted(item for item in headers.items() if item[0].lower() in _CREDENTIALS))
-        if route.name == "lease":
+        if is_lease:
             if self._registry.status().level < feature_levels.AGENTS:
                 return None
             return await self._renewals.submit(
@@ -430,8 +401,8 @@ def require_copy(call: Call) -> None:
         raise Unavailable("this edge has not received the cluster's state yet; try another edge or a node")
 
 
-def _is_renewal(route: Route, call: Call) -> bool:
-    return (call.request.method, route.name) in RENEWALS
+def _changes_state(call: Call) -> bool:
+    return call.request.method not in ("GET", "HEAD") and Fact.CHANGES_NO_STATE not in call.facts
 
 
 def _blocks(call: Call) -> bool:

@@ -15,6 +15,7 @@ from typing import Final, Generic, TypedDict, TypeVar
 from aiohttp import web
 
 from discovery.api.request.context import Call
+from discovery.api.request.facts import Fact
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import views
 from discovery.api.schema.types import LEASE_ID, Body, Field, list_of
@@ -66,6 +67,7 @@ ROUTES: Final = (
             responses={200: Renewals},
             permission="register",
             scope="each",
+            facts=[Fact.CHANGES_NO_STATE],
         ),
     ),
 )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import Final
 
@@ -11,37 +10,27 @@ from msgspec import structs
 
 from discovery.api.edge.forwarder import Forwarder, require_copy
 from discovery.api.request.context import Call, ServedRegistry
+from discovery.api.request.facts import Fact
 from discovery.api.request.router import Endpoint, Route
 from discovery.model import Group
 from discovery.reserved_keys import edge_keys
 
-NODE_ONLY_READS: Final = frozenset({"lease", "quotas", "agents", "outages", "whoami"})
-"""Routes whose data only nodes have."""
-NODE_ONLY_PREFIXES: Final = ("consul_operator_", "consul_acl_", "login")
-LOCAL_WRITES: Final = frozenset({"consul_agent_reload", "consul_agent_join", "consul_agent_leave"})
-"""Routes that are about the process that receives them."""
 
-
-def edge_routes(routes: Iterable[Route], forwarder: Forwarder) -> Iterator[Route]:
-    """Yield the routes as an edge serves them. A forwarded endpoint keeps its permission, to be checked first."""
-    for route in routes:
-        methods = {method: _at_edge(route, endpoint, forwarder) for method, endpoint in route.methods.items()}
-        yield structs.replace(route, methods=methods)
-
-
-def _at_edge(route: Route, endpoint: Endpoint, forwarder: Forwarder) -> Endpoint:
-    if is_forwarded(route, endpoint):
+def at_edge(forwarder: Forwarder, route: Route, method: str, endpoint: Endpoint) -> Endpoint:
+    """Return an endpoint as an edge serves it. A forwarded one keeps its permission, to be checked first."""
+    if is_forwarded(endpoint):
         kind = "write" if endpoint.kind == "write" else "plain"  # the node blocks, not the edge
-        return structs.replace(endpoint, handler=partial(forwarder.forward, route, endpoint), kind=kind)
-    return _for_operators(endpoint, forwarder) if route.name in LOCAL_WRITES else _requiring_state(route, endpoint)
+        return structs.replace(endpoint, handler=partial(forwarder.forward, endpoint), kind=kind)
+    if Fact.CONCERNS_PROCESS in endpoint.facts:
+        return _for_operators(endpoint, forwarder)
+    return _requiring_state(route, endpoint)
 
 
-def is_forwarded(route: Route, endpoint: Endpoint) -> bool:
+def is_forwarded(endpoint: Endpoint) -> bool:
     """Return whether only a node can serve the endpoint."""
-    if route.name in LOCAL_WRITES:
+    if Fact.CONCERNS_PROCESS in endpoint.facts:
         return False
-    node_only = route.name in NODE_ONLY_READS or route.name.startswith(NODE_ONLY_PREFIXES)
-    return node_only or endpoint.permission in ("register", "operate")
+    return Fact.NEEDS_NODE in endpoint.facts or endpoint.permission in ("register", "operate")
 
 
 def _for_operators(endpoint: Endpoint, forwarder: Forwarder) -> Endpoint:
@@ -66,9 +55,9 @@ def _requiring_state(route: Route, endpoint: Endpoint) -> Endpoint:
     return structs.replace(endpoint, handler=handle)
 
 
-def is_key_read(route: Route, call: Call) -> bool:
+def is_key_read(call: Call) -> bool:
     """Return whether a request reads or watches keys in either API."""
-    reads_keys = route.name in ("kv", "consul_kv") or (route.name == "watch" and "key_prefix" in call.query)
+    reads_keys = Fact.SHOWS_KEYS in call.facts or (call.route == "watch" and "key_prefix" in call.query)
     return reads_keys and call.request.method in ("GET", "HEAD")
 
 
@@ -81,10 +70,10 @@ class KeyReads:
         self._local: Final[dict[Call, web.BaseRequest]] = {}
         registry.waiting.listeners.append(self)
 
-    def start(self, route: Route, endpoint: Endpoint, call: Call) -> Endpoint:
+    def start(self, endpoint: Endpoint, call: Call) -> Endpoint:
         """Return the endpoint that serves a read. Call :meth:`finish` afterwards."""
         if edge_keys.are_missing(self._registry.store.key):
-            return structs.replace(endpoint, handler=partial(self._forwarder.forward, route, endpoint), kind="plain")
+            return structs.replace(endpoint, handler=partial(self._forwarder.forward, endpoint), kind="plain")
         self._local[call] = call.request
         return endpoint
 

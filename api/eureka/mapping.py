@@ -13,13 +13,13 @@ from typing import Any, Final, NamedTuple
 from discovery import limits
 from discovery.api.eureka import overflow, usable
 from discovery.api.schema import codec
-from discovery.model import EUREKA_TIMESTAMP, Instance, InstanceRecord, Status
+from discovery.model import Instance, InstanceRecord, Status
 from discovery.reserved_keys import consul_names
 from discovery.reserved_keys.agents import Caller
-from discovery.traffic import health
+from discovery.traffic import health, meta_keys
 
 PREFIX: Final = "eureka."
-DIRTY: Final = EUREKA_TIMESTAMP
+DIRTY: Final = meta_keys.PROCESS_STAMP
 """When the client last changed its instance. Every instance that a Eureka client has registered has this key."""
 STATUSES: Final[Mapping[str, Status]] = {
     "UP": "ready",

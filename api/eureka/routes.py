@@ -1,6 +1,6 @@
 """Route table of the Eureka API, and its writes.
 
-:func:`translated` gives each request the path parameters of the native API. An edge's forwarding and an agent's record
+:func:`_translate` gives each request the path parameters of the native API. An edge's forwarding and an agent's record
 of its local clients then treat it like a native request.
 """
 
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 from urllib.parse import parse_qsl
@@ -25,6 +25,7 @@ from discovery.api.handlers import instances
 from discovery.api.http.body import read_body
 from discovery.api.http.log_limit import REASON_CHARS_MAX, LogLimit
 from discovery.api.request.context import Application, Call
+from discovery.api.request.facts import Fact
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec, requests
 from discovery.command import Deregister, SetHold, SetStatus
@@ -36,8 +37,7 @@ from discovery.traffic.holds import withholding
 
 log: Final = logging.getLogger(__name__)
 
-PREFIX: Final = "/eureka/"
-_BASES: Final = (PREFIX, PREFIX + "v2/", PREFIX + "namespaces/{namespace}/")
+_BASES: Final = ("/eureka/", "/eureka/v2/", "/eureka/namespaces/{namespace}/")
 _LOST_LEASE: Final = 1  # below feature level 14, a drain outlasts a lease only for a registration that names one
 _METADATA_ATTEMPTS: Final = 5
 _refusals: Final[WeakKeyDictionary[Application, LogLimit]] = WeakKeyDictionary()
@@ -194,47 +194,6 @@ async def update_metadata(call: Call) -> web.StreamResponse:
     raise Unavailable("the instance keeps changing, and its metadata was not updated; retry")
 
 
-def _read(build: fetches.Build) -> Endpoint:
-    return Endpoint(partial(fetches.respond, build), "plain", permission="read", scope="each")
-
-
-def _write(handler: Handler) -> Endpoint:
-    return Endpoint(handler, "plain", permission="register", scope="each")
-
-
-_PATHS: Final = (
-    ("apps", "apps", {"GET": _read(fetches.everything)}),
-    ("apps", "apps/", {"GET": _read(fetches.everything)}),
-    ("delta", "apps/delta", {"GET": _read(fetches.delta)}),
-    ("app", "apps/{app}", {"GET": _read(fetches.application), "POST": _write(register)}),
-    (
-        "instance",
-        "apps/{app}/{id}",
-        {"GET": _read(fetches.instance), "PUT": _write(heartbeat), "DELETE": _write(cancel)},
-    ),
-    ("status", "apps/{app}/{id}/status", {"PUT": _write(override), "DELETE": _write(end_override)}),
-    ("metadata", "apps/{app}/{id}/metadata", {"PUT": _write(update_metadata)}),
-    ("instances", "instances/{id}", {"GET": _read(fetches.instance)}),
-    ("vips", "vips/{vip}", {"GET": _read(partial(fetches.by_vip, "vipAddress"))}),
-    ("svips", "svips/{vip}", {"GET": _read(partial(fetches.by_vip, "secureVipAddress"))}),
-)
-ROUTES: Final = tuple(
-    Route(f"eureka_{name}", base + path, methods) for base in _BASES for name, path, methods in _PATHS
-)
-"""The server must pass these through :func:`translated`, which also authorizes the writes."""
-
-
-def translated(all_routes: Iterable[Route]) -> Iterator[Route]:
-    """Yield the routes, with the outermost wrapper around the handlers of the Eureka API."""
-    for route in all_routes:
-        if route.pattern.startswith(PREFIX):
-            methods = route.methods.items()
-            wrapped = {name: replace(each, handler=partial(_handle, each.handler)) for name, each in methods}
-            yield replace(route, methods=wrapped)
-        else:
-            yield route
-
-
 async def _handle(handler: Handler, call: Call) -> web.StreamResponse:
     """Serve a request, and log a refusal, because Eureka clients show only its status."""
     try:
@@ -278,3 +237,43 @@ async def _translate(handler: Handler, call: Call) -> web.StreamResponse:
     if response.status == 404 and isinstance(response, web.Response) and response.body:
         raise Unavailable("the node behind this edge has no Eureka API: upgrade all nodes to release 0.9.0 or later")
     return response
+
+
+def _read(build: fetches.Build) -> Endpoint:
+    facts = [Fact.SHOWS_INSTANCES, Fact.SERVES_PROXIES, Fact.TAKES_TOKEN_AS_PASSWORD]
+    return Endpoint(partial(fetches.respond, build), "plain", permission="read", scope="each", facts=facts)
+
+
+def _write(handler: Handler, *facts: Fact) -> Endpoint:
+    return Endpoint(handler, "plain", permission="register", scope="each", facts=(*facts, Fact.TAKES_TOKEN_AS_PASSWORD))
+
+
+_PATHS: Final = (
+    ("apps", "apps", {"GET": _read(fetches.everything)}),
+    ("apps", "apps/", {"GET": _read(fetches.everything)}),
+    ("delta", "apps/delta", {"GET": _read(fetches.delta)}),
+    ("app", "apps/{app}", {"GET": _read(fetches.application), "POST": _write(register, Fact.REGISTERS_INSTANCE)}),
+    (
+        "instance",
+        "apps/{app}/{id}",
+        {
+            "GET": _read(fetches.instance),
+            "PUT": _write(heartbeat, Fact.RENEWS_INSTANCE, Fact.CHANGES_NO_STATE),
+            "DELETE": _write(cancel, Fact.REMOVES_INSTANCE),
+        },
+    ),
+    (
+        "status",
+        "apps/{app}/{id}/status",
+        {"PUT": _write(override, Fact.WITHDRAWS_INSTANCES), "DELETE": _write(end_override)},
+    ),
+    ("metadata", "apps/{app}/{id}/metadata", {"PUT": _write(update_metadata)}),
+    ("instances", "instances/{id}", {"GET": _read(fetches.instance)}),
+    ("vips", "vips/{vip}", {"GET": _read(partial(fetches.by_vip, "vipAddress"))}),
+    ("svips", "svips/{vip}", {"GET": _read(partial(fetches.by_vip, "secureVipAddress"))}),
+)
+ROUTES: Final = tuple(
+    Route(f"eureka_{name}", base + path, methods, translate=_handle, ignores_final_slash=True)
+    for base in _BASES
+    for name, path, methods in _PATHS
+)

@@ -39,7 +39,7 @@ from discovery.registry.agent_directory import AgentDirectory
 from discovery.reserved_keys import consul_names, sync_keys
 from discovery.store import Store
 from discovery.store.tables.catalog import mirror_size
-from discovery.traffic import placement
+from discovery.traffic import meta_keys, placement
 
 LIST_QUERY: Final = frozenset({"status", "tag", "meta"})
 REASONS: Final[tuple[DeregisterReason, ...]] = get_args(DeregisterReason)
@@ -47,7 +47,6 @@ DELETE_QUERY: Final = frozenset({"lease", "if_revision", "reason", "detail", "pl
 _SEARCH_QUERY: Final = LIST_QUERY | PAGE_QUERY | {"consul", "host", "impaired", "address", "service_address"}
 ALL_QUERY: Final = _SEARCH_QUERY | {"namespace", "site"}
 PAGED_QUERY: Final = _SEARCH_QUERY | {"id"}  # with any of these, a list is not cached
-OTHER_NAMES_META: Final = frozenset({"eureka.vipAddress", "eureka.secureVipAddress"})
 _BATCH_ITEM_SCHEMA: Final = {"type": "array", "items": {"type": "string"}, "minItems": 3, "maxItems": 4}
 BATCH: Final = Body(
     {
@@ -147,7 +146,7 @@ async def register_command(
 def _authorize_other_names(call: Call, spec: Instance) -> None:
     """Require the permission for each service whose calls the instance attracts through its metadata."""
     for key, names in spec.meta:
-        if key not in OTHER_NAMES_META:
+        if key not in meta_keys.OTHER_NAMES:
             continue
         for name in names.split(","):
             service = consul_names.labels(name.strip())[-1]

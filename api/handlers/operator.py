@@ -19,6 +19,7 @@ from discovery.api.handlers import outages, topics
 from discovery.api.http import read_budget
 from discovery.api.request import blocking
 from discovery.api.request.context import JSON, Call
+from discovery.api.request.facts import Fact
 from discovery.api.request.pagination import SLICE
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec, views
@@ -254,6 +255,14 @@ HEALTH: Final = (
     Route.of(
         "metrics",
         "/metrics",
-        GET=Endpoint(metrics, "plain", responses={200: bytes}, media="text/plain", permission="read", scope="each"),
+        GET=Endpoint(
+            metrics,
+            "plain",
+            responses={200: bytes},
+            media="text/plain",
+            permission="read",
+            scope="each",
+            facts=[Fact.NEEDS_NO_STATE],
+        ),
     ),
 )

@@ -13,6 +13,7 @@ from discovery import feature_levels, limits, validation
 from discovery.access import acl, join_token, token_lifecycle
 from discovery.api.handlers import topics
 from discovery.api.request.context import IDEMPOTENCY_KEY, Call
+from discovery.api.request.facts import Fact
 from discovery.api.request.pagination import PAGE_QUERY, names_after, page_of, take_page
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec, views
@@ -287,13 +288,16 @@ def _expires(token: Token) -> str | None:
     return views.timestamp(token.expires_ms) if token.expires_ms else None
 
 
-def _post(handler: Callable[[Call], object], body: Body, response: type) -> Endpoint:
-    return Endpoint(handler, "write", body=body, responses={200: response}, permission="operate", scope="all")
+def _post(handler: Callable[[Call], object], body: Body, response: type, *facts: Fact) -> Endpoint:
+    return Endpoint(
+        handler, "write", body=body, responses={200: response}, permission="operate", scope="all", facts=facts
+    )
 
 
 def _action(handler: Callable[[Call], object], body: Body, response: type) -> Route:
     action = handler.__name__
-    return Route.of(f"token_{action}", f"/api/v1/tokens/{{name}}/{action}", POST=_post(handler, body, response))
+    endpoint = _post(handler, body, response, Fact.CHANGES_TOKENS)
+    return Route.of(f"token_{action}", f"/api/v1/tokens/{{name}}/{action}", POST=endpoint)
 
 
 ROUTES: Final = (
@@ -316,12 +320,15 @@ ROUTES: Final = (
             responses={201: NewToken},
             permission="operate",
             scope="all",
+            facts=[Fact.CHANGES_TOKENS],
         ),
     ),
     Route.of(
         "token",
         "/api/v1/tokens/{name}",
-        DELETE=Endpoint(revoke, "write", responses={204: None}, permission="operate", scope="all"),
+        DELETE=Endpoint(
+            revoke, "write", responses={204: None}, permission="operate", scope="all", facts=[Fact.CHANGES_TOKENS]
+        ),
     ),
     Route.of("revocations", "/api/v1/revocations", POST=_post(revoke_value, REVOKE, RevokedToken)),
     _action(rotate, ROTATE, RotatedToken),

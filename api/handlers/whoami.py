@@ -9,6 +9,7 @@ from aiohttp import web
 
 from discovery.access.acl import EVERYTHING, Access, AccessTarget, Permission
 from discovery.api.request.context import Call
+from discovery.api.request.facts import Fact
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.request.token_access import TokenAccess
 from discovery.api.schema import codec, requests, views
@@ -66,5 +67,7 @@ def _granted(allows: Callable[[Permission], bool]) -> list[Permission]:
 ROUTE: Final = Route.of(
     "whoami",
     "/api/v1/whoami",
-    GET=Endpoint(whoami, "plain", _QUERY, responses={200: Whoami}, permission="open", scope="caller"),
+    GET=Endpoint(
+        whoami, "plain", _QUERY, responses={200: Whoami}, permission="open", scope="caller", facts=[Fact.NEEDS_NODE]
+    ),
 )

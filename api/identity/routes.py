@@ -21,6 +21,7 @@ from discovery.api.http.request_guard import RateLimiter
 from discovery.api.identity.audit import IdentityAudit
 from discovery.api.join.authority import Authority
 from discovery.api.request.context import UNCACHED_WRITE, Call, ServedRegistry
+from discovery.api.request.facts import Fact
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.request.token_access import EdgeAccess, TokenAccess
 from discovery.api.schema.types import TEXT, Body, Field
@@ -192,5 +193,6 @@ ROUTE: Final = Route.of(
         responses={200: ServiceIdentity},
         permission="register",
         scope="exact",
+        facts=[Fact.CHANGES_NO_STATE],
     ),
 )

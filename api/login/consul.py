@@ -13,6 +13,7 @@ from discovery.api.consul.protocol.request import ConsulRequest, Handler, with_p
 from discovery.api.login import issuers
 from discovery.api.login.exchange import act_as, app_of
 from discovery.api.request.context import UNCACHED_WRITE
+from discovery.api.request.facts import Fact
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import views
 from discovery.command import DropToken
@@ -87,13 +88,13 @@ async def logout(request: ConsulRequest) -> web.Response:
     return request.respond_json(True)
 
 
-def _route(path: str, method: str, handler: Handler) -> Route:
-    endpoint = Endpoint(with_plain_errors(handler), "plain", permission="open")
+def _route(path: str, method: str, handler: Handler, *facts: Fact) -> Route:
+    endpoint = Endpoint(with_plain_errors(handler), "plain", permission="open", facts=(Fact.NEEDS_NODE, *facts))
     return Route(f"consul_acl_{path.replace('/', '_')}", f"/v1/acl/{path}", {method: endpoint})
 
 
 ROUTES: Final = (
-    _route("login", "POST", login),
-    _route("logout", "POST", logout),
+    _route("login", "POST", login, Fact.CHANGES_TOKENS),
+    _route("logout", "POST", logout, Fact.CHANGES_TOKENS),
     _route("token/self", "GET", read_self),
 )

@@ -14,6 +14,7 @@ from discovery.api.handlers import topics
 from discovery.api.login import issuers, jwts, key_urls, rules
 from discovery.api.login.exchange import app_of
 from discovery.api.request.context import UNCACHED_WRITE, Call
+from discovery.api.request.facts import Fact
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec, views
 from discovery.api.schema.requests import LABEL
@@ -188,7 +189,13 @@ async def delete_issuer(call: Call) -> web.StreamResponse:
 
 
 _LOGIN: Final = Endpoint(
-    login, "write", body_max=limits.LOGIN_BYTES_MAX, body=LOGIN, responses={200: Login}, permission="open"
+    login,
+    "write",
+    body_max=limits.LOGIN_BYTES_MAX,
+    body=LOGIN,
+    responses={200: Login},
+    permission="open",
+    facts=[Fact.NEEDS_NODE, Fact.CHANGES_TOKENS],
 )
 _LIST: Final = Endpoint(
     list_issuers, "read", topic=topics.anything, responses={200: Issuers}, permission="operate", scope="all"
@@ -201,8 +208,16 @@ _PUT: Final = Endpoint(
     responses={200: IssuerView, 201: IssuerView},
     permission="operate",
     scope="all",
+    facts=[Fact.CHANGES_TOKENS],
 )
-_DELETE: Final = Endpoint(delete_issuer, "write", responses={200: RemovedIssuer}, permission="operate", scope="all")
+_DELETE: Final = Endpoint(
+    delete_issuer,
+    "write",
+    responses={200: RemovedIssuer},
+    permission="operate",
+    scope="all",
+    facts=[Fact.CHANGES_TOKENS],
+)
 ROUTES: Final = (
     Route.of("login", "/api/v1/login", POST=_LOGIN),
     Route.of("issuers", "/api/v1/issuers", GET=_LIST),

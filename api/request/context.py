@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Final, Protocol
 
@@ -24,6 +24,7 @@ from discovery.api.http.body import Uploads
 from discovery.api.request import editions, member_news
 from discovery.api.request.candidate_cache import CandidateCache
 from discovery.api.request.coalescing import Coalescer
+from discovery.api.request.facts import Fact
 from discovery.api.request.list_cache import ListCache
 from discovery.api.request.listing_cache import ListingCache
 from discovery.api.request.member_news import MemberNews
@@ -325,6 +326,7 @@ class Call:
         "app",
         "body",
         "edition",
+        "facts",
         "forwarded",
         "log_denial",
         "parameters",
@@ -349,10 +351,9 @@ class Call:
         self.query: Mapping[str, str | list[str]] = {}
         self.body = b""
         self.route = ""
+        self.facts: Collection[Fact] = ()
         self.edition = 0  # that of the host's view, if the request reads it
-        self.viewed_services: Sequence[
-            tuple[str, str]
-        ] = ()  # those that it reads in the view; empty if it may read all
+        self.viewed_services: Sequence[tuple[str, str]] = ()  # those that it reads in the view; empty for all
         self.topics: tuple[Topic, ...] = ()  # what it reads, for the index in the view
         self.strong = False
         self.with_etag = False

@@ -3,43 +3,13 @@
 from __future__ import annotations
 
 from ipaddress import ip_address
-from typing import Final
 
 from aiohttp import hdrs
 
 from discovery.api.request.context import CLIENT, VIEW, Call
+from discovery.api.request.facts import Fact
 from discovery.api.schema import codec
 from discovery.reserved_keys import consul_names
-
-_CONSUL_SERVICE_ROUTES: Final = frozenset(
-    {"consul_catalog_service", "consul_health_service", "consul_health_checks", "consul_agent_health_service_name"}
-)
-_ROUTES: Final = _CONSUL_SERVICE_ROUTES | {
-    "namespaces",
-    "services",
-    "service",
-    "service_instances",
-    "service_selection",
-    "service_sites",
-    "service_checks",
-    "instance",
-    "instances",
-    "watch",
-    "resolve",
-    "prometheus",
-    "envoy",
-    "consul_agent_services",
-    "consul_agent_service",
-    "consul_agent_checks",
-    "consul_agent_health_service_id",
-    "consul_catalog_services",
-    "consul_catalog_node",
-    "consul_catalog_node_services",
-    "consul_health_node",
-    "consul_health_state",
-    "consul_query",
-}
-"""With all those of Eureka, these are the routes that show instances."""
 
 
 def edition_for(call: Call) -> int:
@@ -59,9 +29,8 @@ def edition_for(call: Call) -> int:
 def follows_view(call: Call) -> bool:
     """Return whether a caller on this host reads instances, and has not asked for what the cluster has committed."""
     request = call.request
-    shows_instances = call.route in _ROUTES or call.route.startswith("eureka_")
     is_read = request.method in ("GET", "HEAD") or call.route == "envoy"
-    if not (shows_instances and is_read):
+    if not (is_read and Fact.SHOWS_INSTANCES in call.facts):
         return False
     if _is_strong(call) or request.headers.get(VIEW) == "off":
         return False
@@ -69,7 +38,7 @@ def follows_view(call: Call) -> bool:
         return False
     if call.route == "resolve" and _is_another_host(call, request.query.get("client", "")):
         return False
-    if call.route.startswith("eureka_") and _is_another_host(call, call.forwarded_for):
+    if Fact.SERVES_PROXIES in call.facts and _is_another_host(call, call.forwarded_for):
         return False
     return CLIENT not in request.headers and call.caller.is_local
 
@@ -112,7 +81,7 @@ def _reads_change_log(call: Call) -> bool:
 
 def _services(call: Call) -> list[tuple[str, str]]:
     """Return the services that a request names. Without any, it may show all."""
-    if call.route in _CONSUL_SERVICE_ROUTES:
+    if Fact.NAMES_CONSUL_SERVICE in call.facts:
         return [(consul_names.NAMESPACE, label) for label in consul_names.labels(call.parameters["name"])]
     names = call.request.query if call.route == "watch" else call.parameters
     if "namespace" in names and "service" in names:

@@ -7,12 +7,13 @@ the rest too, up to any literal segments that follow it in the pattern, and is d
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, Final, Literal
 
 import msgspec
 
 from discovery.access.acl import Permission
+from discovery.api.request.facts import Fact
 from discovery.api.schema.codec import percent_decode
 from discovery.api.schema.types import Body
 
@@ -72,6 +73,7 @@ class Endpoint(AccessRule, frozen=True):
         responses: the body type by status: ``None`` if empty, ``bytes`` if not JSON, or a mapping of media types to
             types.
         media: the media type of the responses that have no such mapping.
+        facts: what its requests do or need.
     """
 
     handler: Any
@@ -88,19 +90,34 @@ class Endpoint(AccessRule, frozen=True):
     body: Body | None = None
     responses: Mapping[int, Any] = {}
     media: str = "application/json"
+    facts: Collection[Fact] = ()
 
 
 class Route(msgspec.Struct, frozen=True):
-    """A path pattern and its endpoints by method. ``name`` is the label in metrics."""
+    """A path pattern and its endpoints by method.
+
+    Args:
+        name: the label in metrics.
+        translate: ``async def translate(handler, call)``, which gives a request the path parameters of the native API.
+            It runs before an edge forwards the request, and before an agent records it.
+        ignores_final_slash: the pattern also matches with a slash at its end.
+    """
 
     name: str
     pattern: str
     methods: dict[str, Endpoint]
+    translate: Any = None
+    ignores_final_slash: bool = False
 
     @classmethod
     def of(cls, name: str, pattern: str, **methods: Endpoint) -> Route:
         """Return the route with these endpoints, such as ``GET=Endpoint(…)``."""
         return cls(name, pattern, methods)
+
+    def with_each(self, change: Callable[[Route, str, Endpoint], Endpoint]) -> Route:
+        """Return the route with each endpoint replaced by ``change(route, method, endpoint)``."""
+        methods = {method: change(self, method, endpoint) for method, endpoint in self.methods.items()}
+        return msgspec.structs.replace(self, methods=methods)
 
     @property
     def allow(self) -> str:
@@ -157,6 +174,8 @@ class Router:
                 else node.children.setdefault(segment, _Node(node.depth + 1))
             )
         node.route = route
+        if route.ignores_final_slash:
+            node.children.setdefault("", _Node(node.depth + 1)).route = route
 
     def match(self, path: str) -> tuple[Route, dict[str, str]] | None:
         """Return the route and its decoded parameters (``{name*}`` stays raw), or ``None``.

@@ -79,7 +79,7 @@ def _register(before: Slot, command: Register, committed: InstanceRecord | None,
     entry = Entry(record, ttl_ms or 0, probes_host=entries.probes_host(store, spec.host, spec))
     if entry.is_container and not is_tracked(entry):  # a hook would not say when the address is given away
         return None
-    can_name_lease = entry.ttl_ms > 0 and not holds.process_of(spec)  # a Eureka client cannot
+    can_name_lease = entry.ttl_ms > 0 and not holds.process_of(spec)  # a client with a stamp cannot
     is_new = not command.holder and (before.follows_removal or can_name_lease)
     is_conditional = command.if_revision is not None
     return replace(before, declared=entry, is_status=False, is_conditional=is_conditional, is_new_process=is_new)

@@ -12,7 +12,8 @@ import msgspec
 from msgspec.structs import replace
 
 from discovery import limits
-from discovery.model import EUREKA_TIMESTAMP, OWN_SERVICE, Declared, HoldKind, Instance, Status
+from discovery.model import OWN_SERVICE, Declared, HoldKind, Instance, Status
+from discovery.traffic import meta_keys
 
 STATUS_OF: Final[dict[HoldKind, Status]] = {
     "host_maintenance": "maintenance",
@@ -145,6 +146,6 @@ def is_same_process(absence: Absence | None, spec: Instance, *, names_lease: boo
 
 
 def process_of(spec: Instance) -> str:
-    """Return what identifies the process of a Eureka client, which cannot name a lease; empty if nothing does."""
-    timestamp = dict(spec.meta).get(EUREKA_TIMESTAMP, "0")
+    """Return what identifies the process of a client that cannot name a lease; empty if nothing does."""
+    timestamp = dict(spec.meta).get(meta_keys.PROCESS_STAMP, "0")
     return "" if timestamp == "0" else f"{timestamp} {spec.addresses[0]}"

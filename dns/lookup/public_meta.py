@@ -6,7 +6,7 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
-from discovery.model import EUREKA_TIMESTAMP
+from discovery.traffic import meta_keys
 
 _SECRET_WORDS: Final = frozenset({"password", "secret"})
 _WORD: Final = re.compile(r"[a-z]+")
@@ -17,9 +17,8 @@ def public_meta(meta: Sequence[tuple[str, str]], setting: str) -> Sequence[tuple
     """Return the pairs of an instance or a node that the value of ``dns.txt_meta`` publishes."""
     if setting == "all":
         return meta
-    # Spring applications keep credentials under keys of their own choice. A mirror has its original's marker.
-    is_from_eureka = any(key == EUREKA_TIMESTAMP for key, _ in meta)
-    if setting == "none" or is_from_eureka:
+    is_private = any(key == meta_keys.PRIVATE_MARKER for key, _ in meta)  # a mirror has its original's marker
+    if setting == "none" or is_private:
         return ()
     return [(key, value) for key, value in meta if not _names_a_secret(key)]
 

@@ -13,9 +13,9 @@ from discovery import feature_levels, limits
 from discovery.agent import entries
 from discovery.agent.entries import Correction, Name
 from discovery.command import Deregister, Evict
-from discovery.model import EUREKA_TIMESTAMP
 from discovery.reserved_keys.agents import FILE_CLIENT
 from discovery.store import Store
+from discovery.traffic import meta_keys
 
 WEB = "/api/v1/namespaces/default/services/web/instances/web"
 NATIVE = Name.of_instance("default", "web", "web")
@@ -95,7 +95,7 @@ async def bring_back(client, edge, registry, entry, way):
             await send_eureka_heartbeat(edge, 1)
             await start(edge, "eureka")
         case "timestamp":
-            await register_eureka(edge, dict(entry.instance.spec.meta)[EUREKA_TIMESTAMP])
+            await register_eureka(edge, dict(entry.instance.spec.meta)[meta_keys.PROCESS_STAMP])
 
 
 def crashes(registry):
@@ -158,7 +158,7 @@ async def test_process_that_restarted_during_a_cut_has_crashed(client, edge, reg
     await start(edge, kind)
     entry = await lose(registry, kind)
     if kind == "eureka":
-        meta = dict(entry.instance.spec.meta) | {EUREKA_TIMESTAMP: str(next(_timestamps))}
+        meta = dict(entry.instance.spec.meta) | {meta_keys.PROCESS_STAMP: str(next(_timestamps))}
         spec = replace(entry.instance.spec, meta=tuple(meta.items()))
         entry = replace(entry, instance=replace(entry.instance, spec=spec))
     await restore(client, registry, entry, declared_on=0, is_new_process=True)

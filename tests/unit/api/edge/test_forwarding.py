@@ -116,7 +116,7 @@ async def test_every_write_is_forwarded_with_its_target(edge: Any) -> None:
     async with scripted_node(OK) as node, edge(url(node)) as client:
         for route in (*ROUTES, *CONSUL_ROUTES):
             for method, endpoint in route.methods.items():
-                if is_forwarded(route, endpoint):
+                if is_forwarded(endpoint):
                     path = re.sub(r"\{[^}]*\}", "00000000000000a1", route.pattern)
                     assert (await client.request(method, path)).body == b"true", (method, path)
                     assert node.heads[-1].startswith(f"{method} {path} HTTP")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from discovery.api import integrations
 from discovery.api.consul.routes import ROUTES as CONSUL_ROUTES
 from discovery.api.request.router import Endpoint, Route, Router
 from discovery.api.routes import ROUTES
@@ -113,3 +114,11 @@ def test_route_names_are_unique_metric_labels() -> None:
     names = [route.name for route in ROUTES]
     assert len(set(names)) == len(names)
     assert "unmatched" not in names
+
+
+def test_only_a_route_that_says_so_ignores_a_final_slash() -> None:
+    router = Router((*ROUTES, *integrations.ROUTES))
+    assert router.match("/eureka/apps/WEB/a/") == router.match("/eureka/apps/WEB/a")
+    assert router.match("/eureka/apps/WEB/a") is not None
+    assert router.match("/eureka/apps/WEB/a//") is None
+    assert router.match("/api/v1/namespaces/") is None

@@ -10,12 +10,13 @@ from discovery.dns.lookup.public_meta import public_meta
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.primary import records, transfer
 from discovery.dns.zone.settings import DnsSettings
-from discovery.model import EUREKA_TIMESTAMP, Mirror
+from discovery.model import Mirror
+from discovery.traffic import meta_keys
 from harness.fakes.dns_case import Registry, instance
 from tests.unit.dns.primary.test_transfer import make_zone, rows
 
 META = (("db.password", "hunter2"), ("rack", "r7"))
-FROM_EUREKA = ((EUREKA_TIMESTAMP, "1"), ("login", "admin"))
+FROM_EUREKA = ((meta_keys.PRIVATE_MARKER, "1"), ("login", "admin"))
 SETTINGS = ("filtered", "all", "none")
 
 

@@ -24,11 +24,11 @@ from discovery.command import (
     Written,
     encode,
 )
-from discovery.model import CONTAINER_ID, EUREKA_TIMESTAMP, Check, Checks, Mirror, Token, Verdict
+from discovery.model import CONTAINER_ID, Check, Checks, Mirror, Token, Verdict
 from discovery.reserved_keys import consul_names, core_keys
 from discovery.store import Store
 from discovery.store.snapshot.writer import NODE_ONLY
-from discovery.traffic import holds
+from discovery.traffic import holds, meta_keys
 
 WEB = ("default", "web", "web-0")
 COLUMNS = {"drain": 1, "host_drain": 1, "maintenance": 2, "host_maintenance": 3, "weight": 4}
@@ -544,10 +544,10 @@ class TestAbsence:
         ],
     )
     def test_eureka_client_is_known_by_its_timestamp_and_address(self, log, before, after, address, expected):
-        register(log, meta=((EUREKA_TIMESTAMP, before),), addresses=("10.0.0.1",))
+        register(log, meta=((meta_keys.PROCESS_STAMP, before),), addresses=("10.0.0.1",))
         change(log, "drain")
         expire(log)
-        register(log, meta=((EUREKA_TIMESTAMP, after),), addresses=(address,))
+        register(log, meta=((meta_keys.PROCESS_STAMP, after),), addresses=(address,))
         assert status(log) == expected
 
     @pytest.mark.parametrize(

@@ -1,0 +1,47 @@
+"""What an endpoint declares about itself, so that edges and agents treat it alike in every API."""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+
+
+class Fact(Enum):
+    """One thing that the requests to an endpoint do or need."""
+
+    # The change that an agent's record follows (discovery.api.local_clients). An endpoint has at most one of these.
+    REGISTERS_INSTANCE = auto()
+    REGISTERS_INSTANCES = auto()
+    RENEWS_INSTANCE = auto()
+    RENEWS_INSTANCES = auto()
+    SETS_STATUS = auto()
+    REMOVES_INSTANCE = auto()
+    WITHDRAWS_INSTANCES = auto()  # takes them out of DNS in another way
+    # The same for the services and checks of Consul clients
+    REGISTERS_SERVICE = auto()
+    REGISTERS_CHECK = auto()
+    REPORTS_CHECK = auto()  # the path ends with VERB/{id+}
+    SETS_MAINTENANCE = auto()
+    REMOVES_SERVICE = auto()
+    REMOVES_FROM_CATALOG = auto()
+    REMOVES_IN_TRANSACTION = auto()
+
+    # Reads
+    SHOWS_INSTANCES = auto()  # so a local client reads the host's view
+    NAMES_CONSUL_SERVICE = auto()  # in the path parameter "name"
+    SERVES_PROXIES = auto()  # X-Forwarded-For can name a client on another host
+    SHOWS_KEYS = auto()
+
+    # Where it is served
+    NEEDS_NODE = auto()  # an edge lacks the data, although the request needs no permission to write
+    NEEDS_AGENT = auto()  # its IDs belong to the agent that the client has called
+    NEEDS_NO_STATE = auto()  # a node serves it before the cluster has formed
+    CONCERNS_PROCESS = auto()  # it is about the node or edge that receives it
+
+    # How an edge forwards it
+    CHANGES_NO_STATE = auto()  # as the renewal of a lease: it can be repeated, and no copy must catch up
+    RENEWS_LEASE = auto()  # the one in the path, so it can join a batch
+    HONORS_IDEMPOTENCY_KEY = auto()
+    CHANGES_TOKENS = auto()
+    TRANSFERS_BACKUP = auto()
+
+    TAKES_TOKEN_AS_PASSWORD = auto()  # its clients can send credentials only in a URL
