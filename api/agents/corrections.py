@@ -17,7 +17,7 @@ from discovery.access import acl
 from discovery.access.acl import permission_error
 from discovery.agent import entries
 from discovery.agent.entries import Correction, Entry, Outcome
-from discovery.api.agents import legacy_holds, lost_holds, same_process, vouchers
+from discovery.api.agents import compat, lost_holds, same_process, vouchers
 from discovery.api.agents.admission import admitted
 from discovery.api.request.context import AGENT_LOCK, ALREADY_VISIBLE, Call
 from discovery.api.schema import codec
@@ -139,8 +139,8 @@ async def keep_hold(registry: CatalogBackend, correction: Correction, agent: str
         return
 
     def plan(catalog: CatalogPlan) -> None:
-        hold = legacy_holds.of_service(correction.entry)
-        if hold and not legacy_holds.of_service(stored):
+        hold = compat.of_service(correction.entry)
+        if hold and not compat.of_service(stored):
             catalog.set_legacy_hold(service, hold)
         for check in correction.entry.checks:
             if check.id == SERVICE_MAINTENANCE + service.id:
@@ -285,7 +285,7 @@ def _own_hold(
         return hold_of(record.spec.status)
     recorded = hold_of(holds.own(record.spec).status) if correction.is_inherited else None
     if registry.level < feature_levels.HOLDS or registry.store.drain(record.spec):
-        return legacy_holds.of_restored_instance(registry.store, record, old, departure or recorded)
+        return compat.of_restored_instance(registry.store, record, old, departure or recorded)
     return departure or recorded
 
 
@@ -420,7 +420,7 @@ def _restore_service(
         is_known = correction.is_declared or check.create <= catalog.plan.store.base
         if is_ended and is_known and not consul_records.is_operator_check(check):
             catalog.remove_check(check)
-    legacy_holds.restore_to_service(catalog, correction, stored, departure)
+    compat.restore_to_service(catalog, correction, stored, departure)
     return "done"
 
 

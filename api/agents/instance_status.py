@@ -1,6 +1,6 @@
 """Set the status or the weight of an instance, or remove it, whichever API registered it.
 
-The store applies the rules of holds. Below feature level 14, :mod:`.legacy_holds` does.
+The store applies the rules of holds. Below feature level 14, :mod:`.compat` does.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from discovery import feature_levels
-from discovery.api.agents import holds, legacy_holds
+from discovery.api.agents import compat, holds
 from discovery.api.handlers import instances
 from discovery.api.request.context import Call
 from discovery.api.schema import requests
@@ -28,14 +28,14 @@ async def put(call: Call) -> web.StreamResponse:
     command = SetStatus(*location, requests.SET_STATUS.read(call.body)["status"], holder=call.lease_option())
     command = replace(command, if_revision=call.number("if_revision"))
     if call.flag("keep_drain"):
-        await legacy_holds.require_drain_to_last(call, command)
+        await compat.require_drain_to_last(call, command)
     return await _response(call, command, await set_status(call, command))
 
 
 async def set_status(call: Call, command: SetStatus) -> Written:
     """Apply a client's or an operator's status."""
     if call.registry.level < feature_levels.HOLDS:
-        return await legacy_holds.set_status(call, command)
+        return await compat.set_status(call, command)
     result = await call.write(command)
     if command.holder or command.status != "ready":
         return result

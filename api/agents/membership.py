@@ -29,13 +29,13 @@ from discovery.registry.agent_contacts import AgentContacts, Lag
 from discovery.reserved_keys import consul_names
 from discovery.reserved_keys.agents import (
     LOCALITY_RULE,
-    NAME_TAKEN,
+    TAKEN_NAME,
     AgentInfo,
     Registration,
     is_locality,
-    learns_members,
     liveness_key,
 )
+from discovery.reserved_keys.compat import NAME_TAKEN, learns_members
 from discovery.reserved_keys.consul_records import NodeRecord
 from discovery.store import Store
 from discovery.traffic import placement
@@ -54,14 +54,14 @@ class AgentView(msgspec.Struct):
         lag_revisions: how many revisions it was behind at its last contact; null if unknown.
         last_contact_ms: the time since that contact; null if unknown.
         contacted_nodes: the members that have received a heartbeat of this edge since they started.
-        earlier_nodes: the members that had joined when this edge last learned the members. An edge before release
-            0.8.0 does so only when it joins.
+        earlier_nodes: the members that had joined when this edge last learned the members. Some earlier edges do
+            so only when they join.
         ca: a digest of the CAs in its host's CA file, ``unwritable``, or empty if it does not update that file.
         conditions: what does not work on its host. The list is empty for an agent that has failed.
         in_maintenance: an operator has put its host into maintenance.
         suspect: its host does not respond, so its instances get no traffic while others can take it.
         awaited: it is an edge that counts as alive only because of a backup, and no running node has heard from it.
-        network: that of its host; null before release 0.10.0. Fields that are empty or false are omitted.
+        network: that of its host; null if it reports none. Fields that are empty or false are omitted.
     """
 
     name: str
@@ -89,7 +89,7 @@ class Agents(msgspec.Struct):
     """All agents, in name order.
 
     Args:
-        unregistered_edges: the addresses of the edges of release 0.1.0 that follow the responding node.
+        unregistered_edges: the addresses of the edges that follow the responding node, but are too old to register.
     """
 
     agents: list[AgentView]
@@ -183,7 +183,7 @@ async def register(call: Call) -> web.StreamResponse:
         async with admitted(call, "registration"):
             registration = await agent_membership.register(call.registry, agent, call.actor, is_gone)
     except Conflict as error:
-        if claims and error.detail.startswith(NAME_TAKEN):
+        if claims and TAKEN_NAME in error.errors:
             claims.refused(name, origin)
         raise
     if claims:
@@ -198,7 +198,7 @@ async def _is_gone(call: Call, agent: AgentInfo, holder: NodeRecord) -> bool:
         return True  # a restore has brought back an earlier description of this edge
     if held == "false" and holder.id == agent.id:
         if alive is None:
-            raise TooManyRequests(f"{NAME_TAKEN} {agent.name} has failed at {holder.address}, but may return")
+            raise _undecided(agent, f"has failed at {holder.address}, but may return")
         return False
     if alive is None:
         return True
@@ -207,8 +207,12 @@ async def _is_gone(call: Call, agent: AgentInfo, holder: NodeRecord) -> bool:
     claimant = (agent.name, agent.address, agent.boot, agent.lock)
     verdict = "wait" if remaining_ms is None else claims.judge(claimant, remaining_ms, call.registry.status().term)
     if verdict == "wait":
-        raise TooManyRequests(f"{NAME_TAKEN} {agent.name} may still be alive at {holder.address}: retry in a second")
+        raise _undecided(agent, f"may still be alive at {holder.address}: retry in a second")
     return verdict == "accept"
+
+
+def _undecided(agent: AgentInfo, state_of_holder: str) -> TooManyRequests:
+    return TooManyRequests(f"{NAME_TAKEN} {agent.name} {state_of_holder}", (TAKEN_NAME,))
 
 
 async def heartbeat(call: Call) -> web.StreamResponse:

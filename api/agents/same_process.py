@@ -9,6 +9,7 @@ from __future__ import annotations
 from discovery import feature_levels
 from discovery.agent import entries
 from discovery.agent.entries import Correction, Location
+from discovery.api.agents import compat
 from discovery.command import ExpectReturn, SetHold
 from discovery.model import Instance
 from discovery.reserved_keys import core_keys
@@ -20,8 +21,7 @@ def expectation(store: Store, level: int, names: Location) -> ExpectReturn | Set
     """Return the command that says that the process of an instance with a :meth:`Store.absence` still runs."""
     if level >= feature_levels.SAME_PROCESS:
         return ExpectReturn(*names)
-    drain = next(kind for kind in holds.DRAINS if kind in store.intent(*names).holds)  # only drains have one so far
-    return SetHold(*names, drain, "expect")
+    return compat.expectation(store, names)
 
 
 def before_restoration(store: Store, level: int, correction: Correction) -> list[ExpectReturn | SetHold]:

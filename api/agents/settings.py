@@ -9,11 +9,11 @@ import msgspec
 from aiohttp import web
 
 from discovery import feature_levels
+from discovery.api.agents import compat
 from discovery.api.request.context import Call
 from discovery.api.schema.types import FLAG, Body, Field, choice
 from discovery.command import Put
-from discovery.consul import agent_membership
-from discovery.errors import Conflict, NotApplied, PreconditionFailed
+from discovery.errors import NotApplied, PreconditionFailed
 from discovery.lease.leadership import require_level
 from discovery.registry import topics
 from discovery.registry.topics import Topic
@@ -51,11 +51,8 @@ async def get(call: Call) -> web.StreamResponse:
 def _require_support(call: Call, fields: Mapping[str, object]) -> None:
     """Raise Conflict if a request turns on a guard that a member or a running edge would ignore."""
     require_level(call.registry.status(), feature_levels.CONVERGENCE)
-    if fields.get("edge_keys", True) and fields.get("check_targets", "any") == "any":
-        return
-    edges = (agent for agent in agent_membership.all_agents(call.store) if agent.role == "edge" and not agent.record)
-    if old := [edge.name for edge in edges if agent_membership.is_alive(call.store, edge.name)]:
-        raise Conflict(f"this setting needs release 0.8.0 on all edges: upgrade or stop {', '.join(old[:10])} first")
+    if not fields.get("edge_keys", True) or fields.get("check_targets", "any") != "any":
+        compat.require_edges_with_guards(call.store)
 
 
 async def put(call: Call) -> web.StreamResponse:

@@ -233,7 +233,7 @@ async def renew(request: ConsulRequest) -> web.Response:
 
 
 async def _renew_lease(request: ConsulRequest, session: SessionRecord, record: KeyRecord) -> bool:
-    """Renew the lease, and replace one that an older version made too short. Return false if the record is stale."""
+    """Renew the lease, and replace one that is too short for its session. Return false if the record is stale."""
     lifetime_ms = _lifetime_ms(request, duration_ms("TTL", session.ttl or "0"))
     plan = Plan(request.call.store)
     plan.key(core_keys.key(consul_names.SESSIONS, session.id))

@@ -15,9 +15,9 @@ from aiohttp import hdrs, web
 
 from discovery import feature_levels, limits
 from discovery.access import acl
-from discovery.api.auth import CONSUL_PREFIX, Authorizer, EdgeRegistry, request_token
+from discovery.api.auth import CONSUL_PREFIX, Authorizer, request_token
 from discovery.api.caller import ANONYMOUS
-from discovery.api.edge import renewals
+from discovery.api.edge import compat, renewals
 from discovery.api.edge.fences import CheckFences
 from discovery.api.edge.identity import Identity, is_relayed
 from discovery.api.edge.renewals import Batcher, Credentials
@@ -137,7 +137,8 @@ class Forwarder:
         """Return the node's response to the request. Raises RegistryError."""
         try:
             require_copy(call)
-            self._check_old_nodes(call, endpoint)
+            if self._link.has_certificate and self._identity.has_policy:
+                compat.keep_token_scope(call, endpoint)
             if self._link.registration.is_contested:
                 await self._require_name(call)
             headers = self._identity.client_headers(call) | self._identity.limits(call)
@@ -189,18 +190,6 @@ class Forwarder:
                 raise Conflict(f"this edge accepts no writes, because {registration.refusal}")
             await asyncio.sleep(POLL_S)
         raise NotApplied("this edge has not registered as an agent yet, and nothing was changed; retry")
-
-    def _check_old_nodes(self, call: Call, endpoint: Endpoint) -> None:
-        """Keep the edge's certificate from widening a token's scope. Raises Unauthorized, Forbidden.
-
-        Nodes of release 0.1.0 that rely on certificates alone check no scope, and only a handler knows the resources.
-        """
-        registry = self._registry
-        if not (self._link.has_certificate and self._identity.has_policy and endpoint.scope == "each"):
-            return
-        checks_tokens = isinstance(registry, EdgeRegistry) and registry.token_required
-        if not checks_tokens and registry.status().level < feature_levels.AGENTS:
-            call.require(endpoint.permission, acl.EVERYTHING)
 
     async def _request(self, endpoint: Endpoint, call: Call, headers: Mapping[str, str]) -> Request:
         method = call.request.method

@@ -19,10 +19,11 @@ from aiohttp import hdrs
 from yarl import URL
 
 from discovery import limits
-from discovery.errors import BY_CODE, NotApplied, OutcomeUnknown, Overloaded, RegistryError
+from discovery.api.edge import compat
+from discovery.errors import BY_CODE, ClientError, FieldError, NotApplied, OutcomeUnknown, Overloaded, RegistryError
 from discovery.registry import forwarded
 from discovery.retry.backoff import retry_delay_s
-from discovery.retry.server_list import InvalidServer, ServerList, redirect_origin
+from discovery.retry.server_list import ServerList
 from discovery.security import client_tls
 
 HISTORY: Final = "X-Registry-History"
@@ -124,12 +125,15 @@ class Reply(msgspec.Struct, frozen=True):
         except (msgspec.MsgspecError, ValueError):
             return NotApplied(f"the node responded with status {self.status}")
         kind = BY_CODE.get(document.type.removeprefix("/problems/").replace("-", "_"), NotApplied)
+        if issubclass(kind, ClientError):  # an edge retries any failure of a node alike, whichever fields it names
+            return kind(document.detail, document.errors)
         return kind(document.detail)
 
 
 class _Problem(msgspec.Struct):
     type: str
     detail: str
+    errors: tuple[FieldError, ...] = ()
 
 
 class _Failure(Exception):
@@ -311,12 +315,11 @@ class Upstream:
         return False
 
     async def _exchange_with_redirect(self, url: str, request: Request) -> Reply:
-        """Send the request, and follow the redirect of an edge of release 0.1.0 to its node. Raises _Failure."""
+        """Send the request, and follow a redirect to a node. Raises _Failure."""
         reply = await self._exchange(url + request.target, request)
-        if reply.status == 307 and not _is_consumed(request):
-            with contextlib.suppress(InvalidServer):
-                node = redirect_origin(url, reply.headers.get(hdrs.LOCATION, ""))
-                return await self._exchange(node + request.target, request)
+        node = compat.redirected_node(url, reply.status, reply.headers)
+        if node is not None and not _is_consumed(request):
+            return await self._exchange(node + request.target, request)
         return reply
 
     async def _exchange(self, url: str, request: Request) -> Reply:

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from discovery import feature_levels, limits
 from discovery.access.acl import AccessTarget
 from discovery.api.agents import holds, instance_status, same_process
-from discovery.api.eureka import fetches, formats, mapping, usable
+from discovery.api.eureka import compat, fetches, formats, mapping, usable
 from discovery.api.handlers import instances
 from discovery.api.http.body import read_body
 from discovery.api.http.log_limit import REASON_CHARS_MAX, LogLimit
@@ -38,7 +38,7 @@ from discovery.traffic.holds import withholding
 log: Final = logging.getLogger(__name__)
 
 _BASES: Final = ("/eureka/", "/eureka/v2/", "/eureka/namespaces/{namespace}/")
-_LOST_LEASE: Final = 1  # below feature level 14, a drain outlasts a lease only for a registration that names one
+_LOST_LEASE: Final = 1  # a registration that names any lease counts as the same process, and so keeps a drain
 _METADATA_ATTEMPTS: Final = 5
 _refusals: Final[WeakKeyDictionary[Application, LogLimit]] = WeakKeyDictionary()
 
@@ -92,9 +92,8 @@ async def register(call: Call) -> web.StreamResponse:
         await call.write(SetHold(*_location(call), "drain", "expect"))
         # Naming a lease keeps the drain of a permanent instance. For an absent one, it would hide a crash.
         await call.write_and_wait(command if record is None else replace(command, holder=holder or _LOST_LEASE))
-    elif is_drained and (record is None or call.store.drain(record.spec) is None):
-        await call.write(replace(command, instance=replace(command.instance, status="draining")))  # never in DNS
-        await call.write_and_wait(SetStatus(*_location(call), "draining"))
+    elif is_drained:
+        await compat.register_drained(call, command, record)
     else:
         await call.write_and_wait(command)
     return call.app.respond(204, None, "")
@@ -234,8 +233,7 @@ async def _translate(handler: Handler, call: Call) -> web.StreamResponse:
         response = await handler(call)
     except NotFound:
         return call.app.respond(404, None, "")  # Spring would try to parse a body as an instance
-    if response.status == 404 and isinstance(response, web.Response) and response.body:
-        raise Unavailable("the node behind this edge has no Eureka API: upgrade all nodes to release 0.9.0 or later")
+    compat.require_eureka_api(response)
     return response
 
 

@@ -11,15 +11,13 @@ from typing import Final
 
 from aiohttp import HttpVersion11, hdrs, web
 
-from discovery import feature_levels
 from discovery.api.handlers import watch
 from discovery.api.http import read_budget
 from discovery.api.http.chunked import aborting_on_error
 from discovery.api.request.context import REVISION, ZONE, Call
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec
-from discovery.api.watch.edge_feed import OLD_EDGE
-from discovery.api.watch.encoding import Format
+from discovery.api.watch import compat
 from discovery.errors import Conflict, Unavailable
 from discovery.feed import edge_frames
 from discovery.registry import topics
@@ -33,20 +31,12 @@ async def get(call: Call) -> web.StreamResponse:
     since = call.number("since")
     if not call.store.history:  # empty until the node has the cluster's state
         raise Unavailable("the cluster has not formed yet")
-    needs_keys = _level(call) < feature_levels.CONVERGENCE
-    if needs_keys and edge_keys.are_withheld(call.store.key):
-        raise Conflict(OLD_EDGE)
+    format = compat.feed_format(_level(call), chunked=call.request.version >= HttpVersion11)
+    if format.needs_keys and edge_keys.are_withheld(call.store.key):
+        raise Conflict(compat.OLD_EDGE)
     if since is None:
         return await _send_state(call)
     call.app.watches.feed_encoder.check_resumable(call.store, since)
-    format = Format(
-        sse=False,
-        chunked=call.request.version >= HttpVersion11,
-        feed=True,
-        downgraded=_is_old_edge(call),
-        needs_keys=needs_keys,
-        compressed=_level(call) >= feature_levels.COMPRESSION,
-    )
     oldest = Counter([call.request.remote or ""] if format.downgraded else [])
     call.app.member_news.oldest_edges += oldest
     try:
@@ -61,13 +51,8 @@ def _policy_header(call: Call) -> dict[str, str]:
     return {edge_frames.TOKEN_REQUIRED_HEADER: "true" if call.app.rejects_anonymous_reads() else "false"}
 
 
-def _is_old_edge(call: Call) -> bool:
-    """Return whether the edge needs downgraded records."""
-    return _level(call) < edge_frames.RECORDS_LEVEL
-
-
 def _level(call: Call) -> int:
-    """Return the feature level of the edge. One of release 0.1.0 announces none."""
+    """Return the feature level that the edge announces, or 0."""
     return codec.decimal(edge_frames.LEVEL_HEADER, call.request.headers.get(edge_frames.LEVEL_HEADER, "0"))
 
 

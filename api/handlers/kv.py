@@ -8,8 +8,9 @@ from typing import Any, Final, cast
 
 from aiohttp import web
 
-from discovery import feature_levels, limits, validation
+from discovery import limits, validation
 from discovery.access.acl import EVERYTHING, AccessTarget, Permission
+from discovery.api.handlers import compat
 from discovery.api.request.context import BYTES, Call
 from discovery.api.request.pagination import folder_of, in_slices, one_key_per_folder, page_of, take_page
 from discovery.api.schema import codec, views
@@ -29,7 +30,7 @@ from discovery.api.schema.types import (
 )
 from discovery.checks import redaction
 from discovery.command import Compare, Delete, Get, Put, Txn, TxnOp
-from discovery.errors import Conflict, NotFound, TooLarge
+from discovery.errors import NotFound, TooLarge
 from discovery.model import KeyRecord, lease_text
 from discovery.reserved_keys import own_keys, sync_keys
 
@@ -71,20 +72,6 @@ def _check_record(field: str, key: str, value: bytes) -> None:
         codec.reject(field, rule)
 
 
-async def _protect_own_keys(call: Call, prefix: str) -> None:
-    """Refuse a delete by prefix that would remove own keys, as it does below feature level 15. Raises Conflict."""
-    if call.registry.level >= feature_levels.OWN_KEYS or not own_keys.spared_by(prefix):
-        return
-    await call.registry.barrier()  # this node may not have applied the latest hold yet
-    level = call.registry.level
-    if level < feature_levels.OWN_KEYS and (entry := call.store.own_keys_under(prefix)):
-        raise Conflict(
-            f"this delete would also remove {entry.content} ({entry.prefix}), because the cluster is at feature level "
-            f"{level}: use a longer prefix, or upgrade all nodes to reach level {feature_levels.OWN_KEYS}; "
-            "nothing was deleted"
-        )
-
-
 async def put(call: Call) -> web.StreamResponse:
     """Set a key. The request body is the value."""
     key = key_of(call, prefix=False)
@@ -108,7 +95,7 @@ async def delete(call: Call) -> web.StreamResponse:
         codec.reject("limit", rule, call.query["limit"])
     key = key_of(call, prefix)
     if prefix:
-        await _protect_own_keys(call, key)
+        await compat.protect_own_keys(call, key)
     result = await call.write(Delete(key, prefix, call.number("if_revision"), limit or 0))
     body: Deleted = {"deleted": result.deleted, "revision": result.revision}
     if limit is not None:
@@ -225,7 +212,7 @@ async def _check_writes(call: Call, branch: str, ops: Iterable[TxnOp]) -> None:
         if isinstance(op, Put):
             _check_record(f"{branch}[{position}].put.value_base64", op.key, op.value)
         elif isinstance(op, Delete) and op.prefix:
-            await _protect_own_keys(call, op.key)
+            await compat.protect_own_keys(call, op.key)
 
 
 def transaction(body: bytes) -> Txn:

@@ -85,7 +85,7 @@ AGENT_LOCK: Final = istr("X-Registry-Agent-Lock")
 AGENT_HELD: Final = istr("X-Registry-Agent-Held")
 """In a registration: ``true`` if this process held the name and was not refused since, ``false`` if it is a copy."""
 LEVEL: Final = istr("X-Registry-Level")
-"""The highest feature level of the client's edge. Without it, a node of release 0.7.0 keeps omitted policies."""
+"""The highest feature level of the client's edge. Some earlier nodes keep omitted policies without it."""
 IDEMPOTENCY_KEY: Final = "Idempotency-Key"
 _KEY_HEADER: Final = istr(IDEMPOTENCY_KEY)
 
@@ -556,7 +556,7 @@ class Call:
 
     @property
     def learns_members(self) -> bool:
-        """Whether the client follows the membership. Up to release 0.9.0, another history means another cluster."""
+        """Whether the client follows the membership. It may take another history for another cluster."""
         return member_news.HEADER in self.request.headers
 
     @property

@@ -72,7 +72,7 @@ def _reads_change_log(call: Call) -> bool:
         return True
     if call.asks_for_viewpoint or call.request.headers.get(VIEW) == "on":
         return False
-    if call.learns_members:  # a sync, or a client from before views
+    if call.learns_members:  # a sync, or a client that does not know the view
         return True
     resumes = "since" in call.query or hdrs.LAST_EVENT_ID in call.request.headers
     continues_store = call.option("history") == call.registry.store.history

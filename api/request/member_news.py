@@ -34,7 +34,7 @@ class MemberNews:
         local_token: is valid only here, so its holder has no use for the members.
 
     Attributes:
-        oldest_edges: the feeds to edges of release 0.1.0, by address. Those edges neither learn nor register.
+        oldest_edges: the feeds to edges that are too old to learn the members or to register, by address.
     """
 
     def __init__(self, registry: NodeStats, now: Callable[[], float], local_token: Token | None) -> None:

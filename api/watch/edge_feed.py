@@ -11,11 +11,10 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Hashable, Iterator, Mapping, Sequence
 from typing import Final
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.access.token_lifecycle import secrets_of
-from discovery.api.watch import encoding
+from discovery.api.watch import compat, encoding
 from discovery.api.watch.encoding import Chunk, Format
-from discovery.checks.redaction import public_value
 from discovery.errors import Compacted, Overloaded
 from discovery.feed import edge_frames, frames
 from discovery.model import Group, Token
@@ -29,14 +28,13 @@ STEP: Final = 100  # changes encoded before yielding to the event loop: about a 
 BLOCK: Final = 32  # a frame ends at each multiple of this revision, so that edges that resume need the same frames
 REUSE_S: Final = 5.0  # how long a state file or a frame is reused for other edges
 _OVERSIZED: Final = "revision {} is too large to be sent as changes; read the state again"
-# An edge of release 0.1.0 runs no checks, and would show their secrets to its readers.
-_DOWNGRADE: Final = Converter(edge_frames.downgrade, public_value, tokens=secrets_of)
 _FOR_EDGES: Final = Converter(lambda record: record, tokens=secrets_of)
-OLD_EDGE: Final = "this cluster keeps keys off edges, which needs release 0.8.0: upgrade this edge"
 
 
 def _converter(store: Store, downgraded: bool) -> Converter:
-    return _DOWNGRADE if downgraded else _FOR_EDGES._replace(hides_keys=edge_keys.are_withheld(store.key))
+    if downgraded:
+        return compat.DOWNGRADE
+    return _FOR_EDGES._replace(hides_keys=edge_keys.are_withheld(store.key))
 
 
 class GroupEncoder:
@@ -72,7 +70,7 @@ class GroupEncoder:
     def _encode_part(self, store: Store, part: list[Group], format: Format) -> Iterator[Chunk]:
         revision = part[-1].revision
         if format.needs_keys and edge_keys.are_withheld(store.key):
-            yield Chunk(end_chunk("compacted", OLD_EDGE, format), revision, revision)
+            yield Chunk(end_chunk("compacted", compat.OLD_EDGE, format), revision, revision)
             return
         try:
             convert = _converter(store, format.downgraded)
@@ -164,8 +162,7 @@ class StateFiles:
     def open(self, store: Store, level: int) -> StateFile:
         """Return a recent file for an edge of a feature level. The caller must :meth:`close` it. Raises Overloaded."""
         self._prune()
-        convert = _converter(store, downgraded=level < edge_frames.RECORDS_LEVEL)
-        convert = convert._replace(hides_mark_log=level < feature_levels.MARK_HISTORY)
+        convert = compat.state_converter(_converter(store, downgraded=False), level)
         newest = next((file for file in reversed(self._files) if file.convert == convert), None)
         resumable = newest is not None and newest.history == store.history and newest.revision >= store.floor
         if newest is None or not resumable or not self._is_recent(newest):

@@ -30,7 +30,7 @@ class Bundle:
 
 
 def read_bundle(document: object) -> Bundle:
-    """Return the bundle in a decoded response from :data:`PATH`. Raises ValueError if it has none, as in 0.7.0."""
+    """Return the bundle in a decoded response from :data:`PATH`. Raises ValueError if it has none."""
     fields = document if isinstance(document, dict) else {}
     bundle = Bundle(str(fields.get("trusted", "")), str(fields.get("former", "")))
     if not fingerprints(bundle.trusted) or not (bundle.trusted + bundle.former).isascii():

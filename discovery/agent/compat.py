@@ -1,9 +1,10 @@
-"""Read the record that earlier releases have saved, and send their nodes corrections that they know. No I/O."""
+"""Read the record that earlier releases have saved, and send their nodes only what they know. No I/O."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Literal
+import contextlib
+from collections.abc import Awaitable, Callable
+from typing import Final, Literal
 
 import msgspec
 from msgspec.structs import replace
@@ -15,6 +16,44 @@ from discovery.agent.record import Contents
 from discovery.agent.results import Result
 from discovery.agent.slot import Slot
 from discovery.command import Deregister
+from discovery.errors import InvalidInput
+from discovery.reserved_keys.agents import AgentInfo
+
+RECORD_RETRY_RENEWALS: Final = 3
+_Register = Callable[[AgentInfo], Awaitable[str]]
+
+
+class Registrar:
+    """The sender of an agent's description. Nodes of 0.7.0 reject the ID of its record."""
+
+    def __init__(self) -> None:
+        self._retry_in = 0  # renewals until complete() acts; 0 if the cluster has the record's ID
+
+    async def register(self, agent: AgentInfo, send: _Register) -> str:
+        """Register the agent, without the ID of its record if the node rejects that. Return the registration."""
+        self._retry_in = 0
+        try:
+            return await send(agent)
+        except InvalidInput:
+            if not agent.record:
+                raise
+        registration = await send(replace(agent, record="", boot="", ca=""))
+        self._retry_in = RECORD_RETRY_RENEWALS
+        return registration
+
+    async def complete(self, agent: AgentInfo, send: _Register) -> str | None:
+        """Send a rejected ID again every few renewals, in case of an upgrade. Return the new registration, if any."""
+        if self._retry_in == 0:
+            return None
+        self._retry_in -= 1
+        if self._retry_in > 0:
+            return None
+        self._retry_in = RECORD_RETRY_RENEWALS
+        with contextlib.suppress(InvalidInput):
+            registration = await send(agent)
+            self._retry_in = 0
+            return registration
+        return None
 
 
 def without_declaration(delivery: Correction) -> Correction | None:

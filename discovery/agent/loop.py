@@ -12,15 +12,13 @@ import logging
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple, Protocol
 
-import msgspec
-
+from discovery.agent import compat
 from discovery.agent.reconciler import Reconciler
 from discovery.conditions import Condition
 from discovery.errors import (
     ClientError,
     Forbidden,
     HostRemoved,
-    InvalidInput,
     MethodNotAllowed,
     NotFound,
     Overloaded,
@@ -28,13 +26,14 @@ from discovery.errors import (
     Unauthorized,
 )
 from discovery.reserved_keys.agents import (
+    COPIED_ID,
     DUPLICATE_REMEDY,
     HEARTBEAT_S,
-    NAME_TAKEN,
     PERMISSION_TARGET,
-    SAME_ID,
+    TAKEN_NAME,
     AgentInfo,
 )
+from discovery.reserved_keys.compat import contested_fields
 from discovery.retry.backoff import retry_delay_s
 
 logger: Final = logging.getLogger(__name__)
@@ -43,7 +42,6 @@ RETRY_S: Final = 0.25
 RETRY_S_MAX: Final = 1.0
 UNSUPPORTED_RETRY_S: Final = 10.0
 """The pause after a refusal that only an operator can resolve."""
-RECORD_RETRY_RENEWALS: Final = 3
 LAST_RENEWAL_TIMEOUT_S: Final = 1.0
 READY_WAIT_S: Final = 2.0
 
@@ -83,7 +81,8 @@ class AgentLoop:
         self._describe = describe
         self._transport = transport
         self._accepted: _Accepted | None = None
-        self._record_retry_in = 0  # renewals until _retry_record acts; 0 if the cluster has the record's ID
+        self._registrar = compat.Registrar()
+        self._contested_fields: set[str] = set()  # those of the latest refusal
         self._decided = asyncio.Event()
         self._wake = asyncio.Event()
         self.reconciler: Reconciler | None = None
@@ -99,7 +98,11 @@ class AgentLoop:
     @property
     def is_duplicate(self) -> bool:
         """Whether the cluster refuses this agent because another one has its name."""
-        return self.refusal.startswith(NAME_TAKEN)  # released nodes send the code of any other conflict
+        return TAKEN_NAME.field in self._contested_fields
+
+    @property
+    def _is_copy(self) -> bool:
+        return COPIED_ID.field in self._contested_fields
 
     def conditions(self) -> Iterator[Condition]:
         """Yield a condition if this agent is a duplicate."""
@@ -134,7 +137,7 @@ class AgentLoop:
                 if isinstance(error, Overloaded) and error.errors:  # the error is for a quota, not for load
                     self._on_refusal(error)
                 logger.debug("cannot renew this agent's lease, will retry: %s", error.detail)
-                self.is_contested = SAME_ID in self.refusal  # a rebooted host needs its checks during a cut
+                self.is_contested = self._is_copy  # a rebooted host needs its checks during a cut
                 failures += 1
                 pause_s = retry_delay_s(failures, RETRY_S_MAX, min_s=RETRY_S)
             with contextlib.suppress(TimeoutError):
@@ -166,7 +169,8 @@ class AgentLoop:
                 return RETRY_S
             try:
                 await self._transport.renew(agent.name, self._accepted.registration)
-                await self._retry_record(agent)
+                if registration := await self._registrar.complete(agent, self._transport.register):
+                    self._accepted = _Accepted(agent, registration)
                 return HEARTBEAT_S
             except NotFound:
                 logger.info("the registration of agent %s was lost; registering again", agent.name)
@@ -175,8 +179,9 @@ class AgentLoop:
         if self.reconciler is not None and not self.is_duplicate:
             await self.reconciler.send_removals()
         before = self._accepted
-        self._accepted = _Accepted(agent, await self._register(agent))
+        self._accepted = _Accepted(agent, await self._registrar.register(agent, self._transport.register))
         self.refusal = ""
+        self._contested_fields = set()
         self.is_contested = False
         self.on_removal(False)
         self._decided.set()
@@ -184,35 +189,10 @@ class AgentLoop:
             logger.info("registered as agent %s with the address %s", agent.name, agent.address)
         return HEARTBEAT_S
 
-    async def _register(self, agent: AgentInfo) -> str:
-        """Register the agent, and leave out the ID of its record if the node is of a release that rejects it."""
-        self._record_retry_in = 0
-        try:
-            return await self._transport.register(agent)
-        except InvalidInput:
-            if not agent.record:
-                raise
-        registration = await self._transport.register(msgspec.structs.replace(agent, record="", boot="", ca=""))
-        self._record_retry_in = RECORD_RETRY_RENEWALS
-        return registration
-
-    async def _retry_record(self, agent: AgentInfo) -> None:
-        """If an old node has rejected the ID of the record, send it again every few renewals, in case of an upgrade."""
-        if self._record_retry_in == 0:
-            return
-        self._record_retry_in -= 1
-        if self._record_retry_in > 0:
-            return
-        self._record_retry_in = RECORD_RETRY_RENEWALS
-        with contextlib.suppress(InvalidInput):
-            self._accepted = _Accepted(agent, await self._transport.register(agent))
-            self._record_retry_in = 0
-
     def _on_refusal(self, error: RegistryError) -> float:
         """Log a refusal once, and return the seconds until the next attempt."""
         if error.status in (408, 429):  # the request was not refused, only not served
-            # Released nodes give a contested name the code of a rate limit, so only the text tells them apart.
-            if error.detail.startswith(NAME_TAKEN) and not self.registered:
+            if TAKEN_NAME.field in contested_fields(error) and not self.registered:
                 self.is_contested = True
             return RETRY_S_MAX
 
@@ -233,6 +213,7 @@ class AgentLoop:
             logger.warning("cannot register as an agent: %s", refusal)
         self._accepted = None
         self.refusal = refusal
-        self.is_contested = SAME_ID in refusal  # released nodes report a clone only in the text
+        self._contested_fields = contested_fields(error)
+        self.is_contested = self._is_copy
         self._decided.set()
         return pause_s

@@ -23,15 +23,16 @@ from discovery.lease.leadership import require_level
 from discovery.registry import host_removal
 from discovery.reserved_keys import consul_names, core_keys
 from discovery.reserved_keys.agents import (
+    COPIED_ID,
     DUPLICATE_REMEDY,
     LIVENESS_CHECK,
-    NAME_TAKEN,
-    SAME_ID,
+    TAKEN_NAME,
     TTL_MS,
     AgentInfo,
     is_loopback,
     liveness_key,
 )
+from discovery.reserved_keys.compat import NAME_TAKEN, SAME_ID, storable
 from discovery.reserved_keys.consul_records import NodeRecord, encode, find_node
 from discovery.store import Store
 from discovery.traffic import placement
@@ -80,8 +81,8 @@ def _digest(record: bytes) -> str:
 # Registration
 
 
-def refusal(node: NodeRecord, holder: NodeRecord | None, *, alive: bool, members: Collection[str]) -> str:
-    """Return why an agent may not use its name, or an empty string.
+def refusal(node: NodeRecord, holder: NodeRecord | None, *, alive: bool, members: Collection[str]) -> Conflict | None:
+    """Return why an agent may not use its name, or ``None``.
 
     Args:
         holder: the stored node of that name.
@@ -90,27 +91,29 @@ def refusal(node: NodeRecord, holder: NodeRecord | None, *, alive: bool, members
     """
     rename = "start it with another --id"
     if node.name == consul_names.CLUSTER_NODE:
-        return f"the name {node.name} is reserved for the cluster's virtual node: {rename}"
+        return Conflict(f"the name {node.name} is reserved for the cluster's virtual node: {rename}")
     if node.role == "edge" and node.name in members:
-        return f"the name {node.name} belongs to a cluster member: {rename}"
+        return Conflict(f"the name {node.name} belongs to a cluster member: {rename}")
     if holder is None or holder.id == node.id:
-        return ""
+        return None
     if not holder.role:
         if holder.left or holder.address == node.address:
-            return ""
-        return (
+            return None
+        return Conflict(
             f"catalog/register has registered a node {node.name} with the address {holder.address}, but this agent has "
             f"{node.address}: remove that node with /v1/catalog/deregister, or set --agent-address"
         )
     is_neighbor = holder.id != "" and holder.url != node.url  # a recreated container has the URL of its predecessor
     if node.role == "edge" and alive and (is_neighbor or not _is_same_host(node, holder)):
         return _taken(node, holder)
-    return ""
+    return None
 
 
-def _taken(node: NodeRecord, holder: NodeRecord) -> str:
-    likeness = SAME_ID if node.id == holder.id else ""
-    return f"{NAME_TAKEN} {holder.name} is alive at {holder.address}{likeness}: {DUPLICATE_REMEDY}"
+def _taken(node: NodeRecord, holder: NodeRecord) -> Conflict:
+    cause = f"{NAME_TAKEN} {holder.name} is alive at {holder.address}"
+    if node.id == holder.id:
+        return Conflict(f"{cause}{SAME_ID}: {DUPLICATE_REMEDY}", (TAKEN_NAME, COPIED_ID))
+    return Conflict(f"{cause}: {DUPLICATE_REMEDY}", (TAKEN_NAME,))
 
 
 def may_be_copy(node: NodeRecord, holder: NodeRecord) -> bool:
@@ -149,10 +152,10 @@ def plan_registration(
     """
     holder = catalog.node(node.name)
     alive = catalog.plan.key(liveness_key(node.name)) is not None
-    if text := refusal(node, holder, alive=alive, members=members):
-        raise Conflict(text)
+    if error := refusal(node, holder, alive=alive, members=members):
+        raise error
     if alive and holder is not None and holder != gone and may_be_copy(node, holder):
-        raise Conflict(_taken(node, holder))
+        raise _taken(node, holder)
     if holder is None and node.role == "edge" and _is_at_limit(catalog.plan.store):
         raise Conflict(
             f"the cluster has {limits.AGENTS_MAX} agents: remove failed ones with DELETE /api/v1/agents/NAME"
@@ -209,13 +212,13 @@ async def register(
     members = {member.id for member in status.members}
     holder = find(registry.store, node.name)
     gone = None
-    network = agent.at_level(status.level).network
+    network = storable(agent, status.level).network
     if network is None and holder is not None and (holder.id, holder.version) == (id, agent.version):
         network = holder.network  # a restarted edge registers before it has learned the feature level
     node = replace(node, network=network)
     if is_gone and holder and may_be_copy(node, holder) and not refusal(node, holder, alive=True, members=members):
         if not await is_gone(holder):
-            raise Conflict(_taken(node, holder))
+            raise _taken(node, holder)
         gone = holder
     while not await CatalogWriter(registry, actor).run(lambda catalog: plan_registration(catalog, node, members, gone)):
         pass

@@ -148,7 +148,7 @@ class CheckReaper(LeaderLoop):
     async def work(self) -> bool:
         """Process what is due, but only one batch of sessions."""
         if self._level < feature_levels.POLICIES <= self._registry.level:
-            await self._queue_all()  # instances from release 0.1.0 gain their node, host and locality
+            await self._queue_all()  # from this level, instances have their node, host and locality
         await self._in_batches(self._process_key, list(self._due))
         await self._in_batches(self._remove, self._critical_too_long())
         is_done = await self._sessions.process_due()

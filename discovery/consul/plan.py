@@ -17,20 +17,17 @@ from discovery import feature_levels, limits
 from discovery.command import (
     Batch,
     Command,
-    Compare,
-    Delete,
     Deregister,
     Grant,
     Guards,
     Put,
     Register,
-    Revoke,
     SetStatus,
-    Txn,
     TxnDone,
     Written,
 )
-from discovery.errors import ClientError, NotFound, Overloaded, PreconditionFailed
+from discovery.consul import compat
+from discovery.errors import NotFound, PreconditionFailed
 from discovery.model import InstanceRecord, KeyRecord
 from discovery.reserved_keys import consul_names, core_keys
 from discovery.reserved_keys.consul_records import (
@@ -263,57 +260,11 @@ def lease_key(check: CheckRecord) -> str:
 # Committing
 
 
-def separate_commands(batch: Batch) -> Iterator[Command]:
-    """Split a batch for a cluster below feature level ``ATOMIC``, which lacks ``Batch``. Only writes stay guarded.
-
-    Keys are written before their instance and deleted after it, so a client can repeat an interrupted request.
-    """
-    yield from batch.grants
-    yield from (change for change in batch.instances if isinstance(change, Deregister))
-    key_guards = dict(batch.guards.keys)
-    ops: list[Put | Delete] = [*batch.puts, *map(Delete, batch.deletes)]
-    for start in range(0, len(ops), limits.TXN_OPS_MAX):
-        chunk = tuple(ops[start : start + limits.TXN_OPS_MAX])
-        keys = (_guarded_key(op.key) for op in chunk if isinstance(op, Put))
-        yield Txn(
-            tuple(Compare(key, "revision", "==", key_guards[key]) for key in keys if key in key_guards), chunk, ()
-        )
-    revisions = {guard[:3]: guard[3] for guard in batch.guards.instances}
-    for change in batch.instances:
-        if isinstance(change, Register):
-            yield msgspec.structs.replace(change, if_revision=revisions.get(target(change)))
-        elif isinstance(change, SetStatus):
-            yield change
-
-
-def _guarded_key(key: str) -> str:
-    """Return the key whose revision guards a write to ``key``: an output depends on its check."""
-    return consul_names.CHECKS + key.removeprefix(consul_names.OUTPUTS) if key.startswith(consul_names.OUTPUTS) else key
-
-
 async def commit_keys(plan: Plan, write: Write, level: int) -> bool:
-    """Apply a plan of keys and leases; return false if it is out of date and nothing changed. Raises RegistryError.
-
-    Below feature level ``ATOMIC``, leases are granted first and the keys are written in one transaction.
-    :func:`separate_commands` is not enough there: it guards only the written keys, and locks also depend on others.
-    """
+    """Apply a plan of keys and leases; return false if it is outdated and nothing changed. Raises RegistryError."""
     batch = plan.batch()
     try:
-        await (write(batch) if level >= feature_levels.ATOMIC else _grant_then_transact(batch, write))
+        await (write(batch) if level >= feature_levels.ATOMIC else compat.grant_then_transact(batch, write))
     except (PreconditionFailed, NotFound):  # a guard failed, or a new lease expired before it was used
         return False
     return True
-
-
-async def _grant_then_transact(batch: Batch, write: Write) -> None:
-    for grant in batch.grants:
-        await write(grant)
-    compares = tuple(Compare(key, "revision", "==", revision) for key, revision in batch.guards.keys)
-    try:
-        result = await write(Txn(compares, (*map(Delete, batch.deletes), *batch.puts), ()))
-        if isinstance(result, TxnDone) and not result.succeeded:
-            raise PreconditionFailed("a key changed after it was read")
-    except (ClientError, Overloaded):
-        for grant in batch.grants:
-            await write(Revoke(grant.id))
-        raise

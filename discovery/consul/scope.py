@@ -236,7 +236,7 @@ class AgentScope:
             return True
         address = spec.addresses[0]
         if _is_loopback(address) and not record.origin and not registration.address:
-            return self.caller.place == "host"  # earlier releases gave such a client the address that it called
+            return self.caller.place == "host"  # an entry without an origin has the address that its client called
         return address == (registration.address or self._default_address()) or (
             not record.origin and not registration.address and address == self.caller.address
         )

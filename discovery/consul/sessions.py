@@ -165,7 +165,7 @@ async def expired_delays(delays: Sequence[KeyRecord], get_remaining_ms: Remainin
 def _is_over(delay: KeyRecord, left_ms: int | None) -> bool:
     try:
         delay_ms = int(delay.value)
-    except ValueError:  # 0.1.0 stores no length: wait for the whole lease
+    except ValueError:  # a delay without a length: wait for the whole lease
         delay_ms = LOCK_DELAY_MS_MAX
     return left_ms is not None and left_ms <= max(0, limits.LEASE_TTL_MS_MIN - delay_ms)
 

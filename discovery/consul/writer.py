@@ -20,9 +20,9 @@ import msgspec
 from discovery import feature_levels, limits
 from discovery.access import acl
 from discovery.command import Batch, Command, Register, TxnDone, Written, encode
+from discovery.consul import compat
 from discovery.consul.fields import ConsulError
 from discovery.consul.group_commit import GroupCommit
-from discovery.consul.plan import separate_commands
 from discovery.consul.planner import CatalogPlan
 from discovery.errors import (
     ClientError,
@@ -281,7 +281,7 @@ class CatalogWriter:
             self._recheck = {(label, node) for label, node in catalog.instances.affected if not label}
         else:
             self._recheck = catalog.instances.affected
-            for command in separate_commands(batch):
+            for command in compat.separate_commands(batch):
                 await self._write(command)
 
     async def _write(self, command: Command) -> None:

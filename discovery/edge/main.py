@@ -51,6 +51,7 @@ from discovery.raft.storage.data_dir import DataDirectory
 from discovery.registry.metrics import conditions_of
 from discovery.reserved_keys import edge_keys
 from discovery.reserved_keys.agents import AgentInfo
+from discovery.reserved_keys.compat import storable
 from discovery.retry.server_list import Known, ServerList
 from discovery.security import client_tls
 from discovery.store import Store
@@ -321,7 +322,7 @@ class Edge:
     def _describe(self) -> AgentInfo | None:
         if not self._has_address:
             return None
-        return self._client_files.describe(self._frontend.agent.at_level(self._replica.level))
+        return self._client_files.describe(storable(self._frontend.agent, self._replica.level))
 
     def _address(self) -> str:
         return self._frontend.agent.address if self._has_address else ""

@@ -24,7 +24,7 @@ from discovery.explain import obstacles
 from discovery.explain.host_diagnosis import brief
 from discovery.registry import lost_data
 from discovery.reserved_keys import sync_keys, sync_tokens
-from discovery.reserved_keys.agents import learns_members
+from discovery.reserved_keys.compat import learns_members
 from discovery.security import rotation_plan
 from discovery.traffic.name_servers import NameServer
 

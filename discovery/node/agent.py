@@ -14,6 +14,7 @@ from discovery.raft.protocol.types import RaftStatus
 from discovery.registry.readiness import Problem
 from discovery.registry.service import Registry
 from discovery.reserved_keys.agents import AgentInfo
+from discovery.reserved_keys.compat import storable
 
 REQUEST_TIMEOUT_S: Final = 1.0
 _DATACENTER: Final = "datacenter"  # an RPC kind, which must not change
@@ -59,7 +60,7 @@ class NodeAgent:
     def _describe(self) -> AgentInfo | None:
         registry = self._registry
         is_possible = registry.store.history and registry.status().level >= feature_levels.AGENTS
-        return self._files.describe(self._agent.at_level(registry.level)) if is_possible else None
+        return self._files.describe(storable(self._agent, registry.level)) if is_possible else None
 
     # Transport
 

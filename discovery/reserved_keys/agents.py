@@ -11,8 +11,8 @@ from typing import Final, Literal
 
 import msgspec
 
-from discovery import feature_levels
 from discovery.access.acl import AccessTarget
+from discovery.errors import FieldError
 from discovery.model import KeyRecord, is_label
 from discovery.reserved_keys import consul_names, core_keys
 from discovery.traffic.hosts import HostNetwork
@@ -29,23 +29,13 @@ HEARTBEAT_S: Final = 3.0
 FILE_CLIENT: Final = "0.0.0.0"  # noqa: S104
 """The client address with which an edge sends its own definitions and corrections. No connection has it."""
 LOCALITY_RULE: Final = "must be REGION or REGION/ZONE, each a DNS label, such as eu-west/a"
-NAME_TAKEN: Final = "another agent named"
-"""Begins the detail of a refusal for that reason. Earlier releases would take a new type of error for an outage."""
-SAME_ID: Final = " and has the same ID"
-"""Is part of that detail if the refused edge is a copy."""
+TAKEN_NAME: Final = FieldError("name", "must not be that of another agent")
+"""Is among the errors of a refusal for that reason."""
+COPIED_ID: Final = FieldError("id", "must not be that of another agent")
+"""Is among them too if the refused edge is a copy."""
 DUPLICATE_REMEDY: Final = (
     "stop the second one. If it is a copy of a disk, empty its configuration and data directories and run `discovery "
     "join` there (docs/deploy/hosts.md#vm-images). A host that has not joined only needs another --id"
-)
-_NETWORK_AT_LEVEL_14: Final = (
-    "addresses",
-    "bridges",
-    "has_overlay",
-    "tracks_containers",
-    "keeps_addresses",
-    "routes",
-    "project_names",
-    "name_servers",
 )
 
 Role = Literal["node", "edge"]
@@ -56,11 +46,6 @@ ClientPlace = Literal["host", "container", "remote"]
 def is_locality(text: str) -> bool:
     """Return whether ``text`` is ``REGION`` or ``REGION/ZONE`` in lower case."""
     return all(map(is_label, text.split("/", 1)))
-
-
-def learns_members(version: str) -> bool:
-    """Return whether an edge of this release learns the members. Earlier ones follow only their configured nodes."""
-    return not version.startswith("0.7.")  # the first release whose edges register
 
 
 def is_loopback(address: str) -> bool:
@@ -82,7 +67,7 @@ class AgentInfo(msgspec.Struct, frozen=True, omit_defaults=True):
         ca: the :func:`discovery.access.trust.digest` of the CAs in its host's CA file, or ``unwritable``. Empty for an
             agent that does not update that file.
         lock: identifies an edge's data directory during one boot. Only one process can lock that directory, so an equal
-            value proves a restart. Empty for a node, and before release 0.9.0.
+            value proves a restart. Empty for a node, and for an edge that sends none.
         network: that of its host. It is registered from feature level 14.
     """
 
@@ -100,15 +85,6 @@ class AgentInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     ca: str = ""
     lock: str = ""
     network: HostNetwork | None = None
-
-    def at_level(self, level: int) -> AgentInfo:
-        """Return the description that a cluster at this feature level can store."""
-        if level >= feature_levels.SERVICE_ADDRESSES or self.network is None:
-            return self
-        if level < feature_levels.ROUTES:
-            return msgspec.structs.replace(self, network=None)
-        network = HostNetwork(**{name: getattr(self.network, name) for name in _NETWORK_AT_LEVEL_14})
-        return msgspec.structs.replace(self, network=network)
 
     @property
     def position(self) -> Position:

@@ -167,7 +167,7 @@ def _is_status(key: str, value: bytes) -> bool:
 def _is_sync_record(key: str, value: bytes) -> bool:
     """Check the shape only, because syncs of every release write their keys through the native API."""
     if sync_keys.claimed_service(key):
-        return not value or _is_object(key, value)  # release 0.1.0 writes empty claims
+        return not value or _is_object(key, value)  # a claim can be empty
     part = sync_keys.split(key)[1]
     return part not in (sync_keys.STALE, sync_keys.TAKEOVER) or _is_object(key, value)
 

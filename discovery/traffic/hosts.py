@@ -94,7 +94,7 @@ class AddressState(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Host(msgspec.Struct, frozen=True, omit_defaults=True):
-    """An agent with the network of its host. That is empty for an agent of a release before 0.10.0.
+    """An agent with the network of its host. That is empty if the agent reports none.
 
     Only the agent's own DNS workers get the following.
 

@@ -1,7 +1,7 @@
 """Whether the removal of an instance was planned. No I/O.
 
-The field ``planned`` of a deregistration says so. Release 0.9.0 and feature level 13 have only the text of ``detail``,
-so clients still write these phrases, and the store reads them where the field is missing. They must not change.
+The field ``planned`` of a deregistration says so. Where it is missing, the phrases in ``detail`` decide. They are a
+stored format: clients write them, and the store reads them when it replays a log.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ def is_planned(reason: str, detail: str, planned: bool | None) -> bool:
 def queries(reason: str, detail: str, planned: bool | None) -> list[dict[str, str]]:
     """Return the queries of a deregistration, to try in order for as long as the server responds with 400.
 
-    An older server refuses ``planned``, and an invalid detail must not keep the instance registered.
+    A server may not know ``planned``, and an invalid detail must not keep the instance registered.
     """
     cause = {name: value for name, value in (("reason", reason), ("detail", detail)) if value}
     attempts = []

@@ -9,9 +9,10 @@ import pytest
 from msgspec.structs import replace
 
 from discovery import errors
+from discovery.agent import compat
 from discovery.agent import loop as agent_loop
 from discovery.agent.loop import AgentLoop
-from discovery.reserved_keys.agents import HEARTBEAT_S, AgentInfo
+from discovery.reserved_keys.agents import COPIED_ID, HEARTBEAT_S, TAKEN_NAME, AgentInfo
 
 
 class Cluster:
@@ -110,17 +111,31 @@ async def test_refusal_is_logged_once_and_retried(
     assert (cluster.loop.registered, cluster.loop.refusal) == (True, "")
 
 
+@pytest.mark.parametrize(
+    ("detail", "fields"),
+    [("any text", (TAKEN_NAME, COPIED_ID)), ("another agent named h4 is alive and has the same ID", ())],
+    ids=["fields", "text of a released node"],
+)
 @pytest.mark.parametrize(("kind", "lasts"), [(errors.TooManyRequests, False), (errors.Conflict, True)])
 async def test_only_a_refused_name_stays_contested_during_an_outage(
-    kind: type[errors.RegistryError], lasts: bool
+    kind: type[errors.RegistryError], lasts: bool, detail: str, fields: tuple[errors.FieldError, ...]
 ) -> None:
     cluster = Cluster()
-    cluster.errors = [kind("another agent named h4 is alive and has the same ID"), errors.NotApplied("no leader")]
+    cluster.errors = [kind(detail, fields), errors.NotApplied("no leader")]
     await cluster.run(1)
     assert cluster.loop.is_contested
     await cluster.run(1)
     assert cluster.loop.is_contested == lasts
     assert [condition.name for condition in cluster.loop.conditions()] == ["duplicate_id"] * lasts
+
+
+async def test_invalid_name_or_id_is_no_duplicate() -> None:
+    cluster = Cluster()
+    cluster.errors = [errors.InvalidInput("invalid", (errors.FieldError("name", "?"), errors.FieldError("id", "?")))]
+    await cluster.run(1)
+    assert cluster.loop.refusal == "invalid"
+    assert not cluster.loop.is_duplicate
+    assert not cluster.loop.is_contested
 
 
 async def test_readiness_does_not_hang_on_registration(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -144,7 +159,7 @@ async def test_record_id_is_left_out_until_the_cluster_accepts_it() -> None:
 
     cluster = OldCluster()
     cluster.agent = AgentInfo("h4", "10.0.0.4", record="r1", boot="b1")
-    renewals = ["renew none"] * agent_loop.RECORD_RETRY_RENEWALS
+    renewals = ["renew none"] * compat.RECORD_RETRY_RENEWALS
     assert await cluster.run(len(renewals) + 3) == ["register r1", "register ", *renewals, "register r1"]
     assert (cluster.loop.registered, cluster.loop.refusal) == (True, "")
     cluster.is_old = False

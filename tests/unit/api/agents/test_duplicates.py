@@ -7,11 +7,12 @@ from typing import Any
 
 import pytest
 
+from discovery.api.edge.upstream import Reply
 from discovery.command import Revoke
 from discovery.consul import agent_membership
 from discovery.registry.agent_contacts import Lag, View, merge
 from discovery.registry.name_claims import SILENCE_S, NameClaims
-from discovery.reserved_keys.agents import TTL_MS, liveness_key
+from discovery.reserved_keys.agents import COPIED_ID, TAKEN_NAME, TTL_MS, liveness_key
 
 pytestmark = pytest.mark.usefixtures("agent_scope")
 
@@ -54,6 +55,17 @@ async def test_restart_is_accepted_at_once_and_writes_nothing(node: Node) -> Non
     index = node.registry.index
     assert await node.claim({}) == 200
     assert node.registry.index == index
+
+
+async def test_refusal_names_the_fields_that_the_edge_shares(node: Node) -> None:
+    def errors_at_edge() -> object:
+        return Reply(node.response.status, node.response.headers, node.response.body).error().errors
+
+    assert await node.claim(OTHER_ADDRESS) == 429
+    assert errors_at_edge() == (TAKEN_NAME,)
+    node.heartbeat_after(3)
+    assert await node.claim(OTHER_ADDRESS) == 409
+    assert errors_at_edge() == (TAKEN_NAME, COPIED_ID)
 
 
 @pytest.mark.parametrize("changes", CHANGES)

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from discovery import feature_levels, limits
-from discovery.api.agents import legacy_holds
+from discovery.api.agents import compat
 from discovery.command import Evict
 from discovery.consul import parsing
 from discovery.consul.check_reaper import CheckReaper
@@ -139,7 +139,7 @@ async def test_deregistration_reports_a_failure_that_a_hold_has_hidden(host, api
 
 @pytest.mark.parametrize("api", ["consul", "native"])
 async def test_operator_cannot_publish_a_failing_instance(host, api, monkeypatch):
-    monkeypatch.setattr(legacy_holds, "VERDICT_WAIT_S", 0)
+    monkeypatch.setattr(compat, "VERDICT_WAIT_S", 0)
     path = INSTANCE if api == "consul" else "/api/v1/namespaces/default/services/n/instances/n"
     await host.agent("check/fail/service:m")
     if api == "native":

@@ -1,7 +1,8 @@
-"""Holds in the form of feature levels up to 13, where an operator overwrites the only status of an instance.
+"""Holds and settings in a cluster with earlier nodes, edges or data.
 
-A cluster needs :func:`set_status` only during its upgrade. Holds that were set before it keep this form until they end,
-also in backups and in the records of agents, so the other public functions apply to those at any level.
+Up to feature level 13, an operator overwrites the only status of an instance. A cluster needs :func:`set_status` only
+during its upgrade. Holds that were set before it keep this form until they end, also in backups and in the records of
+agents, so the functions that restore them apply at any level.
 """
 
 from __future__ import annotations
@@ -14,21 +15,22 @@ from msgspec.structs import replace
 
 from discovery import feature_levels
 from discovery.agent import entries
-from discovery.agent.entries import Correction, Entry
+from discovery.agent.entries import Correction, Entry, Location
 from discovery.api.request.context import Call
 from discovery.api.schema import codec
-from discovery.command import Batch, Guards, SetStatus, Written
+from discovery.command import Batch, Guards, SetHold, SetStatus, Written
+from discovery.consul import agent_membership
 from discovery.consul.planner import CatalogPlan
 from discovery.consul.reader import CatalogReader
 from discovery.consul.writer import CatalogWriter
-from discovery.errors import NotFound, Overloaded, PreconditionFailed, RegistryError
+from discovery.errors import Conflict, NotFound, Overloaded, PreconditionFailed, RegistryError
 from discovery.model import InstanceRecord
 from discovery.reserved_keys import consul_names
 from discovery.reserved_keys.consul_records import MAINTENANCE, ServiceRecord, is_operator_check
 from discovery.store import Store
 from discovery.traffic import health
 from discovery.traffic.health import Hold
-from discovery.traffic.holds import own, withholding
+from discovery.traffic.holds import DRAINS, own, withholding
 
 VERDICT_WAIT_S: Final = 1.0
 VERDICT_POLL_S: Final = 0.02
@@ -179,3 +181,16 @@ def restore_to_service(
     restored = catalog.service(service.node, service.id)
     if restored is not None:
         catalog.set_legacy_hold(restored, hold)
+
+
+def expectation(store: Store, names: Location) -> SetHold:
+    """Return ``ExpectReturn`` in the form of feature level 14, at which only a drain records an absence."""
+    drain = next(kind for kind in DRAINS if kind in store.intent(*names).holds)
+    return SetHold(*names, drain, "expect")
+
+
+def require_edges_with_guards(store: Store) -> None:
+    """Raise Conflict if a running edge would ignore the settings ``edge_keys`` and ``check_targets``."""
+    edges = (agent for agent in agent_membership.all_agents(store) if agent.role == "edge" and not agent.record)
+    if old := [edge.name for edge in edges if agent_membership.is_alive(store, edge.name)]:
+        raise Conflict(f"this setting needs release 0.8.0 on all edges: upgrade or stop {', '.join(old[:10])} first")
