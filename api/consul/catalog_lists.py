@@ -117,7 +117,7 @@ class CatalogLists:
             return []
         key = cache_key(label, self._site)
         viewpoint = self.viewpoint if format else None  # the list of names and tags is complete
-        view = (format, self._address, self._datacenter, viewpoint) if format else None
+        variant = (format, self._address, self._datacenter, viewpoint) if format else None
         # The shared cache has the store's instances, and must not get those of the host's view.
         own_cache = CatalogCache() if self._call.edition else None
         keep = keep and own_cache is None
@@ -129,7 +129,7 @@ class CatalogLists:
                 await read_budget.checkpoint()
             step = ids[start : start + SCAN_STEP]
             cache = own_cache or self._index.cache  # the property catches up with the changes during a pause
-            for id, cached in zip(step, cache.get(key, view, step), strict=True):
+            for id, cached in zip(step, cache.get(key, variant, step), strict=True):
                 if cached is not None and (not cached.unless_member or self._is_replicated(cached)):
                     instances.append(cached)
                     continue
@@ -142,7 +142,7 @@ class CatalogLists:
                     instance = listed(reader, entry, format)
                     instances.append(instance)
                     if keep and self._is_replicated(instance):
-                        keep = self._index.cache.put(key, view, id, instance)
+                        keep = self._index.cache.put(key, variant, id, instance)
                 await read_budget.checkpoint()
         return instances
 

@@ -66,7 +66,7 @@ class _Caches:
                 "this server has lost contact with the leader, so it knows no recent changes; try another"
             )
 
-        permissions = "" if access.allows("read", AccessTarget(namespace)) else access.view
+        permissions = "" if access.allows("read", AccessTarget(namespace)) else access.read_scope
         is_xml = "json" not in request.headers.get(hdrs.ACCEPT, "")
         is_compressed = request.method == "GET" and accepts_gzip(request)
         source = (namespace, follows_view)

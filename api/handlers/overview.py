@@ -182,7 +182,7 @@ async def _listing(call: Call, search: Search) -> AsyncIterator[Listing]:
     store = call.registry.store
     scope = _scope(call)
     access = call.access
-    key = store.history, access.view, scope, search
+    key = store.history, access.read_scope, scope, search
     cache = call.app.listing_cache
     shared = cache.of(store).get(key) or SharedListing()
     keep(cache, key, shared)

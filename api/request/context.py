@@ -515,8 +515,8 @@ class Call:
 
     def etag(self, index: int) -> str:
         """Return the ETag value: the history ID, the index and the client's read permissions determine the content."""
-        view = self.access.view
-        tag = f"{self.history}-{index}-{view}" if view else f"{self.history}-{index}"
+        scope = self.access.read_scope
+        tag = f"{self.history}-{index}-{scope}" if scope else f"{self.history}-{index}"
         if not self.per_agent:
             return tag
         tag += f"@{self.app.agent.name}/{self.app.agent.locality}"

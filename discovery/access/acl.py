@@ -168,10 +168,10 @@ class Access:
 
     Attributes:
         rules: the rules for services and keys. Those for aliases count only in :meth:`allows_alias`.
-        view: cache key that is equal for clients with the same read access; empty if they can read everything.
+        read_scope: cache key that is equal for clients with the same read access; empty if they can read everything.
     """
 
-    __slots__ = ("_aliases", "_global_level", "_max_level", "name", "rules", "view")
+    __slots__ = ("_aliases", "_global_level", "_max_level", "name", "read_scope", "rules")
 
     def __init__(self, rules: Iterable[Rule], name: str = "") -> None:
         rules = tuple(rules)
@@ -182,7 +182,7 @@ class Access:
         self._global_level: Final = max(global_levels, default=0)
         self._max_level: Final = max((rule.level for rule in self.rules), default=0)
         scopes = sorted({(rule.namespace or "", rule.site, rule.service, rule.key or "") for rule in self.rules})
-        self.view: Final = (
+        self.read_scope: Final = (
             "" if self._global_level else hashlib.blake2b(repr(scopes).encode(), digest_size=8).hexdigest()
         )
 

@@ -59,7 +59,7 @@ class FileApplier:
         self._declared_from: Directory | None = None  # the reading that the view shows during an outage
         self._declared: dict[Name, Definition] = {}  # the services that it shows
         self._directory = Directory()
-        self._view: plan.View | None = None
+        self._basis: plan.Basis | None = None
         self._unsent: set[Name] = set()  # the definitions that the registry has not accepted in their current form
         self._obsolete: set[Name] = set()  # registered from this agent's files, but no longer defined in them
         self._scan_at_s = self._read_at_s = 0.0
@@ -121,7 +121,7 @@ class FileApplier:
     @property
     def is_starting(self) -> bool:
         """Whether there are files, and no pass has compared their last reading with the registry."""
-        return self.has_files and self._view is None
+        return self.has_files and self._basis is None
 
     def end_pass(self) -> None:
         """Let those who wait for a reload continue, unless another one has been requested."""
@@ -154,7 +154,7 @@ class FileApplier:
             self._refusals = {name: (logged, 0.0) for name, (logged, _) in self._refusals.items()}
             self._scan_at_s = 0.0
         else:
-            self._view = None
+            self._basis = None
         log.info("read %d definitions from the service files", len(directory.written))
         self._tokens = dict.fromkeys(directory.former, "") | self._tokens
         self._tokens |= {name: item.token for item in directory.definitions for name in item.names}
@@ -219,10 +219,10 @@ class FileApplier:
         """Return the entry for a service, or ``None`` if it must wait for the cluster."""
         store = self._host.view.store
         agent = self._transport.describe()
-        view = plan.View.of(store, agent)
-        if definition.lacks_token or plan.why_held(store, view, directory, definition.service_id):
+        basis = plan.Basis.of(store, agent)
+        if definition.lacks_token or plan.why_held(store, basis, directory, definition.service_id):
             return None
-        if plan.conflict(store, view, definition) or plan.released(store, view, [definition]):
+        if plan.conflict(store, basis, definition) or plan.released(store, basis, [definition]):
             return None
         access = self._host.proofs.access_of_file(definition.token)
         try:
@@ -235,51 +235,51 @@ class FileApplier:
     async def apply(self, now: float) -> None:
         """Register and remove whatever is due. Raises RegistryError during an outage."""
         directory = self._directory
-        has_work = self._view is None or self._unsent or self._obsolete or now >= self._scan_at_s
+        has_work = self._basis is None or self._unsent or self._obsolete or now >= self._scan_at_s
         if has_work and self._host.is_cut_off:  # waiting for a timeout would delay the next reading of the files
             raise NotApplied("the cluster is out of reach")
         transport = self._transport
         definitions = directory.definitions
-        view = plan.View.of(transport.store, transport.agent())
-        if view != self._view or now >= self._scan_at_s:
-            await self._scan(directory, view)
+        basis = plan.Basis.of(transport.store, transport.agent())
+        if basis != self._basis or now >= self._scan_at_s:
+            await self._scan(directory, basis)
             self._scan_at_s = now + SCAN_INTERVAL_S
 
-        due = [item for item in definitions if self._is_due(view, item)]
-        released = plan.released(transport.store, view, due)
+        due = [item for item in definitions if self._is_due(basis, item)]
+        released = plan.released(transport.store, basis, due)
         due = [item for item in due if item.name in self._unsent or item.service_id not in released]
         await send_all(sorted(due, key=_phase), _phase, lambda item: self._send(item, now))
-        await self._remove_obsolete(view, now)
+        await self._remove_obsolete(basis, now)
         self._scripts.complete = True
 
-    async def _remove_obsolete(self, view: plan.View, now: float) -> None:
+    async def _remove_obsolete(self, basis: plan.Basis, now: float) -> None:
         transport = self._transport
         directory = self._directory
         outdated = {item.service_id for item in directory.definitions if item.name in self._unsent}
         for name in sorted(self._obsolete, reverse=True):  # services first, so that none is left without its checks
-            service_id = plan.checked_service(transport.store, view, name)
+            service_id = plan.checked_service(transport.store, basis, name)
             if service_id in outdated or Name("service", service_id or "") in self._obsolete:
                 continue  # the service keeps this check until its new definition or its removal is accepted
-            if service_id and plan.why_held(transport.store, view, directory, service_id):
+            if service_id and plan.why_held(transport.store, basis, directory, service_id):
                 continue
             if await self._attempt(name, f"deregister {name}, which no file defines", self._deregister, name, now):
                 self._obsolete.discard(name)
                 self._tokens.pop(name, None)
 
-    def _is_due(self, view: plan.View, definition: Definition) -> bool:
+    def _is_due(self, basis: plan.Basis, definition: Definition) -> bool:
         store = self._transport.store
-        return definition.name in self._unsent or not all(plan.is_registered(store, view, n) for n in definition.names)
+        return definition.name in self._unsent or not all(plan.is_registered(store, basis, n) for n in definition.names)
 
     async def _send(self, definition: Definition, now: float) -> None:
         name = definition.name
         if await self._attempt(name, f"register {name} from {definition.file}", self._register, definition, now):
             self._unsent.discard(name)
 
-    async def _scan(self, directory: Directory, view: plan.View) -> None:
-        """Find the stored entries that no file defines. If the view has changed, mark every definition as unsent."""
+    async def _scan(self, directory: Directory, basis: plan.Basis) -> None:
+        """Find the stored entries that no file defines. If the basis has changed, mark every definition as unsent."""
         await self._transport.catch_up()
         stored: set[Name] = set()
-        for page in plan.registered_names(self._transport.store, view.agent):
+        for page in plan.registered_names(self._transport.store, basis.agent):
             stored.update(page)
             await asyncio.sleep(0)
         defined = {name for definition in directory.definitions for name in definition.names}
@@ -289,8 +289,8 @@ class FileApplier:
         for name in {*self._tokens, *self._refusals} - stored - defined:
             self._tokens.pop(name, None)
             self._refusals.pop(name, None)
-        if view != self._view:
-            self._view = view
+        if basis != self._basis:
+            self._basis = basis
             self._unsent = {item.name for item in directory.definitions if not item.lacks_token}
             self._refusals.clear()
 
@@ -315,13 +315,13 @@ class FileApplier:
         return True
 
     async def _register(self, definition: Definition) -> None:
-        assert self._view is not None
+        assert self._basis is not None
         store = self._transport.store
         name = definition.name
-        reason = plan.why_held(store, self._view, self._directory, name.id) if name.kind == "service" else ""
-        if reason and not plan.is_registered(store, self._view, name):
+        reason = plan.why_held(store, self._basis, self._directory, name.id) if name.kind == "service" else ""
+        if reason and not plan.is_registered(store, self._basis, name):
             raise ConsulError(409, reason)
-        if reason := plan.conflict(store, self._view, definition):
+        if reason := plan.conflict(store, self._basis, definition):
             raise ConsulError(409, reason)
         try:
             await self._transport.register(definition)
@@ -333,15 +333,15 @@ class FileApplier:
             log.info("restored %s from %s, because it was removed or replaced", definition.name, definition.file)
 
     async def _deregister(self, name: Name) -> None:
-        assert self._view is not None
-        if not plan.is_registered(self._transport.store, self._view, name):
+        assert self._basis is not None
+        if not plan.is_registered(self._transport.store, self._basis, name):
             return
         token = self._tokens.get(name, "")
         try:
             await self._transport.deregister(name, token)
         except (ConsulError, ClientError):  # the token has gone with its file, or was revoked along with the service
             if self._host.is_enabled:
-                removal = plan.removal(self._transport.store, self._view.agent, name)
+                removal = plan.removal(self._transport.store, self._basis.agent, name)
                 if await self._transport.correct(removal, "") != "done":
                     raise
             elif token:

@@ -17,10 +17,10 @@ from discovery.registry.sized_cache import SizedCache
 from discovery.traffic.selection import Position, Profile
 
 _ENTRY_BYTES: Final = 250  # an instance or a name, with its place in a dictionary
-_VIEW_BYTES: Final = 800  # the dictionaries of a service
+_VARIANT_BYTES: Final = 800  # the dictionaries of a service
 _RESPONSES_PER_SERVICE: Final = 16
 
-View = Hashable
+Variant = Hashable
 """All that the form of an instance depends on, apart from the state."""
 Query = tuple[Hashable, ...]
 """All that a response depends on, apart from the state and the permission to read its service."""
@@ -39,7 +39,7 @@ class ListedInstance(msgspec.Struct, frozen=True, gc=False):
     Args:
         name: the service name as the client spelled it.
         profile: the one that it has without a policy.
-        json: empty in a view that needs only names and tags.
+        json: empty in a variant that needs only names and tags.
         unless_member: it holds only while its node is not a cluster member, whose address and liveness come from Raft.
         mirrored_id: the service ID if a sync has copied the instance, otherwise empty.
     """
@@ -64,9 +64,9 @@ class ShortResponse(msgspec.Struct, frozen=True, gc=False):
 
 
 class _Service(msgspec.Struct):
-    """The cached instances of a service, by view and instance ID, and the responses built from them."""
+    """The cached instances of a service, by variant and instance ID, and the responses built from them."""
 
-    views: dict[View, dict[str, ListedInstance]] = {}
+    variants: dict[Variant, dict[str, ListedInstance]] = {}
     responses: dict[Query, ShortResponse] = {}
     has_mirrors: bool = False
 
@@ -90,22 +90,22 @@ class CatalogCache:
         self.tag_lists: Final[dict[str, TagLists]] = {}
         self.tag_bytes = 0
 
-    def get(self, label: str, view: View, ids: Iterable[str]) -> list[ListedInstance | None]:
+    def get(self, label: str, variant: Variant, ids: Iterable[str]) -> list[ListedInstance | None]:
         """Return the instances with these IDs, and ``None`` for each that is not cached."""
         service = self.services.get(label)
-        if service is None or view not in service.views:
+        if service is None or variant not in service.variants:
             return [None for _ in ids]
-        return list(map(service.views[view].get, ids))
+        return list(map(service.variants[variant].get, ids))
 
-    def put(self, label: str, view: View, id: str, instance: ListedInstance) -> bool:
+    def put(self, label: str, variant: Variant, id: str, instance: ListedInstance) -> bool:
         """Cache an instance, evicting other services if necessary. Return False if its own service fills the cache."""
         service = self.services.get(label) or _Service()
-        instances = service.views.get(view)
+        instances = service.variants.get(variant)
         old = None if instances is None else instances.get(id)
-        growth = _size(instance) - (_size(old) if old else 0) + (_VIEW_BYTES if instances is None else 0)
+        growth = _size(instance) - (_size(old) if old else 0) + (_VARIANT_BYTES if instances is None else 0)
         if (size := self.services.size(label) + growth) > limits.CONSUL_LISTS_BYTES_MAX:
             return False
-        service.views.setdefault(view, {})[id] = instance
+        service.variants.setdefault(variant, {})[id] = instance
         service.has_mirrors |= bool(instance.mirrored_id)
         self.services.put(label, service, size)
         return True
@@ -132,11 +132,11 @@ class CatalogCache:
             self.tag_bytes += size
 
     def drop_instance(self, label: str, id: str) -> None:
-        """Drop an instance from all views."""
+        """Drop an instance from all variants."""
         if (service := self.services.entries.get(label)) is None:
             return
-        dropped = [instances.pop(id) for instances in service.views.values() if id in instances]
-        if any(service.views.values()):
+        dropped = [instances.pop(id) for instances in service.variants.values() if id in instances]
+        if any(service.variants.values()):
             self.services.shrink(label, service.drop_responses() + sum(map(_size, dropped)))
         else:
             self.services.drop(label)  # an emptied dictionary keeps its memory
@@ -145,7 +145,7 @@ class CatalogCache:
         """Drop the mirrored instances that a registration with this node and service ID hides."""
         service = self.services.entries.get(label)
         if service is not None and service.has_mirrors:
-            cached = (item for instances in service.views.values() for item in instances.items())
+            cached = (item for instances in service.variants.values() for item in instances.items())
             for hidden in [id for id, each in cached if each.mirrored_id == service_id and each.node == node]:
                 self.drop_instance(label, hidden)
 

@@ -18,7 +18,7 @@ from discovery import feature_levels
 from discovery.command import Batch, Command, Register
 from discovery.consul import agent_membership
 from discovery.consul.agent_membership import FailedAgents
-from discovery.consul.plan import CatalogView, Plan
+from discovery.consul.plan import Plan, PlannedCatalog
 from discovery.consul.planner import CatalogPlan
 from discovery.consul.reader import CatalogReader
 from discovery.consul.sessions import SessionReaper
@@ -209,7 +209,7 @@ class CheckReaper(LeaderLoop):
 
     async def _evaluate_check(self, key: str) -> None:
         check = self._reader().check_at(key)
-        if check is not None and CatalogView(Plan(self._registry.store)).current(check) is not check:
+        if check is not None and PlannedCatalog(Plan(self._registry.store)).current(check) is not check:
             await self._writer().run(lambda catalog: catalog.expire(key))
             check = self._reader().check_at(key)
         if check is None or check.status != "critical" or not check.deregister_after_ms or not check.label:

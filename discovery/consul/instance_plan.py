@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from discovery import feature_levels, validation
 from discovery.command import Register, SetStatus
-from discovery.consul.plan import CatalogView, Plan
+from discovery.consul.plan import Plan, PlannedCatalog
 from discovery.model import Instance, InstanceRecord, is_host_name
 from discovery.reserved_keys import consul_names
 from discovery.reserved_keys.agents import Caller
@@ -55,13 +55,13 @@ class InstancePlan:
         resume_after: by node, the service ID key at which the previous plan stopped. It only affects the order.
     """
 
-    def __init__(self, view: CatalogView, level: int, *, has_space: bool) -> None:
+    def __init__(self, planned: PlannedCatalog, level: int, *, has_space: bool) -> None:
         self.affected: set[tuple[str, str]] = set()
         self.specs: dict[tuple[str, str], Instance] = {}
         self.drains: dict[tuple[str, str], bool] = {}
         self.resume_after: dict[str, str] = {}
-        self._view = view
-        self._plan = view.plan
+        self._planned = planned
+        self._plan = planned.plan
         self._level = level
         self._has_space = has_space
 
@@ -96,14 +96,14 @@ class InstancePlan:
         record, location, stored, is_braked = service
         draining = self.drains.get(location, stored is not None and stored.spec.status == "draining")
         of_node = applicable(node_checks, record, braked=is_braked) if node_checks else ()
-        checks = [*map(self._view.current, self._view.checks_of(*location)), *of_node]
+        checks = [*map(self._planned.current, self._planned.checks_of(*location)), *of_node]
         return state_of(checks, draining=draining) if checks or draining else _READY
 
     def _reconcile_node(self, node: str) -> None:
-        node_checks, stored = self._node_checks(node), self._view.node(node)
+        node_checks, stored = self._node_checks(node), self._planned.node(node)
         # instances that stay as they are must not fill the plan with guards
-        scratch = InstancePlan(CatalogView(Plan(self._plan.store)), self._level, has_space=self._has_space)
-        for record in self._view.services_of(node, self.resume_after.get(node, "")):
+        scratch = InstancePlan(PlannedCatalog(Plan(self._plan.store)), self._level, has_space=self._has_space)
+        for record in self._planned.services_of(node, self.resume_after.get(node, "")):
             if not self.has_capacity() and not self._plan.empty:
                 return
             service = scratch._service(record)
@@ -112,10 +112,10 @@ class InstancePlan:
                 self.resume_after[node] = consul_names.service_id_key(node, record.id)
 
     def _reconcile(self, label: str, instance: str) -> None:
-        record = self._view.service_at(label, instance)
+        record = self._planned.service_at(label, instance)
         if record is None:
             return
-        node = None if record.node == consul_names.CLUSTER_NODE else self._view.node(record.node)
+        node = None if record.node == consul_names.CLUSTER_NODE else self._planned.node(record.node)
         service, node_checks = self._service(record), self._node_checks(record.node)
         if service.ends_brake(node_checks):
             self._plan.delete(consul_names.brake_key(label, instance))
@@ -126,7 +126,9 @@ class InstancePlan:
     def _node_checks(self, node: str) -> list[CheckRecord]:
         """Return the checks that apply to all services of a node. The cluster node has none: it covers many hosts."""
         return (
-            [] if node == consul_names.CLUSTER_NODE else list(map(self._view.current, self._view.checks_of("", node)))
+            []
+            if node == consul_names.CLUSTER_NODE
+            else list(map(self._planned.current, self._planned.checks_of("", node)))
         )
 
     def _instance_change(

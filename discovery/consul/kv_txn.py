@@ -73,7 +73,7 @@ class OpResult(msgspec.Struct, frozen=True):
     with_value: bool
 
 
-class KeyView(Protocol):
+class KeySource(Protocol):
     """The stored keys that a plan reads."""
 
     def key(self, key: str, /) -> KeyRecord | None:
@@ -83,7 +83,7 @@ class KeyView(Protocol):
         """Return the keys that start with ``prefix``, sorted."""
 
 
-class RecordedView:
+class RecordedKeys:
     """A replay of the keys that an earlier plan read, with its trees as of the commit."""
 
     def __init__(self, keys: Mapping[str, KeyRecord | None], trees: Mapping[str, Sequence[tuple[str, KeyRecord]]]):
@@ -113,10 +113,10 @@ class TxnPlan:
         delays: the lock delays that caused errors.
     """
 
-    def __init__(self, ops: Sequence[Op], view: KeyView, expired_lock_delays: Set[int] = frozenset()) -> None:
+    def __init__(self, ops: Sequence[Op], source: KeySource, expired_lock_delays: Set[int] = frozenset()) -> None:
         self._expired_lock_delays = expired_lock_delays
         self.delays: list[KeyRecord] = []
-        self._view = view
+        self._source = source
         self.read_keys: dict[str, KeyRecord | None] = {}
         self.read_prefixes: dict[str, None] = {}
         self._deleted_prefixes: dict[str, None] = {}
@@ -140,7 +140,7 @@ class TxnPlan:
 
     def _record(self, key: str) -> KeyRecord | None:
         if key not in self.read_keys:
-            self.read_keys[key] = self._view.key(key)
+            self.read_keys[key] = self._source.key(key)
         return self.read_keys[key]
 
     def _get(self, key: str) -> KVEntry | None:
@@ -160,7 +160,7 @@ class TxnPlan:
         entries: dict[str, KVEntry] = {}
         for stored_prefix in consul_names.kv_prefixes(prefix):
             self.read_prefixes[stored_prefix] = None
-            for stored, record in self._view.keys(stored_prefix):
+            for stored, record in self._source.keys(stored_prefix):
                 if stored not in self._entries and not stored.startswith(tuple(self._deleted_prefixes)):
                     entries[consul_names.kv_name(stored)] = kv_entry.read(record)
         for stored, pending in self._entries.items():
@@ -290,7 +290,7 @@ class TxnPlan:
             yield Delete(marker) if lock is None else Put(marker, encode(lock))
 
     def add_writes(self, plan: Plan) -> None:
-        """Add the writes to the plan that served as the view. Raises :class:`ConsulError` if a tree is too large."""
+        """Add the writes to the plan that served as the source. Raises :class:`ConsulError` if a tree is too large."""
         remaining = limits.DELETIONS_PER_COMMAND_MAX
         for prefix in self._deleted_prefixes:
             remaining -= len(plan.store.keys(prefix, None, remaining + 1))
@@ -406,7 +406,7 @@ def _committed_outcome(
         raise PreconditionFailed("a key changed after it was read")
     if isinstance(result, TxnDone) and plan.read_prefixes:
         trees = {prefix: item.items for prefix, item in zip(plan.read_prefixes, result.results, strict=False)}
-        plan = TxnPlan(ops, RecordedView(plan.read_keys, trees), expired_lock_delays)
+        plan = TxnPlan(ops, RecordedKeys(plan.read_keys, trees), expired_lock_delays)
     return TxnOutcome(tuple(with_revision(item, result.revision) for item in plan.results))
 
 

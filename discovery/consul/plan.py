@@ -1,6 +1,6 @@
 """Pending changes on top of a store, together with the reads that they depend on.
 
-:class:`Plan` holds keys and instances, and :class:`CatalogView` reads Consul's records through it. Neither does I/O.
+:class:`Plan` holds keys and instances, and :class:`PlannedCatalog` reads Consul's records through it. Neither does I/O.
 :mod:`.writer` commits a plan of the catalog, and :func:`commit_keys` a small one of keys and leases.
 """
 
@@ -192,7 +192,7 @@ class Plan:
         return Batch(guards, tuple(self._grants), puts, deletes, tuple(self._instances.values()), self.use_reserve)
 
 
-class CatalogView:
+class PlannedCatalog:
     """The catalog as a plan leaves it. Lookups ignore permissions."""
 
     def __init__(self, plan: Plan) -> None:

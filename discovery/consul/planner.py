@@ -25,7 +25,7 @@ from discovery.consul.fields import reject
 from discovery.consul.instance_plan import NODE_SERVICES_PER_PLAN, InstancePlan
 from discovery.consul.ownership import IdKind, OwnerIndex, endpoint, is_default_id
 from discovery.consul.parsing import ServiceRegistration
-from discovery.consul.plan import CatalogView, Plan, lease_key, needs_lease
+from discovery.consul.plan import Plan, PlannedCatalog, lease_key, needs_lease
 from discovery.lease.ids import new_lease_id
 from discovery.model import Instance, Port
 from discovery.registry import tracker_meta
@@ -84,8 +84,8 @@ class CatalogPlan:
         self.changes_definitions = False
         self._access = access
         self._store_outputs = store_outputs
-        self._view = CatalogView(self.plan)
-        self.instances = InstancePlan(self._view, level, has_space=store_outputs)
+        self._planned = PlannedCatalog(self.plan)
+        self.instances = InstancePlan(self._planned, level, has_space=store_outputs)
 
     # Permissions
 
@@ -137,7 +137,7 @@ class CatalogPlan:
         service_id = id.removeprefix("service:") if kind == "check" else id
         label, _, instance = service_id.partition(":")
         stored = self.plan.instance(label, instance) if self._visible(label) else None
-        if stored is not None and self._view.service_at(label, instance) is None:
+        if stored is not None and self._planned.service_at(label, instance) is None:
             if (mirror := stored.spec.mirror) is not None:
                 reject(f'Service ID "{service_id}" is mirrored by the sync {mirror.sync}: change it in the source', 409)
             reject(f'Service ID "{service_id}" was not registered through this API: deregister it through /api/v1')
@@ -151,18 +151,18 @@ class CatalogPlan:
 
     def node(self, name: str) -> NodeRecord | None:
         """Find a stored node."""
-        return self._view.node(name)
+        return self._planned.node(name)
 
     def service(self, node: str, id: str) -> ServiceRecord | None:
         """Find a service that the client may read."""
-        record = self._view.service(node, id)
+        record = self._planned.service(node, id)
         if record is None or not self._visible(record.label):
             return None
         return None if self._is_orphan(record.label, instance_of(record)) else record
 
     def check(self, node: str, id: str) -> CheckRecord | None:
         """Find a check that the client may read."""
-        check = self._view.check(node, id)
+        check = self._planned.check(node, id)
         if check is None or not self._visible(check.label):
             return None
         return None if check.label and self._is_orphan(check.label, check.instance) else check
@@ -188,7 +188,7 @@ class CatalogPlan:
         if changed or not self._visible(""):
             self.authorize_nodes()
         unusable = changed and not instance_plan.node_address(node)
-        if unusable and any(record.inherits_address for record in self._view.services_of(node.name)):
+        if unusable and any(record.inherits_address for record in self._planned.services_of(node.name)):
             reject(
                 f"Invalid Address: services inherit the address of node {node.name}; give an IP address or host name"
             )
@@ -203,8 +203,8 @@ class CatalogPlan:
     def remove_node(self, name: str) -> None:
         """Remove a node with its services and checks. Raises ConsulError for a live agent."""
         self.authorize_nodes()
-        liveness = self._view.check(name, agents.LIVENESS_CHECK)
-        if liveness is not None and liveness.kind == LIVENESS and self._view.current(liveness).lease:
+        liveness = self._planned.check(name, agents.LIVENESS_CHECK)
+        if liveness is not None and liveness.kind == LIVENESS and self._planned.current(liveness).lease:
             reject(
                 f"Cannot deregister node {name}, because its agent is running: "
                 "stop the agent and wait until serfHealth is critical, or deregister its services"
@@ -217,7 +217,7 @@ class CatalogPlan:
     def _remove_services(self, node: str, *, only_local: bool = False) -> bool:
         """Return whether all removals fit into the plan."""
         self.plan.keys(consul_names.service_ids_prefix(node))  # guards against a concurrent registration on this node
-        records = (record for record in self._view.services_of(node) if record.local or not only_local)
+        records = (record for record in self._planned.services_of(node) if record.local or not only_local)
         # The agent may yet return with its record, so its services must not count as deregistered.
         cause: tuple[DeregisterReason, str] = ("check_failed", AGENT_GONE) if only_local else ("deregistered", "")
         return all(self.instances.has_capacity() and self._remove_service(record, *cause) for record in records)
@@ -230,10 +230,10 @@ class CatalogPlan:
             reject(f"Agent name {node.name} is reserved for the cluster: choose another name")
         self._write_node(node, self.node(node.name))
         check = replace(liveness_check(node.name, alive=True), ttl_ms=ttl_ms)
-        displaced = self._view.check(node.name, check.id)
+        displaced = self._planned.check(node.name, check.id)
         if displaced is not None and displaced.label:
             self._drop_check(displaced)
-        self._write_check(self._leased(check, self._view.check_at(key_of(check))))
+        self._write_check(self._leased(check, self._planned.check_at(key_of(check))))
 
     def remove_agent(self, name: str) -> None:
         """Remove an agent with its checks and local services. Its node stays while it has other services."""
@@ -255,7 +255,9 @@ class CatalogPlan:
         An instance that the eviction brake has kept ready stays so, unless the host has rebooted. A result that has
         arrived since the agent's failure is new.
         """
-        stored = CatalogView(Plan(self.plan.store))  # checks that stay as they are must not fill the plan with guards
+        stored = PlannedCatalog(
+            Plan(self.plan.store)
+        )  # checks that stay as they are must not fill the plan with guards
         liveness = stored.check(name, agents.LIVENESS_CHECK)
         failed_at = liveness.modify if liveness and liveness.status == "critical" else self.plan.store.revision
         services = ((record.label, instance_of(record)) for record in stored.services_of(name) if record.local)
@@ -278,7 +280,7 @@ class CatalogPlan:
             return
         remaining = dict(self.plan.keys(consul_names.service_ids_prefix(name)))
         if not any(
-            consul_names.service_id_key(name, record.id) in remaining for record in self._view.services_of(name)
+            consul_names.service_id_key(name, record.id) in remaining for record in self._planned.services_of(name)
         ):
             self.plan.delete(core_keys.key(core_keys.NODES, name))
 
@@ -307,7 +309,7 @@ class CatalogPlan:
         if previous is not None:
             record = _with_tag_override(record, previous)
         elif record.enable_tag_override and self.plan.has_mirrors:
-            record = takeover.with_mirrored_tags(self._view, record)
+            record = takeover.with_mirrored_tags(self._planned, record)
         spec = self._spec(replace(registration, record=record))
         instance = self._new_instance_id(registration, spec) if previous is None else instance_of(previous)
         record = replace(
@@ -333,13 +335,13 @@ class CatalogPlan:
         named = {check.id for check in registration.checks}
         if mirror is not None:
             self._keep_health(record, mirror, named)
-        for check in self._view.checks_of(record.label, instance) if replace_checks else ():
+        for check in self._planned.checks_of(record.label, instance) if replace_checks else ():
             if check.id not in named and check.kind != MAINTENANCE:
                 self._delete_check(check)
         if previous is not None and targets_are_limited(self.plan.key, self._access):
             stored = self.plan.instance(record.label, instance)
             if stored is not None and stored.spec.addresses != spec.addresses:  # its other checks stay
-                for check in self._view.checks_of(record.label, instance):
+                for check in self._planned.checks_of(record.label, instance):
                     self._authorize_target(check)
 
     def set_legacy_hold(self, record: ServiceRecord, hold: Hold | None) -> None:
@@ -355,22 +357,24 @@ class CatalogPlan:
 
     def _keep_health(self, record: ServiceRecord, mirror: Instance, registered: Collection[str]) -> None:
         """Carry over the health of a mirrored instance, apart from the checks that its registration lists."""
-        for check in takeover.waiting_node_checks(self._view, record.node, mirror):
+        for check in takeover.waiting_node_checks(self._planned, record.node, mirror):
             self._write_check(self._leased(check, None))
         if (maintenance := takeover.maintenance(record, mirror)) is not None:
             self._put_check(maintenance, keep_status=True)
         if self._store_outputs:
-            takeover.remember(self._view, record.node, mirror, registered)
+            takeover.remember(self._planned, record.node, mirror, registered)
 
     def _previous(self, record: ServiceRecord, predecessor: ServiceRecord | None) -> ServiceRecord | None:
         """Return the entry that a registration updates, and remove any other entry that it replaces."""
-        replaced = [entry for entry in (predecessor, self._view.service(record.node, record.id)) if entry is not None]
+        replaced = [
+            entry for entry in (predecessor, self._planned.service(record.node, record.id)) if entry is not None
+        ]
         same = (entry for entry in replaced if entry.label == record.label)
         previous = next((entry for entry in same if not self._is_orphan(entry.label, instance_of(entry))), None)
         for entry in replaced:
             self.authorize_service(entry)
             if entry is not previous:
-                for check in self._view.checks_of(entry.label, instance_of(entry)):  # a registration is never split
+                for check in self._planned.checks_of(entry.label, instance_of(entry)):  # a registration is never split
                     self._delete_check(check)
                 self._remove_service(entry)
         return previous
@@ -402,19 +406,19 @@ class CatalogPlan:
         """Return the instance ID of the mirror that a new service replaces, or else a free one."""
         record, caller = registration.record, registration.caller
         node = caller.agent if caller and record.node == consul_names.CLUSTER_NODE else record.node
-        mirror_id = takeover.mirror_instance_id(self._view, record, node) if self.plan.has_mirrors else ""
+        mirror_id = takeover.mirror_instance_id(self._planned, record, node) if self.plan.has_mirrors else ""
         return mirror_id or self._free_instance_id(record, spec)
 
     def _free_instance_id(self, record: ServiceRecord, spec: Instance) -> str:
         """Choose the instance ID of a new service. The first agent with a service ID gets it without a qualifier."""
         if _has_owner(record):
             plain = consul_names.instance_id(consul_names.CLUSTER_NODE, record.id)
-            if self._view.service_at(record.label, plain) is None and not self._would_swap_holds(record, plain):
+            if self._planned.service_at(record.label, plain) is None and not self._would_swap_holds(record, plain):
                 native = None if record.node == consul_names.CLUSTER_NODE else self.plan.instance(record.label, plain)
                 if native is None or native.spec.addresses == spec.addresses:
                     return plain
         qualified = (consul_names.qualified_id(record.node, record.id, attempt) for attempt in count())
-        return next(instance for instance in qualified if self._view.service_at(record.label, instance) is None)
+        return next(instance for instance in qualified if self._planned.service_at(record.label, instance) is None)
 
     def _would_swap_holds(self, record: ServiceRecord, plain: str) -> bool:
         """Return whether the unqualified ID would give a service the holds of another node's, or shed its own."""
@@ -447,7 +451,7 @@ class CatalogPlan:
             core_keys.key(consul_names.SERVICES, record.label, instance), encode(record)
         )
         if previous is not None and moves:
-            for check in self._view.checks_of(record.label, instance):
+            for check in self._planned.checks_of(record.label, instance):
                 self._move_check(check, record)
             self._remove_if_left(previous.node)
 
@@ -465,7 +469,7 @@ class CatalogPlan:
 
     def detach(self, check: CheckRecord) -> None:
         """Make the service of a check independent of its agent's life, because its client reports elsewhere."""
-        record = self._view.service_at(check.label, check.instance) if check.label else None
+        record = self._planned.service_at(check.label, check.instance) if check.label else None
         if record is not None and record.local:
             self.plan.put(
                 core_keys.key(consul_names.SERVICES, check.label, check.instance),
@@ -475,7 +479,7 @@ class CatalogPlan:
 
     def is_on_failed_agent(self, check: CheckRecord) -> bool:
         """Return whether a check belongs to a local service of an agent whose lease has expired."""
-        record = self._view.service_at(check.label, check.instance) if check.label else None
+        record = self._planned.service_at(check.label, check.instance) if check.label else None
         return record is not None and record.local and self.plan.key(agents.liveness_key(record.node)) is None
 
     def remember_owner(self, record: ServiceRecord) -> None:
@@ -497,8 +501,8 @@ class CatalogPlan:
 
         The store remembers other deregistrations itself, but this one has no instance to name.
         """
-        liveness = self._view.check(node, agents.LIVENESS_CHECK)
-        has_failed = liveness is not None and liveness.kind == LIVENESS and not self._view.current(liveness).lease
+        liveness = self._planned.check(node, agents.LIVENESS_CHECK)
+        has_failed = liveness is not None and liveness.kind == LIVENESS and not self._planned.current(liveness).lease
         may_write = self._access.allows("register", AccessTarget(consul_names.NAMESPACE)) and self._store_outputs
         if has_failed and may_write and self.level >= feature_levels.CONVERGENCE:
             lease = new_lease_id()
@@ -524,7 +528,7 @@ class CatalogPlan:
 
     def remove_orphan(self, label: str, instance: str) -> None:
         """Remove the records of a service if its instance is gone."""
-        if self._is_orphan(label, instance) and (record := self._view.service_at(label, instance)) is not None:
+        if self._is_orphan(label, instance) and (record := self._planned.service_at(label, instance)) is not None:
             self.remove_service(record)
             if self.remainder is not None:
                 self.remainder = lambda catalog: catalog.remove_orphan(label, instance)
@@ -536,7 +540,7 @@ class CatalogPlan:
         if stored is None:
             return None
         spec = takeover.handed_over(stored.spec, record, node, sync)
-        if self.remainder is not None or self._view.service_at(record.label, spec.id) is not None:
+        if self.remainder is not None or self._planned.service_at(record.label, spec.id) is not None:
             reject(f'Cannot hand over service ID "{record.id}" in one step: deregister it without ?mirror=', 409)
         self.plan.change(Register(spec, status_given=True, ttl_ms=None, ttl_given=True, join=0, holder=0, new_lease=0))
         return spec
@@ -546,7 +550,7 @@ class CatalogPlan:
     ) -> bool:
         """Return whether the whole removal fits into the plan."""
         instance = instance_of(record)
-        stored = self._view.service_at(record.label, instance)
+        stored = self._planned.service_at(record.label, instance)
         if stored is None or stored.node != record.node:
             return True
         if not self._is_orphan(record.label, instance):
@@ -569,7 +573,7 @@ class CatalogPlan:
         stored = self.plan.instance(label, instance)
         if stored is None or not health.hold_of(stored.spec.status):
             return ""
-        checks = (self._view.current(check) for check in self._view.checks_of(label, instance))
+        checks = (self._planned.current(check) for check in self._planned.checks_of(label, instance))
         is_failing = any(check.status == "critical" and check.kind != MAINTENANCE for check in checks)
         return health.WAS_FAILING if is_failing else ""
 
@@ -584,7 +588,7 @@ class CatalogPlan:
             if index.sample():
                 index.put(Owner(consul_names.CLUSTER_NODE))
         else:
-            find = self._view.service if kind == "service" else self._view.check
+            find = self._planned.service if kind == "service" else self._planned.check
             is_new = index.get(owner.origin, owner.node) is None
             if is_new and find(consul_names.CLUSTER_NODE, id) is not None:
                 index.put(Owner(consul_names.CLUSTER_NODE))
@@ -606,7 +610,7 @@ class CatalogPlan:
             keep_status: an existing check keeps its status and output. Agent clients repeat the initial status in
                 every registration, whereas catalog clients send the current one.
         """
-        if keep_status and self.plan.has_inherited and self._view.check_at(key_of(check)) is None:
+        if keep_status and self.plan.has_inherited and self._planned.check_at(key_of(check)) is None:
             check = takeover.recall(self.plan, check)
         self._put_check(check, keep_status=keep_status)
 
@@ -616,7 +620,7 @@ class CatalogPlan:
         if check.kind == "alias":  # reading the store costs a barrier
             check_rules.authorize_alias(self.plan.store, self._access, check)
         self._displace(check)
-        old = self._view.check_at(key_of(check))
+        old = self._planned.check_at(key_of(check))
         if old is not None and old.origin != check.origin:
             self._release("check", old)
         self._claim_check(check)
@@ -628,7 +632,7 @@ class CatalogPlan:
         if old is not None and keep_status and (check.kind != "script" or check.agent):
             # A client that registers again may have restarted, and needs time to pass. A service file shows no restart.
             restarts = old.status == "critical" and check.deregister_after_ms > 0 and not check.file_agent
-            current = self._view.current(replace(old, output=self._output(old)) if redefined or restarts else old)
+            current = self._planned.current(replace(old, output=self._output(old)) if redefined or restarts else old)
             check = replace(check, status=current.status, output=current.output, restarts=old.restarts + int(restarts))
         elif old is not None and not self._store_outputs:
             check = replace(check, output="")
@@ -637,7 +641,7 @@ class CatalogPlan:
 
     def _displace(self, check: CheckRecord) -> None:
         """Remove the check of another service or of the node that has this check's ID."""
-        displaced = self._view.check(check.node, check.id)
+        displaced = self._planned.check(check.node, check.id)
         if displaced is not None:
             _reject_liveness(displaced)
             if key_of(displaced) != key_of(check):
@@ -645,7 +649,7 @@ class CatalogPlan:
 
     def _claim_check(self, check: CheckRecord) -> None:
         if check.kind != MAINTENANCE and _has_owner(check):
-            record = self._view.service_at(check.label, check.instance) if check.label else None
+            record = self._planned.service_at(check.label, check.instance) if check.label else None
             private = record is None or self._has_default_id(record)
             self._claim("check", check.id, Owner(check.node, check.origin, check.locality != "remote", private=private))
 
@@ -659,7 +663,7 @@ class CatalogPlan:
             moved = replace(moved, locality="host" if record.local else "remote")
         self._displace(moved)
         self._claim_check(moved)
-        self._write_check(self._view.current(moved))
+        self._write_check(self._planned.current(moved))
 
     def remove_check(self, check: CheckRecord) -> None:
         """Remove a check if it exists."""
@@ -695,7 +699,7 @@ class CatalogPlan:
         Returns:
             False if the check was removed, or its definition or agent has changed. Nothing is recorded then.
         """
-        stored = self._view.check_at(key_of(check))
+        stored = self._planned.check_at(key_of(check))
         if stored is None or stored.kind not in (*ACTIVE_KINDS, "script") or _definition(stored) != _definition(check):
             return False
         self._write_result(stored, replace(stored, status=status), output)
@@ -718,8 +722,8 @@ class CatalogPlan:
 
     def expire(self, key: str) -> None:
         """Mark the check at ``key`` critical if its lease has expired."""
-        check = self._view.check_at(key)
-        if check is not None and (current := self._view.current(check)) != check:
+        check = self._planned.check_at(key)
+        if check is not None and (current := self._planned.current(check)) != check:
             self._write_check(current)
 
     def unchanged(self, check: CheckRecord) -> bool:
@@ -748,7 +752,7 @@ class CatalogPlan:
         """Return the check with the lease it needs, and plan that lease's renewal or grant."""
         if not needs_lease(check):
             return replace(check, lease=0)
-        if old is not None and old.ttl_ms == check.ttl_ms and needs_lease(old) and self._view.current(old).lease:
+        if old is not None and old.ttl_ms == check.ttl_ms and needs_lease(old) and self._planned.current(old).lease:
             self.renewals.add(old.lease)
             return replace(check, lease=old.lease)
         lease = new_lease_id()
@@ -773,7 +777,7 @@ class CatalogPlan:
 
     def _delete_checks(self, label: str, instance: str) -> bool:
         """Return whether all deletions fit into the plan."""
-        for check in self._view.checks_of(label, instance):
+        for check in self._planned.checks_of(label, instance):
             if self.plan.full:
                 return False
             self._delete_check(check)

@@ -1,4 +1,4 @@
-"""Read-only view of the registry as a Consul catalog: nodes, their services, and the checks of both.
+"""Read the registry as a Consul catalog: nodes, their services, and the checks of both.
 
 The nodes are the agents, the nodes registered through ``catalog/register``, and one virtual node for the whole cluster
 (:data:`consul_names.CLUSTER_NODE`). That node has the services with cluster-wide IDs, and the instances registered

@@ -16,7 +16,7 @@ from discovery.consul import ownership
 from discovery.consul.fields import reject
 from discovery.consul.ownership import Action, Client, IdKind, OwnerIndex
 from discovery.consul.parsing import ServiceRegistration
-from discovery.consul.plan import CatalogView, Plan
+from discovery.consul.plan import Plan, PlannedCatalog
 from discovery.consul.planner import CatalogPlan
 from discovery.model import Instance
 from discovery.reserved_keys import consul_names, core_keys
@@ -126,7 +126,7 @@ class AgentScope:
         marker = OwnerIndex(plan, kind, id).get("", CLUSTER)
         owner = Owner(CLUSTER, shared=marker is not None and marker.shared)
         record = (
-            entry if isinstance(entry, ServiceRecord) else CatalogView(plan).service_at(entry.label, entry.instance)
+            entry if isinstance(entry, ServiceRecord) else PlannedCatalog(plan).service_at(entry.label, entry.instance)
         )
         spec = None if record is None else _spec(plan.store, record)
         if record is None or spec is None:

@@ -13,7 +13,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.consul.plan import CatalogView, Plan
+from discovery.consul.plan import Plan, PlannedCatalog
 from discovery.lease.ids import new_lease_id
 from discovery.model import Instance, Mirror, MirroredCheck
 from discovery.reserved_keys import consul_names, mirrored
@@ -37,23 +37,23 @@ HANDOVER_MS: Final = 300_000
 _OUTPUT: Final = "No result yet: the status is that of the mirrored instance"
 
 
-def mirror_instance_id(view: CatalogView, record: ServiceRecord, node: str) -> str:
+def mirror_instance_id(planned: PlannedCatalog, record: ServiceRecord, node: str) -> str:
     """Return the instance ID of the mirror that a new service replaces, or an empty string.
 
     Args:
         node: the node of the service, or with cluster-wide IDs the agent that took the registration.
     """
     instance = consul_names.mirror_id(node, record.id)
-    spec = mirror_at(view.plan, record.label, instance)
+    spec = mirror_at(planned.plan, record.label, instance)
     if spec is None or (mirrored.node_name(spec), mirrored.service_id(spec)) != (node, record.id):
         return ""
-    return instance if view.service_at(record.label, instance) is None else ""
+    return instance if planned.service_at(record.label, instance) is None else ""
 
 
-def with_mirrored_tags(view: CatalogView, record: ServiceRecord) -> ServiceRecord:
+def with_mirrored_tags(planned: PlannedCatalog, record: ServiceRecord) -> ServiceRecord:
     """Return a new service with ``EnableTagOverride`` as it is in the source, where others may have set its tags."""
-    instance = mirror_instance_id(view, record, record.node) if record.origin else ""
-    mirror = mirror_at(view.plan, record.label, instance) if instance else None
+    instance = mirror_instance_id(planned, record, record.node) if record.origin else ""
+    mirror = mirror_at(planned.plan, record.label, instance) if instance else None
     if mirror is None or mirror.tags == record.tags:
         return record
     return replace(record, tags=mirror.tags, agent_tags=record.tags)
@@ -84,13 +84,13 @@ def inherit(check: CheckRecord, mirror: Instance) -> CheckRecord:
     return replace(check, status=_statuses(mirror).get(check.id, overall), output=_OUTPUT)
 
 
-def waiting_node_checks(view: CatalogView, node: str, mirror: Instance) -> Iterator[CheckRecord]:
+def waiting_node_checks(planned: PlannedCatalog, node: str, mirror: Instance) -> Iterator[CheckRecord]:
     """Yield the node's checks that have had no result yet, with their mirrored status."""
     for id, status in _statuses(mirror).items():
-        check = view.check(node, id)
+        check = planned.check(node, id)
         if check is None or check.label or check.status != "critical" or not expects_result(check):
             continue
-        if check.create == check.modify and view.plan.key(consul_names.output_key(key_of(check))) is None:
+        if check.create == check.modify and planned.plan.key(consul_names.output_key(key_of(check))) is None:
             yield replace(check, status=status, output=_OUTPUT)
 
 
@@ -103,14 +103,14 @@ def maintenance(record: ServiceRecord, mirror: Instance) -> CheckRecord | None:
     return None
 
 
-def remember(view: CatalogView, node: str, mirror: Instance, registered: Collection[str]) -> None:
+def remember(planned: PlannedCatalog, node: str, mirror: Instance, registered: Collection[str]) -> None:
     """Store the statuses of the mirrored checks that the node does not have yet, for :func:`recall`."""
     lease = 0
     for id, status in _statuses(mirror).items():
-        if id not in registered and view.check(node, id) is None:
+        if id not in registered and planned.check(node, id) is None:
             if not lease:
-                view.plan.grant(lease := new_lease_id(), REMEMBERED_MS)
-            view.plan.put(_key(node, id), status.encode(), lease)
+                planned.plan.grant(lease := new_lease_id(), REMEMBERED_MS)
+            planned.plan.put(_key(node, id), status.encode(), lease)
 
 
 def recall(plan: Plan, check: CheckRecord) -> CheckRecord:

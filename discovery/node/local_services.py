@@ -9,7 +9,7 @@ from discovery.access import acl
 from discovery.agent.entries import Correction, Name, Outcome
 from discovery.agent.files import registration
 from discovery.agent.files.model import Definition
-from discovery.agent.files.plan import View
+from discovery.agent.files.plan import Basis
 from discovery.api import auth
 from discovery.api.agents import check_results, corrections
 from discovery.checks.allowlist import Allowlist
@@ -123,7 +123,7 @@ class NodeTransport:
         access = await self._authorizer.authenticate(token) if token and self._authorizer else acl.FULL
 
         def in_scope(catalog: CatalogPlan) -> None:
-            is_scoped = per_agent and View.of(self.store, self._agent).per_agent
+            is_scoped = per_agent and Basis.of(self.store, self._agent).per_agent
             operation(catalog, AgentScope(self._caller, self._agent, per_agent=is_scoped, level=catalog.level))
 
         await CatalogWriter(self._registry, f"{self._agent.address} {access.name}".rstrip(), access).request(in_scope)

@@ -95,7 +95,7 @@ def _qualified(zone: Zone, names: ContainerNames, labels: Labels) -> Meaning | N
         return None
     name, project = labels[-2:]
     # A service address outlasts the containers, so it also covers a service that is down for a build.
-    has_address = project in names.by_project and (_namespace(names, project), name) in zone.service_addresses.views
+    has_address = project in names.by_project and (_namespace(names, project), name) in zone.service_addresses.rosters
     if not has_address and not _is_listed(zone.hosts, labels):
         return None
     return _in_project(zone, names, project, labels[:-1])

@@ -1,11 +1,11 @@
 """Resolves a name and type to the sections of a response. No I/O.
 
-The *main zone* has Kubernetes-style names, and the optional *Consul zone* has Consul's. A *view* is one service,
+The *main zone* has Kubernetes-style names, and the optional *Consul zone* has Consul's. A *roster* is one service,
 indexed for lookups. A service resolves to its instances (headless), to its own IPs (virtual) or to a CNAME (external).
 A caller whose host balances service addresses gets that of a headless service in place of its instances' addresses.
 A name whose instances all have host names as their addresses is a CNAME too. If tags or a selection policy choose
 among the instances, :mod:`discovery.dns.lookup.selected` builds the records. If there is no local candidate,
-:mod:`discovery.dns.lookup.failover` repeats the lookup in the views of other sites.
+:mod:`discovery.dns.lookup.failover` repeats the lookup in the rosters of other sites.
 
 ``docs/reference/dns.md`` lists the names and records. Sources: Kubernetes DNS-Based Service Discovery 1.1.0, RFC 1034
 section 4.3.2, RFC 2308 (negative responses), RFC 8020 (empty non-terminals), RFC 8482 (ANY), RFC 2782 (SRV), RFC 9460
@@ -50,8 +50,8 @@ from discovery.dns.zone.catalog import (
     ptr_target,
 )
 from discovery.dns.zone.instance import address_rdata, rdata, srv_rdata
-from discovery.dns.zone.mirrors import SiteView, may_fail_over
-from discovery.dns.zone.service import DNSSD_PROTOCOLS, VIRTUAL_PRIORITY, VIRTUAL_WEIGHT, ServiceView
+from discovery.dns.zone.mirrors import SiteRoster, may_fail_over
+from discovery.dns.zone.service import DNSSD_PROTOCOLS, VIRTUAL_PRIORITY, VIRTUAL_WEIGHT, ServiceRoster
 from discovery.dns.zone.service_addresses import NO_OFFER
 
 _WITHOUT_RECORDS: Final = frozenset(
@@ -184,7 +184,7 @@ def _under_consul_name(catalog: Catalog, parsed: ParsedName, rtype: int) -> Look
     if label == parsed.service or catalog.find(parsed.namespace, parsed.service) is not None:
         return NXDOMAIN
     result = _LOOKUPS[parsed.kind](catalog, replace(parsed, service=label), rtype)
-    result.view = None
+    result.roster = None
     return result
 
 
@@ -200,7 +200,7 @@ def _build_response(
     """Build the response for the last name of a CNAME chain: records, NODATA or NXDOMAIN."""
     if result.refused:
         return Response(rcode=codes.REFUSED, authoritative=False, ede=codes.EDE_NOT_SUPPORTED)
-    view = None if chain else result.view  # a chain depends on more than one view, so it is not cached
+    roster = None if chain else result.roster  # a chain depends on more than one roster, so it is not cached
     rrset = result.rrset
     if rtype == codes.ANY and result.exists and has_records and (rrset is None or not rrset.data):
         rrset = RRSet(codes.HINFO, origin.settings.ttl, [HINFO_RFC8482])  # RFC 8482 section 4.2
@@ -210,10 +210,10 @@ def _build_response(
         fixed = free_names.fixed_authority(catalog.origin, origin) if origin.is_extra else None
         authority = [_soa(catalog, origin, origin.wire)] if fixed is None else fixed
         extra = result.additional if rrset is None else []
-        response = Response(rcode, chain, authority, extra, view=view, negative=fixed is None)
+        response = Response(rcode, chain, authority, extra, roster=roster, negative=fixed is None)
     else:
         rrset.owner = owner
-        response = Response(answer=[*chain, rrset], additional=result.additional, view=view)
+        response = Response(answer=[*chain, rrset], additional=result.additional, roster=roster)
     response.is_free_name = result.is_free_name
     response.is_provisional = result.is_provisional
     return response
@@ -264,46 +264,46 @@ def _namespace(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult
 def _with_service_address(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult:
     """Look up the name of a service. With a service address, it exists even without instances."""
     offer = NO_OFFER if catalog.offers is None else catalog.offers.find(parsed.namespace, parsed.service)
-    if offer.view is None or rtype not in ADDRESS_TYPES:
+    if offer.roster is None or rtype not in ADDRESS_TYPES:
         result = _with_failover(catalog, parsed, rtype)
-        if offer.view is not None and not result.exists:
-            result = LookupResult(view=offer.view)
+        if offer.roster is not None and not result.exists:
+            result = LookupResult(roster=offer.roster)
     elif rtype == codes.A:
-        ttl = offer.view.ttl_cap(catalog.origin.settings)
-        result = LookupResult(rrset=RRSet(codes.A, ttl, [address_rdata(offer.address)]), view=offer.view)
+        ttl = offer.roster.ttl_cap(catalog.origin.settings)
+        result = LookupResult(rrset=RRSet(codes.A, ttl, [address_rdata(offer.address)]), roster=offer.roster)
     else:
-        result = LookupResult(view=offer.view)
-    return replace(result, view=None, is_provisional=True) if offer.is_provisional and rtype == codes.A else result
+        result = LookupResult(roster=offer.roster)
+    return replace(result, roster=None, is_provisional=True) if offer.is_provisional and rtype == codes.A else result
 
 
 def _with_failover(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult:
     """Look up a name that selects instances. For a virtual or external service, only tag queries do."""
-    view = catalog.find(parsed.namespace, parsed.service)
-    if view is None:
+    roster = catalog.find(parsed.namespace, parsed.service)
+    if roster is None:
         return NXDOMAIN
-    lookup = _VIEW_LOOKUPS[parsed.kind]
-    settings = view.settings
-    if settings is not None and view.failover and (parsed.tags or settings.type == "headless"):
-        return failover.find(catalog, view, lambda source: lookup(catalog, source, parsed, rtype))
-    return lookup(catalog, view, parsed, rtype)
+    lookup = _ROSTER_LOOKUPS[parsed.kind]
+    settings = roster.settings
+    if settings is not None and roster.failover and (parsed.tags or settings.type == "headless"):
+        return failover.find(catalog, roster, lambda source: lookup(catalog, source, parsed, rtype))
+    return lookup(catalog, roster, parsed, rtype)
 
 
-def _service(catalog: Catalog, view: ServiceView, parsed: ParsedName, rtype: int) -> LookupResult:
-    ttl = view.ttl_cap(catalog.origin.settings)
-    alias = view.external_name()
+def _service(catalog: Catalog, roster: ServiceRoster, parsed: ParsedName, rtype: int) -> LookupResult:
+    ttl = roster.ttl_cap(catalog.origin.settings)
+    alias = roster.external_name()
     if alias is not None:
         return external_cname(alias, ttl)
-    if view.selects() and not view.is_virtual():
-        pool = view.selector(catalog.origin).pool(())
+    if roster.selects() and not roster.is_virtual():
+        pool = roster.selector(catalog.origin).pool(())
         if pool:
-            return selected.service(catalog.origin.settings, view, pool, rtype)
+            return selected.service(catalog.origin.settings, roster, pool, rtype)
 
-    addresses = view.virtual if view.is_virtual() else view.addresses
-    if rtype == codes.SRV and (view.with_ports or not addresses.is_alias()):
-        return _virtual_srv(catalog, view, None) if view.is_virtual() else _headless_srv(catalog, view, None)
+    addresses = roster.virtual if roster.is_virtual() else roster.addresses
+    if rtype == codes.SRV and (roster.with_ports or not addresses.is_alias()):
+        return _virtual_srv(catalog, roster, None) if roster.is_virtual() else _headless_srv(catalog, roster, None)
     if rtype in svcb.TYPES and not addresses.is_alias():
-        return svcb.find(view, rtype, None, ttl, catalog.origin.settings.max_answers)
-    return address_records(catalog.origin.settings, addresses, rtype, ttl, view)
+        return svcb.find(roster, rtype, None, ttl, catalog.origin.settings.max_answers)
+    return address_records(catalog.origin.settings, addresses, rtype, ttl, roster)
 
 
 def _host(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult:
@@ -320,99 +320,99 @@ def _site(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult:
         return NODATA if has_failover_instances(catalog, local) else NXDOMAIN
     if not may_fail_over(local.failover, site):
         return NXDOMAIN
-    view = catalog.find_mirror(parsed.namespace, parsed.service, site)
-    if view is None or parsed.kind is Kind.SITE_HOST:
-        return _host_in(catalog, view, parsed, rtype)
-    return _service(catalog, view, parsed, rtype)
+    roster = catalog.find_mirror(parsed.namespace, parsed.service, site)
+    if roster is None or parsed.kind is Kind.SITE_HOST:
+        return _host_in(catalog, roster, parsed, rtype)
+    return _service(catalog, roster, parsed, rtype)
 
 
-def _host_in(catalog: Catalog, view: ServiceView | None, parsed: ParsedName, rtype: int) -> LookupResult:
-    host = view.hosts.get(parsed.host) if view is not None else None
-    if view is None or host is None:
+def _host_in(catalog: Catalog, roster: ServiceRoster | None, parsed: ParsedName, rtype: int) -> LookupResult:
+    host = roster.hosts.get(parsed.host) if roster is not None else None
+    if roster is None or host is None:
         return NXDOMAIN
-    ttl = view.ttl_cap(catalog.origin.settings)
-    return host_records(catalog.origin.settings, host, rtype, ttl, view)
+    ttl = roster.ttl_cap(catalog.origin.settings)
+    return host_records(catalog.origin.settings, host, rtype, ttl, roster)
 
 
-def _protocol(catalog: Catalog, view: ServiceView, parsed: ParsedName, rtype: int) -> LookupResult:
-    if view.settings is not None and view.is_virtual():
-        protocols = {port.protocol.encode() for port in view.settings.ports if port.name}
-        return LookupResult(view=view) if parsed.protocol in protocols else NXDOMAIN
-    return LookupResult(view=view) if parsed.protocol in view.ports else NXDOMAIN
+def _protocol(catalog: Catalog, roster: ServiceRoster, parsed: ParsedName, rtype: int) -> LookupResult:
+    if roster.settings is not None and roster.is_virtual():
+        protocols = {port.protocol.encode() for port in roster.settings.ports if port.name}
+        return LookupResult(roster=roster) if parsed.protocol in protocols else NXDOMAIN
+    return LookupResult(roster=roster) if parsed.protocol in roster.ports else NXDOMAIN
 
 
-def _port(catalog: Catalog, view: ServiceView, parsed: ParsedName, rtype: int) -> LookupResult:
+def _port(catalog: Catalog, roster: ServiceRoster, parsed: ParsedName, rtype: int) -> LookupResult:
     key = (parsed.protocol, parsed.port)
-    exists = view.virtual_ports(key) if view.is_virtual() else parsed.port in view.ports.get(parsed.protocol, ())
+    exists = roster.virtual_ports(key) if roster.is_virtual() else parsed.port in roster.ports.get(parsed.protocol, ())
     if not exists:
         return NXDOMAIN
-    if rtype == codes.PTR and parsed.protocol in DNSSD_PROTOCOLS and not isinstance(view, SiteView):
-        result = dnssd.list_instances(catalog, (view,), key)
-        result.view = view
+    if rtype == codes.PTR and parsed.protocol in DNSSD_PROTOCOLS and not isinstance(roster, SiteRoster):
+        result = dnssd.list_instances(catalog, (roster,), key)
+        result.roster = roster
         return result
-    if view.selects() and not view.is_virtual():
-        pool = view.selector(catalog.origin).pool(())
+    if roster.selects() and not roster.is_virtual():
+        pool = roster.selector(catalog.origin).pool(())
         if pool:
-            return selected.port(catalog.origin.settings, view, pool, rtype, key)
+            return selected.port(catalog.origin.settings, roster, pool, rtype, key)
 
     if rtype == codes.SVCB:
         settings = catalog.origin.settings
-        return svcb.find(view, rtype, key, view.ttl_cap(settings), settings.max_answers)
+        return svcb.find(roster, rtype, key, roster.ttl_cap(settings), settings.max_answers)
     if rtype != codes.SRV:
-        return LookupResult(view=view)
-    return _virtual_srv(catalog, view, key) if view.is_virtual() else _headless_srv(catalog, view, key)
+        return LookupResult(roster=roster)
+    return _virtual_srv(catalog, roster, key) if roster.is_virtual() else _headless_srv(catalog, roster, key)
 
 
-def _tagged(catalog: Catalog, view: ServiceView, parsed: ParsedName, rtype: int) -> LookupResult:
+def _tagged(catalog: Catalog, roster: ServiceRoster, parsed: ParsedName, rtype: int) -> LookupResult:
     """Look up ``_tag`` or a name below it. These names list instances, even for a virtual service."""
     if parsed.kind is Kind.TAG_ROOT:
-        return LookupResult(view=view)
-    selector = view.selector(catalog.origin)
+        return LookupResult(roster=roster)
+    selector = roster.selector(catalog.origin)
     settings = catalog.origin.settings
     pool = selector.pool(parsed.tags)
     if pool is None:
         is_empty_non_terminal = parsed.kind is Kind.TAGGED_SERVICE and selector.has_name_below(parsed.tags)
         return NODATA if is_empty_non_terminal else NXDOMAIN
     if parsed.kind is Kind.TAGGED_SERVICE:
-        return selected.service(settings, view, pool, rtype)
+        return selected.service(settings, roster, pool, rtype)
     if parsed.kind is Kind.TAGGED_PROTOCOL:
         has_protocol = any(protocol == parsed.protocol for protocol, _ in pool.ports())
-        return LookupResult(view=view) if has_protocol else NXDOMAIN
+        return LookupResult(roster=roster) if has_protocol else NXDOMAIN
     key = (parsed.protocol, parsed.port)
-    return selected.port(settings, view, pool, rtype, key) if key in pool.ports() else NXDOMAIN
+    return selected.port(settings, roster, pool, rtype, key) if key in pool.ports() else NXDOMAIN
 
 
-def _virtual_srv(catalog: Catalog, view: ServiceView, key: tuple[bytes, bytes] | None) -> LookupResult:
+def _virtual_srv(catalog: Catalog, roster: ServiceRoster, key: tuple[bytes, bytes] | None) -> LookupResult:
     """Return one SRV record per named port, with the service as its target (Kubernetes specification 2.3.2).
 
     ``key`` is the protocol and name of one port, or ``None`` for all. If no port has a name, the unnamed ones are used.
     """
     origin = catalog.origin
-    ttl = view.ttl_cap(origin.settings)
-    ports = view.settings.ports if view.settings is not None else ()
-    numbers = view.virtual_ports(key) or dict.fromkeys(port.port for port in ports)
-    data = [srv_rdata(VIRTUAL_PRIORITY, VIRTUAL_WEIGHT, number, view.wire) for number in numbers]
-    additional = all_addresses(view.virtual, ttl, view.wire)
+    ttl = roster.ttl_cap(origin.settings)
+    ports = roster.settings.ports if roster.settings is not None else ()
+    numbers = roster.virtual_ports(key) or dict.fromkeys(port.port for port in ports)
+    data = [srv_rdata(VIRTUAL_PRIORITY, VIRTUAL_WEIGHT, number, roster.wire) for number in numbers]
+    additional = all_addresses(roster.virtual, ttl, roster.wire)
     return LookupResult(
-        rrset=RRSet(codes.SRV, ttl, data[: origin.settings.max_answers]), additional=additional, view=view
+        rrset=RRSet(codes.SRV, ttl, data[: origin.settings.max_answers]), additional=additional, roster=roster
     )
 
 
-def _headless_srv(catalog: Catalog, view: ServiceView, key: tuple[bytes, bytes] | None) -> LookupResult:
+def _headless_srv(catalog: Catalog, roster: ServiceRoster, key: tuple[bytes, bytes] | None) -> LookupResult:
     """Return one SRV record per published instance and named port (Kubernetes specification 2.4.2).
 
     ``key`` is the protocol and name of one port. If it is ``None``, all named ports are included, and the unnamed
     ports of each instance that has no named one.
     """
     count_max = catalog.origin.settings.max_answers
-    ttl = view.ttl_cap(catalog.origin.settings)
+    ttl = roster.ttl_cap(catalog.origin.settings)
     if key is None:
-        rotation = view.with_ports
+        rotation = roster.with_ports
     else:
         protocol, port_name = key
-        rotation = view.ports[protocol][port_name]
-    data, additional = port_records(view, rotation.select_by_priority(count_max), key, ttl, count_max, srv_data)
-    return LookupResult(rrset=RRSet(codes.SRV, rotation.ttls.minimum(ttl), data), additional=additional, view=view)
+        rotation = roster.ports[protocol][port_name]
+    data, additional = port_records(roster, rotation.select_by_priority(count_max), key, ttl, count_max, srv_data)
+    return LookupResult(rrset=RRSet(codes.SRV, rotation.ttls.minimum(ttl), data), additional=additional, roster=roster)
 
 
 def _resolve_reverse_chain(catalog: Catalog, labels: Labels, rtype: int, depth: int = 0) -> Response:
@@ -499,9 +499,9 @@ def _ptr_rrset(catalog: Catalog, ptr_names: reverse.PtrNames) -> RRSet:
     data = []
     for text in ptr_names.first(limits.DNS_PTR_NAMES_MAX):
         service, namespace = text.split(b".")[-2:]
-        view = catalog.find(namespace, service)
-        if view is not None:
-            ttl = min(ttl, view.ttl_cap(origin.settings))
+        roster = catalog.find(namespace, service)
+        if roster is not None:
+            ttl = min(ttl, roster.ttl_cap(origin.settings))
         data.append(rdata(name.to_wire(ptr_target(text, origin))))
     return RRSet(codes.PTR, ttl, data)
 
@@ -518,7 +518,7 @@ def _resolve_out_of_zone(origin: Origin, labels: Labels) -> Response:
     return Response(rcode=rcode, authoritative=False, ede=codes.EDE_NOT_AUTHORITATIVE)
 
 
-_VIEW_LOOKUPS: Final[dict[Kind, Callable[[Catalog, ServiceView, ParsedName, int], LookupResult]]] = {
+_ROSTER_LOOKUPS: Final[dict[Kind, Callable[[Catalog, ServiceRoster, ParsedName, int], LookupResult]]] = {
     Kind.SERVICE: _service,
     Kind.PROTOCOL: _protocol,
     Kind.PORT: _port,
@@ -530,7 +530,7 @@ _LOOKUPS: Final[dict[Kind, Callable[[Catalog, ParsedName, int], LookupResult]]] 
     Kind.EMPTY_NON_TERMINAL: _empty_non_terminal,
     Kind.NAMESPACE: _namespace,
     Kind.HOST: _host,
-    **dict.fromkeys(_VIEW_LOOKUPS, _with_failover),
+    **dict.fromkeys(_ROSTER_LOOKUPS, _with_failover),
     Kind.SERVICE: _with_service_address,
     **dict.fromkeys((Kind.SITE_ROOT, Kind.SITE, Kind.SITE_HOST), _site),
     Kind.BROWSE_PROTOCOL: dnssd.find_protocol,

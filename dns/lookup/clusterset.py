@@ -5,7 +5,7 @@ here, and the site is the cluster ID. The names below ``NAMESPACE.svc`` are::
 
     SERVICE   _PORT._PROTOCOL.SERVICE   HOSTNAME.SITE.SERVICE
 
-An answer is merged from the views of the sites, so the zone stores no instances. Selection policies do not apply.
+An answer is merged from the rosters of the sites, so the zone stores no instances. Selection policies do not apply.
 Suspects are left out if other instances of this site can take their traffic.
 """
 
@@ -31,7 +31,7 @@ from discovery.dns.zone.instance import Addresses, PublishedInstance
 from discovery.dns.zone.mirrors import AllSites, fitting_target
 from discovery.dns.zone.priority import PriorityRoundRobin
 from discovery.dns.zone.rotation import T, stride
-from discovery.dns.zone.service import ServiceView
+from discovery.dns.zone.service import ServiceRoster
 from discovery.dns.zone.tag_index import Criteria
 from discovery.model import host_name
 
@@ -54,10 +54,10 @@ def find(catalog: Catalog, origin: Origin, labels: Labels, rtype: int) -> Lookup
         case (port, protocol) if port.startswith(b"_") and protocol.startswith(b"_"):
             return service.find_port((protocol[1:], port[1:]), rtype)
         case (host, site):
-            view = service.at(site.decode("latin-1"))
-            if view is None or host not in view.hosts:
+            roster = service.at(site.decode("latin-1"))
+            if roster is None or host not in roster.hosts:
                 return NXDOMAIN
-            return host_records(origin.settings, view.hosts[host], rtype, view.ttl_cap(origin.settings), view)
+            return host_records(origin.settings, roster.hosts[host], rtype, roster.ttl_cap(origin.settings), roster)
         case (label,):  # a site has no records of its own (section 2.4.4)
             is_protocol = label.startswith(b"_") and service.has_protocol(label[1:])
             return NODATA if is_protocol or service.at(label.decode("latin-1")) is not None else NXDOMAIN
@@ -70,17 +70,17 @@ def _has_port(protocol: bytes, port: bytes | None) -> InstanceFilter:
     return lambda spec: any(each.protocol == kind and each.name and label in (None, each.name) for each in spec.ports)
 
 
-def _addresses(view: ServiceView, rtype: int) -> Addresses:
+def _addresses(roster: ServiceRoster, rtype: int) -> Addresses:
     """Return the addresses of one site, without those of hidden suspects."""
-    group = view.matching(Criteria(), rtype) if view.suspects else None
-    return view.addresses if group is None else group.addresses
+    group = roster.matching(Criteria(), rtype) if roster.suspects else None
+    return roster.addresses if group is None else group.addresses
 
 
 def _targets(
-    view: ServiceView, having: PriorityRoundRobin[PublishedInstance], key: tuple[bytes, bytes] | None
+    roster: ServiceRoster, having: PriorityRoundRobin[PublishedInstance], key: tuple[bytes, bytes] | None
 ) -> PriorityRoundRobin[PublishedInstance]:
     """Return the instances of one site that have a port, without the hidden suspects."""
-    group = view.matching(Criteria(port=key or ()), codes.SRV) if view.suspects else None
+    group = roster.matching(Criteria(port=key or ()), codes.SRV) if roster.suspects else None
     return having if group is None else group.instances
 
 
@@ -92,66 +92,70 @@ class _Service:
         is_mirrored = bool(catalog.mirrors.sites(namespace, service))
         self._state: AllSites | None = catalog.mirrors.combined(namespace, service) if is_mirrored else None
 
-    def at(self, site: str) -> ServiceView | None:
-        """Return the view of a site if it has a published instance."""
+    def at(self, site: str) -> ServiceRoster | None:
+        """Return the roster of a site if it has a published instance."""
         return find_at(self._catalog, *self._key, site)
 
     def has_protocol(self, protocol: bytes) -> bool:
         """Return whether an instance has a named port with this protocol."""
-        views = self._catalog.find_everywhere(*self._key, _has_port(protocol, None))
-        return any(protocol in view.ports for view in views.values())
+        rosters = self._catalog.find_everywhere(*self._key, _has_port(protocol, None))
+        return any(protocol in roster.ports for roster in rosters.values())
 
     def find(self, rtype: int) -> LookupResult:
         """Look up the service's own name."""
-        views = self._catalog.find_everywhere(*self._key, _HAS_RECORD.get(rtype, lambda _: False))
-        if not views:
+        rosters = self._catalog.find_everywhere(*self._key, _HAS_RECORD.get(rtype, lambda _: False))
+        if not rosters:
             return NXDOMAIN
-        if rtype == codes.SRV and (sets := {site: view.with_ports for site, view in views.items() if view.with_ports}):
-            return self._srv(views, sets, None)
-        settings, ttl = self._origin.settings, self._ttl_cap(views)
-        addresses = [_addresses(view, rtype) for view in views.values()]
+        if rtype == codes.SRV and (
+            sets := {site: roster.with_ports for site, roster in rosters.items() if roster.with_ports}
+        ):
+            return self._srv(rosters, sets, None)
+        settings, ttl = self._origin.settings, self._ttl_cap(rosters)
+        addresses = [_addresses(roster, rtype) for roster in rosters.values()]
         if all(records.is_alias() for records in addresses):
-            view = list(views.values())[self._next_turn(rtype) % len(views)]
-            return address_records(settings, _addresses(view, rtype), rtype, ttl, view)
+            roster = list(rosters.values())[self._next_turn(rtype) % len(rosters)]
+            return address_records(settings, _addresses(roster, rtype), rtype, ttl, roster)
         families = [records.of_type(rtype) for records in addresses] if rtype in ADDRESS_TYPES else []
         rotations = [rotation for rotation in families if rotation]
         if not rotations:
-            return LookupResult(view=self._dependency(views))
+            return LookupResult(roster=self._dependency(rosters))
         data = list(dict.fromkeys(data for _, data in self._merge(rotations, rtype, PriorityRoundRobin.select)))
         ttl = min(rotation.ttls.minimum(ttl) for rotation in rotations)
-        return LookupResult(rrset=RRSet(rtype, ttl, data), view=self._dependency(views))
+        return LookupResult(rrset=RRSet(rtype, ttl, data), roster=self._dependency(rosters))
 
     def find_port(self, key: tuple[bytes, bytes], rtype: int) -> LookupResult:
         """Look up the name of a port, given its protocol and name."""
-        views = self._catalog.find_everywhere(*self._key, _has_port(*key))
-        sets = {site: having for site, view in views.items() if (having := view.ports.get(key[0], {}).get(key[1]))}
+        rosters = self._catalog.find_everywhere(*self._key, _has_port(*key))
+        sets = {
+            site: having for site, roster in rosters.items() if (having := roster.ports.get(key[0], {}).get(key[1]))
+        }
         if not sets:
             return NXDOMAIN
-        return self._srv(views, sets, key) if rtype == codes.SRV else LookupResult(view=self._dependency(views))
+        return self._srv(rosters, sets, key) if rtype == codes.SRV else LookupResult(roster=self._dependency(rosters))
 
     def _srv(
         self,
-        views: Mapping[str, ServiceView],
+        rosters: Mapping[str, ServiceRoster],
         sets: Mapping[str, PriorityRoundRobin[PublishedInstance]],
         key: tuple[bytes, bytes] | None,
     ) -> LookupResult:
         """Return the SRV records of the instances in ``sets``, for the port ``key`` or for all ports."""
-        sets = {site: _targets(views[site], having, key) for site, having in sets.items()}
-        sites, ttl_cap, count_max = list(sets), self._ttl_cap(views), self._origin.settings.max_answers
+        sets = {site: _targets(rosters[site], having, key) for site, having in sets.items()}
+        sites, ttl_cap, count_max = list(sets), self._ttl_cap(rosters), self._origin.settings.max_answers
         below = (self._key[1], self._key[0], b"svc", *self._origin.labels)
         domains = [name.to_wire((site.encode(), *below)) for site in sites]
         chosen = self._merge(list(sets.values()), codes.SRV, PriorityRoundRobin.select_by_priority)
         data: dict[bytes, None] = {}
         additional: list[RRSet] = []
         for index, instance in sorted(chosen, key=lambda item: item[1].spec.priority):
-            target = fitting_target(views[sites[index]], instance, domains[index])
+            target = fitting_target(rosters[sites[index]], instance, domains[index])
             data |= srv_data(instance, key, target)
             additional += additional_addresses(instance, ttl_cap, target)
             if len(data) >= count_max:
                 break
         ttl = min(having.ttls.minimum(ttl_cap) for having in sets.values())
         rrset = RRSet(codes.SRV, ttl, list(data)[:count_max])
-        return LookupResult(rrset=rrset, additional=additional, view=self._dependency(views))
+        return LookupResult(rrset=rrset, additional=additional, roster=self._dependency(rosters))
 
     def _merge(
         self, sets: Sequence[PriorityRoundRobin[T]], rtype: int, select: Callable[[PriorityRoundRobin[T], int], list[T]]
@@ -174,9 +178,9 @@ class _Service:
         # Any client can choose the type, so the other types share one counter.
         return 0 if self._state is None else self._state.next_turn(rtype if rtype in (*ADDRESS_TYPES, codes.SRV) else 0)
 
-    def _ttl_cap(self, views: Mapping[str, ServiceView]) -> int:
-        return next(iter(views.values())).ttl_cap(self._origin.settings)  # all have the TTL of the local service
+    def _ttl_cap(self, rosters: Mapping[str, ServiceRoster]) -> int:
+        return next(iter(rosters.values())).ttl_cap(self._origin.settings)  # all have the TTL of the local service
 
-    def _dependency(self, views: Mapping[str, ServiceView]) -> ServiceView:
-        """Return the view that reports every change that affects the answer."""
-        return views[self._origin.site] if self._state is None else self._state.view
+    def _dependency(self, rosters: Mapping[str, ServiceRoster]) -> ServiceRoster:
+        """Return the roster that reports every change that affects the answer."""
+        return rosters[self._origin.site] if self._state is None else self._state.roster

@@ -17,7 +17,7 @@ from discovery.dns.protocol import name
 from discovery.dns.protocol.name import Labels
 from discovery.dns.zone.catalog import CONSUL_NODES, Catalog, Origin
 from discovery.dns.zone.instance import Addresses, HostGroup, PublishedInstance
-from discovery.dns.zone.service import ServiceView
+from discovery.dns.zone.service import ServiceRoster
 from discovery.feed import consul_keys
 from discovery.model import Instance
 from discovery.naming import sites
@@ -98,7 +98,7 @@ def node_of(catalog: Catalog, spec: Instance) -> PublishedInstance | None:
     return named(catalog.find(*CONSUL_NODES), (spec.node or spec.host).lower().encode())
 
 
-def named(view: ServiceView | None, hostname: bytes) -> PublishedInstance | None:
-    """Return the node or prepared query that has this name in the view of its pseudo-service."""
-    entry = view.hosts.get(hostname) if view is not None else None
+def named(roster: ServiceRoster | None, hostname: bytes) -> PublishedInstance | None:
+    """Return the node or prepared query that has this name in the roster of its pseudo-service."""
+    entry = roster.hosts.get(hostname) if roster is not None else None
     return next(iter(entry.instances)) if isinstance(entry, HostGroup) else entry

@@ -27,9 +27,9 @@ from discovery.dns.protocol.name import Labels
 from discovery.dns.protocol.sections import RRSet
 from discovery.dns.zone.catalog import CONSUL_LABELS, CONSUL_NODES, Catalog, Origin, key_of
 from discovery.dns.zone.instance import PublishedInstance, rdata, srv_rdata
-from discovery.dns.zone.mirrors import SiteView, node_label
+from discovery.dns.zone.mirrors import SiteRoster, node_label
 from discovery.dns.zone.selector import Pool
-from discovery.dns.zone.service import ServiceView
+from discovery.dns.zone.service import ServiceRoster
 from discovery.dns.zone.tag_index import PASSING, PASSING_TAG, Criteria, InstanceGroup, lower_tags
 from discovery.feed import consul_keys
 from discovery.model import OWN_SERVICE, Instance
@@ -120,49 +120,49 @@ def _tagged(
     catalog: Catalog, zone: Origin, service: bytes, tag: bytes, rtype: int, site: str, port: bytes
 ) -> LookupResult:
     """Look up a service with an optional tag and port. The local policy does not apply to a name that has a site."""
-    view = _find_service(catalog, service, site)
-    if view is None:
+    roster = _find_service(catalog, service, site)
+    if roster is None:
         return NXDOMAIN
-    if not port and (site or not view.selects()):
-        result = _without_policy(catalog, zone, view, tag, rtype)
-    elif view.failover and not site:
-        result = failover.find(catalog, view, lambda source: _with_policy(catalog, zone, source, tag, rtype, port))
+    if not port and (site or not roster.selects()):
+        result = _without_policy(catalog, zone, roster, tag, rtype)
+    elif roster.failover and not site:
+        result = failover.find(catalog, roster, lambda source: _with_policy(catalog, zone, source, tag, rtype, port))
     else:
-        result = _with_policy(catalog, zone, view, tag, rtype, port)
-    if result.view is not None and b"_" in view.name:
-        result.view = None  # not cached, because a Consul service of this name would take precedence
+        result = _with_policy(catalog, zone, roster, tag, rtype, port)
+    if result.roster is not None and b"_" in roster.name:
+        result.roster = None  # not cached, because a Consul service of this name would take precedence
     return result
 
 
 def _with_policy(
-    catalog: Catalog, zone: Origin, view: ServiceView, tag: bytes, rtype: int, port: bytes
+    catalog: Catalog, zone: Origin, roster: ServiceRoster, tag: bytes, rtype: int, port: bytes
 ) -> LookupResult:
-    if not (tag or port) and (not view.has_instances() or (view.is_virtual() and rtype != codes.SRV)):
-        return _service_records(catalog, view, rtype)
+    if not (tag or port) and (not roster.has_instances() or (roster.is_virtual() and rtype != codes.SRV)):
+        return _service_records(catalog, roster, rtype)
     tags = (tag,) if tag else ()
-    pool = view.selector(catalog.origin).pool((*tags, PASSING_TAG) if zone.settings.only_passing else tags)
-    return NXDOMAIN if pool is None else _selected_records(catalog, zone, view, pool, rtype, port)
+    pool = roster.selector(catalog.origin).pool((*tags, PASSING_TAG) if zone.settings.only_passing else tags)
+    return NXDOMAIN if pool is None else _selected_records(catalog, zone, roster, pool, rtype, port)
 
 
-def _without_policy(catalog: Catalog, zone: Origin, view: ServiceView, tag: bytes, rtype: int) -> LookupResult:
+def _without_policy(catalog: Catalog, zone: Origin, roster: ServiceRoster, tag: bytes, rtype: int) -> LookupResult:
     only_passing = zone.settings.only_passing
-    if not tag and (not view.has_instances() or (rtype != codes.SRV and (view.is_virtual() or not only_passing))):
-        return _service_records(catalog, view, rtype)
+    if not tag and (not roster.has_instances() or (rtype != codes.SRV and (roster.is_virtual() or not only_passing))):
+        return _service_records(catalog, roster, rtype)
     if only_passing:
         tags = [("tag", tag.decode("utf-8", "replace").lower())] if tag else []
-        group = view.index().matching(Criteria(frozenset([PASSING, *tags])))
+        group = roster.index().matching(Criteria(frozenset([PASSING, *tags])))
     else:
-        group = view.index().with_tag(tag)
-    return NXDOMAIN if group is None else _group_records(catalog, zone, view, group, rtype, is_unfiltered=not tag)
+        group = roster.index().with_tag(tag)
+    return NXDOMAIN if group is None else _group_records(catalog, zone, roster, group, rtype, is_unfiltered=not tag)
 
 
-def _find_service(catalog: Catalog, service: bytes, site: str = "") -> ServiceView | None:
+def _find_service(catalog: Catalog, service: bytes, site: str = "") -> ServiceRoster | None:
     """Return a service by its Consul name, at this site or at another."""
     find = partial(catalog.find_mirror, site=site) if site else catalog.find
     if service == consul_names.SERVER_SERVICE.encode():
         return find(*_SERVERS)
-    view = find(_NAMESPACE, stored_label(_NAMESPACE, service))
-    return find(_NAMESPACE, service) if view is None and b"_" in service else view
+    roster = find(_NAMESPACE, stored_label(_NAMESPACE, service))
+    return find(_NAMESPACE, service) if roster is None and b"_" in service else roster
 
 
 def stored_label(namespace: bytes, service: bytes) -> bytes:
@@ -170,18 +170,18 @@ def stored_label(namespace: bytes, service: bytes) -> bytes:
     return consul_names.label(service.decode("utf-8", "replace")).encode() if namespace == _NAMESPACE else service
 
 
-def _service_records(catalog: Catalog, view: ServiceView, rtype: int) -> LookupResult:
+def _service_records(catalog: Catalog, roster: ServiceRoster, rtype: int) -> LookupResult:
     """Look up a service without a tag, which needs no index of its instances. Instances override an external name."""
-    ttl = view.ttl_cap(catalog.origin.settings)
-    alias = view.external_name()
-    if alias is not None and not view.has_instances():
+    ttl = roster.ttl_cap(catalog.origin.settings)
+    alias = roster.external_name()
+    if alias is not None and not roster.has_instances():
         return external_cname(alias, ttl)
-    addresses = view.virtual if view.is_virtual() else view.addresses
-    return address_records(catalog.origin.settings, addresses, rtype, ttl, view)
+    addresses = roster.virtual if roster.is_virtual() else roster.addresses
+    return address_records(catalog.origin.settings, addresses, rtype, ttl, roster)
 
 
 def _selected_records(
-    catalog: Catalog, zone: Origin, view: ServiceView, pool: Pool, rtype: int, port: bytes
+    catalog: Catalog, zone: Origin, roster: ServiceRoster, pool: Pool, rtype: int, port: bytes
 ) -> LookupResult:
     """Look up a service that has a policy or suspects, or its instances that have a named TCP port."""
     settings = catalog.origin.settings
@@ -192,46 +192,46 @@ def _selected_records(
     if rtype == _NO_TYPE:
         return LookupResult()
     if plan is None or rtype != codes.SRV:
-        return selected.addresses(settings, view, pool, rtype, ports)
-    ttl = plan.ttl_below(view.ttl_cap(settings))
-    result = selected.next_answer(view, plan, lambda _, some: _srv_records(catalog, zone, view, some, ttl, port))
-    result.view = _srv_dependency(catalog, view)
+        return selected.addresses(settings, roster, pool, rtype, ports)
+    ttl = plan.ttl_below(roster.ttl_cap(settings))
+    result = selected.next_answer(roster, plan, lambda _, some: _srv_records(catalog, zone, roster, some, ttl, port))
+    result.roster = _srv_dependency(catalog, roster)
     return result
 
 
 def _group_records(
-    catalog: Catalog, zone: Origin, view: ServiceView, group: InstanceGroup, rtype: int, *, is_unfiltered: bool
+    catalog: Catalog, zone: Origin, roster: ServiceRoster, group: InstanceGroup, rtype: int, *, is_unfiltered: bool
 ) -> LookupResult:
     settings = catalog.origin.settings
-    ttl = view.ttl_cap(settings)
+    ttl = roster.ttl_cap(settings)
     if rtype == codes.SRV:
-        return _srv(catalog, zone, view, group, ttl)
-    addresses = view.virtual if is_unfiltered and view.is_virtual() else group.addresses
+        return _srv(catalog, zone, roster, group, ttl)
+    addresses = roster.virtual if is_unfiltered and roster.is_virtual() else group.addresses
     instances = partial(group.instances.select_by_priority, settings.max_answers)
-    return address_records(settings, addresses, rtype, ttl, view, instances)
+    return address_records(settings, addresses, rtype, ttl, roster, instances)
 
 
-def _srv(catalog: Catalog, zone: Origin, view: ServiceView, group: InstanceGroup, ttl_cap: int) -> LookupResult:
+def _srv(catalog: Catalog, zone: Origin, roster: ServiceRoster, group: InstanceGroup, ttl_cap: int) -> LookupResult:
     instances = group.instances.select_by_priority(catalog.origin.settings.max_answers)
-    rrset, additional = _srv_records(catalog, zone, view, instances, group.instances.ttls.minimum(ttl_cap))
-    return LookupResult(rrset=rrset, additional=additional, view=_srv_dependency(catalog, view))
+    rrset, additional = _srv_records(catalog, zone, roster, instances, group.instances.ttls.minimum(ttl_cap))
+    return LookupResult(rrset=rrset, additional=additional, roster=_srv_dependency(catalog, roster))
 
 
-def _srv_dependency(catalog: Catalog, view: ServiceView) -> ServiceView | None:
-    """Return the view to cache SRV records under, or ``None`` if they may depend on nodes too.
+def _srv_dependency(catalog: Catalog, roster: ServiceRoster) -> ServiceRoster | None:
+    """Return the roster to cache SRV records under, or ``None`` if they may depend on nodes too.
 
     Those of the servers do, and those of instances whose addresses are names in a local zone.
     """
-    aliases = view.addresses.aliases.elements
-    if (view.namespace, view.name) == _SERVERS or len(aliases) > _ALIASES_TESTED_MAX:
+    aliases = roster.addresses.aliases.elements
+    if (roster.namespace, roster.name) == _SERVERS or len(aliases) > _ALIASES_TESTED_MAX:
         return None
-    return None if any(catalog.origin.enclosing_zone(name.from_wire(alias)) for alias in aliases) else view
+    return None if any(catalog.origin.enclosing_zone(name.from_wire(alias)) for alias in aliases) else roster
 
 
 def _srv_records(
     catalog: Catalog,
     zone: Origin,
-    view: ServiceView,
+    roster: ServiceRoster,
     instances: Iterable[PublishedInstance],
     ttl: int,
     port: bytes = b"",
@@ -242,12 +242,12 @@ def _srv_records(
     its first address, such as ``0a000007.addr.dc1``. The nodes of other sites have no names here. If the alias is a
     name of the instance itself, its node is the target.
     """
-    is_servers, is_remote = (view.namespace, view.name) == _SERVERS, isinstance(view, SiteView)
+    is_servers, is_remote = (roster.namespace, roster.name) == _SERVERS, isinstance(roster, SiteRoster)
     data: dict[bytes, None] = {}
     glue: dict[bytes, RRSet] = {}
     for instance in instances:
         spec, target = instance.spec, instance.alias
-        host = cname_chain.node_of(catalog, spec) if target and _is_own_name(catalog, view, instance) else None
+        host = cname_chain.node_of(catalog, spec) if target and _is_own_name(catalog, roster, instance) else None
         if host is not None and host.alias:
             target = host.alias
         elif addresses := (host or instance).addresses:
@@ -264,14 +264,14 @@ def _srv_records(
     return RRSet(codes.SRV, ttl, list(data)), list(glue.values())
 
 
-def _is_own_name(catalog: Catalog, view: ServiceView, instance: PublishedInstance) -> bool:
+def _is_own_name(catalog: Catalog, roster: ServiceRoster, instance: PublishedInstance) -> bool:
     """Return whether an instance's address is a name or an alias of its service, with no tag or one of its own."""
     labels = name.from_wire(instance.alias)
     zone = catalog.origin.enclosing_zone(labels)
     if zone is None or zone not in catalog.origin.consul or labels == zone.labels:
-        return instance.alias == view.wire or catalog.aliases.owner(key_of(labels)) == view.key
+        return instance.alias == roster.wire or catalog.aliases.owner(key_of(labels)) == roster.key
     labels, site = _split_datacenter(catalog, labels[: -zone.label_count])
-    if len(labels) < 2 or labels[-1] != b"service" or _find_service(catalog, labels[-2], site) is not view:
+    if len(labels) < 2 or labels[-1] != b"service" or _find_service(catalog, labels[-2], site) is not roster:
         return False
     return len(labels) == 2 or b".".join(labels[:-2]) in lower_tags(instance)
 
@@ -348,10 +348,10 @@ def _node(catalog: Catalog, zone: Origin, labels: Labels, rtype: int) -> LookupR
             return address_records(settings, servers.addresses, rtype, servers.ttl_cap(settings), servers)
         if label in servers.hosts and (node is None or not _is_agent(node)):  # 2
             result = host_records(settings, servers.hosts[label], rtype, servers.ttl_cap(settings), servers)
-            result.view = None
+            result.roster = None
             return result
     if node is None and (mirror := catalog.mirrors.node(label)) is not None:  # 4
-        nodes = catalog.origin.new_view(*consul_keys.DNS_LOCATIONS[core_keys.NODES])
+        nodes = catalog.origin.new_roster(*consul_keys.DNS_LOCATIONS[core_keys.NODES])
         nodes.put(consul_keys.mirrored_node(mirror))
         node = cname_chain.named(nodes, label)
     if nodes is None or node is None:
@@ -359,11 +359,11 @@ def _node(catalog: Catalog, zone: Origin, labels: Labels, rtype: int) -> LookupR
     meta = public_meta(node.spec.meta, settings.txt_meta) if rtype == codes.TXT else ()
     if meta:  # 3
         data = dict.fromkeys(_txt_rdata(key, value) for key, value in meta)
-        result = LookupResult(rrset=RRSet(codes.TXT, settings.ttl, list(data)), view=nodes)
+        result = LookupResult(rrset=RRSet(codes.TXT, settings.ttl, list(data)), roster=nodes)
     else:
         result = host_records(settings, nodes.hosts[label], rtype, settings.ttl, nodes)
     if not _is_agent(node) or is_cluster:
-        result.view = None
+        result.roster = None
     return result
 
 
@@ -394,10 +394,10 @@ def _prepared_query(catalog: Catalog, zone: Origin, labels: Labels, rtype: int) 
     found = _first_match(catalog, selection, rtype) if selection.service else None
     if found is None:
         return NXDOMAIN
-    (view, group), criteria = found, selection.criteria
+    (roster, group), criteria = found, selection.criteria
     is_unfiltered = criteria.required <= {PASSING} and not criteria.excluded and criteria.nodes is None
-    result = _group_records(catalog, zone, view, group, rtype, is_unfiltered=is_unfiltered)
-    result.view = None  # the service view does not report changes to the prepared query or to nodes
+    result = _group_records(catalog, zone, roster, group, rtype, is_unfiltered=is_unfiltered)
+    result.roster = None  # the service roster does not report changes to the prepared query or to nodes
     if query.dns_ttl is not None:
         result.cname_ttl = min(result.cname_ttl, query.dns_ttl)
         if result.rrset is not None:
@@ -407,17 +407,17 @@ def _prepared_query(catalog: Catalog, zone: Origin, labels: Labels, rtype: int) 
 
 def _first_match(
     catalog: Catalog, selection: prepared_query.Selection, rtype: int
-) -> tuple[ServiceView, InstanceGroup] | None:
+) -> tuple[ServiceRoster, InstanceGroup] | None:
     """Return the local instances that match a prepared query, or else those of its first failover site that has any."""
     service, criteria, mirrors = selection.service.lower().encode(), selection.criteria, catalog.mirrors
     sites = failover_sites(selection.nearest_n, selection.datacenters, mirrors.all_sites, mirrors.stale)
     for site in ("", *sites):
-        view = _find_service(catalog, service, site)
-        if view is None:
+        roster = _find_service(catalog, service, site)
+        if roster is None:
             continue
-        group = view.matching(criteria.at_other_site() if site else criteria, rtype)
+        group = roster.matching(criteria.at_other_site() if site else criteria, rtype)
         if group is not None:
-            return view, group
+            return roster, group
     return None
 
 

@@ -21,7 +21,7 @@ from discovery.dns.protocol.name import ParsedName
 from discovery.dns.protocol.sections import RRSet
 from discovery.dns.zone.catalog import Catalog, Origin
 from discovery.dns.zone.instance import HostGroup, PublishedInstance, rdata, srv_rdata
-from discovery.dns.zone.service import VIRTUAL_PRIORITY, VIRTUAL_WEIGHT, ServiceType, ServiceView
+from discovery.dns.zone.service import VIRTUAL_PRIORITY, VIRTUAL_WEIGHT, ServiceRoster, ServiceType
 
 TYPES_LABEL: Final = b"_services"
 DOMAIN_LABELS: Final = frozenset({b"b", b"lb"})  # section 11: domain enumeration
@@ -66,43 +66,45 @@ def find_meta(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult:
     return LookupResult(rrset=RRSet(codes.PTR, settings.ttl, [rdata(type_name(key, domain)) for key in types]))
 
 
-def list_instances(catalog: Catalog, services: Sequence[ServiceView], key: ServiceType) -> LookupResult:
+def list_instances(catalog: Catalog, services: Sequence[ServiceRoster], key: ServiceType) -> LookupResult:
     """Return PTR records for the instances of a type in ``services``, up to ``max_answers``.
 
-    The result has no ``view``, so it is not cached. A caller that looks up a single service may set it.
+    The result has no ``roster``, so it is not cached. A caller that looks up a single service may set it.
     """
     settings = catalog.origin.settings
     rrset = RRSet(codes.PTR, settings.ttl, [])
     result = LookupResult(rrset=rrset)
-    for view in services:
-        ttl = view.ttl_cap(settings)
+    for roster in services:
+        ttl = roster.ttl_cap(settings)
         remaining = settings.max_answers - len(rrset.data)
-        instances = _select_instances(view, key, remaining)
+        instances = _select_instances(roster, key, remaining)
         if instances:
-            ttl = view.ports[key[0]][key[1]].ttls.minimum(ttl)
-        owners = [listed_name(view, key, instance) for instance in instances] if instances else virtual_names(view, key)
+            ttl = roster.ports[key[0]][key[1]].ttls.minimum(ttl)
+        owners = (
+            [listed_name(roster, key, instance) for instance in instances] if instances else virtual_names(roster, key)
+        )
         rrset.ttl = min(rrset.ttl, ttl)
         rrset.data += map(rdata, owners)
         for instance, owner in zip(instances, owners, strict=False):
             if len(result.additional) < ADDITIONAL_MAX * 4:  # up to 4 RRsets per instance: SRV, TXT, A, AAAA
-                result.additional += instance_records(view, instance, key, owner, ttl, settings.txt_meta)
+                result.additional += instance_records(roster, instance, key, owner, ttl, settings.txt_meta)
         if len(rrset.data) >= settings.max_answers:
             break
         if instances and len(services) > 1:
-            view.keep_if_sparse(len(instances))
+            roster.keep_if_sparse(len(instances))
     return result
 
 
 def find_instance(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult:
     """Look up ``web-0._http._tcp.web.<namespace>.svc``: the SRV and TXT of an instance or a virtual service."""
-    view = catalog.find(parsed.namespace, parsed.service)
+    roster = catalog.find(parsed.namespace, parsed.service)
     key = (parsed.protocol, parsed.port)
-    if view is None or key not in view.types():
+    if roster is None or key not in roster.types():
         return NXDOMAIN
-    ttl = view.ttl_cap(catalog.origin.settings)
-    if view.is_virtual():
-        return _virtual(view, key, rtype, ttl) if parsed.host == view.name else NXDOMAIN
-    host = view.hosts.get(parsed.host)
+    ttl = roster.ttl_cap(catalog.origin.settings)
+    if roster.is_virtual():
+        return _virtual(roster, key, rtype, ttl) if parsed.host == roster.name else NXDOMAIN
+    host = roster.hosts.get(parsed.host)
     instances = list(host.instances) if isinstance(host, HostGroup) else [] if host is None else [host]
     instances = sorted(
         (candidate for candidate in instances if any(candidate.port_numbers(*key))),
@@ -110,9 +112,9 @@ def find_instance(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupRes
     )
     if not instances:
         return NXDOMAIN
-    result = LookupResult(view=view)
+    result = LookupResult(roster=roster)
     for instance in instances:
-        for rrset in instance_records(view, instance, key, None, ttl, catalog.origin.settings.txt_meta):
+        for rrset in instance_records(roster, instance, key, None, ttl, catalog.origin.settings.txt_meta):
             if rrset.owner is not None:
                 result.additional.append(rrset)
             elif rrset.rtype == rtype and result.rrset is None:
@@ -128,28 +130,33 @@ def find_instance(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupRes
 
 
 def instance_records(
-    view: ServiceView, instance: PublishedInstance, key: ServiceType, owner: bytes | None, ttl_cap: int, txt_meta: str
+    roster: ServiceRoster,
+    instance: PublishedInstance,
+    key: ServiceType,
+    owner: bytes | None,
+    ttl_cap: int,
+    txt_meta: str,
 ) -> list[RRSet]:
     """Return the SRV and TXT records of an instance at ``owner``, followed by its address records."""
     spec = instance.spec
     ttl = ttl_cap if spec.dns_ttl is None else min(spec.dns_ttl, ttl_cap)
-    target = view.target_name(instance)
+    target = roster.target_name(instance)
     data = list(srv_data(instance, key, target))
     text = RRSet(codes.TXT, ttl, [rdata(txt_rdata(public_meta(spec.meta, txt_meta)))], owner)
     return [RRSet(codes.SRV, ttl, data, owner), text, *additional_addresses(instance, ttl_cap, target)]
 
 
-def _virtual(view: ServiceView, key: ServiceType, rtype: int, ttl: int) -> LookupResult:
+def _virtual(roster: ServiceRoster, key: ServiceType, rtype: int, ttl: int) -> LookupResult:
     if rtype == codes.TXT:
-        return LookupResult(rrset=RRSet(codes.TXT, ttl, [rdata(txt_rdata(()))]), view=view)
+        return LookupResult(rrset=RRSet(codes.TXT, ttl, [rdata(txt_rdata(()))]), roster=roster)
     if rtype != codes.SRV:
-        return LookupResult(view=view)
-    data = [srv_rdata(VIRTUAL_PRIORITY, VIRTUAL_WEIGHT, number, view.wire) for number in view.virtual_ports(key)]
-    return LookupResult(rrset=RRSet(codes.SRV, ttl, data), view=view)
+        return LookupResult(roster=roster)
+    data = [srv_rdata(VIRTUAL_PRIORITY, VIRTUAL_WEIGHT, number, roster.wire) for number in roster.virtual_ports(key)]
+    return LookupResult(rrset=RRSet(codes.SRV, ttl, data), roster=roster)
 
 
-def _select_instances(view: ServiceView, key: ServiceType, count_max: int) -> list[PublishedInstance]:
-    rotation = None if view.is_virtual() else view.ports.get(key[0], {}).get(key[1])
+def _select_instances(roster: ServiceRoster, key: ServiceType, count_max: int) -> list[PublishedInstance]:
+    rotation = None if roster.is_virtual() else roster.ports.get(key[0], {}).get(key[1])
     return rotation.select_by_priority(count_max) if rotation is not None else []
 
 
@@ -164,23 +171,23 @@ def type_name(key: ServiceType, domain: bytes) -> bytes:
     return b"%c_%b%c_%b%b" % (len(port) + 1, port, len(protocol) + 1, protocol, domain)
 
 
-def instance_name(view: ServiceView, key: ServiceType, label: bytes) -> bytes:
+def instance_name(roster: ServiceRoster, key: ServiceType, label: bytes) -> bytes:
     """Return the wire form of a service instance name (section 4.1)."""
-    return bytes((len(label),)) + label + type_name(key, view.wire)
+    return bytes((len(label),)) + label + type_name(key, roster.wire)
 
 
-def listed_name(view: ServiceView, key: ServiceType, instance: PublishedInstance) -> bytes:
+def listed_name(roster: ServiceRoster, key: ServiceType, instance: PublishedInstance) -> bytes:
     """Return the name under which an instance is listed. Use its short unique label if the hostname is too long."""
-    owner = instance_name(view, key, view.target(instance))
-    return owner if is_valid_length(owner) else instance_name(view, key, instance.unique_label)
+    owner = instance_name(roster, key, roster.target(instance))
+    return owner if is_valid_length(owner) else instance_name(roster, key, instance.unique_label)
 
 
-def virtual_names(view: ServiceView, key: ServiceType) -> list[bytes]:
+def virtual_names(roster: ServiceRoster, key: ServiceType) -> list[bytes]:
     """Return the DNS-SD instance name of a virtual service, which is listed as a single instance named after itself.
 
     The result is empty if that name is too long.
     """
-    return list(filter(is_valid_length, [instance_name(view, key, view.name)]))
+    return list(filter(is_valid_length, [instance_name(roster, key, roster.name)]))
 
 
 def is_valid_length(wire: bytes) -> bool:

@@ -118,7 +118,7 @@ def find(
     """
     found = match(catalog, origin, labels)
     if found is None:
-        return LookupResult(exists=False, view=catalog.origin.static_view, is_free_name=True), False
+        return LookupResult(exists=False, roster=catalog.origin.static_roster, is_free_name=True), False
     if found.service is None or rtype in found.static:
         return _static(catalog.origin, found, rtype), bool(found.static)
     parsed = _service_name(found.service, found.port_labels)
@@ -127,7 +127,7 @@ def find(
         must_exist = bool(found.static) or _is_apex_or_ancestor(catalog, origin, found.name)
         exists = found.name.startswith("*") if found.port_labels else must_exist
         return (_short_lived_nodata(catalog.origin) if exists else NXDOMAIN), bool(found.static)
-    if result.view is not None:
+    if result.roster is not None:
         result.is_free_name = True
     return result, parsed.kind is not Kind.PROTOCOL
 
@@ -150,7 +150,7 @@ def _static(main: Origin, found: Match, rtype: int) -> LookupResult:
     """Return the static records of a name."""
     if (cname := found.static.get(codes.CNAME)) is not None:
         return LookupResult(cname=cname.data[0][2:], cname_ttl=cname.ttl)
-    return LookupResult(rrset=static_rrset(main, found.static, rtype), view=main.static_view, is_free_name=True)
+    return LookupResult(rrset=static_rrset(main, found.static, rtype), roster=main.static_roster, is_free_name=True)
 
 
 def static_rrset(main: Origin, sets: Mapping[int, RecordSet], rtype: int) -> RRSet | None:

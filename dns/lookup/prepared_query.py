@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
-from discovery.dns.zone.service import ServiceView
+from discovery.dns.zone.service import ServiceRoster
 from discovery.dns.zone.tag_index import PASSING, Criteria
 from discovery.feed import consul_keys
 from discovery.model import Instance
@@ -30,7 +30,7 @@ class Selection(NamedTuple):
     datacenters: list[str]
 
 
-def evaluate(query: Instance, name: str, nodes: ServiceView | None) -> Selection | None:
+def evaluate(query: Instance, name: str, nodes: ServiceRoster | None) -> Selection | None:
     """Return what a query selects, or ``None`` if the worker lacks the data to apply them.
 
     Args:

@@ -13,7 +13,7 @@ from discovery.dns.protocol import name
 from discovery.dns.protocol.sections import RRSet
 from discovery.dns.zone.catalog import ADDRESS_SIZES, ADDRESS_TYPES
 from discovery.dns.zone.instance import Addresses, HostGroup, PublishedInstance, srv_rdata
-from discovery.dns.zone.service import ServiceView
+from discovery.dns.zone.service import ServiceRoster
 from discovery.dns.zone.settings import DnsSettings
 
 Instances = Callable[[], list[PublishedInstance]]
@@ -32,7 +32,7 @@ class LookupResult(msgspec.Struct):
         instances: the instances whose host names the CNAME was chosen from. Only a loop needs them.
         refused: the worker lacks the data to answer.
         is_free_name, is_provisional: see :class:`discovery.dns.protocol.sections.Response`.
-        view: the indexed service, if the result depends on only one. Other results are not cached.
+        roster: the indexed service, if the result depends on only one. Other results are not cached.
     """
 
     exists: bool = True
@@ -42,7 +42,7 @@ class LookupResult(msgspec.Struct):
     cname_ttl: int = 0
     instances: Instances | None = None
     refused: bool = False
-    view: ServiceView | None = None
+    roster: ServiceRoster | None = None
     is_free_name: bool = False
     is_provisional: bool = False
 
@@ -66,29 +66,31 @@ def address_records(
     addresses: Addresses,
     rtype: int,
     ttl_cap: int,
-    view: ServiceView | None,
+    roster: ServiceRoster | None,
     instances: Instances | None = None,
 ) -> LookupResult:
     """Return the A or AAAA records in ``addresses``, or NODATA for any other type.
 
     If there are only aliases, return a CNAME to one of those with the best priority. They belong to ``instances``,
-    which by default are all instances of ``view``.
+    which by default are all instances of ``roster``.
     """
     if addresses.is_alias():
         cname, ttl = addresses.aliases.best().pick(), addresses.aliases.ttls.minimum(ttl_cap)
-        return LookupResult(cname=cname, cname_ttl=ttl, instances=instances or partial(some_instances, settings, view))
+        return LookupResult(
+            cname=cname, cname_ttl=ttl, instances=instances or partial(some_instances, settings, roster)
+        )
     rotation = addresses.of_type(rtype)
     if rotation is None:
-        return LookupResult(view=view)
+        return LookupResult(roster=roster)
     rrset = RRSet(rtype, rotation.ttls.minimum(ttl_cap), rotation.select(settings.max_answers))
     if rotation.has_mixed_priorities and len(rrset.data) == len(rotation):
         rrset.by_priority = rotation.select_by_priority
-    return LookupResult(rrset=rrset, view=view)
+    return LookupResult(rrset=rrset, roster=roster)
 
 
-def some_instances(settings: DnsSettings, view: ServiceView | None) -> list[PublishedInstance]:
+def some_instances(settings: DnsSettings, roster: ServiceRoster | None) -> list[PublishedInstance]:
     """Return the next ``max_answers`` instances of a service, best priority first."""
-    group = None if view is None else view.index().with_tag(b"")
+    group = None if roster is None else roster.index().with_tag(b"")
     return [] if group is None else group.instances.select_by_priority(settings.max_answers)
 
 
@@ -98,14 +100,14 @@ def external_cname(target: str, ttl: int) -> LookupResult:
 
 
 def host_records(
-    settings: DnsSettings, host: PublishedInstance | HostGroup, rtype: int, ttl_cap: int, view: ServiceView
+    settings: DnsSettings, host: PublishedInstance | HostGroup, rtype: int, ttl_cap: int, roster: ServiceRoster
 ) -> LookupResult:
     """Return the A or AAAA records or the CNAME of an instance, or of all instances that share a hostname."""
     if isinstance(host, HostGroup):
         return address_records(
-            settings, host.addresses, rtype, ttl_cap, view, lambda: list(islice(host.instances, settings.max_answers))
+            settings, host.addresses, rtype, ttl_cap, roster, lambda: list(islice(host.instances, settings.max_answers))
         )
-    return LookupResult(rrset=instance_addresses(host, rtype, ttl_cap, None), view=view)
+    return LookupResult(rrset=instance_addresses(host, rtype, ttl_cap, None), roster=roster)
 
 
 def additional_addresses(instance: PublishedInstance, ttl_cap: int, owner: bytes) -> list[RRSet]:
@@ -130,7 +132,7 @@ def srv_data(instance: PublishedInstance, key: tuple[bytes, bytes] | None, targe
 
 
 def port_records(
-    view: ServiceView,
+    roster: ServiceRoster,
     instances: Iterable[PublishedInstance],
     key: tuple[bytes, bytes] | None,
     ttl_cap: int,
@@ -141,7 +143,7 @@ def port_records(
     data: dict[bytes, None] = {}  # instances with the same alias and port make one record
     additional: list[RRSet] = []
     for instance in instances:
-        target = view.target_name(instance)
+        target = roster.target_name(instance)
         if not target:
             continue
         data |= encode(instance, key, target)

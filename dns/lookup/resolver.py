@@ -1,7 +1,7 @@
 """The resolver behind ``GET /api/v1/resolve``. No I/O.
 
 It runs the DNS lookup code directly on the node's store, without a second copy of the catalog. Each query indexes the
-services that it needs (:class:`ServiceView`), and a query for a partial reverse name scans all instances.
+services that it needs (:class:`ServiceRoster`), and a query for a partial reverse name scans all instances.
 The cluster set scans a service at all sites, and indexes only one answer's worth of each.
 Nothing is cached, so nothing can become stale.
 """
@@ -27,10 +27,10 @@ from discovery.dns.zone.audience import Audience, audience_of
 from discovery.dns.zone.catalog import CONSUL_SWITCH, InstanceFilter, Origin, key_of
 from discovery.dns.zone.environment import seen_in
 from discovery.dns.zone.instance import packed
-from discovery.dns.zone.mirrors import AllSites, SiteView, may_fail_over, node_label
+from discovery.dns.zone.mirrors import AllSites, SiteRoster, may_fail_over, node_label
 from discovery.dns.zone.ptr_index import relative_name
 from discovery.dns.zone.reverse import Prefix, PtrNames
-from discovery.dns.zone.service import ServiceType, ServiceView, is_published
+from discovery.dns.zone.service import ServiceRoster, ServiceType, is_published
 from discovery.dns.zone.service_addresses import NO_OFFER, Offer, Offers, is_offered
 from discovery.dns.zone.settings import DnsSettings
 from discovery.errors import FieldError, InvalidInput
@@ -151,7 +151,7 @@ class _StoreMirrors:
 
     def combined(self, namespace: bytes, service: bytes) -> AllSites:
         """Return a new state of the cluster set, which continues the zone's turns."""
-        return AllSites(self._origin.static_view, next(self._origin.turns))
+        return AllSites(self._origin.static_roster, next(self._origin.turns))
 
     def node(self, label: bytes) -> Mirror | None:
         """Return the Consul node of this lower-case name, if a published instance was mirrored from it."""
@@ -166,7 +166,7 @@ class _StoreOffers(NamedTuple):
     source: Source
     balancer: Balancer
     state: AddressState
-    view: Callable[[str, str], ServiceView]
+    roster: Callable[[str, str], ServiceRoster]
 
     def find(self, namespace: bytes, service: bytes) -> Offer:
         """Return the offer for a service."""
@@ -174,7 +174,7 @@ class _StoreOffers(NamedTuple):
         record = service_addresses.find(self.source.key, *key)
         if record is None or not is_offered(record, self.balancer, self.state):
             return NO_OFFER
-        return Offer(record.address, self.view(*key))
+        return Offer(record.address, self.roster(*key))
 
     def has_namespace(self, namespace: bytes) -> bool:
         """Return whether a service in a namespace has an address."""
@@ -237,13 +237,13 @@ class StoreCatalog:
         self.offers: Offers | None = None
         if self._audience.balancer and has_policies and hosts is not None and hosts.own is not None:
             state = hosts.own.service_addresses
-            self.offers = _StoreOffers(source, self._audience.balancer, state, self._configured_view)
+            self.offers = _StoreOffers(source, self._audience.balancer, state, self._configured_roster)
         self._network = network
         self._source = source
         self.aliases = _AllowedAliases(origin, source.aliases)
-        self._views: dict[tuple[bytes, bytes], ServiceView] = {}
-        self._site_views: dict[tuple[bytes, bytes, str], ServiceView] = {}
-        self._mirrored_count = 0  # of the instances in those views
+        self._rosters: dict[tuple[bytes, bytes], ServiceRoster] = {}
+        self._site_rosters: dict[tuple[bytes, bytes, str], ServiceRoster] = {}
+        self._mirrored_count = 0  # of the instances in those rosters
         self.mirrors = _StoreMirrors(origin, source)
         self._configured = origin
         self._choose_origin(has_sites=bool(self.mirrors.all_sites))
@@ -273,40 +273,44 @@ class StoreCatalog:
         """The SOA serial."""
         return self._source.serial
 
-    def find(self, namespace: bytes, service: bytes) -> ServiceView | None:
+    def find(self, namespace: bytes, service: bytes) -> ServiceRoster | None:
         """Return the service if its name exists in DNS."""
         if sites.SEPARATOR.encode() in namespace:
             return None
-        view = self._views.get((namespace, service))
-        if view is None:
-            view = self._views[namespace, service] = self._build_view(_decode_label(namespace), _decode_label(service))
-        exists = view.exists() or self._is_withheld(view) or (view.failover and self._has_failover_instances(view))
-        return view if exists else None
+        roster = self._rosters.get((namespace, service))
+        if roster is None:
+            roster = self._rosters[namespace, service] = self._build_roster(
+                _decode_label(namespace), _decode_label(service)
+            )
+        exists = (
+            roster.exists() or self._is_withheld(roster) or (roster.failover and self._has_failover_instances(roster))
+        )
+        return roster if exists else None
 
-    def _is_withheld(self, view: ServiceView) -> bool:
-        """Return whether a service whose view is empty has published instances for other clients."""
-        records = self._source.instances(*view.key).values() if self._audience.viewpoint else ()
-        return any(is_published(record.spec, view.settings) for record in records)
+    def _is_withheld(self, roster: ServiceRoster) -> bool:
+        """Return whether a service whose roster is empty has published instances for other clients."""
+        records = self._source.instances(*roster.key).values() if self._audience.viewpoint else ()
+        return any(is_published(record.spec, roster.settings) for record in records)
 
-    def _has_failover_instances(self, local: ServiceView) -> bool:
+    def _has_failover_instances(self, local: ServiceRoster) -> bool:
         """Like :func:`discovery.dns.zone.catalog.has_failover_instances`, without indexing a site."""
         listed = (site for site in self._source.service_sites(*local.key) if may_fail_over(local.failover, site))
         return any(self._ready_at(*local.key, site) for site in listed)
 
-    def find_mirror(self, namespace: bytes, service: bytes, site: str) -> ServiceView | None:
+    def find_mirror(self, namespace: bytes, service: bytes, site: str) -> ServiceRoster | None:
         """Return a service at another site if it has a ready instance there."""
         if site not in self.mirrors.sites(namespace, service):
             return None
-        view = self._site_views.get((namespace, service, site))
-        if view is None:
+        roster = self._site_rosters.get((namespace, service, site))
+        if roster is None:
             specs = self._ready_at(namespace.decode(), service.decode(), site)
             self._charge(len(specs))
-            local = self._configured_view(namespace.decode(), service.decode())
-            view = self._site_views[namespace, service, site] = SiteView.of(local, site, self._network, None)
-            view.position = self._audience.position
+            local = self._configured_roster(namespace.decode(), service.decode())
+            roster = self._site_rosters[namespace, service, site] = SiteRoster.of(local, site, self._network, None)
+            roster.position = self._audience.position
             for spec in sorted(specs, key=attrgetter("id")):
-                view.put_seen(self._audience, spec)
-        return view if view.has_instances() else None
+                roster.put_seen(self._audience, spec)
+        return roster if roster.has_instances() else None
 
     def _ready_at(self, namespace: str, service: str, site: str) -> list[Instance]:
         records = self._source.instances(sites.mirror_namespace(namespace, site), service).values()
@@ -320,37 +324,41 @@ class StoreCatalog:
             rule = f"needs more than {limits.RESOLVE_MIRRORED_MAX} instances of other sites: query the DNS port instead"
             raise InvalidInput(f"name {rule}")
 
-    def find_everywhere(self, namespace: bytes, service: bytes, is_wanted: InstanceFilter) -> dict[str, ServiceView]:
-        """Return the views of a service by site, each with enough wanted instances for one answer."""
+    def find_everywhere(self, namespace: bytes, service: bytes, is_wanted: InstanceFilter) -> dict[str, ServiceRoster]:
+        """Return the rosters of a service by site, each with enough wanted instances for one answer."""
         if sites.SEPARATOR.encode() in namespace:
             return {}
         key = _decode_label(namespace), _decode_label(service)
-        views = {}
+        rosters = {}
         for site in sorted({self.origin.site, *self.mirrors.sites(namespace, service)}):
-            view = self._configured_view(*key)
+            roster = self._configured_roster(*key)
             if site == self.origin.site:
                 records = self._source.instances(*key).values()
-                specs = [self._believed(record.spec) for record in records if is_published(record.spec, view.settings)]
+                specs = [
+                    self._believed(record.spec) for record in records if is_published(record.spec, roster.settings)
+                ]
             else:
                 specs = self._ready_at(*key, site)
             if self._audience.viewpoint:
                 specs = list(filter(None, map(self._audience.sees, specs)))
             if specs:
-                views[site] = view
+                rosters[site] = roster
                 for spec in _sample(specs, is_wanted, self.origin.settings.max_answers):
-                    view.put(spec)
-        return views
+                    roster.put(spec)
+        return rosters
 
-    def _configured_view(self, namespace: str, service: str) -> ServiceView:
-        view = self.origin.new_view(namespace, service, self._network or self._subnet(namespace, service))
-        view.position = self._audience.position
+    def _configured_roster(self, namespace: str, service: str) -> ServiceRoster:
+        roster = self.origin.new_roster(namespace, service, self._network or self._subnet(namespace, service))
+        roster.position = self._audience.position
         settings = self._source.service(namespace, service)
         if settings is not None:
-            view.configure(settings.spec if self._has_policies else replace(settings.spec, policy=None))
+            roster.configure(settings.spec if self._has_policies else replace(settings.spec, policy=None))
         defaults = self._source.service(*DEFAULTS_SERVICE)
         if defaults or settings:
-            view.set_min_healthy(marks.min_healthy_ppm(view.key, view.settings, defaults.spec if defaults else None))
-        return view
+            roster.set_min_healthy(
+                marks.min_healthy_ppm(roster.key, roster.settings, defaults.spec if defaults else None)
+            )
+        return roster
 
     def _believed(self, spec: Instance) -> Instance:
         if not (spec.marks and self._has_policies):
@@ -366,17 +374,17 @@ class StoreCatalog:
         networks = reduce(Networks.with_subnets_of, specs, Networks(settings.networks, settings.subnets_host))
         return networks.match(self._client)
 
-    def _build_view(self, namespace: str, service: str) -> ServiceView:
-        view = self._configured_view(namespace, service)
+    def _build_roster(self, namespace: str, service: str) -> ServiceRoster:
+        roster = self._configured_roster(namespace, service)
         for prefix, location in consul_keys.DNS_LOCATIONS.items():
             if location == (namespace, service):
                 specs = (consul_keys.dns_instance(key, record.value) for key, record in self._source.keys(prefix))
                 for spec in filter(None, specs):
-                    view.put(spec)
+                    roster.put(spec)
         instances = self._source.instances(namespace, service)
         for instance_id in sorted(instances):
-            view.put_seen(self._audience, self._believed(instances[instance_id].spec))
-        return view
+            roster.put_seen(self._audience, self._believed(instances[instance_id].spec))
+        return roster
 
     def has_namespace(self, namespace: bytes) -> bool:
         """Return whether any name exists below ``<namespace>.svc``."""
@@ -385,15 +393,17 @@ class StoreCatalog:
 
     def types(self, namespace: bytes) -> Iterable[ServiceType]:
         """Return the DNS-SD service types in a namespace."""
-        return sorted({key for view in self._services(namespace) for key in view.types()})
+        return sorted({key for roster in self._services(namespace) for key in roster.types()})
 
-    def services_of_type(self, namespace: bytes, key: ServiceType, count_max: int) -> Sequence[ServiceView]:
+    def services_of_type(self, namespace: bytes, key: ServiceType, count_max: int) -> Sequence[ServiceRoster]:
         """Return up to ``count_max`` services that offer a type."""
-        return [view for view in self._services(namespace) if key in view.types()][:count_max]
+        return [roster for roster in self._services(namespace) if key in roster.types()][:count_max]
 
-    def _services(self, namespace: bytes) -> Iterator[ServiceView]:
-        views = (self.find(namespace, service.encode()) for service in self._source.services(_decode_label(namespace)))
-        return (view for view in views if view is not None)
+    def _services(self, namespace: bytes) -> Iterator[ServiceRoster]:
+        rosters = (
+            self.find(namespace, service.encode()) for service in self._source.services(_decode_label(namespace))
+        )
+        return (roster for roster in rosters if roster is not None)
 
     def ptr_names(self, address: bytes) -> PtrNames | None:
         """Return the PTR targets of an address."""

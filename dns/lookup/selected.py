@@ -16,7 +16,7 @@ from discovery.dns.zone.instance import PublishedInstance
 from discovery.dns.zone.plan import Group, Plan
 from discovery.dns.zone.rotation import T
 from discovery.dns.zone.selector import Pool, Ports
-from discovery.dns.zone.service import ServiceView
+from discovery.dns.zone.service import ServiceRoster
 from discovery.dns.zone.settings import DnsSettings
 
 _RECORD_HEAD_BYTES: Final = 10  # a pointer, type, class, TTL
@@ -35,26 +35,30 @@ class Planned(msgspec.Struct):
         return rrset, additional
 
 
-def service(settings: DnsSettings, view: ServiceView, pool: Pool, rtype: int) -> LookupResult:
+def service(settings: DnsSettings, roster: ServiceRoster, pool: Pool, rtype: int) -> LookupResult:
     """Look up the name of a service, or that name with tags."""
     if rtype == codes.SRV and (plan := pool.instances(rtype, "any")) is not None:
-        return _from_plan(settings, view, plan, rtype, None)
+        return _from_plan(settings, roster, plan, rtype, None)
     if rtype in svcb.TYPES and pool.addresses(codes.CNAME) is None:
         key = svcb.HTTPS_PORT if rtype == codes.HTTPS else None
         plan = pool.instances(rtype, key or "named")
-        return LookupResult(view=view) if plan is None else _from_plan(settings, view, plan, rtype, key)
-    return addresses(settings, view, pool, rtype)
+        return LookupResult(roster=roster) if plan is None else _from_plan(settings, roster, plan, rtype, key)
+    return addresses(settings, roster, pool, rtype)
 
 
-def port(settings: DnsSettings, view: ServiceView, pool: Pool, rtype: int, key: tuple[bytes, bytes]) -> LookupResult:
+def port(
+    settings: DnsSettings, roster: ServiceRoster, pool: Pool, rtype: int, key: tuple[bytes, bytes]
+) -> LookupResult:
     """Look up the name of a port that an instance in ``pool`` has."""
     plan = pool.instances(rtype, key) if rtype in (codes.SRV, codes.SVCB) else None
-    return LookupResult(view=view) if plan is None else _from_plan(settings, view, plan, rtype, key)
+    return LookupResult(roster=roster) if plan is None else _from_plan(settings, roster, plan, rtype, key)
 
 
-def addresses(settings: DnsSettings, view: ServiceView, pool: Pool, rtype: int, ports: Ports = None) -> LookupResult:
+def addresses(
+    settings: DnsSettings, roster: ServiceRoster, pool: Pool, rtype: int, ports: Ports = None
+) -> LookupResult:
     """Return A or AAAA records, or NODATA for any other type. If only host names are selected, return a CNAME."""
-    ttl_cap = view.ttl_cap(settings)
+    ttl_cap = roster.ttl_cap(settings)
     if (names := pool.addresses(codes.CNAME, ports)) is not None:
         cname = names.pick().select()[0]
         return LookupResult(
@@ -62,13 +66,13 @@ def addresses(settings: DnsSettings, view: ServiceView, pool: Pool, rtype: int, 
         )
     plan = pool.addresses(rtype, ports) if rtype in ADDRESS_TYPES else None
     if plan is None:
-        return LookupResult(view=view)
+        return LookupResult(roster=roster)
     ttl = plan.ttl_below(ttl_cap)
 
     def build(group: Group[bytes], data: list[bytes]) -> tuple[RRSet, list[RRSet]]:
         return RRSet(rtype, ttl, data, by_priority=group.select_by_priority if group.can_rank else None), []
 
-    return next_answer(view, plan, build)
+    return next_answer(roster, plan, build)
 
 
 def _next_instances(pool: Pool, ports: Ports) -> list[PublishedInstance]:
@@ -77,22 +81,26 @@ def _next_instances(pool: Pool, ports: Ports) -> list[PublishedInstance]:
 
 
 def _from_plan(
-    settings: DnsSettings, view: ServiceView, plan: Plan[PublishedInstance], rtype: int, key: tuple[bytes, bytes] | None
+    settings: DnsSettings,
+    roster: ServiceRoster,
+    plan: Plan[PublishedInstance],
+    rtype: int,
+    key: tuple[bytes, bytes] | None,
 ) -> LookupResult:
     """Return the SRV, SVCB or HTTPS records for the port ``key``, or for all ports."""
-    ttl_cap = view.ttl_cap(settings)
+    ttl_cap = roster.ttl_cap(settings)
     ttl = plan.ttl_below(ttl_cap)
     encode = srv_data if rtype == codes.SRV else svcb.svcb_data
 
     def build(group: Group[PublishedInstance], instances: Sequence[PublishedInstance]) -> tuple[RRSet, list[RRSet]]:
-        data, additional = port_records(view, instances, key, ttl_cap, settings.max_answers, encode)
+        data, additional = port_records(roster, instances, key, ttl_cap, settings.max_answers, encode)
         return RRSet(rtype, ttl, data), additional
 
-    return next_answer(view, plan, build)
+    return next_answer(roster, plan, build)
 
 
 def next_answer(
-    view: ServiceView, plan: Plan[T], build: Callable[[Group[T], list[T]], tuple[RRSet, list[RRSet]]]
+    roster: ServiceRoster, plan: Plan[T], build: Callable[[Group[T], list[T]], tuple[RRSet, list[RRSet]]]
 ) -> LookupResult:
     """Return the plan's next answer. ``build`` returns the answer and the additional section for some items."""
     if len(plan.groups) > 1 and not plan.answer_bytes:
@@ -100,4 +108,4 @@ def next_answer(
         plan.answer_bytes = max([len(data) * _RECORD_HEAD_BYTES + sum(map(len, data)) for data in answers])
     group = plan.pick()
     rrset, additional = Planned(plan, build).answer(group, group.select())
-    return LookupResult(rrset=rrset, additional=additional, view=view)
+    return LookupResult(rrset=rrset, additional=additional, roster=roster)

@@ -19,7 +19,7 @@ from discovery.dns.protocol import codes
 from discovery.dns.protocol.sections import RRSet
 from discovery.dns.zone.catalog import ADDRESS_SIZES, ADDRESS_TYPES
 from discovery.dns.zone.instance import PublishedInstance, rdata
-from discovery.dns.zone.service import ServiceView
+from discovery.dns.zone.service import ServiceRoster
 
 HTTPS_PORT: Final = (b"tcp", b"https")
 META_ALPN: Final = "alpn"
@@ -34,7 +34,9 @@ _ALPN_BYTES_MAX: Final = 255  # of one protocol (RFC 7301 section 3.1)
 _OWN_NAME: Final = b"\0"  # the TargetName ".", which means the owner name (section 2.5.2)
 
 
-def find(view: ServiceView, rtype: int, key: tuple[bytes, bytes] | None, ttl_cap: int, count_max: int) -> LookupResult:
+def find(
+    roster: ServiceRoster, rtype: int, key: tuple[bytes, bytes] | None, ttl_cap: int, count_max: int
+) -> LookupResult:
     """Return the SVCB or HTTPS records of a service.
 
     Args:
@@ -45,13 +47,13 @@ def find(view: ServiceView, rtype: int, key: tuple[bytes, bytes] | None, ttl_cap
     """
     if rtype == codes.HTTPS:
         key = HTTPS_PORT
-    if view.is_virtual():
-        return _virtual(view, rtype, key, ttl_cap, count_max)
-    rotation = view.with_named_ports if key is None else view.ports.get(key[0], {}).get(key[1])
+    if roster.is_virtual():
+        return _virtual(roster, rtype, key, ttl_cap, count_max)
+    rotation = roster.with_named_ports if key is None else roster.ports.get(key[0], {}).get(key[1])
     if not rotation:
-        return LookupResult(view=view)
-    data, additional = port_records(view, rotation.select_by_priority(count_max), key, ttl_cap, count_max, svcb_data)
-    return LookupResult(rrset=RRSet(rtype, rotation.ttls.minimum(ttl_cap), data), additional=additional, view=view)
+        return LookupResult(roster=roster)
+    data, additional = port_records(roster, rotation.select_by_priority(count_max), key, ttl_cap, count_max, svcb_data)
+    return LookupResult(rrset=RRSet(rtype, rotation.ttls.minimum(ttl_cap), data), additional=additional, roster=roster)
 
 
 def svcb_data(instance: PublishedInstance, key: tuple[bytes, bytes] | None, target: bytes) -> dict[bytes, None]:
@@ -67,13 +69,17 @@ def svcb_data(instance: PublishedInstance, key: tuple[bytes, bytes] | None, targ
 
 
 def _virtual(
-    view: ServiceView, rtype: int, key: tuple[bytes, bytes] | None, ttl_cap: int, count_max: int
+    roster: ServiceRoster, rtype: int, key: tuple[bytes, bytes] | None, ttl_cap: int, count_max: int
 ) -> LookupResult:
     """Return the records of a virtual service. It is its own target and has no ``meta``, so there is no ``alpn``."""
-    sets = [view.virtual.of_type(rtype) for rtype in ADDRESS_TYPES]
+    sets = [roster.virtual.of_type(rtype) for rtype in ADDRESS_TYPES]
     addresses = [data for rotation in sets if rotation for data in rotation]
-    data = [encode(1, _OWN_NAME, (), number, addresses) for number in view.virtual_ports(key)]
-    return LookupResult(rrset=RRSet(rtype, ttl_cap, data[:count_max]), view=view) if data else LookupResult(view=view)
+    data = [encode(1, _OWN_NAME, (), number, addresses) for number in roster.virtual_ports(key)]
+    return (
+        LookupResult(rrset=RRSet(rtype, ttl_cap, data[:count_max]), roster=roster)
+        if data
+        else LookupResult(roster=roster)
+    )
 
 
 def _parse_alpn(text: str) -> tuple[bytes, ...]:

@@ -19,7 +19,7 @@ from discovery import limits
 from discovery.dns.zone import packing
 from discovery.dns.zone.catalog import Origin, Zone
 from discovery.dns.zone.instance import PublishedInstance
-from discovery.dns.zone.service import ServiceType, ServiceView, is_published
+from discovery.dns.zone.service import ServiceRoster, ServiceType, is_published
 from discovery.model import Instance, Service
 from discovery.naming import sites
 
@@ -28,7 +28,7 @@ ServiceKey = tuple[str, str]
 
 
 class ServiceState(msgspec.Struct, gc=False):
-    """A snapshot of one service: its settings, :meth:`ServiceView.snapshot` and its part of ``Zone.overridden``."""
+    """A snapshot of one service: its settings, :meth:`ServiceRoster.snapshot` and its part of ``Zone.overridden``."""
 
     settings: Service | None
     instances: bytes | Mapping[str, Instance | PublishedInstance]
@@ -48,20 +48,20 @@ class ServiceState(msgspec.Struct, gc=False):
                 published.pop(id, None)
         return published
 
-    def build_view(self, origin: Origin, key: ServiceKey) -> Generator[None, None, ServiceView]:
-        """Build a private view in a deterministic order, yielding after every 32 instances."""
-        view = ServiceView(*key, origin.wire)
-        view.configure(self.settings)
+    def build_roster(self, origin: Origin, key: ServiceKey) -> Generator[None, None, ServiceRoster]:
+        """Build a private roster in a deterministic order, yielding after every 32 instances."""
+        roster = ServiceRoster(*key, origin.wire)
+        roster.configure(self.settings)
         published = self.published()
         for number, id in enumerate(sorted(published)):
             instance = published[id]
             if isinstance(instance, PublishedInstance):
-                view.put(instance.spec, instance)
+                roster.put(instance.spec, instance)
             else:
-                view.put(instance)
+                roster.put(instance)
             if number % 32 == 31:
                 yield
-        return view
+        return roster
 
 
 class UndoEntry(msgspec.Struct, frozen=True, gc=False):
@@ -115,7 +115,7 @@ class JournaledZone(Zone):
 
         The namespace ``""`` holds data for the Consul zone and is skipped.
         """
-        served = (view.key for view in list(self.views()) if view.namespace)
+        served = (roster.key for roster in list(self.rosters()) if roster.namespace)
         return chain(served, list(filter(_is_transferred, self.overridden)))
 
     def keys_with_cname(self) -> set[ServiceKey]:
@@ -124,8 +124,8 @@ class JournaledZone(Zone):
 
     def state(self, key: ServiceKey) -> ServiceState:
         """Return a snapshot of one service."""
-        view = self._view(*key)
-        return ServiceState(view.settings, view.snapshot(), tuple(self.overridden.get(key, {}).items()))
+        roster = self._roster(*key)
+        return ServiceState(roster.settings, roster.snapshot(), tuple(self.overridden.get(key, {}).items()))
 
     def changes_since(self, serial: int) -> list[UndoEntry]:
         """Return the changes made since the zone had ``serial``, newest first."""
@@ -139,11 +139,13 @@ class JournaledZone(Zone):
         """Return whether a namespace has services other than ``keys``, and the service types that those offer."""
         label = namespace.encode()
         names, types = self._names.get(label, {}), self._types.get(label, {})
-        exists = any(view.exists() and view.key not in keys for view in names.values())  # failover is not transferred
+        exists = any(
+            roster.exists() and roster.key not in keys for roster in names.values()
+        )  # failover is not transferred
         offered = {
             key
-            for key, views in types.items()
-            if any((namespace, service.name.decode()) not in keys for service in views)
+            for key, rosters in types.items()
+            if any((namespace, service.name.decode()) not in keys for service in rosters)
         }
         return exists, offered
 
@@ -168,24 +170,24 @@ class JournaledZone(Zone):
             self._append((namespace, service), spec.id, spec)
         return removed
 
-    def _configure(self, view: ServiceView, settings: Service | None) -> tuple[list[Instance], list[Instance]]:
+    def _configure(self, roster: ServiceRoster, settings: Service | None) -> tuple[list[Instance], list[Instance]]:
         """Log a change of settings, and every instance that it unpublished or published."""
-        key = view.key
-        previous, overridden = view.settings, self.overridden.get(key, {})
+        key = roster.key
+        previous, overridden = roster.settings, self.overridden.get(key, {})
         self._append(key, "", previous)
-        removed, added = super()._configure(view, settings)
+        removed, added = super()._configure(roster, settings)
         served = [spec for spec in (*removed, *added) if spec.id not in overridden]
         for spec in (*served, *filter(None, overridden.values())):
             if (was_published := is_published(spec, previous)) != is_published(spec, settings):
                 self._append(key, spec.id, spec if was_published else None)
         return removed, added
 
-    def _reindex(self, view: ServiceView, previous_types: frozenset[ServiceType]) -> None:
-        super()._reindex(view, previous_types)
-        if view.may_have_cname() and view.namespace and not view.is_empty():
-            self._with_cname.add(view.key)
+    def _reindex(self, roster: ServiceRoster, previous_types: frozenset[ServiceType]) -> None:
+        super()._reindex(roster, previous_types)
+        if roster.may_have_cname() and roster.namespace and not roster.is_empty():
+            self._with_cname.add(roster.key)
         elif self._with_cname:
-            self._with_cname.discard(view.key)
+            self._with_cname.discard(roster.key)
 
     def _append(self, key: ServiceKey, id: str, previous: Instance | Service | None) -> None:
         entries = self._journal

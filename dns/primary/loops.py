@@ -89,8 +89,8 @@ class _Graph:
         for alias in records.transferred_aliases(self._origin, state.settings):
             self._aliases.add(alias, key)
         if (yield from _points_into_zone(self._origin, state)):
-            view = yield from state.build_view(self._origin, key)
-            for cname in records.cnames(view):
+            roster = yield from state.build_roster(self._origin, key)
+            for cname in records.cnames(roster):
                 if cname is not None:
                     self._cnames[cname[0]] = _Cname(key, *cname[1:])
                 yield
@@ -146,4 +146,4 @@ class _Graph:
         existing = (item for item in (text, *ancestors(text)) if aliases.owner(item) or aliases.has_below(item))
         closest = next(existing, None)
         service = None if closest is None else aliases.owner(text if closest == text else f"*.{closest}")
-        return target if service is None else self._origin.new_view(*service).wire
+        return target if service is None else self._origin.new_roster(*service).wire

@@ -3,7 +3,7 @@
 Each name gets the same records as in a query response, except that ``max_answers`` does not apply, and that a
 selection policy applies only as far as it is the same for all clients. An alias becomes a CNAME. A secondary
 cannot rotate a CNAME or hold other records beside it, so a name that has only aliases gets one fixed CNAME and no SRV.
-:func:`service_records` takes a *view* (one service, indexed for lookups) and yields small RRsets, so that the caller
+:func:`service_records` takes a *roster* (one service, indexed for lookups) and yields small RRsets, so that the caller
 can pause between any two. The DNS-SD lists of a namespace are assembled from what each service contributes.
 """
 
@@ -24,7 +24,7 @@ from discovery.dns.protocol.name import Kind, Labels, ParsedName
 from discovery.dns.protocol.sections import RRSet
 from discovery.dns.zone.catalog import ADDRESS_TYPES, Origin, Zone
 from discovery.dns.zone.instance import Addresses, HostGroup, PublishedInstance, rdata
-from discovery.dns.zone.service import DNSSD_PROTOCOLS, ServiceType, ServiceView
+from discovery.dns.zone.service import DNSSD_PROTOCOLS, ServiceRoster, ServiceType
 from discovery.dns.zone.settings import DnsSettings
 from discovery.model import Service
 from discovery.naming.zones import is_within
@@ -46,11 +46,11 @@ _TYPES_AT: Final = {
 class SingleServiceZone(Zone):
     """A catalog that holds a single service."""
 
-    def __init__(self, origin: Origin, view: ServiceView | None = None) -> None:
+    def __init__(self, origin: Origin, roster: ServiceRoster | None = None) -> None:
         super().__init__(origin)
-        self._service = view
+        self._service = roster
 
-    def find(self, namespace: bytes, service: bytes) -> ServiceView | None:
+    def find(self, namespace: bytes, service: bytes) -> ServiceRoster | None:
         """Return the single service, whatever the arguments."""
         return self._service
 
@@ -68,41 +68,41 @@ def apex_records(origin: Origin) -> Iterator[RRSet]:
         yield from _resolved(apex, (*below, *origin.labels), kind)
 
 
-def service_records(origin: Origin, view: ServiceView, loops: Mapping[bytes, Addresses]) -> Iterator[RRSet | None]:
+def service_records(origin: Origin, roster: ServiceRoster, loops: Mapping[bytes, Addresses]) -> Iterator[RRSet | None]:
     """Yield all records of one service, including its entries in the namespace's DNS-SD lists. ``None`` is a pause.
 
     Args:
         origin: the result of :func:`transfer_origin`.
-        view: must not change during the iteration.
+        roster: must not change during the iteration.
         loops: by owner, what replaces a CNAME that is in a loop (:mod:`discovery.dns.primary.loops`).
     """
-    zone = SingleServiceZone(origin, view)
-    labels = (view.name, view.namespace, b"svc", *origin.labels)
-    ttl = view.ttl_cap(origin.settings)
-    yield from _alias_records(origin, view, ttl)
-    if (target := view.external_name()) is not None:
-        if view.wire not in loops:
-            yield RRSet(codes.CNAME, ttl, [rdata(name.to_wire(name.from_text(target)))], view.wire)
+    zone = SingleServiceZone(origin, roster)
+    labels = (roster.name, roster.namespace, b"svc", *origin.labels)
+    ttl = roster.ttl_cap(origin.settings)
+    yield from _alias_records(origin, roster, ttl)
+    if (target := roster.external_name()) is not None:
+        if roster.wire not in loops:
+            yield RRSet(codes.CNAME, ttl, [rdata(name.to_wire(name.from_text(target)))], roster.wire)
         return
-    yield from _hosts(view, ttl, loops)
-    if view.is_virtual():
-        yield from _virtual(zone, view, labels)
+    yield from _hosts(roster, ttl, loops)
+    if roster.is_virtual():
+        yield from _virtual(zone, roster, labels)
     else:
-        yield from _headless(zone, view, ttl, loops)
+        yield from _headless(zone, roster, ttl, loops)
 
 
-def cnames(view: ServiceView) -> Iterator[tuple[bytes, bytes, list[PublishedInstance]] | None]:
+def cnames(roster: ServiceRoster) -> Iterator[tuple[bytes, bytes, list[PublishedInstance]] | None]:
     """Yield the owner, target and instances of the CNAMEs of a service and its hosts. ``None`` is a pause."""
-    if (external := view.external_name()) is not None:
-        yield view.wire, name.to_wire(name.from_text(external)), []
+    if (external := roster.external_name()) is not None:
+        yield roster.wire, name.to_wire(name.from_text(external)), []
         return
-    for label, host in view.hosts.items():
+    for label, host in roster.hosts.items():
         if isinstance(host, HostGroup) and (target := cname_target(host.addresses)) is not None:
-            yield _prepend(label, view.wire), target, list(host.instances)
+            yield _prepend(label, roster.wire), target, list(host.instances)
         else:
             yield None
-    if not view.is_virtual() and (target := cname_target((yield from _selected_addresses(view)))) is not None:
-        yield view.wire, target, (yield from _selected(view, list(view.published.values())))
+    if not roster.is_virtual() and (target := cname_target((yield from _selected_addresses(roster)))) is not None:
+        yield roster.wire, target, (yield from _selected(roster, list(roster.published.values())))
 
 
 def cname_target(addresses: Addresses) -> bytes | None:
@@ -116,13 +116,13 @@ def transferred_aliases(origin: Origin, settings: Service | None) -> list[str]:
     return [alias for alias in aliases if is_within(alias, origin.name) and origin.zones.alias_rule(alias) is None]
 
 
-def _alias_records(origin: Origin, view: ServiceView, ttl: int) -> Iterator[RRSet]:
+def _alias_records(origin: Origin, roster: ServiceRoster, ttl: int) -> Iterator[RRSet]:
     """Yield a CNAME at each alias in the main zone, and at its TCP and UDP port names unless it is a wildcard."""
-    for alias in transferred_aliases(origin, view.settings):
+    for alias in transferred_aliases(origin, roster.settings):
         owner = name.to_wire(name.from_text(alias))
-        yield RRSet(codes.CNAME, ttl, [rdata(view.wire)], owner)
-        for key in () if alias.startswith("*") or view.external_name() is not None else sorted(view.types()):
-            port_owner, target = dnssd.type_name(key, owner), dnssd.type_name(key, view.wire)
+        yield RRSet(codes.CNAME, ttl, [rdata(roster.wire)], owner)
+        for key in () if alias.startswith("*") or roster.external_name() is not None else sorted(roster.types()):
+            port_owner, target = dnssd.type_name(key, owner), dnssd.type_name(key, roster.wire)
             if max(len(port_owner), len(target)) <= name.NAME_BYTES_MAX:
                 yield RRSet(codes.CNAME, ttl, [rdata(target)], port_owner)
 
@@ -135,10 +135,10 @@ def _resolved(zone: SingleServiceZone, labels: Labels, kind: Kind) -> Iterator[R
             yield replace(rrset, owner=owner)
 
 
-def _hosts(view: ServiceView, ttl: int, loops: Mapping[bytes, Addresses]) -> Iterator[RRSet]:
+def _hosts(roster: ServiceRoster, ttl: int, loops: Mapping[bytes, Addresses]) -> Iterator[RRSet]:
     """Yield the address records or the CNAME at each instance hostname and unique label."""
-    for label, host in view.hosts.items():
-        owner = _prepend(label, view.wire)
+    for label, host in roster.hosts.items():
+        owner = _prepend(label, roster.wire)
         if isinstance(host, PublishedInstance):
             yield from additional_addresses(host, ttl, owner)
         else:
@@ -157,46 +157,48 @@ def _addresses(addresses: Addresses, ttl: int, owner: bytes, loops: Mapping[byte
             yield from chunks(rtype, rotation.ttls.minimum(ttl), owner, rotation.select(_UNLIMITED))
 
 
-def _virtual(zone: SingleServiceZone, view: ServiceView, labels: Labels) -> Iterator[RRSet]:
+def _virtual(zone: SingleServiceZone, roster: ServiceRoster, labels: Labels) -> Iterator[RRSet]:
     yield from _resolved(zone, labels, Kind.SERVICE)
-    for port in view.settings.ports if view.settings is not None else ():
+    for port in roster.settings.ports if roster.settings is not None else ():
         if port.name:
             port_labels = (b"_" + port.name.encode(), b"_" + port.protocol.encode(), *labels)
             yield from _resolved(zone, port_labels, Kind.PORT)
             key = (port.protocol.encode(), port.name.encode())
-            names = dnssd.virtual_names(view, key) if port_labels[1][1:] in DNSSD_PROTOCOLS else []
+            names = dnssd.virtual_names(roster, key) if port_labels[1][1:] in DNSSD_PROTOCOLS else []
             if names:
-                yield from _resolved(zone, (view.name, *port_labels), Kind.BROWSE_INSTANCE)
-                yield _type_listing(zone, view, key, names)
+                yield from _resolved(zone, (roster.name, *port_labels), Kind.BROWSE_INSTANCE)
+                yield _type_listing(zone, roster, key, names)
 
 
 def _headless(
-    zone: SingleServiceZone, view: ServiceView, ttl: int, loops: Mapping[bytes, Addresses]
+    zone: SingleServiceZone, roster: ServiceRoster, ttl: int, loops: Mapping[bytes, Addresses]
 ) -> Iterator[RRSet | None]:
     """Yield the RRsets of a headless service in chunks. They have a record per instance, or per instance and port."""
-    addresses = yield from _selected_addresses(view)
-    yield from _addresses(addresses, ttl, view.wire, loops)
+    addresses = yield from _selected_addresses(roster)
+    yield from _addresses(addresses, ttl, roster.wire, loops)
     is_alias = addresses.is_alias()
     if not is_alias:
-        for rtype, members in ((codes.SRV, view.with_ports), (codes.SVCB, view.with_named_ports)):
-            chosen = yield from _selected(view, members.select(_UNLIMITED))
-            yield from _instance_rrsets(view, chosen, rtype, members.ttls.minimum(ttl), view.wire, None)
-    for protocol, names in view.ports.items():
+        for rtype, members in ((codes.SRV, roster.with_ports), (codes.SVCB, roster.with_named_ports)):
+            chosen = yield from _selected(roster, members.select(_UNLIMITED))
+            yield from _instance_rrsets(roster, chosen, rtype, members.ttls.minimum(ttl), roster.wire, None)
+    for protocol, names in roster.ports.items():
         for port, rotation in names.items():
             key, instances, port_ttl = (protocol, port), rotation.select(_UNLIMITED), rotation.ttls.minimum(ttl)
-            owner = dnssd.type_name(key, view.wire)
-            chosen = yield from _selected(view, instances)
-            yield from _instance_rrsets(view, chosen, codes.SRV, port_ttl, owner, key)
-            yield from _instance_rrsets(view, chosen, codes.SVCB, port_ttl, owner, key)
+            owner = dnssd.type_name(key, roster.wire)
+            chosen = yield from _selected(roster, instances)
+            yield from _instance_rrsets(roster, chosen, codes.SRV, port_ttl, owner, key)
+            yield from _instance_rrsets(roster, chosen, codes.SVCB, port_ttl, owner, key)
             if key == svcb.HTTPS_PORT and not is_alias:
-                yield from _instance_rrsets(view, chosen, codes.HTTPS, port_ttl, view.wire, key)
+                yield from _instance_rrsets(roster, chosen, codes.HTTPS, port_ttl, roster.wire, key)
             if protocol in DNSSD_PROTOCOLS:
-                yield from _dnssd_records(zone, view, key, instances, port_ttl)
+                yield from _dnssd_records(zone, roster, key, instances, port_ttl)
 
 
-def _selected(view: ServiceView, candidates: list[PublishedInstance]) -> Generator[None, None, list[PublishedInstance]]:
+def _selected(
+    roster: ServiceRoster, candidates: list[PublishedInstance]
+) -> Generator[None, None, list[PublishedInstance]]:
     """Return the candidates that the policy selects for a client without a position, in all groups together."""
-    policy = view.settings.policy if view.settings is not None else None
+    policy = roster.settings.policy if roster.settings is not None else None
     if policy is None:
         return candidates
     position = selection.Position()
@@ -213,12 +215,12 @@ def _selected(view: ServiceView, candidates: list[PublishedInstance]) -> Generat
     return list(compress(candidates, map(selected.__contains__, profiles)))
 
 
-def _selected_addresses(view: ServiceView) -> Generator[None, None, Addresses]:
+def _selected_addresses(roster: ServiceRoster) -> Generator[None, None, Addresses]:
     """Return the addresses of the instances that :func:`_selected` chooses among all."""
-    if view.settings is None or view.settings.policy is None:
-        return view.addresses
+    if roster.settings is None or roster.settings.policy is None:
+        return roster.addresses
     addresses = Addresses()
-    for number, instance in enumerate((yield from _selected(view, list(view.published.values()))), 1):
+    for number, instance in enumerate((yield from _selected(roster, list(roster.published.values()))), 1):
         addresses.add_instance(instance)
         if not number % _STEP_INSTANCES:
             yield
@@ -226,28 +228,28 @@ def _selected_addresses(view: ServiceView) -> Generator[None, None, Addresses]:
 
 
 def _dnssd_records(
-    zone: SingleServiceZone, view: ServiceView, key: ServiceType, instances: list[PublishedInstance], ttl: int
+    zone: SingleServiceZone, roster: ServiceRoster, key: ServiceType, instances: list[PublishedInstance], ttl: int
 ) -> Iterator[RRSet]:
     """Yield the DNS-SD records of one service type (RFC 6763): the PTR lists, then each instance's SRV and TXT."""
-    ptr_targets = iter([dnssd.listed_name(view, key, instance) for instance in instances])
+    ptr_targets = iter([dnssd.listed_name(roster, key, instance) for instance in instances])
     while names := list(islice(ptr_targets, CHUNK_RECORDS)):
-        listing = _type_listing(zone, view, key, names)
-        yield replace(listing, owner=dnssd.type_name(key, view.wire), ttl=ttl)
+        listing = _type_listing(zone, roster, key, names)
+        yield replace(listing, owner=dnssd.type_name(key, roster.wire), ttl=ttl)
         yield listing
     for label in _host_labels(instances):
-        host = view.hosts[label]
-        owner = dnssd.instance_name(view, key, label)
+        host = roster.hosts[label]
+        owner = dnssd.instance_name(roster, key, label)
         if not dnssd.is_valid_length(owner):
             continue
         if isinstance(host, HostGroup):
-            parsed = ParsedName(Kind.BROWSE_INSTANCE, view.namespace, view.name, label, *key)
+            parsed = ParsedName(Kind.BROWSE_INSTANCE, roster.namespace, roster.name, label, *key)
             for rtype in _TYPES_AT[Kind.BROWSE_INSTANCE]:
                 rrset = dnssd.find_instance(zone, parsed, rtype).rrset
                 if rrset is not None:
                     yield from chunks(rtype, rrset.ttl, owner, rrset.data)
         else:
-            cap = view.ttl_cap(zone.origin.settings)
-            srv, txt, *_ = dnssd.instance_records(view, host, key, owner, cap, zone.origin.settings.txt_meta)
+            cap = roster.ttl_cap(zone.origin.settings)
+            srv, txt, *_ = dnssd.instance_records(roster, host, key, owner, cap, zone.origin.settings.txt_meta)
             yield srv
             yield txt
 
@@ -256,9 +258,9 @@ def _host_labels(instances: Iterable[PublishedInstance]) -> Iterable[bytes]:
     return dict.fromkeys([label for instance in instances for label in instance.labels])
 
 
-def _type_listing(zone: SingleServiceZone, view: ServiceView, key: ServiceType, names: Iterable[bytes]) -> RRSet:
+def _type_listing(zone: SingleServiceZone, roster: ServiceRoster, key: ServiceType, names: Iterable[bytes]) -> RRSet:
     """Return PTR records that list ``names`` under their type in the namespace. They use the zone's TTL."""
-    domain = dnssd.browsing_domain(zone.origin, view.namespace)
+    domain = dnssd.browsing_domain(zone.origin, roster.namespace)
     return RRSet(codes.PTR, zone.origin.settings.ttl, list(map(rdata, names)), dnssd.type_name(key, domain))
 
 
@@ -275,7 +277,7 @@ def namespace_records(origin: Origin, namespace: bytes, types: Iterable[ServiceT
 
 
 def _instance_rrsets(
-    view: ServiceView,
+    roster: ServiceRoster,
     instances: list[PublishedInstance],
     rtype: int,
     ttl: int,
@@ -284,8 +286,8 @@ def _instance_rrsets(
 ) -> Iterator[RRSet]:
     """Yield the SRV, SVCB or HTTPS records of instances, for the port ``key`` or for all ports."""
     encode = srv_data if rtype == codes.SRV else svcb.svcb_data
-    data: Iterator[bytes] = (item for each in instances for item in encode(each, key, view.target_name(each)))
-    if view.addresses.aliases:  # instances with the same alias and port make one record
+    data: Iterator[bytes] = (item for each in instances for item in encode(each, key, roster.target_name(each)))
+    if roster.addresses.aliases:  # instances with the same alias and port make one record
         data = _distinct(data)
     yield from chunks(rtype, ttl, owner, data)
 

@@ -19,7 +19,7 @@ from discovery.dns.protocol.message import Query
 from discovery.dns.protocol.sections import Response, RRSet
 from discovery.dns.zone.catalog import Origin
 from discovery.dns.zone.instance import Addresses
-from discovery.dns.zone.service import ServiceType, ServiceView
+from discovery.dns.zone.service import ServiceRoster, ServiceType
 
 MESSAGE_BYTES: Final = 16 * 1024  # approximate; compression pointers cannot reach further (RFC 1035 section 4.1.4)
 _SORT_CHUNK: Final = 1024
@@ -72,10 +72,10 @@ def axfr(zone: JournaledZone, origin: Origin) -> Iterator[RRSet | None]:
     for namespace, keys in groupby(ordered, itemgetter(0)):
         exists, types = False, set[ServiceType]()
         for key in keys:
-            view = yield from states.pop(key).build_view(origin, key)
-            exists = exists or view.exists()
-            types |= view.types()
-            yield from records.service_records(origin, view, looped.get(key, {}))
+            roster = yield from states.pop(key).build_roster(origin, key)
+            exists = exists or roster.exists()
+            types |= roster.types()
+            yield from records.service_records(origin, roster, looped.get(key, {}))
         if exists:
             yield from records.namespace_records(origin, namespace.encode(), types)
     yield current_soa
@@ -157,9 +157,9 @@ def _compute_delta(
         old_loops = yield from loops.find(origin, states | undone)
         new_loops = yield from loops.find(origin, states)
     for key in sorted((old_loops.keys() | new_loops.keys()) - changes.keys()):  # only a loop can change their records
-        view = yield from states[key].build_view(origin, key)
-        new = yield from _service_rows(origin, view, new_loops.get(key, {}))
-        old = yield from _service_rows(origin, view, old_loops.get(key, {}))
+        roster = yield from states[key].build_roster(origin, key)
+        new = yield from _service_rows(origin, roster, new_loops.get(key, {}))
+        old = yield from _service_rows(origin, roster, old_loops.get(key, {}))
         deleted += sorted(old - new)
         added += sorted(new - old)
     for namespace, keys in groupby(sorted(changes), itemgetter(0)):
@@ -190,10 +190,10 @@ class _NamespaceRecords:
         self, state: ServiceState, key: ServiceKey, looped: Mapping[bytes, Addresses]
     ) -> Generator[None, None, set[Row]]:
         """Return all records of a service, and remember its types for :meth:`browse_rows`."""
-        view = yield from state.build_view(self._origin, key)
-        self._exists = self._exists or view.exists()
-        self._types |= view.types()
-        return (yield from _service_rows(self._origin, view, looped))
+        roster = yield from state.build_roster(self._origin, key)
+        self._exists = self._exists or roster.exists()
+        self._types |= roster.types()
+        return (yield from _service_rows(self._origin, roster, looped))
 
     def browse_rows(self) -> set[Row]:
         """Return the namespace's DNS-SD enumeration records."""
@@ -202,10 +202,10 @@ class _NamespaceRecords:
 
 
 def _service_rows(
-    origin: Origin, view: ServiceView, looped: Mapping[bytes, Addresses]
+    origin: Origin, roster: ServiceRoster, looped: Mapping[bytes, Addresses]
 ) -> Generator[None, None, set[Row]]:
     rows: set[Row] = set()
-    for rrset in records.service_records(origin, view, looped):
+    for rrset in records.service_records(origin, roster, looped):
         if rrset is not None:
             rows |= _rows(rrset)
         yield

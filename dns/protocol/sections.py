@@ -32,7 +32,7 @@ class Response(msgspec.Struct):
 
     Args:
         ede: the extended DNS error (RFC 8914) for clients with EDNS, or ``None``.
-        view: the zone's view of a service, if the response depends on only one. Other responses are not cached.
+        roster: the zone's roster of a service, if the response depends on only one. Other responses are not cached.
         negative: whether the authority section holds the SOA, so that the response depends on the zone's serial.
         is_free_name: whether the name is an alias or static. A wildcard has any number of those.
         is_provisional: a service address is about to change the response, so the query should wait.
@@ -45,7 +45,7 @@ class Response(msgspec.Struct):
     additional: list[RRSet] = []
     authoritative: bool = True
     ede: int | None = None
-    view: object | None = None
+    roster: object | None = None
     negative: bool = False
     truncated: bool = False
     is_free_name: bool = False

@@ -4,15 +4,15 @@ Records are served round-robin, so an entry holds one response per *rotation* (o
 dictionary lookup and one call, which returns the next rotation. Under a selection policy, the entry draws each response
 from the sequences of the answer's plan (:mod:`discovery.dns.zone.plan`).
 
-A hit needs no validation. Each service's index (its *view*) removes the affected entries when it changes
-(:attr:`ServiceView.on_change`), and a negative response gets the current SOA serial each time it is served.
+A hit needs no validation. Each service's index (its *roster*) removes the affected entries when it changes
+(:attr:`ServiceRoster.on_change`), and a negative response gets the current SOA serial each time it is served.
 
 The key is the entire query after the ID, so a hit has the right RD, CD and EDNS fields by construction. If answers
 depend on the client, the key starts with a tag that identifies its host and network
 (:mod:`discovery.dns.server.network_responder`).
 
 To withstand floods, the cache stores only common queries (:func:`common_form`) for names that exist. It is bounded in
-bytes, and holds no reference to a view. See ``docs/internals/dns.md``.
+bytes, and holds no reference to a roster. See ``docs/internals/dns.md``.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from discovery.dns.protocol.name import TAG_LABEL
 from discovery.dns.zone.instance import ENTIRE_SERVICE, Dependency
 from discovery.dns.zone.plan import Group, Plan
 from discovery.dns.zone.rotation import SMALL_SET_MAX, T
-from discovery.dns.zone.service import ServiceView
+from discovery.dns.zone.service import ServiceRoster
 
 ROTATIONS_MAX: Final = SMALL_SET_MAX
 # An RRset of more than 8 records is cached in only 8 rotations. They expire after this many hits, so that the load does
@@ -148,7 +148,7 @@ class ResponseCache:
         self._labels: dict[bytes, set[bytes]] = {}  # by service: the host labels that have a group
         self._seen: set[Key] = set()  # see admit
         self._bytes_max = bytes_max
-        self._on_change = self._invalidate  # one bound method for all views
+        self._on_change = self._invalidate  # one bound method for all rosters
 
     def __len__(self) -> int:
         return sum(map(len, self._index.values()))
@@ -162,16 +162,16 @@ class ResponseCache:
         self.size = 0
 
     def put(
-        self, key: Key, view: ServiceView, records: int, reply: bytes, dependency: Dependency = ENTIRE_SERVICE
+        self, key: Key, roster: ServiceRoster, records: int, reply: bytes, dependency: Dependency = ENTIRE_SERVICE
     ) -> None:
         """Store one rotation of a positive response. The entry is served once it has all rotations, at most 8.
 
         Args:
             key: the query without its ID.
-            view: the service that the response was built from.
+            roster: the service that the response was built from.
             records: the size of the RRset.
             reply: the response without its ID.
-            dependency: the part of the view that the response depends on. Other changes do not invalidate it.
+            dependency: the part of the roster that the response depends on. Other changes do not invalidate it.
         """
         replies = [*self._incomplete.pop(key, ()), reply]
         if len(replies) < min(records, ROTATIONS_MAX):
@@ -180,20 +180,20 @@ class ResponseCache:
             self.ready[key] = chain.from_iterable(repeat(replies, LARGE_SET_USES // len(replies))).__next__
         else:
             self.ready[key] = _cycle(replies)
-        self._add_to_index(key, view, dependency, _POSITIVE_BYTES + _memory(replies))
+        self._add_to_index(key, roster, dependency, _POSITIVE_BYTES + _memory(replies))
 
     def put_all(
-        self, key: Key, view: ServiceView, replies: list[bytes], dependency: Dependency = ENTIRE_SERVICE
+        self, key: Key, roster: ServiceRoster, replies: list[bytes], dependency: Dependency = ENTIRE_SERVICE
     ) -> None:
         """Store all rotations of a positive response, at most :data:`ROTATIONS_MAX`, and serve them at once."""
         self._incomplete.pop(key, None)
         self.ready[key] = _cycle(replies)
-        self._add_to_index(key, view, dependency, _POSITIVE_BYTES + _memory(replies))
+        self._add_to_index(key, roster, dependency, _POSITIVE_BYTES + _memory(replies))
 
     def put_plan(
         self,
         key: Key,
-        view: ServiceView,
+        roster: ServiceRoster,
         plan: Plan[T],
         encode: Callable[[Group[T], list[T]], bytes | None],
         dependency: Dependency,
@@ -234,23 +234,23 @@ class ResponseCache:
             size += _SEQUENCE_BYTES * min(len(groups), 2) + DRAWN_AHEAD * _POINTER_BYTES
         self._incomplete.pop(key, None)
         entry = self.ready[key] = source.__next__
-        self._add_to_index(key, view, dependency, size)
+        self._add_to_index(key, roster, dependency, size)
         return entry
 
     def put_negative(
-        self, key: Key, view: ServiceView, reply: bytes, opt_bytes: int, dependency: Dependency = ENTIRE_SERVICE
+        self, key: Key, roster: ServiceRoster, reply: bytes, opt_bytes: int, dependency: Dependency = ENTIRE_SERVICE
     ) -> None:
         """Store a NODATA response. It must end with the zone's SOA, followed by an OPT record of ``opt_bytes``."""
         offset = len(reply) - opt_bytes - SERIAL_FROM_END
         self.ready[key] = _Negative(reply[:offset], self.serial, reply[offset + 4 :]).reply
-        self._add_to_index(key, view, dependency, _NEGATIVE_BYTES + 2 * _STRING_BYTES + len(reply))
+        self._add_to_index(key, roster, dependency, _NEGATIVE_BYTES + 2 * _STRING_BYTES + len(reply))
 
     def remove(self, key: Key) -> None:
         """Stop serving an entry, if present. Its size counts until it is replaced, invalidated or evicted."""
         self.ready.pop(key, None)
         self._incomplete.pop(key, None)
 
-    def admit(self, key: Key, view: ServiceView, entries_max: int) -> bool:
+    def admit(self, key: Key, roster: ServiceRoster, entries_max: int) -> bool:
         """Return whether to store the response for an alias or static name. A wildcard has any number of those.
 
         Only a query that was seen recently is stored. If its service has ``entries_max`` entries, they are removed.
@@ -260,13 +260,13 @@ class ResponseCache:
                 self._seen.clear()
             self._seen.add(key)
             return False
-        if len(self._index.get(view.wire, ())) >= entries_max:
-            self._remove_from(view.wire, None)
+        if len(self._index.get(roster.wire, ())) >= entries_max:
+            self._remove_from(roster.wire, None)
         return True
 
-    def _invalidate(self, view: ServiceView, changed: frozenset[Dependency] | None) -> None:
-        """Remove the entries that depend on the ``changed`` parts of a view, or on any part if that is ``None``."""
-        service = view.wire
+    def _invalidate(self, roster: ServiceRoster, changed: frozenset[Dependency] | None) -> None:
+        """Remove the entries that depend on the ``changed`` parts of a roster, or on any part if that is ``None``."""
+        service = roster.wire
         labels = self._labels.get(service)
         if labels is not None:
             for label in labels.copy() if changed is None else labels.intersection((*changed, TAGGED)):
@@ -292,10 +292,10 @@ class ResponseCache:
                 del self._labels[service]
                 self.size -= _LABELS_BYTES
 
-    def _add_to_index(self, key: Key, view: ServiceView, dependency: Dependency, size: int) -> None:
+    def _add_to_index(self, key: Key, roster: ServiceRoster, dependency: Dependency, size: int) -> None:
         """Record a new or replaced entry that needs ``size`` bytes besides its key, and evict if the cache is full."""
-        view.on_change = self._on_change
-        group = (view.wire, dependency) if isinstance(dependency, bytes) else view.wire
+        roster.on_change = self._on_change
+        group = (roster.wire, dependency) if isinstance(dependency, bytes) else roster.wire
         entries = self._index.get(group) or self._add_group(group)
         if len(entries) >= TAGGED_ENTRIES_MAX and dependency == TAGGED and key not in entries:
             oldest = next(iter(entries))

@@ -9,7 +9,7 @@ same bytes, except that each advances the rotation of a plan (:mod:`discovery.dn
 The end of the name is found by searching for the first zero byte. A label may also contain a zero byte, so the result
 is accepted only if the label lengths lead exactly to the zone's suffix.
 
-A *view* is one service, indexed for lookups. A *rotation* is one round-robin order of its records.
+A *roster* is one service, indexed for lookups. A *rotation* is one round-robin order of its records.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from discovery.dns.zone.catalog import ADDRESS_SIZES, NEGATIVE_TTL_S, Catalog, O
 from discovery.dns.zone.instance import ENTIRE_SERVICE, Addresses, Dependency, PublishedInstance, srv_rdata
 from discovery.dns.zone.plan import Group, Plan
 from discovery.dns.zone.selector import Pool
-from discovery.dns.zone.service import ServiceView
+from discovery.dns.zone.service import ServiceRoster
 from discovery.dns.zone.service_addresses import NO_OFFER
 from discovery.dns.zone.settings import DnsSettings
 
@@ -87,7 +87,7 @@ class _Request(NamedTuple):
     end: int  # the offset in ``body`` after the name
     template: Template
     labels: list[bytes]  # relative to the apex
-    view: ServiceView
+    roster: ServiceRoster
     settings: DnsSettings
 
 
@@ -178,16 +178,16 @@ class FastPath:
         namespace = self._namespaces.get(body[label_end:end])
         if namespace is not None and label_end <= _FIRST_LABEL_END_MAX:
             labels = [body[_NAME_AT + 1 : label_end], namespace, b"svc"]
-            view = catalog.find(namespace, labels[0])
-            is_absent = view is None and _UNDERSCORE not in labels[0]
+            roster = catalog.find(namespace, labels[0])
+            is_absent = roster is None and _UNDERSCORE not in labels[0]
         else:
-            view = None
+            roster = None
             split = self._split_labels(body, stop)
             if split is None:
                 return None
             labels = split
-            if len(labels) > 4 and labels[-4] == TAG_LABEL and (view := catalog.find(labels[-2], labels[-3])):
-                request = _Request(tag + body, body, end, template, labels, view, catalog.origin.settings)
+            if len(labels) > 4 and labels[-4] == TAG_LABEL and (roster := catalog.find(labels[-2], labels[-3])):
+                request = _Request(tag + body, body, end, template, labels, roster, catalog.origin.settings)
                 return self._tagged(catalog, request)
             if labels and labels[-1] != b"svc" and labels[-1] in catalog.aliases.top_labels:
                 return None  # an alias or a static record may match
@@ -200,15 +200,15 @@ class FastPath:
         if is_absent:
             return self._nxdomain(catalog, labels, template, body, end)
         build = _BY_LABEL_COUNT.get(len(labels))
-        if view is None and build is not None:
-            view = catalog.find(labels[-2], labels[-3])
-        if build is None or view is None or view.external_name() is not None:
+        if roster is None and build is not None:
+            roster = catalog.find(labels[-2], labels[-3])
+        if build is None or roster is None or roster.external_name() is not None:
             return None
-        request = _Request(tag + body, body, end, template, labels, view, catalog.origin.settings)
-        if view.selects() and len(labels) != 4:  # HOST.SERVICE.NAMESPACE.svc involves no selection
-            if len(labels) > 3 and view.failover:  # the port may exist only at another site
+        request = _Request(tag + body, body, end, template, labels, roster, catalog.origin.settings)
+        if roster.selects() and len(labels) != 4:  # HOST.SERVICE.NAMESPACE.svc involves no selection
+            if len(labels) > 3 and roster.failover:  # the port may exist only at another site
                 return None
-            reply = build(self, request) if view.is_virtual() else self._with_policy(catalog, request)
+            reply = build(self, request) if roster.is_virtual() else self._with_policy(catalog, request)
         else:
             reply = build(self, request)
         self.noerror_count += reply is not None
@@ -216,7 +216,7 @@ class FastPath:
 
     def _with_policy(self, catalog: Catalog, request: _Request) -> bytes | None:
         """Build the response for the name of a headless service with a policy or suspects, or for that of its port."""
-        labels, pool = request.labels, request.view.selector(catalog.origin).pool(())
+        labels, pool = request.labels, request.roster.selector(catalog.origin).pool(())
         key = (labels[1][1:], labels[0][1:]) if len(labels) > 3 else None
         return None if pool is None else self._selected(request, pool, key, ENTIRE_SERVICE)
 
@@ -225,14 +225,14 @@ class FastPath:
         parsed = parse(tuple(request.labels))
         if parsed.kind not in (Kind.TAGGED_SERVICE, Kind.TAGGED_PORT):
             return None
-        selector = request.view.selector(catalog.origin)
+        selector = request.roster.selector(catalog.origin)
         pool = selector.pool(parsed.tags)
         key = (parsed.protocol, parsed.port) if parsed.kind is Kind.TAGGED_PORT else None
         if pool is not None and (key is None or key in pool.ports()):
             reply = self._selected(request, pool, key, TAGGED)
             self.noerror_count += reply is not None
             return reply
-        if request.view.failover or (key is None and selector.has_name_below(parsed.tags)):
+        if request.roster.failover or (key is None and selector.has_name_below(parsed.tags)):
             return None
         return self._nxdomain(catalog, request.labels, request.template, request.body, request.end)
 
@@ -252,7 +252,7 @@ class FastPath:
         plan = pool.instances(rtype, key) if rtype == codes.SRV and key is not None else None
         if plan is None:
             return None
-        ttl = plan.ttl_below(request.view.ttl_cap(request.settings))
+        ttl = plan.ttl_below(request.roster.ttl_cap(request.settings))
         head, template = _QUESTION_POINTER + _TYPE_CLASS_TTL.pack(rtype, codes.IN, ttl), request.template
         bytes_max = template.bytes_max - cookie_reserve(plan, template.opt)
 
@@ -269,7 +269,7 @@ class FastPath:
             reply = b"".join((_start(request, len(data), count), head, head.join(data), additional, template.opt))
             return reply if len(reply) <= bytes_max else None
 
-        entry = self._cache.put_plan(request.key, request.view, plan, encode, dependency)
+        entry = self._cache.put_plan(request.key, request.roster, plan, encode, dependency)
         return None if entry is None else entry()
 
     def _planned_addresses(self, request: _Request, plan: Plan[bytes], dependency: Dependency) -> bytes | None:
@@ -278,7 +278,7 @@ class FastPath:
         size = request.end + _TYPE_BYTES + records_bytes + len(template.opt) + cookie_reserve(plan, template.opt)
         if size > template.bytes_max:
             return None
-        ttl = plan.ttl_below(request.view.ttl_cap(request.settings))
+        ttl = plan.ttl_below(request.roster.ttl_cap(request.settings))
         head = _QUESTION_POINTER + _TYPE_CLASS_TTL.pack(template.rtype, codes.IN, ttl)
 
         starts: dict[int, bytes] = {}  # by the number of records
@@ -287,7 +287,7 @@ class FastPath:
             start = starts.get(len(data)) or starts.setdefault(len(data), _start(request, len(data), 0))
             return head.join((start, *data)) + template.opt
 
-        entry = self._cache.put_plan(request.key, request.view, plan, encode, dependency)
+        entry = self._cache.put_plan(request.key, request.roster, plan, encode, dependency)
         if entry is not None:
             return entry()
         group = plan.pick()
@@ -345,20 +345,22 @@ class FastPath:
         """Build and cache a NODATA response."""
         reply = self._negative(self._apex, request.template, request.template.nodata_header, request.body, request.end)
         if reply is not None:
-            self._cache.put_negative(request.key, request.view, reply, len(request.template.opt), dependency)
+            self._cache.put_negative(request.key, request.roster, reply, len(request.template.opt), dependency)
         return reply
 
     def _service(self, request: _Request) -> bytes | None:
         """Build the A or AAAA response for a service."""
         if request.template.rtype not in _RECORD_BYTES:
             return None
-        view = request.view
-        return self._addresses(request, view.virtual if view.is_virtual() else view.addresses, request.template.rtype)
+        roster = request.roster
+        return self._addresses(
+            request, roster.virtual if roster.is_virtual() else roster.addresses, request.template.rtype
+        )
 
     def _host(self, request: _Request) -> bytes | None:
         """Build the A or AAAA response for an instance, or for all instances that share a hostname."""
         label = request.labels[0]
-        host = request.view.hosts.get(label)
+        host = request.roster.hosts.get(label)
         rtype = request.template.rtype
         if host is None or rtype not in _RECORD_BYTES:
             return None
@@ -367,7 +369,7 @@ class FastPath:
         size = ADDRESS_SIZES[rtype]
         data = [address for address in host.addresses if len(address) == size]
         instance_ttl = host.spec.dns_ttl
-        ttl = request.view.ttl_cap(request.settings)
+        ttl = request.roster.ttl_cap(request.settings)
         if not data:
             return self._nodata(request, label)
         return self._positive(request, data, ttl if instance_ttl is None else min(instance_ttl, ttl), label)
@@ -381,7 +383,7 @@ class FastPath:
         size = request.end + _TYPE_BYTES + count * _RECORD_BYTES[rtype] + len(request.template.opt)
         if size > request.template.bytes_max:
             return None  # needs TC, so leave it to the general path
-        ttl = rotation.ttls.minimum(request.view.ttl_cap(request.settings))
+        ttl = rotation.ttls.minimum(request.roster.ttl_cap(request.settings))
         return self._positive(request, rotation.select(count), ttl, dependency)
 
     def _positive(
@@ -409,22 +411,22 @@ class FastPath:
         reply = b"".join((start, records, additional))
         size = set_size(len(data), request.settings.max_answers)
         if size > ROTATIONS_MAX or in_priority_order:
-            self._cache.put(request.key, request.view, size, reply, dependency)
+            self._cache.put(request.key, request.roster, size, reply, dependency)
         else:  # cache all rotations at once, with the current one last
             rotations = _rotations(start, records, additional, [len(head) + len(item) for item in data[:-1]])
-            self._cache.put_all(request.key, request.view, [*rotations, reply], dependency)
+            self._cache.put_all(request.key, request.roster, [*rotations, reply], dependency)
         return reply
 
     def _port(self, request: _Request) -> bytes | None:
         """Build the SRV response for a named port of a headless service, with the addresses of its targets."""
-        view, labels, template = request.view, request.labels, request.template
-        if view.is_virtual():
+        roster, labels, template = request.roster, request.labels, request.template
+        if roster.is_virtual():
             return None
         if template.rtype in _RECORD_BYTES:
             return self._nodata(request, ENTIRE_SERVICE)
         if template.rtype != codes.SRV:
             return None
-        rotation = view.ports[labels[1][1:]][labels[0][1:]]
+        rotation = roster.ports[labels[1][1:]][labels[0][1:]]
         records = self._srv_records(request, rotation.select_by_priority(request.settings.max_answers))
         # The response needs TC, or an instance has an alias or has this port name twice. Leave it to the general path,
         # which advances the round-robin order itself.
@@ -432,7 +434,7 @@ class FastPath:
             rotation.undo_select()
             return None
         data, additional, additional_count = records
-        ttl = rotation.ttls.minimum(view.ttl_cap(request.settings))
+        ttl = rotation.ttls.minimum(roster.ttl_cap(request.settings))
         return self._positive(
             request, data, ttl, ENTIRE_SERVICE, additional, additional_count, rotation.has_mixed_priorities
         )
@@ -441,20 +443,20 @@ class FastPath:
         self, request: _Request, instances: list[PublishedInstance]
     ) -> tuple[list[bytes], bytes, int] | None:
         """Return the SRV RDATA, the additional section and its record count, or ``None`` if they do not all fit."""
-        view, labels = request.view, request.labels
-        ttl_cap = view.ttl_cap(request.settings)
+        roster, labels = request.roster, request.labels
+        ttl_cap = roster.ttl_cap(request.settings)
         protocol, port = labels[1][1:], labels[0][1:]
-        service = (request.end + 2 - len(view.wire) | 0xC000).to_bytes(2, "big")
+        service = (request.end + 2 - len(roster.wire) | 0xC000).to_bytes(2, "big")
         size = request.end + _TYPE_BYTES + len(request.template.opt)
         data, glue = [], []
         for instance in instances:
             numbers = list(instance.port_numbers(protocol, port))
             if len(numbers) != 1 or instance.alias:
                 return None
-            target = view.target(instance)
+            target = roster.target(instance)
             owner = bytes((len(target),)) + target
             spec = instance.spec
-            data.append(srv_rdata(spec.priority, spec.weight, numbers[0], owner + view.wire))
+            data.append(srv_rdata(spec.priority, spec.weight, numbers[0], owner + roster.wire))
             ttl = ttl_cap if spec.dns_ttl is None else min(spec.dns_ttl, ttl_cap)
             glue.append((owner + service, ttl, instance.addresses))
             size += _RECORD_HEAD_BYTES + len(data[-1])
@@ -513,28 +515,28 @@ def is_nxdomain(catalog: Catalog, labels: Sequence[bytes]) -> bool:
         return _is_nxdomain_near_apex(catalog, labels)
     if labels[-1] != b"svc" or (count > 6 and labels[-4] != TAG_LABEL):
         return True
-    view = catalog.find(labels[-2], labels[-3])
-    if view is None:
+    roster = catalog.find(labels[-2], labels[-3])
+    if roster is None:
         return _UNDERSCORE not in labels[-3]  # else a DNS-SD name or a Consul service may exist there
-    if count == 3 or labels[-4] == TAG_LABEL or (view.settings is not None and _may_fail_over(view, labels)):
+    if count == 3 or labels[-4] == TAG_LABEL or (roster.settings is not None and _may_fail_over(roster, labels)):
         return False
     first = labels[0]
     if count == 4 and not first.startswith(b"_"):
-        return first not in view.hosts
+        return first not in roster.hosts
     if count == 6:  # only DNS-SD instance names have six labels
         return not (labels[1].startswith(b"_") and labels[2].startswith(b"_"))
-    if view.is_virtual():
+    if roster.is_virtual():
         return False
     if count == 4:
-        return first[1:] not in view.ports
+        return first[1:] not in roster.ports
     protocol = labels[1]
     underscores = first.startswith(b"_") and protocol.startswith(b"_")
-    return not underscores or first[1:] not in view.ports.get(protocol[1:], ())
+    return not underscores or first[1:] not in roster.ports.get(protocol[1:], ())
 
 
-def _may_fail_over(view: ServiceView, labels: Sequence[bytes]) -> bool:
+def _may_fail_over(roster: ServiceRoster, labels: Sequence[bytes]) -> bool:
     """Return whether another site may provide a name below a service: a port name, or a name below ``_site``."""
-    return bool(view.failover) and labels[-4].startswith(b"_")
+    return bool(roster.failover) and labels[-4].startswith(b"_")
 
 
 def _is_nxdomain_near_apex(catalog: Catalog, labels: Sequence[bytes]) -> bool:

@@ -21,7 +21,7 @@ from discovery.dns.transport.mmsg import Slots
 from discovery.dns.zone.audience import Audience, audience_of
 from discovery.dns.zone.catalog import Catalog, Zone
 from discovery.dns.zone.environment import seen_in
-from discovery.dns.zone.networks import AudienceViews, CommittedCatalog, NetworkCatalog
+from discovery.dns.zone.networks import AudienceRosters, CommittedCatalog, NetworkCatalog
 from discovery.dns.zone.settings import DnsSettings
 
 _V4_BYTES: Final = 4
@@ -46,19 +46,19 @@ class NetworkResponder(Responder):
         self._uses_tags = False
         self._has_many_audiences = False
         self._hosts_version = 0
-        self._views = AudienceViews()
+        self._rosters = AudienceRosters()
         self._tags: dict[int | bytes, bytes] = {}  # keyed by client address; an IPv4 address may be an integer
         self._by_audience: dict[Audience, bytes] = {}
         self._by_tag: dict[bytes, Catalog] = {}
 
     def install(self, catalog: Catalog | None) -> None:
-        """Serve from ``catalog``, with a filtered view of it for each audience."""
+        """Serve from ``catalog``, filtered for each audience."""
         super().install(catalog)
         self._zone = catalog if isinstance(catalog, Zone) else None
         self._uses_tags = self._needs_tags()
         self._hosts_version = 0 if self._zone is None else self._zone.hosts.version
         self._key_prefix = b""
-        self._views.clear()
+        self._rosters.clear()
         self._tags.clear()
         self._by_audience.clear()
         self._by_tag.clear()
@@ -80,7 +80,7 @@ class NetworkResponder(Responder):
             self._tags.clear()
             if self._uses_tags != self._needs_tags() or zone.hosts.have_undelivered:
                 self.install(zone)
-        if self._uses_tags and (self._views.is_full or self._has_many_audiences):
+        if self._uses_tags and (self._rosters.is_full or self._has_many_audiences):
             self.install(zone)
 
     def _classify(self, client: bytes, key: int | bytes) -> bytes:
@@ -97,7 +97,7 @@ class NetworkResponder(Responder):
                 self._by_tag[tag] = zone
             else:
                 kind = NetworkCatalog if audience.hidden is None else CommittedCatalog
-                catalog = kind(zone, audience._replace(environment=None), self._views)
+                catalog = kind(zone, audience._replace(environment=None), self._rosters)
                 self._by_tag[tag] = seen_in(audience.environment, catalog)
             if audience.environment is not None:
                 self._nxdomain_cache.exempt_tags.add(tag)
@@ -120,7 +120,7 @@ class NetworkResponder(Responder):
         zone = self._zone
         if zone is None:
             return super()._start_slots(slots, count)
-        if zone.hosts.version != self._hosts_version or self._views.is_full or self._has_many_audiences:
+        if zone.hosts.version != self._hosts_version or self._rosters.is_full or self._has_many_audiences:
             self._follow_hosts()
         self._fast_path.refresh(zone)
         if not self._uses_tags or not count:

@@ -124,7 +124,7 @@ class NxdomainCache:
         self.addressed = ()
         self.exempt_tags.clear()
         if isinstance(catalog, Zone):
-            self.addressed = catalog.service_addresses.views
+            self.addressed = catalog.service_addresses.rosters
             catalog.aliases.on_change = self.clear
 
     def put(self, labels: Sequence[bytes], body: bytes, reply: bytes, opt_bytes: int) -> None:

@@ -42,7 +42,7 @@ from discovery.dns.zone.build import SERVICE_ADDRESS, Build, IndexIncomplete
 from discovery.dns.zone.catalog import Catalog
 from discovery.dns.zone.instance import ENTIRE_SERVICE, rdata
 from discovery.dns.zone.plan import Group
-from discovery.dns.zone.service import ServiceView
+from discovery.dns.zone.service import ServiceRoster
 from discovery.dns.zone.settings import DnsSettings
 
 log: Final = logging.getLogger(__name__)
@@ -120,7 +120,7 @@ class Responder:
     ) -> None:
         self.settings = settings
         self.catalog: Catalog | None = None
-        self._installed: Catalog | None = None  # a subclass may replace `catalog` with the view of a client
+        self._installed: Catalog | None = None  # a subclass may replace `catalog` with the zone as a client sees it
 
         self.responses: Counter[int] = Counter()
         self.general_queries = 0
@@ -511,12 +511,12 @@ class Responder:
             self._fast_path.add_template(body, query, opt, shared_bytes_max)
 
         key = self._key_prefix + body
-        view = response.view
-        if not isinstance(view, ServiceView) or key in self._cache.ready:
+        roster = response.roster
+        if not isinstance(roster, ServiceRoster) or key in self._cache.ready:
             return
         if response.rcode != codes.NOERROR and not response.is_free_name:
             return
-        if response.is_free_name and not self._cache.admit(key, view, limits.DNS_FREE_NAME_RESPONSES_MAX):
+        if response.is_free_name and not self._cache.admit(key, roster, limits.DNS_FREE_NAME_RESPONSES_MAX):
             return
 
         dependency = TAGGED if TAG_LABEL in query.labels else ENTIRE_SERVICE
@@ -529,7 +529,7 @@ class Responder:
         if isinstance(planned, Planned):
             room = (bytes_max if is_large else shared_bytes_max) - cookie_reserve(planned.plan, opt)
             encode = partial(_encode_planned, query, planned, room, opt)
-            self._cache.put_plan(positive_key, view, planned.plan, encode, dependency)
+            self._cache.put_plan(positive_key, roster, planned.plan, encode, dependency)
             return
 
         reply = (reply or self.encode_for_cache(query, response))[2:]
@@ -539,9 +539,9 @@ class Responder:
                 self._nxdomain_cache.put_free_name(self.catalog, key, reply, len(opt), response.negative)
         elif not response.negative:
             records = set_size(len(response.answer[0].data) if response.answer else 0, self.settings.max_answers)
-            self._cache.put(positive_key, view, records, reply)
+            self._cache.put(positive_key, roster, records, reply)
         elif has_soa:
-            self._cache.put_negative(key, view, reply, len(opt), dependency)
+            self._cache.put_negative(key, roster, reply, len(opt), dependency)
 
     def _depends_on_client(self, query: Query, response: Response, opt: bytes) -> bool:
         """Return whether loopback clients get more of a response, or of another answer of its plan, than others do."""

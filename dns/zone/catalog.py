@@ -1,7 +1,7 @@
 """The zone: the registry's services, indexed for DNS lookups and updated incrementally. No I/O.
 
-Each DNS worker holds a :class:`Zone`, which has one *view* (:class:`ServiceView`) per service. The lookup code depends
-only on the :class:`Catalog` protocol, so that the node can also run it on its own store for ``GET /api/v1/resolve``.
+Each DNS worker holds a :class:`Zone`, which has one *roster* (:class:`ServiceRoster`) per service. The lookup code
+depends only on the :class:`Catalog` protocol, so that the node can run it on its store for ``GET /api/v1/resolve``.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ from discovery.dns.zone import reverse
 from discovery.dns.zone.aliases import Aliases, AliasTable, top_label
 from discovery.dns.zone.budget import IndexBudget
 from discovery.dns.zone.instance import Addresses, address_rdata, rdata
-from discovery.dns.zone.mirrors import Mirrors, MirrorTable, SiteView, may_fail_over, without_unused_origin
+from discovery.dns.zone.mirrors import Mirrors, MirrorTable, SiteRoster, may_fail_over, without_unused_origin
 from discovery.dns.zone.ptr_index import PtrIndex
 from discovery.dns.zone.reverse import Prefix, PtrNames
 from discovery.dns.zone.rotation import RoundRobin
-from discovery.dns.zone.service import ServiceType, ServiceView, is_published, publishes_not_ready
+from discovery.dns.zone.service import ServiceRoster, ServiceType, is_published, publishes_not_ready
 from discovery.dns.zone.service_addresses import AddressTable, Offers
 from discovery.dns.zone.settings import DnsSettings
 from discovery.dns.zone.undelivered import Undelivered
@@ -90,7 +90,7 @@ class Origin:
         is_extra: whether the zone has only aliases and static records.
         zones: the names of all local zones and forward zones.
         zone_parents: the names above those.
-        static_view: stands in for a service in the cached responses that depend only on aliases and static records.
+        static_roster: stands in for a service in the cached responses that depend only on aliases and static records.
         consul: the origin of each name of the Consul zone. See :meth:`for_cluster`.
         clusterset: the origin of ``clusterset.local``, while it is served. See :meth:`for_cluster`.
         site: the name of this site.
@@ -157,7 +157,7 @@ class Origin:
         self._extra |= {name.from_text(zone): self._extra_origin(zone) for zone in extra}
         self._extra_lengths = sorted({len(labels) for labels in self._extra}, reverse=True)
         self._outside = self._extra_origin("") if self.static.names else None
-        self.static_view = ServiceView("", "", self.wire)
+        self.static_roster = ServiceRoster("", "", self.wire)
 
     def _extra_origin(self, zone: str) -> Origin:
         """Return the origin of an extra zone. It has the name server of the main zone."""
@@ -235,9 +235,9 @@ class Origin:
         """Return whether a local zone or a static record lies below a name, which therefore must not be denied."""
         return labels in self.ancestors or (self._outside is not None and self.static.has_below(key_of(labels)))
 
-    def new_view(self, namespace: str, service: str, network: str | None = None) -> ServiceView:
-        """Return an empty view of a service, for clients on ``network``."""
-        return ServiceView(namespace, service, self.wire, network)
+    def new_roster(self, namespace: str, service: str, network: str | None = None) -> ServiceRoster:
+        """Return an empty roster of a service, for clients on ``network``."""
+        return ServiceRoster(namespace, service, self.wire, network)
 
     def reverse_zone(self, labels: Labels) -> Labels | None:
         """Return the local reverse zone that contains the name, or ``None``."""
@@ -266,14 +266,14 @@ class Catalog(Protocol):
     def serial(self) -> int:
         """The SOA serial."""
 
-    def find(self, namespace: bytes, service: bytes) -> ServiceView | None:
+    def find(self, namespace: bytes, service: bytes) -> ServiceRoster | None:
         """Return the local service if its name exists in DNS, if only because a failover site has instances."""
 
-    def find_mirror(self, namespace: bytes, service: bytes, site: str) -> ServiceView | None:
+    def find_mirror(self, namespace: bytes, service: bytes, site: str) -> ServiceRoster | None:
         """Return a service at another site if it has a ready instance there."""
 
-    def find_everywhere(self, namespace: bytes, service: bytes, is_wanted: InstanceFilter) -> dict[str, ServiceView]:
-        """Like :func:`views_by_site`. A view may be reduced to enough wanted instances for one answer."""
+    def find_everywhere(self, namespace: bytes, service: bytes, is_wanted: InstanceFilter) -> dict[str, ServiceRoster]:
+        """Like :func:`rosters_by_site`. A roster may be reduced to enough wanted instances for one answer."""
 
     def has_namespace(self, namespace: bytes) -> bool:
         """Return whether any name exists below ``<namespace>.svc``."""
@@ -281,7 +281,7 @@ class Catalog(Protocol):
     def types(self, namespace: bytes) -> Iterable[ServiceType]:
         """Return the DNS-SD service types in a namespace."""
 
-    def services_of_type(self, namespace: bytes, key: ServiceType, count_max: int) -> Sequence[ServiceView]:
+    def services_of_type(self, namespace: bytes, key: ServiceType, count_max: int) -> Sequence[ServiceRoster]:
         """Return up to ``count_max`` services that offer a type."""
 
     def ptr_names(self, address: bytes) -> PtrNames | None:
@@ -324,27 +324,27 @@ class Zone:
         self._marked: dict[InstanceKey, Instance] = {}  # the registry's suspects, whether or not their marks count here
         self._is_stale = False
         self._has_agent = True
-        self._with_failover: set[ServiceView] = set()
-        self._names: dict[bytes, dict[bytes, ServiceView]] = {}  # the services that exist in DNS
-        self._absent: dict[tuple[bytes, bytes], ServiceView] = {}  # the others, such as those with no ready instance
-        self._types: dict[bytes, dict[ServiceType, RoundRobin[ServiceView]]] = {}  # by namespace
+        self._with_failover: set[ServiceRoster] = set()
+        self._names: dict[bytes, dict[bytes, ServiceRoster]] = {}  # the services that exist in DNS
+        self._absent: dict[tuple[bytes, bytes], ServiceRoster] = {}  # the others, such as those with no ready instance
+        self._types: dict[bytes, dict[ServiceType, RoundRobin[ServiceRoster]]] = {}  # by namespace
         self._ptr_index = PtrIndex()
-        # Views and their budget refer to each other, and a worker excludes its zone from garbage collection.
+        # Rosters and their budget refer to each other, and a worker excludes its zone from garbage collection.
         weakref.finalize(self, self.budget.clear).atexit = False
 
-    def find(self, namespace: bytes, service: bytes) -> ServiceView | None:
+    def find(self, namespace: bytes, service: bytes) -> ServiceRoster | None:
         """Return the service if its name exists in DNS."""
         services = self._names.get(namespace)
         return services.get(service) if services is not None else None
 
-    def find_mirror(self, namespace: bytes, service: bytes, site: str) -> ServiceView | None:
+    def find_mirror(self, namespace: bytes, service: bytes, site: str) -> ServiceRoster | None:
         """Return a service at another site if it has a ready instance there."""
-        view = self.mirrors.sites(namespace, service).get(site)
-        return view if view is not None and view.has_instances() else None
+        roster = self.mirrors.sites(namespace, service).get(site)
+        return roster if roster is not None and roster.has_instances() else None
 
-    def find_everywhere(self, namespace: bytes, service: bytes, is_wanted: InstanceFilter) -> dict[str, ServiceView]:
-        """Return the complete views of a service by site."""
-        return views_by_site(self, namespace, service)
+    def find_everywhere(self, namespace: bytes, service: bytes, is_wanted: InstanceFilter) -> dict[str, ServiceRoster]:
+        """Return the complete rosters of a service by site."""
+        return rosters_by_site(self, namespace, service)
 
     def has_namespace(self, namespace: bytes) -> bool:
         """Return whether any name exists below ``<namespace>.svc``."""
@@ -354,7 +354,7 @@ class Zone:
         """Return the DNS-SD service types in a namespace."""
         return self._types.get(namespace, ())
 
-    def services_of_type(self, namespace: bytes, key: ServiceType, count_max: int) -> Sequence[ServiceView]:
+    def services_of_type(self, namespace: bytes, key: ServiceType, count_max: int) -> Sequence[ServiceRoster]:
         """Return up to ``count_max`` services that offer a type."""
         rotation = self._types.get(namespace, {}).get(key)
         return rotation.select(count_max) if rotation is not None else ()
@@ -367,7 +367,7 @@ class Zone:
         """Iterate over the addresses within ``prefix`` that have a PTR record."""
         return self._ptr_index.addresses_below(prefix)
 
-    def services(self, namespace: bytes) -> Iterable[ServiceView]:
+    def services(self, namespace: bytes) -> Iterable[ServiceRoster]:
         """Return the services of a namespace whose name exists."""
         return self._names.get(namespace, {}).values()
 
@@ -375,7 +375,7 @@ class Zone:
         """Return whether any address within ``prefix`` has a PTR record."""
         return self._ptr_index.has_address_below(prefix)
 
-    def views(self) -> Iterator[ServiceView]:
+    def rosters(self) -> Iterator[ServiceRoster]:
         """Iterate over all local services, including those whose name does not exist."""
         return chain(*[services.values() for services in self._names.values()], self._absent.values())
 
@@ -389,11 +389,11 @@ class Zone:
             if sites.SEPARATOR in namespace:
                 yield from self._load_mirrored(namespace, service, instances)
                 continue
-            view = self._view(namespace, service)
-            types = view.types()
+            roster = self._roster(namespace, service)
+            types = roster.types()
             # A pseudo-instance may describe a host, which only put_instance notes. The same holds for marks.
             is_plain = bool(namespace) and not any(map(_MARKS_OF, instances))
-            published = view.load(instances, self.origin.settings.has_networks) if is_plain else None
+            published = roster.load(instances, self.origin.settings.has_networks) if is_plain else None
             if published is None:
                 for spec in instances:
                     self.put_instance(spec)
@@ -402,17 +402,17 @@ class Zone:
                 self._ptr_index.add_instances(published)
                 for spec in filter(_MIRROR_OF, published):
                     self.mirrors.replace_node(None, spec)
-                self._reindex(view, types)
+                self._reindex(roster, types)
                 yield
 
     def _load_mirrored(self, namespace: str, service: str, specs: Sequence[Instance]) -> Iterator[None]:
-        local, site, view = self._site_view(namespace, service)
-        if view.load(specs, self.origin.settings.has_networks) is None:
+        local, site, roster = self._site_roster(namespace, service)
+        if roster.load(specs, self.origin.settings.has_networks) is None:
             for spec in specs:
                 self.put_instance(spec)
                 yield
         else:
-            self._reindex_site(local, site, view)
+            self._reindex_site(local, site, roster)
             yield
 
     def put_instance(self, spec: Instance) -> Instance | None:
@@ -445,10 +445,10 @@ class Zone:
             return marks.unmarked(spec)
         return marks.believed(spec, self.origin.position.agent, is_stale=self._is_stale)
 
-    def set_min_healthy(self, view: ServiceView) -> None:
-        """Bring the ``min_healthy`` of a view up to date. That is needed only if some client sees suspects in it."""
-        defaults = self._view(*DEFAULTS_SERVICE).settings
-        view.set_min_healthy(marks.min_healthy_ppm(view.key, view.settings, defaults))
+    def set_min_healthy(self, roster: ServiceRoster) -> None:
+        """Bring the ``min_healthy`` of a roster up to date. That is needed only if some client sees suspects in it."""
+        defaults = self._roster(*DEFAULTS_SERVICE).settings
+        roster.set_min_healthy(marks.min_healthy_ppm(roster.key, roster.settings, defaults))
 
     def _serve(self, spec: Instance) -> Instance | None:
         if spec.marks:
@@ -456,7 +456,7 @@ class Zone:
         if spec.mirror is not None:
             spec = without_unused_origin(spec)
         if sites.SEPARATOR in spec.namespace:
-            local, site, mirror = self._site_view(spec.namespace, spec.service)
+            local, site, mirror = self._site_roster(spec.namespace, spec.service)
             self._put(mirror, spec)
             self._reindex_site(local, site, mirror)
             return None
@@ -465,14 +465,14 @@ class Zone:
                 self._put_address(spec.id, spec.host)
                 return None
             self._note_host((spec.namespace, spec.service, spec.id), spec)
-        view = self._view(spec.namespace, spec.service)
-        types = view.types()
-        old = self._put(view, spec)
-        new = spec if is_published(spec, view.settings) else None
+        roster = self._roster(spec.namespace, spec.service)
+        types = roster.types()
+        old = self._put(roster, spec)
+        new = spec if is_published(spec, roster.settings) else None
         self._ptr_index.replace_instance(old, new)
         if spec.mirror is not None or (old is not None and old.mirror is not None):
             self.mirrors.replace_node(old, new)
-        self._reindex(view, types)
+        self._reindex(roster, types)
         return old
 
     def _note_host(self, key: InstanceKey, spec: Instance | None) -> None:
@@ -492,20 +492,20 @@ class Zone:
         service = service_addresses.service_of(key)
         if service is None:
             return
-        view = self._view(*service)
+        roster = self._roster(*service)
         is_news = self.hosts.own is not None  # a full sync describes this host last
-        self.service_addresses.put(view, service_addresses.read(value.encode()), is_news=is_news)
-        self._reindex(view, view.types())
+        self.service_addresses.put(roster, service_addresses.read(value.encode()), is_news=is_news)
+        self._reindex(roster, roster.types())
 
-    def _put(self, view: ServiceView, spec: Instance) -> Instance | None:
+    def _put(self, roster: ServiceRoster, spec: Instance) -> Instance | None:
         if spec.networks:
             self.networks = self.networks.with_subnets_of(spec)
-            view.add_network_views(spec, self.networks.names)
-        old = view.put(spec)
+            roster.add_network_rosters(spec, self.networks.names)
+        old = roster.put(spec)
         if spec.marks:
-            self.set_min_healthy(view)
-        if view.selects():
-            view.keep_selected(self.origin)
+            self.set_min_healthy(roster)
+        if roster.selects():
+            roster.keep_selected(self.origin)
         return old
 
     def drop_instance(self, namespace: str, service: str, instance_id: str) -> Instance | None:
@@ -520,17 +520,17 @@ class Zone:
         return self._withdraw(namespace, service, instance_id)
 
     def drop_together(self, namespace: str, service: str, instance_ids: Set[str]) -> list[Instance] | None:
-        """Remove several instances of a local service, like :meth:`ServiceView.drop_together`."""
+        """Remove several instances of a local service, like :meth:`ServiceRoster.drop_together`."""
         if sites.is_mirror(namespace) or (namespace, service) in self.overridden:
             return None
-        view = self._view(namespace, service)
-        types = view.types()
-        if (removed := view.drop_together(instance_ids)) is not None:
+        roster = self._roster(namespace, service)
+        types = roster.types()
+        if (removed := roster.drop_together(instance_ids)) is not None:
             if self._marked:
                 for instance_id in instance_ids:
                     self._marked.pop((namespace, service, instance_id), None)
             self._unpublish(removed)
-            self._reindex(view, types)
+            self._reindex(roster, types)
         return removed
 
     def _unpublish(self, specs: Sequence[Instance]) -> None:
@@ -540,7 +540,7 @@ class Zone:
 
     def _withdraw(self, namespace: str, service: str, instance_id: str) -> Instance | None:
         if sites.SEPARATOR in namespace:
-            local, site, mirror = self._site_view(namespace, service)
+            local, site, mirror = self._site_roster(namespace, service)
             mirror.drop(instance_id)
             self._reindex_site(local, site, mirror)
             return None
@@ -549,13 +549,13 @@ class Zone:
                 self._put_address(instance_id, "")
                 return None
             self._note_host((namespace, service, instance_id), None)
-        view = self._view(namespace, service)
-        types = view.types()
-        old = view.drop(instance_id)
+        roster = self._roster(namespace, service)
+        types = roster.types()
+        old = roster.drop(instance_id)
         self._ptr_index.replace_instance(old, None)
         if old is not None and old.mirror is not None:
             self.mirrors.replace_node(old, None)
-        self._reindex(view, types)
+        self._reindex(roster, types)
         return old
 
     def override(self, key: InstanceKey, spec: Instance | None) -> None:
@@ -564,8 +564,8 @@ class Zone:
         stored = self.overridden.setdefault((namespace, service), {})
         if instance_id not in stored:
             is_local = not sites.is_mirror(namespace)
-            view = self._view(namespace, service) if is_local else self._site_view(namespace, service)[2]
-            stored[instance_id] = self._marked.get(key) or view.instance(instance_id)
+            roster = self._roster(namespace, service) if is_local else self._site_roster(namespace, service)[2]
+            stored[instance_id] = self._marked.get(key) or roster.instance(instance_id)
         if self.undelivered.note(key, spec):
             self._report_undelivered()
         self._serve_or_withdraw(key, spec)
@@ -599,19 +599,19 @@ class Zone:
         if self.undelivered.has((namespace, service, instance_id)):
             self._report_undelivered()
         is_local = not sites.is_mirror(namespace)
-        return old if old and is_local and is_published(old, self._view(namespace, service).settings) else None
+        return old if old and is_local and is_published(old, self._roster(namespace, service).settings) else None
 
     def prepare_service(self, spec: Service, has_time: Callable[[], bool]) -> Iterator[None]:
         """Prepare a new policy in short steps while there is time. Call :meth:`set_service` directly after the last."""
         if spec.policy is None:
             return
-        local = self._view(spec.namespace, spec.name)
+        local = self._roster(spec.namespace, spec.name)
         mirrors = self.mirrors.sites(local.namespace, local.name)
-        views = [local, *(view for site, view in mirrors.items() if may_fail_over(spec.policy.failover, site))]
-        # All views must keep their selectors until the last step, because queries are served in between.
+        rosters = [local, *(roster for site, roster in mirrors.items() if may_fail_over(spec.policy.failover, site))]
+        # All rosters must keep their selectors until the last step, because queries are served in between.
         prepared = []
-        for view in views:
-            prepared += yield from view.prepare_policy(self.origin, spec.policy, has_time)
+        for roster in rosters:
+            prepared += yield from roster.prepare_policy(self.origin, spec.policy, has_time)
         for index, selector in prepared:
             index.selector = selector
 
@@ -623,12 +623,12 @@ class Zone:
     def set_service(self, namespace: str, service: str, spec: Service | None) -> None:
         """Set or remove a service's settings, except in a mirror namespace. Call :meth:`republish` afterward."""
         if not sites.is_mirror(namespace):
-            view = self._view(namespace, service)
-            if publishes_not_ready(spec) != publishes_not_ready(view.settings):
+            roster = self._roster(namespace, service)
+            if publishes_not_ready(spec) != publishes_not_ready(roster.settings):
                 self.unsettled.add((namespace, service))
-            self._configure(view, spec)
-            affected_views = list(self.views()) if view.key == DEFAULTS_SERVICE else [view]
-            for affected in affected_views:
+            self._configure(roster, spec)
+            affected_rosters = list(self.rosters()) if roster.key == DEFAULTS_SERVICE else [roster]
+            for affected in affected_rosters:
                 affected.drop_audiences()  # they may see suspects of their own
                 if affected.suspects:
                     self.set_min_healthy(affected)
@@ -641,7 +641,7 @@ class Zone:
         """
         for key in list(self.unsettled):
             overridden = self.overridden.get(key, ())
-            for spec in self._view(*key).misplaced():
+            for spec in self._roster(*key).misplaced():
                 if spec.id in overridden:
                     self._serve(spec)
                 else:
@@ -649,22 +649,22 @@ class Zone:
                 yield
             self.unsettled.remove(key)
 
-    def _view(self, namespace: str, service: str) -> ServiceView:
-        """Return a service's view, or a new one that :meth:`_reindex` stores if it is no longer empty."""
+    def _roster(self, namespace: str, service: str) -> ServiceRoster:
+        """Return a service's roster, or a new one that :meth:`_reindex` stores if it is no longer empty."""
         namespace_label, label = namespace.encode(), service.encode()
-        view = self.find(namespace_label, label) or self._absent.get((namespace_label, label))
-        return view or ServiceView(namespace, service, self.origin.wire, budget=self.budget)
+        roster = self.find(namespace_label, label) or self._absent.get((namespace_label, label))
+        return roster or ServiceRoster(namespace, service, self.origin.wire, budget=self.budget)
 
-    def _site_view(self, namespace: str, service: str) -> tuple[ServiceView, str, SiteView]:
-        """Return the local view, the site and its view for a service in a mirror namespace."""
+    def _site_roster(self, namespace: str, service: str) -> tuple[ServiceRoster, str, SiteRoster]:
+        """Return the local roster, the site and its roster for a service in a mirror namespace."""
         local_namespace, site = sites.split(namespace)
-        local = self._view(local_namespace, service)
-        return local, site, self.mirrors.view(local, site)
+        local = self._roster(local_namespace, service)
+        return local, site, self.mirrors.roster(local, site)
 
-    def _reindex_site(self, local: ServiceView, site: str, view: SiteView) -> None:
+    def _reindex_site(self, local: ServiceRoster, site: str, roster: SiteRoster) -> None:
         """Update the indexes after a change at another site."""
         had_sites = bool(self.mirrors.all_sites)
-        self.mirrors.store(local, site, view)
+        self.mirrors.store(local, site, roster)
         if had_sites != bool(self.mirrors.all_sites):
             self._choose_origin()
         if local in self._with_failover:
@@ -674,81 +674,81 @@ class Zone:
         has_sites = self._has_site_syncs or bool(self.mirrors.all_sites or self._with_failover)
         self.origin = self._configured.for_cluster(consul_zone=self._has_consul_zone, has_sites=has_sites)
 
-    def _configure(self, view: ServiceView, settings: Service | None) -> tuple[list[Instance], list[Instance]]:
+    def _configure(self, roster: ServiceRoster, settings: Service | None) -> tuple[list[Instance], list[Instance]]:
         """Change the settings. Return the instances that this unpublished and those that it published."""
-        types = view.types()
-        self._ptr_index.replace_service(view.settings, settings)
-        self._update_aliases(view, settings)
-        removed, added = view.configure(settings)
+        types = roster.types()
+        self._ptr_index.replace_service(roster.settings, settings)
+        self._update_aliases(roster, settings)
+        removed, added = roster.configure(settings)
         self._unpublish(removed)
         self._ptr_index.add_instances(added)
         for spec in filter(_MIRROR_OF, added):
             self.mirrors.replace_node(None, spec)
-        self.mirrors.configure(view)
-        if bool(view.failover) != (view in self._with_failover):
-            self._with_failover ^= {view}
+        self.mirrors.configure(roster)
+        if bool(roster.failover) != (roster in self._with_failover):
+            self._with_failover ^= {roster}
             self._choose_origin()
-        self._reindex(view, types)
+        self._reindex(roster, types)
         return removed, added
 
-    def _update_aliases(self, view: ServiceView, settings: Service | None) -> None:
+    def _update_aliases(self, roster: ServiceRoster, settings: Service | None) -> None:
         """Index the new aliases of a service, and invalidate the responses that they may change."""
-        old, new = (() if spec is None else spec.aliases for spec in (view.settings, settings))
+        old, new = (() if spec is None else spec.aliases for spec in (roster.settings, settings))
         if old == new:
             return
-        keys = self.aliases.update(view.key, old, new)
-        for displaced in (self.origin.static_view, *[self._view(*key) for key in keys]):
+        keys = self.aliases.update(roster.key, old, new)
+        for displaced in (self.origin.static_roster, *[self._roster(*key) for key in keys]):
             displaced.report_change(None)
 
-    def _reindex(self, view: ServiceView, previous_types: frozenset[ServiceType]) -> None:
+    def _reindex(self, roster: ServiceRoster, previous_types: frozenset[ServiceType]) -> None:
         """Update the indexes by name and by type after a change."""
-        namespace, exists = view.namespace, view.exists()
+        namespace, exists = roster.namespace, roster.exists()
         if self.mirrors.all_sites:
-            self.mirrors.report_change(view)
-            exists = exists or (view in self._with_failover and has_failover_instances(self, view))
+            self.mirrors.report_change(roster)
+            exists = exists or (roster in self._with_failover and has_failover_instances(self, roster))
         if not namespace:
-            self._on_pseudo_change(view)
-        if (types := view.types()) is not previous_types:
-            self._reindex_types(view, previous_types, types)
+            self._on_pseudo_change(roster)
+        if (types := roster.types()) is not previous_types:
+            self._reindex_types(roster, previous_types, types)
         services = self._names.get(namespace)
-        if exists and services is not None and view.name in services:
+        if exists and services is not None and roster.name in services:
             return
-        self._absent.pop((namespace, view.name), None)
+        self._absent.pop((namespace, roster.name), None)
         if exists:
-            self._names.setdefault(namespace, {})[view.name] = view
-            self.service_addresses.note_new_name(view)
+            self._names.setdefault(namespace, {})[roster.name] = roster
+            self.service_addresses.note_new_name(roster)
             return
-        if services is not None and services.pop(view.name, None) is not None and not services:
+        if services is not None and services.pop(roster.name, None) is not None and not services:
             del self._names[namespace]
-        if not view.is_empty():
-            self._absent[namespace, view.name] = view
+        if not roster.is_empty():
+            self._absent[namespace, roster.name] = roster
 
-    def _on_pseudo_change(self, view: ServiceView) -> None:
+    def _on_pseudo_change(self, roster: ServiceRoster) -> None:
         """Apply a change of the cluster settings or of the syncs that mirror sites."""
-        if (view.namespace, view.name) == CONSUL_SWITCH:
-            self._has_consul_zone = view.exists()
+        if (roster.namespace, roster.name) == CONSUL_SWITCH:
+            self._has_consul_zone = roster.exists()
             self._choose_origin()
-        elif (view.namespace, view.name) == SITE_SYNCS:
-            self._has_site_syncs = view.exists()
+        elif (roster.namespace, roster.name) == SITE_SYNCS:
+            self._has_site_syncs = roster.exists()
             self._choose_origin()
-            stale = frozenset(filter(None, map(sync_keys.stale_site, view.published)))
+            stale = frozenset(filter(None, map(sync_keys.stale_site, roster.published)))
             if stale != self.mirrors.stale:
                 self.mirrors.stale = stale
                 for service in self._with_failover:
                     service.report_change()
 
-    def _reindex_types(self, view: ServiceView, old: frozenset[ServiceType], new: frozenset[ServiceType]) -> None:
-        types = self._types.setdefault(view.namespace, {})
+    def _reindex_types(self, roster: ServiceRoster, old: frozenset[ServiceType], new: frozenset[ServiceType]) -> None:
+        types = self._types.setdefault(roster.namespace, {})
         for key in sorted(old - new) if old else ():
-            types[key].remove(view, None)
+            types[key].remove(roster, None)
             if not types[key]:
                 del types[key]
         for key in sorted(new - old):
             if key not in types:
                 types[key] = RoundRobin()
-            types[key].add(view, None)
+            types[key].add(roster, None)
         if not types:
-            del self._types[view.namespace]
+            del self._types[roster.namespace]
 
 
 def has_namespace(catalog: Catalog, namespace: bytes) -> bool:
@@ -756,20 +756,20 @@ def has_namespace(catalog: Catalog, namespace: bytes) -> bool:
     return catalog.has_namespace(namespace) or (catalog.offers is not None and catalog.offers.has_namespace(namespace))
 
 
-def find_at(catalog: Catalog, namespace: bytes, service: bytes, site: str) -> ServiceView | None:
+def find_at(catalog: Catalog, namespace: bytes, service: bytes, site: str) -> ServiceRoster | None:
     """Return a service at this site or at another, if it has a published instance there."""
     is_local = site == catalog.origin.site
-    view = catalog.find(namespace, service) if is_local else catalog.find_mirror(namespace, service, site)
-    return view if view is not None and view.has_instances() else None
+    roster = catalog.find(namespace, service) if is_local else catalog.find_mirror(namespace, service, site)
+    return roster if roster is not None and roster.has_instances() else None
 
 
-def views_by_site(catalog: Catalog, namespace: bytes, service: bytes) -> dict[str, ServiceView]:
-    """Return the views of a service that have a published instance, including the local one, sorted by site."""
+def rosters_by_site(catalog: Catalog, namespace: bytes, service: bytes) -> dict[str, ServiceRoster]:
+    """Return the rosters of a service that have a published instance, including the local one, sorted by site."""
     names = sorted({catalog.origin.site, *catalog.mirrors.sites(namespace, service)})
-    return {site: view for site in names if (view := find_at(catalog, namespace, service, site)) is not None}
+    return {site: roster for site in names if (roster := find_at(catalog, namespace, service, site)) is not None}
 
 
-def has_failover_instances(catalog: Catalog, local: ServiceView) -> bool:
+def has_failover_instances(catalog: Catalog, local: ServiceRoster) -> bool:
     """Return whether a site in the failover list of a service has a ready instance of it."""
     key = local.namespace, local.name
     listed = (site for site in catalog.mirrors.sites(*key) if may_fail_over(local.failover, site))

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from discovery.dns.zone.catalog import Catalog, InstanceFilter
 from discovery.dns.zone.reverse import Prefix, PtrNames
-from discovery.dns.zone.service import ServiceType, ServiceView
+from discovery.dns.zone.service import ServiceRoster, ServiceType
 from discovery.dns.zone.service_addresses import Offer, Offers
 from discovery.traffic.container_names import Environment
 
@@ -42,16 +42,16 @@ class EnvironmentCatalog:
         """The SOA serial."""
         return self._catalog.serial
 
-    def find(self, namespace: bytes, service: bytes) -> ServiceView | None:
+    def find(self, namespace: bytes, service: bytes) -> ServiceRoster | None:
         """Return the service if its name exists in DNS."""
         return self._catalog.find(self._meant(namespace, service), service)
 
-    def find_mirror(self, namespace: bytes, service: bytes, site: str) -> ServiceView | None:
+    def find_mirror(self, namespace: bytes, service: bytes, site: str) -> ServiceRoster | None:
         """Return a service at another site if it has a ready instance there."""
         return self._catalog.find_mirror(self._meant(namespace, service), service, site)
 
-    def find_everywhere(self, namespace: bytes, service: bytes, is_wanted: InstanceFilter) -> dict[str, ServiceView]:
-        """Return the views of a service by site."""
+    def find_everywhere(self, namespace: bytes, service: bytes, is_wanted: InstanceFilter) -> dict[str, ServiceRoster]:
+        """Return the rosters of a service by site."""
         return self._catalog.find_everywhere(self._meant(namespace, service), service, is_wanted)
 
     def has_namespace(self, namespace: bytes) -> bool:
@@ -62,7 +62,7 @@ class EnvironmentCatalog:
         """Return the DNS-SD service types in a namespace."""
         return self._catalog.types(self._meant(namespace))
 
-    def services_of_type(self, namespace: bytes, key: ServiceType, count_max: int) -> Sequence[ServiceView]:
+    def services_of_type(self, namespace: bytes, key: ServiceType, count_max: int) -> Sequence[ServiceRoster]:
         """Return up to ``count_max`` services that offer a type."""
         return self._catalog.services_of_type(self._meant(namespace), key, count_max)
 

@@ -15,7 +15,7 @@ ByPort = dict[bytes, dict[bytes, PriorityRoundRobin[PublishedInstance]]]
 
 
 class InstanceIndex:
-    """The published instances of one service. :class:`discovery.dns.zone.service.ServiceView` describes the fields."""
+    """The published instances of one service. :class:`.service.ServiceRoster` describes the fields."""
 
     __slots__ = ("hosts", "ports", "published", "selector", "tags", "with_named_ports", "with_ports")
 

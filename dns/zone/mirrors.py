@@ -1,7 +1,7 @@
 """A DNS worker's index of what syncs have mirrored: the services of other sites, and Consul nodes. No I/O.
 
-The service ``web`` in the mirror namespace ``default@east`` is a :class:`SiteView` that is filed under the local
-service ``web`` in ``default``. Failover, the cluster set and the Consul zone all read that one view.
+The service ``web`` in the mirror namespace ``default@east`` is a :class:`SiteRoster` that is filed under the local
+service ``web`` in ``default``. Failover, the cluster set and the Consul zone all read that one roster.
 """
 
 from __future__ import annotations
@@ -19,38 +19,38 @@ from msgspec.structs import replace
 from discovery.dns.protocol.name import NAME_BYTES_MAX, SITE_LABEL
 from discovery.dns.zone.budget import IndexBudget
 from discovery.dns.zone.instance import PublishedInstance
-from discovery.dns.zone.service import ServiceView
+from discovery.dns.zone.service import ServiceRoster
 from discovery.model import Instance, Mirror, Service
 from discovery.naming import sites
 from discovery.reserved_keys import consul_names
 
-_NO_VIEWS: Final[Mapping[str, SiteView]] = MappingProxyType({})
+_NO_ROSTERS: Final[Mapping[str, SiteRoster]] = MappingProxyType({})
 
 
-class SiteView(ServiceView):
+class SiteRoster(ServiceRoster):
     """The instances of a service at another site. It has the namespace and name of the local service."""
 
     __slots__ = ()
 
     @classmethod
-    def of(cls, local: ServiceView, site: str, network: str | None, budget: IndexBudget | None) -> SiteView:
-        """Return an empty view whose names are below ``SITE._site`` of a local service."""
-        view = cls(*local.key, b"", network, budget)
-        view.name = local.name
-        view.wire = b"%c%b%c%b%b" % (len(site), site.encode(), len(SITE_LABEL), SITE_LABEL, local.wire)
-        view.configure(site_settings(local.settings, site))
-        return view
+    def of(cls, local: ServiceRoster, site: str, network: str | None, budget: IndexBudget | None) -> SiteRoster:
+        """Return an empty roster whose names are below ``SITE._site`` of a local service."""
+        roster = cls(*local.key, b"", network, budget)
+        roster.name = local.name
+        roster.wire = b"%c%b%c%b%b" % (len(site), site.encode(), len(SITE_LABEL), SITE_LABEL, local.wire)
+        roster.configure(site_settings(local.settings, site))
+        return roster
 
     def target_name(self, instance: PublishedInstance) -> bytes:
         """Return the wire name for an SRV or SVCB target, or ``b""`` if no name of the instance fits."""
         return fitting_target(self, instance, self.wire)
 
 
-def fitting_target(view: ServiceView, instance: PublishedInstance, domain: bytes) -> bytes:
+def fitting_target(roster: ServiceRoster, instance: PublishedInstance, domain: bytes) -> bytes:
     """Return an instance's alias, or its name below ``domain``. Return ``b""`` if even its unique label is too long."""
     if instance.alias:
         return instance.alias
-    for label in (view.target(instance), instance.unique_label):
+    for label in (roster.target(instance), instance.unique_label):
         if 1 + len(label) + len(domain) <= NAME_BYTES_MAX:
             return bytes((len(label),)) + label + domain
     return b""
@@ -96,13 +96,13 @@ class AllSites:
     """The state behind the cluster set's answers for one service.
 
     Attributes:
-        view: stands in for the service in the response cache. It reports a change at any site.
+        roster: stands in for the service in the response cache. It reports a change at any site.
     """
 
-    __slots__ = ("_first_turn", "_turns", "view")
+    __slots__ = ("_first_turn", "_turns", "roster")
 
-    def __init__(self, view: ServiceView, first_turn: int = 0) -> None:
-        self.view = view
+    def __init__(self, roster: ServiceRoster, first_turn: int = 0) -> None:
+        self.roster = roster
         self._first_turn = first_turn
         self._turns: dict[int, Iterator[int]] = {}
 
@@ -112,7 +112,7 @@ class AllSites:
 
 
 class Mirrors(Protocol):
-    """The data about mirrors that lookups need besides their views. Namespaces are the local ones."""
+    """The data about mirrors that lookups need besides their rosters. Namespaces are the local ones."""
 
     @property
     def stale(self) -> Collection[str]:
@@ -142,68 +142,68 @@ class MirrorTable:
         self.stale: frozenset[str] = frozenset()
         self.all_sites: Final[Counter[str]] = Counter()  # the number of services of each
         self._budget = budget
-        self._views: dict[bytes, dict[bytes, dict[str, SiteView]]] = {}  # by namespace, service and site
+        self._rosters: dict[bytes, dict[bytes, dict[str, SiteRoster]]] = {}  # by namespace, service and site
         self._combined: dict[tuple[bytes, bytes], AllSites] = {}  # only of services that were queried
         self._nodes: dict[bytes, Counter[Mirror]] = {}  # during a change, a node's instances can disagree
 
-    def sites(self, namespace: bytes, service: bytes) -> Mapping[str, SiteView]:
-        """Return the views of a service by site, whether or not their instances are ready."""
-        services = self._views.get(namespace)
-        return _NO_VIEWS if services is None else services.get(service, _NO_VIEWS)
+    def sites(self, namespace: bytes, service: bytes) -> Mapping[str, SiteRoster]:
+        """Return the rosters of a service by site, whether or not their instances are ready."""
+        services = self._rosters.get(namespace)
+        return _NO_ROSTERS if services is None else services.get(service, _NO_ROSTERS)
 
     def has_namespace(self, namespace: bytes) -> bool:
         """Return whether any site has an instance in a namespace."""
-        return namespace in self._views
+        return namespace in self._rosters
 
     def combined(self, namespace: bytes, service: bytes) -> AllSites:
         """Return the cluster set's state for a service that has :meth:`sites`."""
         state = self._combined.get((namespace, service))
         if state is None:
-            view = ServiceView(namespace.decode(), service.decode(), b"", budget=self._budget)
-            state = self._combined[namespace, service] = AllSites(view)
+            roster = ServiceRoster(namespace.decode(), service.decode(), b"", budget=self._budget)
+            state = self._combined[namespace, service] = AllSites(roster)
         return state
 
     def node(self, label: bytes) -> Mirror | None:
         """Return the Consul node of this lower-case name, if a published instance was mirrored from it."""
         return next(reversed(self._nodes.get(label, {})), None)
 
-    def view(self, local: ServiceView, site: str) -> SiteView:
-        """Return a site's view of a service, or a new one that :meth:`store` keeps if it has instances."""
-        return self.sites(local.namespace, local.name).get(site) or SiteView.of(local, site, None, self._budget)
+    def roster(self, local: ServiceRoster, site: str) -> SiteRoster:
+        """Return a site's roster of a service, or a new one that :meth:`store` keeps if it has instances."""
+        return self.sites(local.namespace, local.name).get(site) or SiteRoster.of(local, site, None, self._budget)
 
-    def store(self, local: ServiceView, site: str, view: SiteView) -> None:
-        """Add or remove a site's view after a change, and invalidate the responses that depend on it."""
+    def store(self, local: ServiceRoster, site: str, roster: SiteRoster) -> None:
+        """Add or remove a site's roster after a change, and invalidate the responses that depend on it."""
         namespace, service = local.namespace, local.name
-        views = self.sites(namespace, service)
-        if not views or may_fail_over(local.failover, site):  # without sites, the cluster set depends on ``local``
+        rosters = self.sites(namespace, service)
+        if not rosters or may_fail_over(local.failover, site):  # without sites, the cluster set depends on ``local``
             local.report_change()
         self.report_change(local)
-        if view.is_vacant() != (site in views):
+        if roster.is_vacant() != (site in rosters):
             return
-        if site not in views:
-            self._views.setdefault(namespace, {}).setdefault(service, {})[intern(site)] = view
+        if site not in rosters:
+            self._rosters.setdefault(namespace, {}).setdefault(service, {})[intern(site)] = roster
             self.all_sites[site] += 1
             return
-        del self._views[namespace][service][site]
+        del self._rosters[namespace][service][site]
         self.all_sites[site] -= 1
         if not self.all_sites[site]:
             del self.all_sites[site]
-        if not views:
+        if not rosters:
             self._combined.pop((namespace, service), None)
-            del self._views[namespace][service]
-            if not self._views[namespace]:
-                del self._views[namespace]
+            del self._rosters[namespace][service]
+            if not self._rosters[namespace]:
+                del self._rosters[namespace]
 
-    def report_change(self, local: ServiceView) -> None:
+    def report_change(self, local: ServiceRoster) -> None:
         """Invalidate the cluster set's responses for a service."""
         if (state := self._combined.get((local.namespace, local.name))) is not None:
-            state.view.report_change()
+            state.roster.report_change()
 
-    def configure(self, local: ServiceView) -> None:
+    def configure(self, local: ServiceRoster) -> None:
         """Pass the new settings of a local service on to its sites."""
-        for site, view in self.sites(local.namespace, local.name).items():
-            if (settings := site_settings(local.settings, site)) != view.settings:
-                view.configure(settings)
+        for site, roster in self.sites(local.namespace, local.name).items():
+            if (settings := site_settings(local.settings, site)) != roster.settings:
+                roster.configure(settings)
 
     def replace_node(self, old: Instance | None, new: Instance | None) -> None:
         """Update the mirrored nodes after a published instance was added, replaced or removed."""

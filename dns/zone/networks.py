@@ -8,35 +8,35 @@ from typing import Final
 
 from discovery import limits
 from discovery.dns.zone.audience import Audience
-from discovery.dns.zone.catalog import InstanceFilter, Origin, Zone, has_failover_instances, views_by_site
+from discovery.dns.zone.catalog import InstanceFilter, Origin, Zone, has_failover_instances, rosters_by_site
 from discovery.dns.zone.ptr_index import relative_name
 from discovery.dns.zone.reverse import Prefix, PtrNames
-from discovery.dns.zone.service import ServiceType, ServiceView, is_published
+from discovery.dns.zone.service import ServiceRoster, ServiceType, is_published
 from discovery.dns.zone.service_addresses import Offers, TableOffers
 
-_VIEW_INSTANCES: Final = 2  # a view without instances takes about as much memory as this many
+_ROSTER_INSTANCES: Final = 2  # a roster without instances takes about as much memory as this many
 
 
-class AudienceViews:
-    """The services that have views for audiences, and the approximate number of instances in those views."""
+class AudienceRosters:
+    """The services that have rosters for audiences, and the approximate number of instances in those rosters."""
 
     def __init__(self) -> None:
         self.is_full = False
-        self._services: Final[set[ServiceView]] = set()
+        self._services: Final[set[ServiceRoster]] = set()
         self._instances = 0
 
-    def get(self, service: ServiceView, audience: Audience) -> ServiceView:
-        """Return the view of a service for an audience, creating it on first use. Raises ``IndexIncomplete``."""
-        while (view := service.for_audience(audience)) is None:
+    def get(self, service: ServiceRoster, audience: Audience) -> ServiceRoster:
+        """Return the roster of a service for an audience, creating it on first use. Raises ``IndexIncomplete``."""
+        while (roster := service.for_audience(audience)) is None:
             copied = service.add_audience(audience)
             self._services.add(service)
             # One large service must not fill the table, or every query would index it again.
-            self._instances += _VIEW_INSTANCES + min(copied, limits.DNS_AUDIENCE_INSTANCES_MAX // 8)
+            self._instances += _ROSTER_INSTANCES + min(copied, limits.DNS_AUDIENCE_INSTANCES_MAX // 8)
             self.is_full = self._instances > limits.DNS_AUDIENCE_INSTANCES_MAX
-        return view
+        return roster
 
     def clear(self) -> None:
-        """Drop all views. No query may be in progress, because its response would never be invalidated."""
+        """Drop all rosters. No query may be in progress, because its response would never be invalidated."""
         while self._services:
             self._services.pop().drop_audiences()
         self._instances = 0
@@ -51,7 +51,7 @@ class NetworkCatalog:
     raise :class:`discovery.dns.zone.build.IndexIncomplete`.
     """
 
-    def __init__(self, zone: Zone, audience: Audience, views: AudienceViews) -> None:
+    def __init__(self, zone: Zone, audience: Audience, rosters: AudienceRosters) -> None:
         self.origin: Origin = zone.origin
         self.aliases = zone.aliases
         self.mirrors = zone.mirrors
@@ -60,36 +60,36 @@ class NetworkCatalog:
             self.offers = TableOffers(zone.service_addresses, audience.balancer)
         self._zone = zone
         self._audience = audience
-        self._views = views
+        self._rosters = rosters
 
-    def _seen(self, view: ServiceView) -> ServiceView:
-        is_pseudo_service = not view.namespace
+    def _seen(self, roster: ServiceRoster) -> ServiceRoster:
+        is_pseudo_service = not roster.namespace
         sees_all = self._audience.viewpoint is None and self._audience.hidden is None
         if sees_all or is_pseudo_service:
-            return view.for_network(self._audience.network)
+            return roster.for_network(self._audience.network)
         if self._audience.viewpoint is not None and self._audience.viewpoint.silent_peers:
-            self._zone.set_min_healthy(view)
-        return self._views.get(view, self._audience)
+            self._zone.set_min_healthy(roster)
+        return self._rosters.get(roster, self._audience)
 
     @property
     def serial(self) -> int:
         """The SOA serial."""
         return self._zone.serial
 
-    def find(self, namespace: bytes, service: bytes) -> ServiceView | None:
+    def find(self, namespace: bytes, service: bytes) -> ServiceRoster | None:
         """Return the service if its name exists in DNS."""
-        view = self._zone.find(namespace, service)
-        return None if view is None else self._seen(view)
+        roster = self._zone.find(namespace, service)
+        return None if roster is None else self._seen(roster)
 
-    def find_mirror(self, namespace: bytes, service: bytes, site: str) -> ServiceView | None:
+    def find_mirror(self, namespace: bytes, service: bytes, site: str) -> ServiceRoster | None:
         """Return a service at another site if it has a ready instance there."""
-        view = self._zone.find_mirror(namespace, service, site)
-        seen = None if view is None else self._seen(view)
+        roster = self._zone.find_mirror(namespace, service, site)
+        seen = None if roster is None else self._seen(roster)
         return seen if seen is not None and seen.has_instances() else None
 
-    def find_everywhere(self, namespace: bytes, service: bytes, is_wanted: InstanceFilter) -> dict[str, ServiceView]:
-        """Return the complete views of a service by site."""
-        return views_by_site(self, namespace, service)
+    def find_everywhere(self, namespace: bytes, service: bytes, is_wanted: InstanceFilter) -> dict[str, ServiceRoster]:
+        """Return the complete rosters of a service by site."""
+        return rosters_by_site(self, namespace, service)
 
     def has_namespace(self, namespace: bytes) -> bool:
         """Return whether any name exists below ``<namespace>.svc``."""
@@ -99,9 +99,9 @@ class NetworkCatalog:
         """Return the DNS-SD service types in a namespace."""
         return self._zone.types(namespace)
 
-    def services_of_type(self, namespace: bytes, key: ServiceType, count_max: int) -> Sequence[ServiceView]:
+    def services_of_type(self, namespace: bytes, key: ServiceType, count_max: int) -> Sequence[ServiceRoster]:
         """Return up to ``count_max`` services that offer a type."""
-        return [self._seen(view) for view in self._zone.services_of_type(namespace, key, count_max)]
+        return [self._seen(roster) for roster in self._zone.services_of_type(namespace, key, count_max)]
 
     def ptr_names(self, address: bytes) -> PtrNames | None:
         """Return the PTR targets of an address."""
@@ -115,28 +115,28 @@ class NetworkCatalog:
 class CommittedCatalog(NetworkCatalog):
     """The catalog of an audience on another host, in which undelivered instances create no name."""
 
-    def _committed(self, view: ServiceView) -> ServiceView:
+    def _committed(self, roster: ServiceRoster) -> ServiceRoster:
         """Return the committed instances of a service, including those that are withheld from this audience."""
-        return self._views.get(view, Audience(hidden=self._zone.undelivered))
+        return self._rosters.get(roster, Audience(hidden=self._zone.undelivered))
 
-    def _changed_services(self, namespace: bytes) -> list[ServiceView]:
+    def _changed_services(self, namespace: bytes) -> list[ServiceRoster]:
         names = [name for parent, name in self._zone.undelivered.by_service if parent.encode() == namespace]
-        views = [self._zone.find(namespace, name.encode()) for name in names]
-        return [view for view in views if view is not None]
+        rosters = [self._zone.find(namespace, name.encode()) for name in names]
+        return [roster for roster in rosters if roster is not None]
 
-    def _has_name(self, view: ServiceView) -> bool:
+    def _has_name(self, roster: ServiceRoster) -> bool:
         undelivered = self._zone.undelivered
-        if view.key not in undelivered.by_service:
+        if roster.key not in undelivered.by_service:
             return True
-        stored = map(undelivered.stored, undelivered.by_service[view.key].values())
-        if any(spec is not None and is_published(spec, view.settings) for spec in stored):
+        stored = map(undelivered.stored, undelivered.by_service[roster.key].values())
+        if any(spec is not None and is_published(spec, roster.settings) for spec in stored):
             return True
-        return self._committed(view).exists() or has_failover_instances(self._zone, view)
+        return self._committed(roster).exists() or has_failover_instances(self._zone, roster)
 
-    def find(self, namespace: bytes, service: bytes) -> ServiceView | None:
+    def find(self, namespace: bytes, service: bytes) -> ServiceRoster | None:
         """Return the service if its name exists in DNS."""
-        view = self._zone.find(namespace, service)
-        return self._seen(view) if view is not None and self._has_name(view) else None
+        roster = self._zone.find(namespace, service)
+        return self._seen(roster) if roster is not None and self._has_name(roster) else None
 
     def has_namespace(self, namespace: bytes) -> bool:
         """Return whether any name exists below ``<namespace>.svc``."""
@@ -146,18 +146,18 @@ class CommittedCatalog(NetworkCatalog):
         """Return the DNS-SD service types in a namespace."""
         types = set(self._zone.types(namespace))
         doubtful: set[ServiceType] = set()
-        for view in self._changed_services(namespace):
-            doubtful |= view.types() ^ self._committed(view).types()
+        for roster in self._changed_services(namespace):
+            doubtful |= roster.types() ^ self._committed(roster).types()
         confirmed = {key for key in doubtful if self.services_of_type(namespace, key, 1)}
         return sorted((types - doubtful) | confirmed)
 
-    def services_of_type(self, namespace: bytes, key: ServiceType, count_max: int) -> Sequence[ServiceView]:
+    def services_of_type(self, namespace: bytes, key: ServiceType, count_max: int) -> Sequence[ServiceRoster]:
         """Return up to ``count_max`` services that offer a type."""
         changed = self._changed_services(namespace)
         served = self._zone.services_of_type(namespace, key, count_max + len(changed))
-        lacking = {view for view in changed if key not in self._committed(view).types()}
-        offering = [view for view in dict.fromkeys([*served, *changed]) if view not in lacking]
-        return [self._seen(view) for view in offering[:count_max]]
+        lacking = {roster for roster in changed if key not in self._committed(roster).types()}
+        offering = [roster for roster in dict.fromkeys([*served, *changed]) if roster not in lacking]
+        return [self._seen(roster) for roster in offering[:count_max]]
 
     def ptr_names(self, address: bytes) -> PtrNames | None:
         """Return the PTR targets of an address."""
@@ -166,11 +166,11 @@ class CommittedCatalog(NetworkCatalog):
         specs = undelivered.by_address.get(text, {}).values()
         names = self._zone.ptr_names(address, without=set(map(relative_name, specs))) or PtrNames()
         for spec in specs:
-            view = self._zone.find(spec.namespace.encode(), spec.service.encode())
+            roster = self._zone.find(spec.namespace.encode(), spec.service.encode())
             committed = undelivered.seen_from(None, spec)
-            if view is None or committed is None or len(names) >= limits.DNS_PTR_NAMES_MAX:
+            if roster is None or committed is None or len(names) >= limits.DNS_PTR_NAMES_MAX:
                 continue
-            if text in committed.addresses and is_published(committed, view.settings):
+            if text in committed.addresses and is_published(committed, roster.settings):
                 names.add(relative_name(committed).encode(), committed.dns_ttl)
         return names or None
 

@@ -1,4 +1,4 @@
-"""The DNS view of one service: its published instances, their names and their records. No I/O.
+"""The roster of one service in DNS: its published instances, their names and their records. No I/O.
 
 An instance is *published* if it appears in DNS: it is ready, or it is not ready and the service sets
 ``publish_not_ready``.
@@ -48,8 +48,8 @@ from discovery.traffic.selection import Position
 ServiceType = tuple[bytes, bytes]
 """A DNS-SD service type: protocol and port name (RFC 6763 section 7)."""
 DNSSD_PROTOCOLS: Final = frozenset({b"tcp", b"udp"})  # RFC 6763 section 4.1.2 allows no others
-OnChange = Callable[["ServiceView", "frozenset[Dependency] | None"], None]
-_NO_NETWORK_VIEWS: Final[Mapping[str, ServiceView]] = MappingProxyType({})  # shared by most services
+OnChange = Callable[["ServiceRoster", "frozenset[Dependency] | None"], None]
+_NO_NETWORK_ROSTERS: Final[Mapping[str, ServiceRoster]] = MappingProxyType({})  # shared by most services
 _NO_BUILDS: Final[Mapping[str, build.Build]] = MappingProxyType({})
 _NO_TYPES: Final[frozenset[ServiceType]] = frozenset()
 _ANY_INSTANCE: Final[frozenset[Dependency]] = frozenset({ENTIRE_SERVICE})
@@ -58,8 +58,8 @@ VIRTUAL_WEIGHT: Final = 1  # the default weight of an instance
 # A service that exceeds either limit becomes resident. They bound the time that a query spends on indexing.
 PACKED_INSTANCES_MAX: Final = 64
 PACKED_BYTES_MAX: Final = 16 * 1024
-PACKED_UPDATES_MAX: Final = 32  # see ServiceView._update_indexes
-SPARSE_RATIO: Final = 8  # see ServiceView.keep_if_sparse
+PACKED_UPDATES_MAX: Final = 32  # see ServiceRoster._update_indexes
+SPARSE_RATIO: Final = 8  # see ServiceRoster.keep_if_sparse
 # Upper estimates of the memory of indexes, in bytes.
 _ADDRESSES_BYTES: Final = 400
 _PLAIN_RECORD_BYTES: Final = 56  # an address without a TTL or a priority of its own
@@ -86,28 +86,28 @@ class SelectionOrigin(Protocol):
     turns: Iterator[int]
 
 
-class _AudienceView(NamedTuple):
-    """The view of an audience, and the instances that it still lacks."""
+class _AudienceRoster(NamedTuple):
+    """The roster of an audience, and the instances that it still lacks."""
 
-    view: ServiceView
+    roster: ServiceRoster
     rest: build.Build
 
 
-class ServiceView:
+class ServiceRoster:
     """A service's settings and instances, indexed for lookups.
 
     The response cache sets ``on_change``. It is called on every change to the published data, before the next query is
     served. Its argument is the set of dependencies that may be affected, or ``None`` for all. Dropping an index is not
     a change.
 
-    If clients on some networks see different addresses, ``network_views`` holds a view for each such network
-    (:meth:`add_network_views`). This view passes every change on to them. It does the same for the views of hosts whose
-    callers get other addresses (:meth:`add_audience`). There can be many hosts, so a query creates those.
+    If clients on some networks see different addresses, ``network_rosters`` holds a roster for each such network
+    (:meth:`add_network_rosters`). This roster passes every change on to them. It does the same for the rosters of hosts
+    whose callers get other addresses (:meth:`add_audience`). There can be many hosts, so a query creates those.
 
     Args:
         zone: the zone's wire name.
-        network: the network of the view's clients, or ``None`` for all clients.
-        budget: accounts for the indexes while the service is packed. Without it, the view is resident from the start.
+        network: the network of the roster's clients, or ``None`` for all clients.
+        budget: accounts for the indexes while the service is packed. Without it, the roster is resident from the start.
     """
 
     __slots__ = (
@@ -128,7 +128,7 @@ class ServiceView:
         "address_record",
         "name",
         "namespace",
-        "network_views",
+        "network_rosters",
         "on_change",
         "position",
         "settings",
@@ -147,11 +147,11 @@ class ServiceView:
         self.address_record: AddressRecord | None = None  # of the service address with which DNS answers
         self.on_change: OnChange | None = None
         self.virtual = NO_ADDRESSES  # the service's virtual IPs
-        self.network_views: Mapping[str, ServiceView] = _NO_NETWORK_VIEWS
-        self._network_builds = _NO_BUILDS  # of the network views of a resident service
+        self.network_rosters: Mapping[str, ServiceRoster] = _NO_NETWORK_ROSTERS
+        self._network_builds = _NO_BUILDS  # of the network rosters of a resident service
         self._network = network
-        self._audiences: dict[Audience, _AudienceView | None] | None = None  # None for one that needs no view
-        self.position: Position | None = None  # of the view's clients, if it is not that of this agent
+        self._audiences: dict[Audience, _AudienceRoster | None] | None = None  # None for one that needs no roster
+        self.position: Position | None = None  # of the roster's clients, if it is not that of this agent
         self._budget = budget
         self._count = 0  # of published instances
         self.suspects = 0  # among those
@@ -204,23 +204,23 @@ class ServiceView:
         """The published instances that have a named port."""
         return (self._index or self._build_index()).with_named_ports
 
-    def for_network(self, network: str | None) -> ServiceView:
-        """Return the view for the clients on a network, or raise :class:`build.IndexIncomplete`."""
+    def for_network(self, network: str | None) -> ServiceRoster:
+        """Return the roster for the clients on a network, or raise :class:`build.IndexIncomplete`."""
         if network is None:
             return self
         if network in self._network_builds:
             self._network_builds[network].require()
-        return self.network_views.get(network, self)
+        return self.network_rosters.get(network, self)
 
-    def for_audience(self, audience: Audience) -> ServiceView | None:
-        """Return the view for an audience, or ``None`` before :meth:`add_audience`. Raises ``IndexIncomplete``."""
+    def for_audience(self, audience: Audience) -> ServiceRoster | None:
+        """Return the roster for an audience, or ``None`` before :meth:`add_audience`. Raises ``IndexIncomplete``."""
         if self._audiences is None:
             return None
         own = self._audiences.get(audience)
         if own is None:
             return self.for_network(audience.network) if audience in self._audiences else None
         own.rest.require()
-        return own.view
+        return own.roster
 
     def index(self) -> TagIndex:
         """Return the index that the Consul zone uses. It is built on first use, so other services do not pay for it."""
@@ -250,8 +250,8 @@ class ServiceView:
         if ppm == self._min_healthy_ppm:
             return
         self.report_change(None)
-        for view in (self, *self.network_views.values(), *self._audience_views()):
-            view._min_healthy_ppm = ppm
+        for roster in (self, *self.network_rosters.values(), *self._audience_rosters()):
+            roster._min_healthy_ppm = ppm
 
     @property
     def failover(self) -> tuple[str, ...]:
@@ -277,9 +277,9 @@ class ServiceView:
 
     def keep_selected(self, origin: SelectionOrigin) -> None:
         """Build the pool of a resident service that :meth:`selects`, so that it grows with the service."""
-        for view in (self, *self.network_views.values()):
-            if view._unpublished is not None:
-                view.selector(origin).start_pool()
+        for roster in (self, *self.network_rosters.values()):
+            if roster._unpublished is not None:
+                roster.selector(origin).start_pool()
 
     def prepare_policy(
         self, origin: SelectionOrigin, policy: Policy, has_time: Callable[[], bool]
@@ -291,10 +291,10 @@ class ServiceView:
         """
         prepared = []
         growing = {network for network, rest in self._network_builds.items() if not rest.is_done}
-        for view in (self, *[view for network, view in self.network_views.items() if network not in growing]):
-            index = view._index if view._unpublished is not None else None
+        for roster in (self, *[roster for network, roster in self.network_rosters.items() if network not in growing]):
+            index = roster._index if roster._unpublished is not None else None
             if index is not None and (index.selector is None or not index.selector.has_cells_for(policy)):
-                selector = view._new_selector(origin, policy)
+                selector = roster._new_selector(origin, policy)
                 yield from takewhile(lambda _: has_time(), selector.prepare(index.selector))
                 prepared.append((index, selector))
         return prepared
@@ -345,11 +345,11 @@ class ServiceView:
         return self._count > 0
 
     def is_empty(self) -> bool:
-        """Return whether the view has no settings, no address and no instances, and can be discarded."""
+        """Return whether the roster has no settings, no address and no instances, and can be discarded."""
         return self.settings is None and self.address_record is None and self.is_vacant()
 
     def is_vacant(self) -> bool:
-        """Return whether the view has no instances, published or not."""
+        """Return whether the roster has no instances, published or not."""
         return not self._count and not self._unpublished and self._packed == packing.EMPTY
 
     def ttl_cap(self, server: DnsSettings) -> int:
@@ -483,10 +483,10 @@ class ServiceView:
     # Changes
 
     def report_change(self, changed: frozenset[Dependency] | None = _ANY_INSTANCE) -> None:
-        """Call ``on_change`` for the clients of all networks, after a change outside this view."""
-        for view in (self, *self.network_views.values(), *self._audience_views()):
-            if view.on_change is not None:
-                view.on_change(view, changed)
+        """Call ``on_change`` for the clients of all networks, after a change outside this roster."""
+        for roster in (self, *self.network_rosters.values(), *self._audience_rosters()):
+            if roster.on_change is not None:
+                roster.on_change(roster, changed)
 
     def configure(self, settings: Service | None) -> tuple[list[Instance], list[Instance]]:
         """Set or remove the settings. Return the instances that this unpublished and those that it published.
@@ -494,8 +494,8 @@ class ServiceView:
         A resident service moves none, because it may have too many. Pass each of :meth:`misplaced` to :meth:`put`.
         """
         self.drop_audiences()
-        for view in self.network_views.values():
-            view.configure(settings)
+        for roster in self.network_rosters.values():
+            roster.configure(settings)
         if self.on_change is not None:
             self.on_change(self, None)
         previous, self.settings = self.settings, settings
@@ -512,9 +512,9 @@ class ServiceView:
         affected = [spec for spec in specs if spec.status == "not_ready"]
         self.drop_indexes()
         self._summarize([spec for spec in specs if is_published(spec, settings)])
-        for view in self.network_views.values():
-            for spec in view.misplaced():
-                view.put(spec)
+        for roster in self.network_rosters.values():
+            for spec in roster.misplaced():
+                roster.put(spec)
         return ([], affected) if publishes else (affected, [])
 
     def misplaced(self) -> list[Instance]:
@@ -525,33 +525,33 @@ class ServiceView:
             return [spec for spec in self._unpublished.values() if spec.status == "not_ready"]
         return [instance.spec for instance in self.published.values() if instance.spec.status == "not_ready"]
 
-    def add_network_views(self, spec: Instance, networks: Iterable[str]) -> None:
-        """Create a view for each of ``networks`` whose clients see other addresses of ``spec`` than the rest.
+    def add_network_rosters(self, spec: Instance, networks: Iterable[str]) -> None:
+        """Create a roster for each of ``networks`` whose clients see other addresses of ``spec`` than the rest.
 
-        Call this before :meth:`put`. Until now those clients were served from this view, and :meth:`put` invalidates
-        their cached responses. A network view is built once and lasts until the service is removed. That of a large
+        Call this before :meth:`put`. Until now those clients were served from this roster, and :meth:`put` invalidates
+        their cached responses. A network roster is built once and lasts until the service is removed. That of a large
         service is built in steps when a query needs it.
         """
         for network in networks:
-            if network not in self.network_views and visible_addresses(network, spec) != routed_addresses(spec):
-                view = self._empty_copy(network)
+            if network not in self.network_rosters and visible_addresses(network, spec) != routed_addresses(spec):
+                roster = self._empty_copy(network)
                 if self._unpublished is None:
                     for other in packing.unpack(self._packed):
-                        view.put(other)
+                        roster.put(other)
                 else:
-                    rest = build.start(self.published.values(), partial(view._put_unchanged, self.published))
+                    rest = build.start(self.published.values(), partial(roster._put_unchanged, self.published))
                     self._network_builds = {**self._network_builds, network: rest}
-                self.network_views = {**self.network_views, network: view}
+                self.network_rosters = {**self.network_rosters, network: roster}
 
-    def _empty_copy(self, network: str | None) -> ServiceView:
-        view = type(self)(*self.key, b"", network, self._budget if self._unpublished is None else None)
-        view.wire = self.wire
-        view._min_healthy_ppm = self._min_healthy_ppm
-        view.configure(self.settings)
-        return view
+    def _empty_copy(self, network: str | None) -> ServiceRoster:
+        roster = type(self)(*self.key, b"", network, self._budget if self._unpublished is None else None)
+        roster.wire = self.wire
+        roster._min_healthy_ppm = self._min_healthy_ppm
+        roster.configure(self.settings)
+        return roster
 
     def add_audience(self, audience: Audience) -> int:
-        """Create a view for an audience, if it needs one. Return the number of instances that this copies."""
+        """Create a roster for an audience, if it needs one. Return the number of instances that this copies."""
         if self._audiences is None:
             self._audiences = {}
         is_packed = self._unpublished is None
@@ -561,30 +561,30 @@ class ServiceView:
         if not prefers_others and all(audience.sees(spec) is spec for spec in specs):
             self._audiences[audience] = None
             return 0
-        view = self._empty_copy(audience.network)
-        view.position = audience.position
+        roster = self._empty_copy(audience.network)
+        roster.position = audience.position
         rest = build.DONE
         if is_packed:
             seen = list(filter(None, map(audience.sees, specs)))
-            if seen and view.load(seen, has_networks=False) is None:
+            if seen and roster.load(seen, has_networks=False) is None:
                 for spec in seen:
-                    view.put(spec)
+                    roster.put(spec)
         else:
-            rest = build.start(self.published.values(), partial(view._put_seen_unchanged, audience, self.published))
-        self._audiences[audience] = _AudienceView(view, rest)
+            rest = build.start(self.published.values(), partial(roster._put_seen_unchanged, audience, self.published))
+        self._audiences[audience] = _AudienceRoster(roster, rest)
         return len(specs)
 
     def drop_audiences(self) -> None:
-        """Drop the views of all audiences, and their cached responses."""
+        """Drop the rosters of all audiences, and their cached responses."""
         if self._audiences is not None:
             self.report_change(None)
-            for view in self._audience_views():
-                if view._unpublished is None:
-                    view.drop_indexes()  # the budget would keep the view alive
+            for roster in self._audience_rosters():
+                if roster._unpublished is None:
+                    roster.drop_indexes()  # the budget would keep the roster alive
             self._audiences = None
 
-    def _audience_views(self) -> list[ServiceView]:
-        return [own.view for own in (self._audiences or {}).values() if own is not None]
+    def _audience_rosters(self) -> list[ServiceRoster]:
+        return [own.roster for own in (self._audiences or {}).values() if own is not None]
 
     def put_seen(self, audience: Audience, spec: Instance) -> None:
         """Add or replace an instance as an audience sees it, or remove it if it is withheld."""
@@ -597,21 +597,21 @@ class ServiceView:
     def _put_seen_unchanged(
         self, audience: Audience, current: Mapping[str, PublishedInstance], instances: Iterable[PublishedInstance]
     ) -> None:
-        """Like :meth:`_put_unchanged`, for the view of an audience."""
+        """Like :meth:`_put_unchanged`, for the roster of an audience."""
         for instance in instances:
             if current.get(instance.spec.id) is instance:
                 self.put_seen(audience, instance.spec)
 
-    def _pass_to_audiences(self, audiences: dict[Audience, _AudienceView | None], spec: Instance) -> None:
+    def _pass_to_audiences(self, audiences: dict[Audience, _AudienceRoster | None], spec: Instance) -> None:
         for audience, own in list(audiences.items()):
             if own is not None:
-                own.view.put_seen(audience, spec)
-            elif audience.sees(spec) is not spec:  # it now needs a view, which its next query creates
+                own.roster.put_seen(audience, spec)
+            elif audience.sees(spec) is not spec:  # it now needs a roster, which its next query creates
                 del audiences[audience]
                 self.report_change(None)
 
     def _put_unchanged(self, current: Mapping[str, PublishedInstance], instances: Iterable[PublishedInstance]) -> None:
-        """Add those instances of the main view that are still ``current``. It has passed on any later version."""
+        """Add those instances of the main roster that are still ``current``. It has passed on any later version."""
         for instance in instances:
             if current.get(instance.spec.id) is instance:
                 self.put(instance.spec, instance)
@@ -621,7 +621,7 @@ class ServiceView:
 
         Return ``None`` without any change if they must be added with :meth:`put`.
         """
-        is_new = self._packed == packing.EMPTY and self._unpublished is None and not self.network_views
+        is_new = self._packed == packing.EMPTY and self._unpublished is None and not self.network_rosters
         if not is_new or len(specs) > PACKED_INSTANCES_MAX or (has_networks and any(spec.networks for spec in specs)):
             return None
         packed = packing.pack(specs)
@@ -636,7 +636,7 @@ class ServiceView:
     def put(self, spec: Instance, shared: PublishedInstance | None = None) -> Instance | None:
         """Add or replace an instance. Return its previous version if that was published.
 
-        ``shared`` is another view's object for ``spec``. It is reused if the visible addresses are the same.
+        ``shared`` is another roster's object for ``spec``. It is reused if the visible addresses are the same.
         """
         if self._unpublished is not None:
             old = self._put_resident(spec, self._unpublished, shared)
@@ -651,9 +651,9 @@ class ServiceView:
             if len(packed) > PACKED_BYTES_MAX or packing.count(packed) > PACKED_INSTANCES_MAX:
                 self._make_resident()
         self._on_replaced(old, spec if is_published(spec, self.settings) else None)
-        if self.network_views:
-            for view in self.network_views.values():
-                view.put(spec, self._resident_instance(spec.id))
+        if self.network_rosters:
+            for roster in self.network_rosters.values():
+                roster.put(spec, self._resident_instance(spec.id))
         if self._audiences:
             self._pass_to_audiences(self._audiences, spec)
         return old
@@ -669,9 +669,9 @@ class ServiceView:
                 old = None
             self._update_indexes(instance_id, None)
         self._on_replaced(old, None)
-        if self.network_views or self._audiences:
-            for view in (*self.network_views.values(), *self._audience_views()):
-                view.drop(instance_id)
+        if self.network_rosters or self._audiences:
+            for roster in (*self.network_rosters.values(), *self._audience_rosters()):
+                roster.drop(instance_id)
         return old
 
     def drop_together(self, instance_ids: Set[str]) -> list[Instance] | None:
@@ -679,7 +679,7 @@ class ServiceView:
 
         Return ``None`` without any change if they must be removed with :meth:`drop`.
         """
-        if self._unpublished is not None or self.network_views:
+        if self._unpublished is not None or self.network_rosters:
             return None
         specs = packing.unpack(self._packed)
         kept = [spec for spec in specs if spec.id not in instance_ids]
@@ -691,7 +691,7 @@ class ServiceView:
         return [spec for spec in specs if spec.id in instance_ids and is_published(spec, self.settings)]
 
     def _summarize(self, published: Sequence[Instance]) -> None:
-        """Compute what the view knows about its published instances without an index."""
+        """Compute what the roster knows about its published instances without an index."""
         self._count = len(published)
         self._types, self._had_alias = _NO_TYPES, False
         self.suspects = 0

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple, Protocol
 
 import msgspec
 
-from discovery.dns.zone.service import ServiceView
+from discovery.dns.zone.service import ServiceRoster
 from discovery.reserved_keys.service_addresses import AddressRecord
 from discovery.traffic import balancing
 from discovery.traffic.hosts import AddressState, Balancer
@@ -24,10 +24,10 @@ Name = tuple[bytes, bytes]
 
 
 class Offer(NamedTuple):
-    """The address that a caller gets, or an empty string, and the view that reports when that changes."""
+    """The address that a caller gets, or an empty string, and the roster that reports when that changes."""
 
     address: str = ""
-    view: ServiceView | None = None
+    roster: ServiceRoster | None = None
     is_provisional: bool = False
 
 
@@ -44,7 +44,7 @@ class Offers(Protocol):
 class _Arrival(msgspec.Struct):
     """A service whose name or address is new. The next tick sets the time."""
 
-    view: ServiceView
+    roster: ServiceRoster
     at_s: float = math.inf
 
 
@@ -62,45 +62,45 @@ class AddressTable:
     """The service addresses of a zone.
 
     Attributes:
-        views: the services whose address DNS answers with, whether or not they have instances.
+        rosters: the services whose address DNS answers with, whether or not they have instances.
     """
 
     def __init__(self) -> None:
-        self.views: Final[dict[Name, ServiceView]] = {}
+        self.rosters: Final[dict[Name, ServiceRoster]] = {}
         self._state = AddressState()
         self._namespaces: Final[Counter[bytes]] = Counter()
         self._recent: Final[dict[Name, _Arrival]] = {}  # new names and new addresses, oldest first
         self._unstamped: Final[list[_Arrival]] = []
         self._now_s = 0.0
 
-    def put(self, view: ServiceView, record: AddressRecord | None, *, is_news: bool) -> None:
+    def put(self, roster: ServiceRoster, record: AddressRecord | None, *, is_news: bool) -> None:
         """Set or remove the address of a service. ``is_news`` is false for the addresses of a full sync."""
-        name = (view.namespace, view.name)
-        before = view.address_record
-        view.address_record = record = None if record is None or record.obstacle else record
-        view.report_change(None)
+        name = (roster.namespace, roster.name)
+        before = roster.address_record
+        roster.address_record = record = None if record is None or record.obstacle else record
+        roster.report_change(None)
         if before is not None:
-            self._namespaces[view.namespace] -= 1
+            self._namespaces[roster.namespace] -= 1
         if record is not None:
-            self._namespaces[view.namespace] += 1
-        if not self._namespaces[view.namespace]:
-            del self._namespaces[view.namespace]
+            self._namespaces[roster.namespace] += 1
+        if not self._namespaces[roster.namespace]:
+            del self._namespaces[roster.namespace]
         if record is None:
-            self.views.pop(name, None)
+            self.rosters.pop(name, None)
             return
-        self.views[name] = view
+        self.rosters[name] = roster
         if is_news and (before is None or before.address != record.address):
             self._recent.pop(name, None)
-            self._note_arrival(view)
+            self._note_arrival(roster)
 
-    def note_new_name(self, view: ServiceView) -> None:
+    def note_new_name(self, roster: ServiceRoster) -> None:
         """Note that a service has got its first published instance, so that it may be about to get an address."""
-        may_get_address = self._state.is_default or (view.settings is not None and view.settings.service_address)
-        if may_get_address and view.address_record is None and (view.namespace, view.name) not in self._recent:
-            self._note_arrival(view)
+        may_get_address = self._state.is_default or (roster.settings is not None and roster.settings.service_address)
+        if may_get_address and roster.address_record is None and (roster.namespace, roster.name) not in self._recent:
+            self._note_arrival(roster)
 
-    def _note_arrival(self, view: ServiceView) -> None:
-        arrival = self._recent[view.namespace, view.name] = _Arrival(view)
+    def _note_arrival(self, roster: ServiceRoster) -> None:
+        arrival = self._recent[roster.namespace, roster.name] = _Arrival(roster)
         self._unstamped.append(arrival)
 
     def set_state(self, state: AddressState, *, ends_full_sync: bool) -> None:
@@ -109,14 +109,14 @@ class AddressTable:
         Args:
             ends_full_sync: this host balances addresses, and may be about to install some of those that were loaded.
         """
-        for view in self.views.values() if ends_full_sync else ():
-            if view.address_record is not None and view.address_record.revision > state.installed_revision:
-                self._note_arrival(view)
+        for roster in self.rosters.values() if ends_full_sync else ():
+            if roster.address_record is not None and roster.address_record.revision > state.installed_revision:
+                self._note_arrival(roster)
         low, high = sorted((self._state.installed_revision, state.installed_revision))
         self._state = state
-        for view in self.views.values() if low != high else ():
-            if view.address_record is not None and low < view.address_record.revision <= high:
-                view.report_change(None)
+        for roster in self.rosters.values() if low != high else ():
+            if roster.address_record is not None and low < roster.address_record.revision <= high:
+                roster.report_change(None)
 
     def tick(self, now_s: float) -> None:
         """Let time pass. Call this after each change, and often while queries wait."""
@@ -128,12 +128,12 @@ class AddressTable:
 
     def offer(self, name: Name, balancer: Balancer) -> Offer:
         """Return the offer for the callers of a balancer."""
-        view = self.views.get(name)
-        record = None if view is None else view.address_record
+        roster = self.rosters.get(name)
+        record = None if roster is None else roster.address_record
         if record is not None and is_offered(record, balancer, self._state):
             is_too_new = balancer == "elsewhere" and self._age_s(name) < ELSEWHERE_WAIT_S
-            return Offer(record.address, view, is_provisional=is_too_new)
-        if name in self._recent and (record is not None or self._qualifies(self._recent[name].view)):
+            return Offer(record.address, roster, is_provisional=is_too_new)
+        if name in self._recent and (record is not None or self._qualifies(self._recent[name].roster)):
             return Offer(is_provisional=True)
         return NO_OFFER
 
@@ -142,11 +142,11 @@ class AddressTable:
             return WAIT_S_MAX
         return max(0.0, self._now_s - self._recent[name].at_s)
 
-    def _qualifies(self, view: ServiceView) -> bool:
+    def _qualifies(self, roster: ServiceRoster) -> bool:
         """Return whether the leader is likely to give a service an address."""
-        if not view.exists() or balancing.setting_obstacle(view.key[0], view.settings, self._state.is_default):
+        if not roster.exists() or balancing.setting_obstacle(roster.key[0], roster.settings, self._state.is_default):
             return False
-        return not balancing.instance_obstacle((each.spec for each in view.published.values()), ())
+        return not balancing.instance_obstacle((each.spec for each in roster.published.values()), ())
 
     def has_namespace(self, namespace: bytes) -> bool:
         """Return whether a service in a namespace has an address."""

@@ -23,7 +23,7 @@ KEYS_PER_PAGE: Final = 2_000
 _SWITCH: Final = "or set consul_ids to agent"
 
 
-class View(msgspec.Struct, frozen=True):
+class Basis(msgspec.Struct, frozen=True):
     """The facts that decide under which node and address an agent's definitions are stored.
 
     If one of them changes, the agent registers all definitions again.
@@ -38,8 +38,8 @@ class View(msgspec.Struct, frozen=True):
     per_agent: bool
 
     @classmethod
-    def of(cls, store: Store, agent: agents.AgentInfo) -> View:
-        """Return the current view of an agent."""
+    def of(cls, store: Store, agent: agents.AgentInfo) -> Basis:
+        """Return the current basis of an agent."""
         settings = agents.stored_settings(store.key)
         return cls(agent.name, agent.address, store.history, settings.consul_ids == "agent")
 
@@ -50,38 +50,38 @@ def _entry(store: Store, node: str, name: Name) -> ServiceRecord | CheckRecord |
     return consul_records.service_by_id(store.key, consul_names.service_id_key(node, name.id))
 
 
-def _own_entry(store: Store, view: View, name: Name) -> ServiceRecord | CheckRecord | None:
-    found = (_entry(store, node, name) for node in (view.agent, consul_names.CLUSTER_NODE))
-    return next((entry for entry in found if entry is not None and entry.file_agent == view.agent), None)
+def _own_entry(store: Store, basis: Basis, name: Name) -> ServiceRecord | CheckRecord | None:
+    found = (_entry(store, node, name) for node in (basis.agent, consul_names.CLUSTER_NODE))
+    return next((entry for entry in found if entry is not None and entry.file_agent == basis.agent), None)
 
 
-def is_registered(store: Store, view: View, name: Name) -> bool:
+def is_registered(store: Store, basis: Basis, name: Name) -> bool:
     """Return whether the store has an entry from this agent's files."""
-    return _own_entry(store, view, name) is not None
+    return _own_entry(store, basis, name) is not None
 
 
-def why_held(store: Store, view: View, directory: Directory, id: str) -> str:
+def why_held(store: Store, basis: Basis, directory: Directory, id: str) -> str:
     """Return why a service must not be added or lose a check, or an empty string."""
     strays = directory.strays.items() if id in directory.held else ()
-    reasons = (reason for other, reason in strays if not _is_from_client(store, view, other))
+    reasons = (reason for other, reason in strays if not _is_from_client(store, basis, other))
     return directory.incomplete.get(id) or next(reasons, "")
 
 
-def _is_from_client(store: Store, view: View, id: str) -> bool:
+def _is_from_client(store: Store, basis: Basis, id: str) -> bool:
     """Return whether a client on the agent's host has registered a service."""
-    node = view.agent if view.per_agent else consul_names.CLUSTER_NODE
+    node = basis.agent if basis.per_agent else consul_names.CLUSTER_NODE
     entry = _entry(store, node, Name("service", id)) if id else None
     if not isinstance(entry, ServiceRecord) or entry.file_agent:
         return False
-    return view.per_agent or entry.origin == view.address
+    return basis.per_agent or entry.origin == basis.address
 
 
-def checked_service(store: Store, view: View, name: Name) -> str | None:
+def checked_service(store: Store, basis: Basis, name: Name) -> str | None:
     """Return the service ID of a check that is registered from this agent's files.
 
     The result is empty for a node check, and ``None`` if the store has no such check.
     """
-    entry = _own_entry(store, view, name)
+    entry = _own_entry(store, basis, name)
     return entry.service_id if isinstance(entry, CheckRecord) else None
 
 
@@ -91,9 +91,9 @@ def removal(store: Store, agent: str, name: Name) -> Correction:
     return Correction("remove", name, store.history, 0 if entry is None else entry.created)
 
 
-def released(store: Store, view: View, definitions: Iterable[Definition]) -> set[str]:
+def released(store: Store, basis: Basis, definitions: Iterable[Definition]) -> set[str]:
     """Return the IDs of the services that the agent has handed back to Consul, so that a sync now mirrors them."""
-    return {item.service_id for item in definitions if item.label and _is_mirrored(store, view.agent, item)}
+    return {item.service_id for item in definitions if item.label and _is_mirrored(store, basis.agent, item)}
 
 
 def _is_mirrored(store: Store, agent: str, service: Definition) -> bool:
@@ -128,25 +128,25 @@ def _is_at(entry: Entry, definition: Definition) -> bool:
     return has_ports and (spec.service, address) == (definition.label, definition.address)
 
 
-def conflict(store: Store, view: View, definition: Definition) -> str:
+def conflict(store: Store, basis: Basis, definition: Definition) -> str:
     """Return why a definition would affect other hosts while IDs are cluster-wide, or an empty string."""
-    if view.per_agent:
+    if basis.per_agent:
         return ""
     if not definition.service_id:
         return f"Consul IDs are cluster-wide, so a node check would affect every host: give it a service_id, {_SWITCH}"
     for name in sorted({*definition.names, Name("service", definition.service_id)}, reverse=True):
         entry = _entry(store, consul_names.CLUSTER_NODE, name)
-        if entry is not None and not _is_own(entry, view, definition) and not is_registered(store, view, name):
+        if entry is not None and not _is_own(entry, basis, definition) and not is_registered(store, basis, name):
             owner = f"agent {entry.file_agent}" if entry.file_agent else "another client"
             return f"Consul IDs are cluster-wide, and {owner} has registered {name}: use a unique id, {_SWITCH}"
     return ""
 
 
-def _is_own(entry: ServiceRecord | CheckRecord, view: View, definition: Definition) -> bool:
+def _is_own(entry: ServiceRecord | CheckRecord, basis: Basis, definition: Definition) -> bool:
     if entry.file_agent:
-        return entry.file_agent == view.agent
+        return entry.file_agent == basis.agent
     if isinstance(entry, ServiceRecord):
-        return entry.origin == view.address
+        return entry.origin == basis.address
     return entry.service_id == definition.service_id
 
 

@@ -8,7 +8,7 @@ from discovery.access.acl import Access
 from discovery.agent import commands, entries
 from discovery.agent.entries import Entry
 from discovery.agent.files.model import Definition
-from discovery.agent.files.plan import View
+from discovery.agent.files.plan import Basis
 from discovery.checks.allowlist import Allowlist
 from discovery.consul import check_definition, parsing
 from discovery.consul.planner import CatalogPlan
@@ -39,7 +39,7 @@ def rehearse(
 ) -> Entry | None:
     """Return a service as it would be once its file is applied. Raises ConsulError or ClientError."""
     catalog = CatalogPlan(view, access)
-    scope = AgentScope(caller_of(agent), agent, per_agent=View.of(view, agent).per_agent, level=catalog.level)
+    scope = AgentScope(caller_of(agent), agent, per_agent=Basis.of(view, agent).per_agent, level=catalog.level)
     register_service(definition, agent, allowlist, catalog, scope)
     catalog.instances.finish()
     if catalog.plan.empty:

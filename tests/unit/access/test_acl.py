@@ -136,7 +136,7 @@ def test_alias_rule_grants_nothing_else() -> None:
     assert not any(holder.allows("read", target) for target in targets)
     assert not holder.allows_any("read")
     assert not holder.allows_any_in("read", "default")
-    assert access("operate:alias:*", "read:default").view == access("read:default").view != ""
+    assert access("operate:alias:*", "read:default").read_scope == access("read:default").read_scope != ""
 
 
 @pytest.mark.parametrize(
@@ -177,15 +177,15 @@ def test_rule_with_an_invalid_site_is_rejected(text: str) -> None:
 
 
 def test_rules_for_different_sites_share_no_cached_response() -> None:
-    assert len({access(text).view for text in ("read:shop", "read:shop@east", "read:shop@west")}) == 3
+    assert len({access(text).read_scope for text in ("read:shop", "read:shop@east", "read:shop@west")}) == 3
 
 
 def test_only_clients_that_read_the_same_share_a_cached_response() -> None:
     scopes = ("a", "b", "a/web", "a/db", "key:a", "key:b")
-    assert len({access(f"read:{scope}").view for scope in scopes}) == len(scopes)
-    assert access("read:a", "read:b").view == access("register:b", "read:a").view
-    assert access("read").view == ""
-    assert access().view != ""
+    assert len({access(f"read:{scope}").read_scope for scope in scopes}) == len(scopes)
+    assert access("read:a", "read:b").read_scope == access("register:b", "read:a").read_scope
+    assert access("read").read_scope == ""
+    assert access().read_scope != ""
 
 
 @pytest.mark.parametrize(

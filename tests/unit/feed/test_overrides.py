@@ -214,8 +214,8 @@ def _both_forms(request, monkeypatch):
 async def test_prepared_query_follows_an_override(host, query, stored, changed, expected):
     host.set_store("h1", stored, SECOND)
     await host.run(lambda: None)
-    for view in Registry(queries={"q": {"service": "web", **query}}).zone().views():
-        for published in view.published.values():
+    for roster in Registry(queries={"q": {"service": "web", **query}}).zone().rosters():
+        for published in roster.published.values():
             host.feed.zone.put_instance(published.spec)
     await check_override(host, ["q.query.consul"], changed, expected)
 

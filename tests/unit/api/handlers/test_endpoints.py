@@ -13,7 +13,7 @@ from discovery.api.envoy.endpoints.assignment import AssignmentCache
 from discovery.api.envoy.endpoints.resources import ResourceName
 from discovery.api.envoy.rest import ENCODING
 from discovery.command import SetService
-from discovery.dns.zone.service import ServiceView
+from discovery.dns.zone.service import ServiceRoster
 from discovery.model import STATUSES, Instance, InstanceRecord, Port, Service
 from discovery.traffic.selection import Position
 from discovery.traffic.socket_owners import FAMILIES, Owners, dual_stack_groups, preferred
@@ -68,15 +68,18 @@ def test_grouping_and_family_choice_lose_no_server(seed: int) -> None:
 @seeds
 async def test_healthy_envoy_endpoints_are_those_that_dns_publishes(registry: Any, seed: int) -> None:
     rng = random.Random(seed)
-    settings, view = Service("default", "web", publish_not_ready=seed % 2 == 0), ServiceView("default", "web", b"\0")
+    settings, roster = (
+        Service("default", "web", publish_not_ready=seed % 2 == 0),
+        ServiceRoster("default", "web", b"\0"),
+    )
     await registry.write(SetService(settings))
-    view.configure(settings)
+    roster.configure(settings)
     specs = {spec.id: spec for spec in instances(rng)}
     for spec in specs.values():
         registry.register(spec)
-        view.put(spec)
+        roster.put(spec)
     published = defaultdict(list)
-    for spec in (instance.spec for instance in view.published.values()):
+    for spec in (instance.spec for instance in roster.published.values()):
         for address in spec.addresses:
             published[address, spec.ports[0].port].append((spec.priority, -max(1, spec.weight)))
 

@@ -199,8 +199,8 @@ def test_only_services_that_need_a_tag_index_get_one() -> None:
         ("web.service.consul", "SRV"),
     ):
         server.handle_datagram(query_packet(name, rtype))
-    views = server.catalog.views()  # type: ignore[union-attr]
-    assert [view.name for view in views if view._index and view._index.tags] == [b"web"]
+    rosters = server.catalog.rosters()  # type: ignore[union-attr]
+    assert [roster.name for roster in rosters if roster._index and roster._index.tags] == [b"web"]
 
 
 @pytest.mark.parametrize(

@@ -426,8 +426,8 @@ def test_api_indexes_only_one_answer_per_site_for_clusterset(monkeypatch: pytest
     registry, settings = large_sites(), replace(HERE, max_answers=4)
     server = responder(registry, settings)
     indexed: list[Instance] = []
-    put = service.ServiceView.put
-    monkeypatch.setattr(service.ServiceView, "put", lambda view, spec: indexed.append(spec) or put(view, spec))
+    put = service.ServiceRoster.put
+    monkeypatch.setattr(service.ServiceRoster, "put", lambda roster, spec: indexed.append(spec) or put(roster, spec))
     for name, rtype in (
         (SET, "AAAA"),
         (SET, "SRV"),
@@ -460,7 +460,7 @@ def test_mirrors_leave_nothing_behind() -> None:
     zone = zone_of(server)
     assert ask(server, SET) == found("10.0.1.1")
     zone.drop_instance("default@east", "web", "a")
-    assert (zone.budget.bytes, list(zone.views()), zone.origin.clusterset) == (0, [], None)
+    assert (zone.budget.bytes, list(zone.rosters()), zone.origin.clusterset) == (0, [], None)
     assert not any(value for value in vars(zone.mirrors).values() if value is not zone.budget)
 
 

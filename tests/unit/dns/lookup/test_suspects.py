@@ -145,7 +145,7 @@ def test_answer_with_a_suspect_comes_from_the_cache(monkeypatch):
     packet = query_packet(WEB)
     before = answer_shares(server.handle_datagram, packet, 100)
 
-    monkeypatch.delattr(service.ServiceView, "selector")
+    monkeypatch.delattr(service.ServiceRoster, "selector")
 
     assert answer_shares(server.handle_datagram, packet, 1000).keys() == before.keys()
 

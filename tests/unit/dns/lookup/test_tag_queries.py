@@ -187,9 +187,9 @@ def test_pools_of_tag_combinations_stay_bounded_while_the_service_grows() -> Non
     assert isinstance(server.catalog, Zone)
     for spec in specs[65:]:
         server.catalog.put_instance(spec)
-    view = server.catalog.find(b"default", b"web")
-    assert view is not None
-    size = sum(pool.bytes for pool in view.selector(server.catalog.origin)._tagged.values())
+    roster = server.catalog.find(b"default", b"web")
+    assert roster is not None
+    size = sum(pool.bytes for pool in roster.selector(server.catalog.origin)._tagged.values())
     assert 0 < size <= selector.TAGGED_BYTES_MIN + len(specs) * selector.TAGGED_BYTES_PER_INSTANCE
 
 
@@ -204,9 +204,9 @@ def test_selectors_are_charged_to_the_index_budget(size: int) -> None:
         for n in range(size):
             tags = (f"v{n % 2}", f"1.{n}", "all")
             zone.put_instance(instance(service, f"w{n}", f"10.0.0.{n}", ports={"http": 80}, tags=tags, weight=n % 7))
-        view = zone.find(b"default", service.encode())
-        assert view is not None
-        assert view.published
+        roster = zone.find(b"default", service.encode())
+        assert roster is not None
+        assert roster.published
     prefixes = ("", "all._tag.", "v0.all._tag.", "1.1._tag.")
     packets = [query_packet(f"{p}{s}.{SUFFIX}", t) for s in services for p in prefixes for t in ("A", "AAAA", "SRV")]
     before = zone.budget.bytes

@@ -13,7 +13,7 @@ from discovery.dns.server import cache
 from discovery.dns.server.cache import ResponseCache
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone.catalog import Origin, Zone
-from discovery.dns.zone.service import ServiceView
+from discovery.dns.zone.service import ServiceRoster
 from discovery.dns.zone.settings import DnsSettings
 from discovery.model import Service
 from harness.fakes.dns_case import Registry, content, instance, query_packet, responder
@@ -131,11 +131,11 @@ def test_flood_of_unusual_queries_is_not_cached() -> None:
     assert len(server._cache) < 30
 
 
-def view(name: str = "web") -> ServiceView:
-    return ServiceView("default", name, b"\0")
+def roster(name: str = "web") -> ServiceRoster:
+    return ServiceRoster("default", name, b"\0")
 
 
-def change(source: ServiceView) -> None:
+def change(source: ServiceRoster) -> None:
     """Add or move an instance, which invalidates the entries for the entire service and for its A records."""
     source.put(instance("web", "w0", f"10.0.0.{len(source.published) + 1}"))
 
@@ -156,7 +156,7 @@ def test_full_cache_evicts_oldest_services_gradually() -> None:
     response_cache = ResponseCache(bytes_max=200_000)
     sizes = []
     for number in range(1000):
-        response_cache.put(b"%d" % number, view(f"s{number}"), 1, b"x" * 100)
+        response_cache.put(b"%d" % number, roster(f"s{number}"), 1, b"x" * 100)
         sizes.append(response_cache.size)
     assert 190_000 < min(sizes[500:]) <= max(sizes) <= 200_000
     assert list(response_cache.ready) == [b"%d" % number for number in range(1000 - len(response_cache), 1000)]
@@ -185,12 +185,12 @@ def test_cache_size_matches_allocated_memory(instances: int, host: str) -> None:
 
 
 def test_small_rrset_cycles_and_large_rrset_expires() -> None:
-    response_cache, small = ResponseCache(), view()
+    response_cache, small = ResponseCache(), roster()
     for number in range(3):
         assert ready(response_cache, b"k") is None
         response_cache.put(b"k", small, 3, b"%d" % number)
     assert [ready(response_cache, b"k") for _ in range(4)] == [b"0", b"1", b"2", b"0"]
-    big = view("big")
+    big = roster("big")
     sizes = set()
     for _ in range(3):
         for number in range(cache.ROTATIONS_MAX):
@@ -214,7 +214,7 @@ def test_responses_not_tied_to_one_service_are_not_cached() -> None:
 
 
 def test_change_invalidates_only_its_service() -> None:
-    response_cache, source, other = ResponseCache(), view(), view("other")
+    response_cache, source, other = ResponseCache(), roster(), roster("other")
     response_cache.put(b"k", source, 1, b"x")
     response_cache.put(b"half", source, 2, b"one rotation of two")
     response_cache.put(b"o", other, 1, b"z")
@@ -274,16 +274,16 @@ def test_removed_names_leave_no_entries() -> None:
 
 
 def test_change_after_clear_is_harmless() -> None:
-    response_cache, source = ResponseCache(), view()
+    response_cache, source = ResponseCache(), roster()
     response_cache.put(b"k", source, 1, b"x")
     response_cache.clear()
-    response_cache.put(b"k", view("other"), 1, b"y")
+    response_cache.put(b"k", roster("other"), 1, b"y")
     change(source)
     assert ready(response_cache, b"k") == b"y"
 
 
 def test_negative_response_has_current_serial() -> None:
-    response_cache, source = ResponseCache(), view()
+    response_cache, source = ResponseCache(), roster()
     for opt in (b"", b"O" * 11):
         response_cache.serial[:] = b"old!"
         response_cache.put_negative(b"k" + opt, source, b"before" + b"old!" + bytes(16) + opt, len(opt))

@@ -160,7 +160,7 @@ def test_first_address_on_a_network_visits_few_instances_per_slice(rig, monkeypa
     assert len(content(rig.replies[0])[1]) == len(zone.find(b"default", b"web").addresses.v4) - 1
 
 
-def test_cached_nxdomain_ends_while_a_network_view_is_incomplete(rig):
+def test_cached_nxdomain_ends_while_a_network_roster_is_incomplete(rig):
     packet = query_packet("new.default.svc.cluster.local")
     for _ in range(1000):
         rig.responder.serve([(packet, (CLIENT, 1))])
@@ -171,7 +171,7 @@ def test_cached_nxdomain_ends_while_a_network_view_is_incomplete(rig):
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_network_view_follows_changes_during_its_build(rig, seed):
+def test_network_roster_follows_changes_during_its_build(rig, seed):
     rng, packet = random.Random(seed), query_packet(WEB, edns=4096)
     for number in range(0, 100, 4):
         rig.apply(replace(web(number, number), status="not_ready"))

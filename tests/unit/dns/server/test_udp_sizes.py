@@ -129,9 +129,9 @@ def test_change_invalidates_a_large_response() -> None:
     for _ in range(REPEATS):
         send(server, packet, LOCAL)
     assert server.catalog is not None
-    view = server.catalog.find(b"default", b"web")
-    assert view is not None
-    view.put(instance("web", "new", "10.0.1.1"))
+    roster = server.catalog.find(b"default", b"web")
+    assert roster is not None
+    roster.put(instance("web", "new", "10.0.1.1"))
     assert answer_count(send(server, packet, LOCAL)) == 91
 
 

@@ -292,17 +292,17 @@ def test_instance_published_later_is_filtered_by_network() -> None:
     assert sorted(query(server, "10.1.0.20", WEB)) == ["10.0.0.1", "10.1.0.7"]
 
 
-def test_network_views_exist_only_when_addresses_differ() -> None:
+def test_network_rosters_exist_only_when_addresses_differ() -> None:
     _, zone = make_server(Registry().put(instance_on("web", "w1", "10.1.0.7@blue"), instance_on("db", "d1", *BOTH)))
-    assert zone.find(b"default", b"web").network_views == {}  # type: ignore[union-attr]
-    assert set(zone.find(b"default", b"db").network_views) == {"blue", "green"}  # type: ignore[union-attr]
+    assert zone.find(b"default", b"web").network_rosters == {}  # type: ignore[union-attr]
+    assert set(zone.find(b"default", b"db").network_rosters) == {"blue", "green"}  # type: ignore[union-attr]
 
 
 def test_node_without_networks_returns_all_addresses() -> None:
     server = NetworkResponder(DnsSettings(), "1")
     server.install(zone := Registry().put(instance_on("web", "w1", *BOTH)).zone())
     assert sorted(query(server, "10.1.0.20", WEB)) == ["10.1.0.7", "10.2.0.7"]
-    assert zone.find(b"default", b"web").network_views == {}  # type: ignore[union-attr]
+    assert zone.find(b"default", b"web").network_rosters == {}  # type: ignore[union-attr]
 
 
 # Separation of networks

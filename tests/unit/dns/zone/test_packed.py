@@ -21,8 +21,8 @@ from discovery.dns.server.network_responder import NetworkResponder
 from discovery.dns.zone import packing, ptr_index, service
 from discovery.dns.zone.audience import Audience
 from discovery.dns.zone.catalog import Catalog, Origin, Zone
-from discovery.dns.zone.networks import AudienceViews, NetworkCatalog
-from discovery.dns.zone.service import ServiceView
+from discovery.dns.zone.networks import AudienceRosters, NetworkCatalog
+from discovery.dns.zone.service import ServiceRoster
 from discovery.dns.zone.settings import DnsSettings
 from discovery.dns.zone.tag_index import Criteria
 from discovery.model import Check, Checks, Instance, Port, Service
@@ -142,7 +142,8 @@ def test_packed_zone_answers_like_resident_zone_and_store(seed: int, monkeypatch
         for network in (None, "blue"):
             store = StoreCatalog(ORIGIN, registry, network)
             catalogs = [
-                zone if network is None else NetworkCatalog(zone, Audience(network), AudienceViews()) for zone in zones
+                zone if network is None else NetworkCatalog(zone, Audience(network), AudienceRosters())
+                for zone in zones
             ]
             for question in QUESTIONS:
                 expected = answer(store, *question)
@@ -191,12 +192,12 @@ def test_walking_all_services_stays_within_budget(shape: str, depth: str) -> Non
     zone = zone_of(fleet(services, 5, SHAPES[shape]), budget)
     tracemalloc.start(16)
     try:
-        for view in zone.views():
-            assert view.addresses if depth == "addresses" else view.hosts
+        for roster in zone.rosters():
+            assert roster.addresses if depth == "addresses" else roster.hosts
             if depth == "tags":
-                view.index().with_tag(b"v1")
+                roster.index().with_tag(b"v1")
             for number in range(3 if depth == "criteria" else 0):
-                view.index().matching(Criteria(nodes=frozenset({("node", ""), ("node", str(number))})))
+                roster.index().matching(Criteria(nodes=frozenset({("node", ""), ("node", str(number))})))
         gc.collect()  # empties the interpreter's free lists
         own = tracemalloc.Filter(True, __file__, all_frames=True)  # other threads of this process also allocate
         allocated = sum(trace.size for trace in tracemalloc.take_snapshot().filter_traces([own]).traces)
@@ -310,15 +311,15 @@ def test_every_instance_comes_first_when_index_is_rebuilt_for_each_query(each: i
 def test_discarded_zone_is_freed_without_garbage_collection() -> None:
     """A worker freezes its zone after a full sync, so a reference cycle would outlive the next one."""
 
-    def count_views() -> int:
-        return sum(type(item) is ServiceView and item.namespace == b"discarded" for item in gc.get_objects())
+    def count_rosters() -> int:
+        return sum(type(item) is ServiceRoster and item.namespace == b"discarded" for item in gc.get_objects())
 
     gc.disable()
     try:
         zone = zone_of([instance("web", "a", "10.0.0.1", namespace="discarded")])
-        assert all(view.index().with_tag(b"") for view in zone.views())
-        assert count_views() == 1
+        assert all(roster.index().with_tag(b"") for roster in zone.rosters())
+        assert count_rosters() == 1
         del zone
-        assert count_views() == 0
+        assert count_rosters() == 0
     finally:
         gc.enable()
