@@ -70,6 +70,14 @@ def _route(
     )
 
 
+def _agent_write(path: str, put: Handler, *facts: Fact) -> Route:
+    return _route(path, "each", Fact.NEEDS_AGENT, *facts, PUT=put)
+
+
+def _instance_read(path: str, get: Handler, *facts: Fact) -> Route:
+    return _route(path, "each", Fact.SHOWS_INSTANCES, *facts, GET=get)
+
+
 def _mesh_route(path: str, get: Handler = unsupported.refuse_mesh) -> Route:
     """Build a route that refuses all writes. It needs no permission to write, because it changes nothing."""
     return _route(
@@ -102,50 +110,34 @@ ROUTES: Final = (
     _route("agent/reload", "all", Fact.CONCERNS_PROCESS, write="operate", PUT=operator.reload),
     _route("agent/join/{address+}", "all", Fact.CONCERNS_PROCESS, write="operate", PUT=operator.join),
     _route("agent/leave", "all", Fact.CONCERNS_PROCESS, write="operate", PUT=operator.leave),
-    _route("agent/services", "each", Fact.SHOWS_INSTANCES, GET=agent.services),
-    _route("agent/service/register", "each", Fact.REGISTERS_SERVICE, Fact.NEEDS_AGENT, PUT=agent.register_service),
-    _route(
-        "agent/service/deregister/{id+}", "each", Fact.REMOVES_SERVICE, Fact.NEEDS_AGENT, PUT=agent.deregister_service
-    ),
-    _route(
-        "agent/service/maintenance/{id+}",
-        "each",
-        Fact.SETS_MAINTENANCE,
-        Fact.NEEDS_AGENT,
-        PUT=agent.service_maintenance,
-    ),
-    _route("agent/service/{id+}", "each", Fact.SHOWS_INSTANCES, GET=agent.service),
+    _instance_read("agent/services", agent.services),
+    _agent_write("agent/service/register", agent.register_service, Fact.REGISTERS_SERVICE),
+    _agent_write("agent/service/deregister/{id+}", agent.deregister_service, Fact.REMOVES_SERVICE),
+    _agent_write("agent/service/maintenance/{id+}", agent.service_maintenance, Fact.SETS_MAINTENANCE),
+    _instance_read("agent/service/{id+}", agent.service),
     _route(
         "agent/maintenance", "all", Fact.WITHDRAWS_INSTANCES, Fact.NEEDS_AGENT, write="operate", PUT=agent.maintenance
     ),
-    _route("agent/checks", "each", Fact.SHOWS_INSTANCES, GET=agent.checks),
-    _route("agent/check/register", "each", Fact.REGISTERS_CHECK, Fact.NEEDS_AGENT, PUT=agent.register_check),
-    _route("agent/check/deregister/{id+}", "each", Fact.NEEDS_AGENT, PUT=agent.deregister_check),
-    _route("agent/check/pass/{id+}", "each", Fact.REPORTS_CHECK, Fact.NEEDS_AGENT, PUT=partial(agent.report, "pass")),
-    _route("agent/check/warn/{id+}", "each", Fact.REPORTS_CHECK, Fact.NEEDS_AGENT, PUT=partial(agent.report, "warn")),
-    _route("agent/check/fail/{id+}", "each", Fact.REPORTS_CHECK, Fact.NEEDS_AGENT, PUT=partial(agent.report, "fail")),
-    _route(
-        "agent/check/update/{id+}", "each", Fact.REPORTS_CHECK, Fact.NEEDS_AGENT, PUT=partial(agent.report, "update")
-    ),
-    _route("agent/health/service/id/{id+}", "each", Fact.SHOWS_INSTANCES, GET=agent.health_by_id),
-    _route(
-        "agent/health/service/name/{name+}",
-        "each",
-        Fact.SHOWS_INSTANCES,
-        Fact.NAMES_CONSUL_SERVICE,
-        GET=agent.health_by_name,
-    ),
-    _route("catalog/services", "each", Fact.SHOWS_INSTANCES, GET=catalog.services),
-    _route("catalog/service/{name+}", "each", Fact.SHOWS_INSTANCES, Fact.NAMES_CONSUL_SERVICE, GET=catalog.service),
+    _instance_read("agent/checks", agent.checks),
+    _agent_write("agent/check/register", agent.register_check, Fact.REGISTERS_CHECK),
+    _agent_write("agent/check/deregister/{id+}", agent.deregister_check),
+    _agent_write("agent/check/pass/{id+}", partial(agent.report, "pass"), Fact.REPORTS_CHECK),
+    _agent_write("agent/check/warn/{id+}", partial(agent.report, "warn"), Fact.REPORTS_CHECK),
+    _agent_write("agent/check/fail/{id+}", partial(agent.report, "fail"), Fact.REPORTS_CHECK),
+    _agent_write("agent/check/update/{id+}", partial(agent.report, "update"), Fact.REPORTS_CHECK),
+    _instance_read("agent/health/service/id/{id+}", agent.health_by_id),
+    _instance_read("agent/health/service/name/{name+}", agent.health_by_name, Fact.NAMES_CONSUL_SERVICE),
+    _instance_read("catalog/services", catalog.services),
+    _instance_read("catalog/service/{name+}", catalog.service, Fact.NAMES_CONSUL_SERVICE),
     _route("catalog/nodes", "each", GET=catalog.nodes),
-    _route("catalog/node/{name+}", "each", Fact.SHOWS_INSTANCES, GET=catalog.node),
-    _route("catalog/node-services/{name+}", "each", Fact.SHOWS_INSTANCES, GET=catalog.node_services),
+    _instance_read("catalog/node/{name+}", catalog.node),
+    _instance_read("catalog/node-services/{name+}", catalog.node_services),
     _route("catalog/register", "each", PUT=catalog.register, POST=catalog.register),
     _route("catalog/deregister", "each", Fact.REMOVES_FROM_CATALOG, PUT=catalog.deregister, POST=catalog.deregister),
-    _route("health/service/{name+}", "each", Fact.SHOWS_INSTANCES, Fact.NAMES_CONSUL_SERVICE, GET=health.service),
-    _route("health/checks/{name+}", "each", Fact.SHOWS_INSTANCES, Fact.NAMES_CONSUL_SERVICE, GET=health.checks),
-    _route("health/node/{name+}", "each", Fact.SHOWS_INSTANCES, GET=health.node),
-    _route("health/state/{state+}", "each", Fact.SHOWS_INSTANCES, GET=health.state),
+    _instance_read("health/service/{name+}", health.service, Fact.NAMES_CONSUL_SERVICE),
+    _instance_read("health/checks/{name+}", health.checks, Fact.NAMES_CONSUL_SERVICE),
+    _instance_read("health/node/{name+}", health.node),
+    _instance_read("health/state/{state+}", health.state),
     _route("kv", "each", Fact.SHOWS_KEYS, GET=kv.add_slash),
     _route("kv/{key*}", "consul key", Fact.SHOWS_KEYS, GET=kv.get, PUT=kv.put, DELETE=kv.delete),
     _route("session/create", "consul keys", PUT=session.create),
@@ -166,7 +158,7 @@ ROUTES: Final = (
         PUT=prepared_query.update,
         DELETE=prepared_query.delete,
     ),
-    _route("query/{id+}/execute", "each", Fact.SHOWS_INSTANCES, GET=prepared_query.execute),
+    _instance_read("query/{id+}/execute", prepared_query.execute),
     _route("query/{id+}/explain", "default", Fact.SHOWS_INSTANCES, GET=prepared_query.explain),
     _route("catalog/datacenters", "each", GET=status.datacenters),
     _route("coordinate/nodes", "each", GET=status.coordinate_nodes),
