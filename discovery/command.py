@@ -16,7 +16,7 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
-from discovery import feature_levels, limits, validation
+from discovery import feature_levels, limits, service_settings, validation
 from discovery.model import (
     Doubt,
     HoldKind,
@@ -66,7 +66,7 @@ class Deregister(msgspec.Struct, frozen=True, array_like=True, tag="deregister")
 
     Args:
         planned: whether somebody asked the instance to stop; ``None`` if the client does not say. Feature levels below
-            14 ignore it, as do the versions that do not know it.
+            14 ignore it.
     """
 
     namespace: str
@@ -233,10 +233,9 @@ class SetService(msgspec.Struct, frozen=True, array_like=True, tag="set_service"
 
     Args:
         retained: the aliases that the client may keep but not add. The command fails unless the service has them.
-        clears_callers: an empty ``allow_from`` replaces the stored list. Otherwise it keeps that list, so that a client
-            that does not know the setting cannot erase it. This needs no feature level: below 12 there is no list.
-        clears_max_addresses: the same for a ``max_addresses`` of 0.
-        clears_service_address: the same for a ``service_address`` of ``None``.
+        clears_callers, clears_max_addresses, clears_service_address: the default of that setting replaces the stored
+            value; see ``cleared_by`` in :mod:`discovery.service_settings`. These flags need no feature level, because
+            below that of the setting there is nothing to clear.
     """
 
     service: Service
@@ -575,14 +574,7 @@ SINCE_FIELD: Final[dict[type, tuple[tuple[str, int], ...]]] = {
         ("instance.follows_host", feature_levels.ADDRESSES),
     ),
     Relocate: (("has_addresses", feature_levels.ADDRESSES),),
-    SetService: (
-        ("service.has_routing", feature_levels.POLICIES),
-        ("retained", feature_levels.POLICIES),
-        ("service.failover", feature_levels.SITES),
-        ("service.allow_from", feature_levels.MESH),
-        ("service.max_addresses", feature_levels.MAX_ADDRESSES),
-        ("service.chooses_address", feature_levels.SERVICE_ADDRESSES),
-    ),
+    SetService: (("retained", feature_levels.POLICIES),),
     SetStatus: (("is_conditional", feature_levels.CONDITIONAL_STATUS),),
     SetHold: (("node", feature_levels.SAME_PROCESS),),
     MarkPorts: (("has_doubts", feature_levels.DOUBTS),),
@@ -646,6 +638,8 @@ def format_level(command: Command) -> int:
             needed = level
     if isinstance(command, Stage):
         return max(needed, command.level)
+    if isinstance(command, SetService):
+        return max(needed, *service_settings.levels(command.service))
     return needed
 
 

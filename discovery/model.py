@@ -17,7 +17,7 @@ encoded as arrays, so a new field goes at the end.
 from __future__ import annotations
 
 import re
-from typing import Any, Final, Literal
+from typing import TYPE_CHECKING, Final, Literal
 
 import msgspec
 from msgspec.structs import astuple
@@ -116,7 +116,8 @@ class Check(msgspec.Struct, frozen=True, gc=False, array_like=True):
     @property
     def is_extended(self) -> bool:
         """Whether the check has a type or field of feature level 8."""
-        return self.type in ("https", "alias") or any(astuple(self)[_BASIC_CHECK_FIELDS:])
+        first = self.__struct_fields__.index("method")
+        return self.type in ("https", "alias") or any(astuple(self)[first:])
 
 
 class Checks(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -199,7 +200,7 @@ class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
         inherits_host: the registration named no host, so ``host`` is that of its client, or empty.
         mirror: its origin, if a sync has copied it from another system.
         follows_host: the address of a native instance is that of the agent ``host``, because the registration gave
-            none. With ``inherits_address``, earlier edges would hide the address from Consul clients.
+            none. Unlike ``inherits_address``, it does not hide the address from Consul clients.
         declared: set while it has a hold. ``status`` and ``weight`` are always those that are served. Level 14.
         status_is_reported: its client has set ``draining`` or ``maintenance`` after registering, so only that client
             can end it. Level 14.
@@ -279,16 +280,6 @@ class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
         return self.mirror is not None or "@" in self.namespace  # see discovery.naming.sites
 
 
-# The number of fields that earlier feature levels know; see `canonical_record`.
-_BASIC_CHECK_FIELDS: Final = Check.__struct_fields__.index("method")
-_BASIC_INSTANCE_FIELDS: Final = Instance.__struct_fields__.index("node")
-_EXTENDED_INSTANCE_FIELDS: Final = Instance.__struct_fields__.index("host")
-_POSITIONED_INSTANCE_FIELDS: Final = Instance.__struct_fields__.index("mirror")
-_MIRRORED_INSTANCE_FIELDS: Final = Instance.__struct_fields__.index("follows_host")
-_FOLLOWING_INSTANCE_FIELDS: Final = Instance.__struct_fields__.index("declared")
-_MARKED_INSTANCE_FIELDS: Final = Instance.__struct_fields__.index("doubt")
-
-
 class Verdict(msgspec.Struct, frozen=True, array_like=True):
     """The combined result of an instance's health checks.
 
@@ -334,8 +325,8 @@ class Policy(msgspec.Struct, frozen=True, gc=False, array_like=True):
         use_priority: select only the instances with the lowest priority value.
         use_weight: the first record of an A or AAAA answer follows the weights.
         split: tags and their shares of the traffic, sorted by tag. The shares add up to ``limits.SPLIT_TOTAL``.
-        failover: the sites to try, in order, if no local instance is ready. ``*`` is any other. It needs level 11.
-        max_addresses: the most records in an A or AAAA answer, or 0 for no limit of its own. It needs level 14.
+        failover: the sites to try, in order, if no local instance is ready. ``*`` is any other.
+        max_addresses: the most records in an A or AAAA answer, or 0 for no limit of its own.
     """
 
     prefer: tuple[str, ...] = ()
@@ -350,16 +341,18 @@ class Policy(msgspec.Struct, frozen=True, gc=False, array_like=True):
 class Service(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """The settings of a service. They are optional: instances can register without them.
 
+    :mod:`discovery.service_settings` has the name, range, help and feature level of each.
+
     Args:
         dns_ttl: seconds, or ``None``.
         default_ttl_ms: lease TTL for registrations that do not specify one, or ``None``.
         min_healthy_ppm: share of ready instances, in parts per million, that the brake protects from expiry; ``None``
             for the cluster default.
         brake_timeout_ms: how long the brake delays expiry; ``None`` for the default.
-        policy: the selection policy, or ``None`` if no rule is set. It needs feature level 10.
-        aliases: further DNS names, in lower case and without the final dot. They need feature level 10.
-        allow_from: who may call it in the mesh, as ``NAMESPACE/SERVICE`` or ``NAMESPACE/*``. It needs feature level 12.
-        service_address: whether it gets a service address; ``None`` for the cluster's setting. It needs level 15.
+        policy: the selection policy, or ``None`` if no rule is set.
+        aliases: further DNS names, in lower case and without the final dot.
+        allow_from: who may call it in the mesh, as ``NAMESPACE/SERVICE`` or ``NAMESPACE/*``.
+        service_address: whether it gets a service address; ``None`` for the cluster's setting.
     """
 
     namespace: str
@@ -385,29 +378,8 @@ class Service(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
     @property
     def failover(self) -> tuple[str, ...]:
-        """The failover sites in its policy. They need feature level 11."""
+        """The failover sites in its policy."""
         return () if self.policy is None else self.policy.failover
-
-    @property
-    def max_addresses(self) -> int:
-        """The limit on A and AAAA records in its policy, or 0. It needs feature level 14."""
-        return 0 if self.policy is None else self.policy.max_addresses
-
-    @property
-    def chooses_address(self) -> bool:
-        """Whether it opts in to a service address or out of one. That needs feature level 15."""
-        return self.service_address is not None
-
-    def with_max_addresses(self, count: int) -> Service:
-        """Return the settings with another limit. A policy without any rule is dropped."""
-        policy = msgspec.structs.replace(self.policy or Policy(), max_addresses=count)
-        return msgspec.structs.replace(self, policy=None if policy == Policy() else policy)
-
-
-_BASIC_SERVICE_FIELDS: Final = Service.__struct_fields__.index("policy")
-_MESH_SERVICE_FIELDS: Final = Service.__struct_fields__.index("service_address")
-_BASIC_POLICY_FIELDS: Final = Policy.__struct_fields__.index("failover")
-_FAILOVER_POLICY_FIELDS: Final = Policy.__struct_fields__.index("max_addresses")
 
 
 class ServiceRecord(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -486,10 +458,7 @@ class Token(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
     def basic(self) -> Token:
         """Return the token without the fields of feature level 12."""
-        return Token(*astuple(self)[:_BASIC_TOKEN_FIELDS])
-
-
-_BASIC_TOKEN_FIELDS: Final = Token.__struct_fields__.index("creator")
+        return Token(self.name, self.digest, self.rules, self.created_ms, self.expires_ms)
 
 
 class Change(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -559,7 +528,7 @@ class Event(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
     def row(self) -> tuple[object, ...]:
         """Return the stored form. Without the last two fields it is that of feature level 13."""
-        fields = msgspec.structs.astuple(self)
+        fields = astuple(self)
         if self.is_new_process:
             return fields
         return fields[:-2] if self.planned is None else fields[:-1]
@@ -574,60 +543,6 @@ def host_name(spec: Instance) -> str | None:
     """Return the host name that is the instance's only address, or ``None`` if it has IP addresses."""
     addresses = spec.addresses
     return addresses[0] if len(addresses) == 1 and is_host_name(addresses[0]) else None
-
-
-def canonical_checks(checks: Checks | None) -> Any:
-    """Return a value that encodes ``checks`` as :func:`canonical_record` does."""
-    if checks is None or checks.is_extended:
-        return checks
-    return checks.node, [astuple(check)[:_BASIC_CHECK_FIELDS] for check in checks.items]
-
-
-def canonical_record(record: InstanceRecord) -> Any:
-    """Return a value that encodes ``record`` without the fields of feature levels 8 to 15 that it does not need.
-
-    Sizes and digests are computed from this form, so they equal those of versions that lack the fields. Everything
-    else may encode the record itself, because decoders ignore trailing fields that they do not know.
-    """
-    spec = record.spec
-    if spec.doubt or record.marked_ms:
-        return record
-    if spec.declared or spec.status_is_reported or spec.marks:
-        fields = astuple(spec)[:_MARKED_INSTANCE_FIELDS]
-    elif spec.follows_host:
-        fields = astuple(spec)[:_FOLLOWING_INSTANCE_FIELDS]
-    elif spec.mirror is not None:
-        fields = astuple(spec)[:_MIRRORED_INSTANCE_FIELDS]
-    elif spec.has_position:
-        fields = astuple(spec)[:_POSITIONED_INSTANCE_FIELDS]
-    elif spec.is_extended:
-        fields = astuple(spec)[:_EXTENDED_INSTANCE_FIELDS]
-    else:
-        before_checks = astuple(spec)[: _BASIC_INSTANCE_FIELDS - 1]
-        fields = (*before_checks, canonical_checks(spec.checks))
-    return fields, record.lease, record.create_revision, record.mod_revision, record.version
-
-
-def canonical_settings(record: ServiceRecord) -> Any:
-    """Return a value that encodes service settings as :func:`canonical_record` encodes an instance."""
-    spec = record.spec
-    if spec.chooses_address:
-        return record
-    if spec.max_addresses:
-        return astuple(spec)[:_MESH_SERVICE_FIELDS], *astuple(record)[1:]
-    fields = astuple(spec)[:_BASIC_SERVICE_FIELDS]
-    if spec.has_routing or spec.allow_from:
-        policy_fields = _FAILOVER_POLICY_FIELDS if spec.failover or spec.allow_from else _BASIC_POLICY_FIELDS
-        policy = None if spec.policy is None else astuple(spec.policy)[:policy_fields]
-        fields += (policy, spec.aliases)
-    if spec.allow_from:
-        fields += (spec.allow_from,)
-    return fields, *astuple(record)[1:]
-
-
-def canonical_token(token: Token) -> Any:
-    """Return a value that encodes a token as :func:`canonical_record` encodes an instance."""
-    return astuple(token)[:_BASIC_TOKEN_FIELDS] if token == token.basic() else token
 
 
 def lease_text(lease_id: int) -> str:
@@ -661,3 +576,14 @@ def is_port_name(text: str) -> bool:
 def is_instance_id(text: str) -> bool:
     """Return whether ``text`` is a valid instance ID: ``[A-Za-z0-9._:-]{1,128}``."""
     return INSTANCE_ID.fullmatch(text) is not None
+
+
+if not TYPE_CHECKING:  # type checkers would accept any name
+
+    def __getattr__(name: str) -> object:
+        """Return the ``canonical_*`` functions of :mod:`discovery.compat`, whose public names are in this module."""
+        if not name.startswith("canonical_"):
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        from discovery import compat
+
+        return getattr(compat, name)

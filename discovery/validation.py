@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 from ipaddress import AddressValueError, IPv6Address
 from typing import Any, Final
 
-from discovery import limits
+from discovery import limits, service_settings
 from discovery.access import acl, mesh
 from discovery.errors import FieldError
 from discovery.feature_levels import AGENTS, BASE, CONTAINERS, LEVEL, NAMES, POLICIES, SITES
@@ -585,8 +585,7 @@ def service(spec: Service, level: int = LEVEL) -> list[FieldError]:
     errors += ports(spec.ports, level=level)
     if level >= NAMES:
         errors += _check_srv_names(spec.namespace, spec.name, spec.ports, level)
-    errors += _check_range("dns_ttl", spec.dns_ttl, 0, limits.DNS_TTL_S_MAX)
-    errors += _check_range("min_healthy", spec.min_healthy_ppm, 0, 1_000_000)
+    errors += _check_bounds(spec, [setting for setting in service_settings.SETTINGS if not setting.is_rule])
     if spec.brake_timeout_ms is not None:
         errors += brake_timeout(spec.brake_timeout_ms)
     if spec.default_ttl_ms is not None:
@@ -594,6 +593,14 @@ def service(spec: Service, level: int = LEVEL) -> list[FieldError]:
     if spec.policy is not None:
         errors += _check_no_policy(spec.policy) if spec.type == "external" else policy(spec.policy)
     return errors + aliases(spec.aliases) + _check_callers(spec) + _check_service_address(spec)
+
+
+def _check_bounds(stored: Service | Policy, settings: Iterable[service_settings.Setting]) -> list[FieldError]:
+    errors = []
+    for setting in settings:
+        if setting.bounds is not None:
+            errors += _check_range(setting.name, getattr(stored, setting.field), *setting.bounds)
+    return errors
 
 
 def _check_service_address(spec: Service) -> list[FieldError]:
@@ -620,11 +627,12 @@ def policy(rules: Policy) -> list[FieldError]:
     """Validate a selection policy."""
     if rules == Policy():
         return [_error("policy", "must have a rule, or be absent")]
-    errors = _check_tiers(rules.prefer) + _check_range("prefer_min", rules.prefer_min, 1, UINT16_MAX)
+    prefer_min = service_settings.BY_NAME["prefer_min"]  # checked first, because the order of errors is replicated
+    errors = _check_tiers(rules.prefer) + _check_bounds(rules, [prefer_min])
     if rules.prefer_min > 1 and not rules.prefer:
         errors.append(_error("prefer_min", "has no effect without prefer; set prefer or omit it", rules.prefer_min))
     errors += _check_split(rules.split)
-    errors += _check_range("max_addresses", rules.max_addresses, 0, limits.DNS_ANSWERS_MAX)
+    errors += _check_bounds(rules, [rule for rule in service_settings.RULES if rule is not prefer_min])
     return errors + _check_distinct("failover", rules.failover, limits.FAILOVER_SITES_MAX, _failover_rule, "a site")
 
 

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from aiohttp import web
 from msgspec.structs import replace
 
-from discovery import validation
+from discovery import service_settings, validation
 from discovery.api.handlers import instance_search, instances, topics
 from discovery.api.http import read_budget
 from discovery.api.request import candidate_cache, suspects
@@ -110,8 +110,7 @@ def _service(call: Call) -> Service:
     local_namespace, _ = sites.split(namespace)
     command = requests.service(local_namespace, name, b'{"split": %b}' % text.encode())
     given = command.service.policy or Policy()
-    policy = replace(service.policy or Policy(), split=given.split)
-    return replace(service, policy=None if policy == Policy() else policy)
+    return service_settings.changed(service, split=given.split)
 
 
 def _weight(call: Call) -> int | None:

@@ -5,13 +5,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import lru_cache
 from typing import Annotated, Any, Final, TypedDict, cast
 
 import msgspec
 
-from discovery import limits, validation
+from discovery import limits, service_settings, validation
 from discovery.access import mesh
 from discovery.api.schema import codec, views
 from discovery.api.schema.checks import CHECK, has_hidden_values, parse_checks
@@ -40,18 +40,7 @@ from discovery.api.schema.types import (
 from discovery.checks.redaction import HIDDEN
 from discovery.command import SetService
 from discovery.errors import FieldError
-from discovery.model import (
-    PROTOCOLS,
-    STATUSES,
-    Instance,
-    Mirror,
-    MirroredCheck,
-    Policy,
-    Port,
-    Service,
-    ServiceType,
-    Status,
-)
+from discovery.model import PROTOCOLS, STATUSES, Instance, Mirror, MirroredCheck, Port, Service, Status
 from discovery.reserved_keys.agents import Caller
 from discovery.syntax import inputs
 from discovery.traffic.selection import TIERS
@@ -222,45 +211,42 @@ INSTANCE: Final = Body(
 )
 SET_STATUS: Final = Body({"status": Field(STATUS, required=True)})
 SET_WEIGHT: Final = Body({"weight": Field(integer_range(0, validation.UINT16_MAX), required=True)})
+_SETTING_KINDS: Final = {
+    "type": choice("headless", "virtual", "external"),
+    "virtual_ips": list_of(ADDRESS, limits.VIRTUAL_IPS_MAX),
+    "ports": PORTS,
+    "external_name": described(Kind(_dns_name, TEXT.schema), HOST_NAME.schema["description"]),
+    "dns_ttl": DNS_TTL,
+    "default_ttl": LEASE_TTL,
+    "min_healthy": FRACTION,
+    "brake_timeout": DURATION,
+    "prefer": list_of(choice(*TIERS), len(TIERS)),
+    "split": map_of(PERCENT, limits.SPLIT_TAGS_MAX),
+    "failover": list_of(Kind(_lower, TEXT.schema), limits.FAILOVER_SITES_MAX),
+    "aliases": list_of(ALIAS, limits.ALIASES_PER_SERVICE_MAX),
+    "allow_from": list_of(TEXT, limits.CALLERS_MAX),
+}
+"""The parsers of the service settings that are neither integers nor flags."""
+
+
+def _setting_fields() -> Iterator[tuple[str, Field]]:
+    for setting in service_settings.SETTINGS:
+        if setting.name == "ports":
+            yield "port", Field(_ONE_PORT, "A single port, instead of ports")
+        if setting.kind == "integer" and setting.bounds:
+            kind = integer_range(*setting.bounds)
+        elif setting.kind == "flag":
+            kind = FLAG
+        else:
+            kind = _SETTING_KINDS[setting.name]
+        if setting.default is None:
+            kind = nullable(kind)
+        yield setting.name, Field(kind, setting.help if setting.api_help is None else setting.api_help)
+
+
 SERVICE: Final = Body(
     {
-        "type": Field(choice("headless", "virtual", "external")),
-        "virtual_ips": Field(list_of(ADDRESS, limits.VIRTUAL_IPS_MAX), "Returned by DNS even without instances"),
-        "port": Field(_ONE_PORT, "A single port, instead of ports"),
-        "ports": Field(PORTS, "The ports of a virtual service"),
-        "external_name": Field(nullable(HOST_NAME), "The CNAME target of an external service"),
-        "dns_ttl": Field(nullable(DNS_TTL)),
-        "default_ttl": Field(nullable(LEASE_TTL), "Lease TTL for registrations without one"),
-        "publish_not_ready": Field(FLAG),
-        "min_healthy": Field(nullable(FRACTION), "Eviction brake: the fraction of ready instances to keep"),
-        "brake_timeout": Field(nullable(DURATION), "How long min_healthy delays evictions, 1 s to 1 h (default 5 min)"),
-        "prefer": Field(
-            list_of(choice(*TIERS), len(TIERS)), "Answer with the first of these tiers that has enough ready instances"
-        ),
-        "prefer_min": Field(
-            integer_range(1, validation.UINT16_MAX), "The ready instances that a preferred tier needs (default 1)"
-        ),
-        "use_priority": Field(FLAG, "Answer only with the ready instances that have the lowest priority value"),
-        "use_weight": Field(FLAG, "The first record of an A or AAAA answer follows the weights"),
-        "max_addresses": Field(
-            integer_range(0, limits.DNS_ANSWERS_MAX),
-            "The most records in an A or AAAA answer. 0 removes the limit. If absent, the limit is kept",
-        ),
-        "split": Field(
-            map_of(PERCENT, limits.SPLIT_TAGS_MAX), "Percent of the traffic by tag, with at most two decimals; sum 100"
-        ),
-        "failover": Field(
-            list_of(Kind(_lower, TEXT.schema), limits.FAILOVER_SITES_MAX),
-            "The sites to try, in order, if no local instance is ready. * stands for all other sites",
-        ),
-        "aliases": Field(list_of(ALIAS, limits.ALIASES_PER_SERVICE_MAX), "Further DNS names of the service"),
-        "allow_from": Field(
-            list_of(TEXT, limits.CALLERS_MAX),
-            "Who may call it in the mesh: SERVICE, NAMESPACE/SERVICE or NAMESPACE/*. If absent, the list is kept",
-        ),
-        "service_address": Field(
-            nullable(FLAG), "Whether it gets a service address. null follows the cluster. If absent, the choice is kept"
-        ),
+        **dict(_setting_fields()),
         **dict.fromkeys(("namespace", "name"), _IN_PATH),
         **_read_only("instances", "ready", "braked", "created_revision", "revision", "dns", "notes"),
         **_read_only("address", "address_obstacle"),
@@ -569,31 +555,17 @@ def service(namespace: str, name: str, body: bytes) -> SetService:
     """
     fields = SERVICE.read(body)
     _check_path(fields, namespace=namespace, name=name)
-    external = fields.get("external_name")
-    spec = Service(
-        namespace=namespace,
-        name=name,
-        type=cast(ServiceType, fields.get("type", "headless")),
-        virtual_ips=fields.get("virtual_ips", ()),
-        ports=_ports_of(fields),
-        external_name=None if external is None else external.removesuffix("."),
-        dns_ttl=fields.get("dns_ttl"),
-        default_ttl_ms=fields.get("default_ttl"),
-        publish_not_ready=fields.get("publish_not_ready", False),
-        min_healthy_ppm=fields.get("min_healthy"),
-        brake_timeout_ms=fields.get("brake_timeout"),
-        policy=_policy(fields),
-        aliases=fields.get("aliases", ()),
-        allow_from=_callers(fields.get("allow_from", ()), namespace),
-        service_address=fields.get("service_address"),
-    )
+    given = {name: value for name, value in fields.items() if name in service_settings.BY_NAME}
+    clearing_flags = {
+        setting.cleared_by: setting.name in given and given[setting.name] == setting.default
+        for setting in service_settings.KEPT_IF_OMITTED
+    }
+    given["ports"] = _ports_of(fields)
+    given["split"] = tuple(sorted(fields.get("split", {}).items()))
+    given["allow_from"] = _callers(fields.get("allow_from", ()), namespace)
+    spec = service_settings.changed(Service(namespace, name), **given)
     reject_all(validation.service(spec))
-    return SetService(
-        spec,
-        clears_callers=fields.get("allow_from") == (),
-        clears_max_addresses=fields.get("max_addresses") == 0,
-        clears_service_address="service_address" in fields and not spec.chooses_address,
-    )
+    return msgspec.structs.replace(SetService(spec), **clearing_flags)
 
 
 def _callers(given: tuple[str, ...], namespace: str) -> tuple[str, ...]:
@@ -603,17 +575,3 @@ def _callers(given: tuple[str, ...], namespace: str) -> tuple[str, ...]:
         if rule := mesh.caller_rule(entry):
             reject(f"allow_from[{position}]", rule, given[position])
     return tuple(dict.fromkeys(entries))
-
-
-def _policy(fields: dict[str, Any]) -> Policy | None:
-    """Return the selection policy, or ``None`` if all its fields have their defaults."""
-    policy = Policy(
-        prefer=fields.get("prefer", ()),
-        prefer_min=fields.get("prefer_min", 1),
-        use_priority=fields.get("use_priority", False),
-        use_weight=fields.get("use_weight", False),
-        split=tuple(sorted(fields.get("split", {}).items())),
-        failover=fields.get("failover", ()),
-        max_addresses=fields.get("max_addresses", 0),
-    )
-    return None if policy == Policy() else policy

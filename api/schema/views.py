@@ -14,7 +14,7 @@ from typing import Any, Final, NotRequired, TypedDict, cast
 
 import msgspec
 
-from discovery import limits
+from discovery import limits, service_settings
 from discovery.api.schema.checks import CheckView, check_views
 from discovery.api.schema.codec import encode_base64, seconds
 from discovery.checks.redaction import public_value
@@ -28,11 +28,9 @@ from discovery.model import (
     Lease,
     MarkEventKind,
     Mirror,
-    Policy,
     Port,
     Service,
     ServiceRecord,
-    ServiceType,
     Suspicion,
     host_name,
     is_label,
@@ -225,28 +223,14 @@ PPM: Final = 1_000_000  # parts per million
 SHARES_PER_PERCENT: Final = limits.SPLIT_TOTAL // 100
 
 
-class SettingsView(TypedDict):
+class SettingsView(service_settings.PlainSettingsView):
     """The settings of a service. ``split`` has the share of each tag in percent."""
 
-    type: ServiceType
-    virtual_ips: tuple[str, ...]
     ports: tuple[PortView, ...]
-    external_name: str | None
-    dns_ttl: int | None
     default_ttl: float | int | None
-    publish_not_ready: bool
     min_healthy: float | None
     brake_timeout: float | int | None
-    prefer: tuple[str, ...]
-    prefer_min: int
-    use_priority: bool
-    use_weight: bool
-    max_addresses: int
     split: dict[str, float | int]
-    failover: tuple[str, ...]
-    aliases: tuple[str, ...]
-    allow_from: tuple[str, ...]
-    service_address: bool | None
 
 
 class _Notes(TypedDict, total=False):
@@ -302,28 +286,13 @@ def service(
 
 def settings(spec: Service) -> SettingsView:
     """Return the view of a service's settings."""
-    policy = spec.policy or Policy()
-    return {
-        "type": spec.type,
-        "virtual_ips": spec.virtual_ips,
-        "ports": ports(spec.ports),
-        "external_name": spec.external_name,
-        "dns_ttl": spec.dns_ttl,
-        "default_ttl": seconds(spec.default_ttl_ms),
-        "publish_not_ready": spec.publish_not_ready,
-        "min_healthy": None if spec.min_healthy_ppm is None else spec.min_healthy_ppm / PPM,
-        "brake_timeout": seconds(spec.brake_timeout_ms),
-        "prefer": policy.prefer,
-        "prefer_min": policy.prefer_min,
-        "use_priority": policy.use_priority,
-        "use_weight": policy.use_weight,
-        "max_addresses": policy.max_addresses,
-        "split": {tag: _percent(share) for tag, share in policy.split},
-        "failover": policy.failover,
-        "aliases": spec.aliases,
-        "allow_from": spec.allow_from,
-        "service_address": spec.service_address,
-    }
+    view = service_settings.values(spec)
+    view["ports"] = ports(spec.ports)
+    view["default_ttl"] = seconds(spec.default_ttl_ms)
+    view["min_healthy"] = None if spec.min_healthy_ppm is None else spec.min_healthy_ppm / PPM
+    view["brake_timeout"] = seconds(spec.brake_timeout_ms)
+    view["split"] = {tag: _percent(share) for tag, share in view["split"]}
+    return cast(SettingsView, view)
 
 
 def _percent(share: int) -> float | int:

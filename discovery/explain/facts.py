@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Any, Final, Literal
+from typing import Any, Literal
 
 from discovery.explain.obstacles import Fleet
 from discovery.explain.target import Target
+from discovery.service_settings import RULES
 from discovery.traffic.name_servers import NameServer
 from discovery.traffic.reach import Viewpoint
 from discovery.traffic.selection import Position
 
 Json = dict[str, Any]
 """An object as the HTTP API returns it."""
-_RULES: Final = ("split", "use_priority", "prefer", "use_weight", "max_addresses", "failover")
 
 
 @dataclass(frozen=True)
@@ -215,8 +215,9 @@ class Facts:
     def policy(self) -> Json:
         """The policy settings of the service. They are empty if it has no rule, as on a server of release 0.1.0."""
         service = self.service or {}
-        keys = (*_RULES, "prefer_min") if any(map(service.get, _RULES)) else ()
-        return {key: service[key] for key in keys if key in service}
+        if all(rule.is_default(service.get(rule.name)) for rule in RULES):
+            return {}
+        return {rule.name: service[rule.name] for rule in RULES if rule.name in service}
 
     @property
     def policy_applies(self) -> bool:

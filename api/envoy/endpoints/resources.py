@@ -18,6 +18,7 @@ from discovery import model
 from discovery.api.envoy.endpoints.groups import digest
 from discovery.api.schema import codec
 from discovery.model import InstanceRecord, Port, Service, Status
+from discovery.service_settings import changed
 from discovery.traffic.default_port import default_tcp_port
 from discovery.traffic.health import is_published
 from discovery.traffic.hosts import seen_from
@@ -118,7 +119,7 @@ class Selector:
         self.is_proxyless: Final = resource.proxyless
         self.split: Final = resource.split
         # A limit on DNS answers alone must not change the layout of the endpoints.
-        self.policy: Final = None if settings is None or self.is_virtual else settings.with_max_addresses(0).policy
+        self.policy: Final = None if settings is None or self.is_virtual else changed(settings, max_addresses=0).policy
 
     def virtual_endpoints(self) -> Iterator[Endpoint]:
         """Yield the virtual IPs as healthy endpoints, if the resource selects them."""

@@ -5,14 +5,14 @@ from __future__ import annotations
 import shlex
 import sys
 import time
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from http import HTTPStatus
 from typing import Any, Final
 
 import click
 from click.shell_completion import CompletionItem
 
-from discovery import feature_levels, limits
+from discovery import feature_levels, limits, service_settings
 from discovery.access import mesh
 from discovery.cli.common import options, output, targets
 from discovery.cli.common.command import CONNECTION_SECTION, Group
@@ -27,14 +27,6 @@ from discovery.traffic import selection
 ATTEMPTS_MAX: Final = 10
 ADDRESS_POLLS_MAX: Final = 20
 ADDRESS_POLL_S: Final = 0.1
-SETTINGS: Final = (
-    "type", "virtual_ips", "ports", "external_name", "dns_ttl", "default_ttl", "publish_not_ready", "min_healthy",
-    "brake_timeout", "prefer", "prefer_min", "use_priority", "use_weight", "max_addresses", "split", "failover",
-    "aliases", "allow_from", "service_address",
-)  # fmt: skip
-# The server keeps these settings if a write omits them. The values clear them.
-_CLEARED_BY: Final[Mapping[str, object]] = {"allow_from": [], "max_addresses": 0, "service_address": None}
-_DURATIONS: Final = ("dns_ttl", "default_ttl", "brake_timeout")
 _READ_ONLY: Final = (
     "namespace",
     "name",
@@ -48,9 +40,12 @@ _READ_ONLY: Final = (
     "dns",
     "notes",
 )
+_SINGULARS: Final = {"virtual_ips": "virtual_ip", "ports": "port", "aliases": "alias"}  # an option takes one item
 _UNSET_NAMES: Final = {
-    "all": "all", "virtual_ip": "virtual_ips", "port": "ports", "alias": "aliases", **{name: name for name in SETTINGS},
-}  # fmt: skip
+    "all": "all",
+    **{singular: name for name, singular in _SINGULARS.items()},
+    **{name: name for name in service_settings.BY_NAME},
+}
 View = dict[str, Any]
 """A service as the API returns it."""
 
@@ -71,6 +66,10 @@ class _Tiers(click.ParamType[Any]):
         return [CompletionItem(given + comma + tier) for tier in selection.TIERS if tier.startswith(last)]
 
 
+def _join_tiers(ctx: click.Context, param: click.Parameter, lists: tuple[list[str], ...]) -> tuple[str, ...]:
+    return tuple(tier for tiers in lists for tier in tiers)
+
+
 def _parse_sites(ctx: click.Context, param: click.Parameter, values: tuple[str, ...]) -> tuple[str, ...]:
     """Return the sites of all ``--failover`` options, each of which may be a list. The server validates the names."""
     lists = [inputs.comma_list(value) for value in values]
@@ -89,6 +88,46 @@ def _parse_callers(values: Iterable[str], namespace: str) -> list[str]:
         if rule := mesh.caller_rule(entry):
             raise click.UsageError(f"--allow-from {text!r} {rule}")
     return list(entries.values())
+
+
+_OPTION_SYNTAX: Final[Mapping[str, Mapping[str, Any]]] = {
+    "type": {"type": options.Choice(("headless", "virtual", "external"))},
+    "virtual_ips": {"multiple": True, "metavar": "IP"},
+    "ports": {"multiple": True, "type": options.port, "metavar": "NAME=N"},
+    "external_name": {"metavar": "NAME"},
+    "min_healthy": {"type": click.FloatRange(0, 1), "metavar": "FRACTION"},
+    "prefer": {"multiple": True, "type": _Tiers(), "metavar": "TIERS", "callback": _join_tiers},
+    "prefer_min": {"type": click.IntRange(1), "metavar": "N"},
+    "failover": {"multiple": True, "metavar": "SITE", "callback": _parse_sites},
+    "aliases": {"multiple": True, "metavar": "NAME"},
+    "allow_from": {"multiple": True, "metavar": "SERVICE"},
+}
+"""The arguments of ``click.option`` for the settings whose kind does not determine them."""
+
+
+def _flag(setting: service_settings.Setting) -> str:
+    return "--" + _SINGULARS.get(setting.name, setting.name).replace("_", "-")
+
+
+def _setting_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Add an option for each setting. Only ``split`` has a command instead."""
+    for setting in reversed(service_settings.SETTINGS):  # as decorators apply
+        flags = [_flag(setting)]
+        if setting.name == "ports":
+            flags.append("-p")
+        if setting.name in _OPTION_SYNTAX:
+            syntax = _OPTION_SYNTAX[setting.name]
+        elif setting.kind == "integer" and setting.bounds:
+            syntax = {"type": click.IntRange(*setting.bounds), "metavar": "N"}
+        elif setting.kind == "duration":
+            syntax = {"type": options.Duration(), "metavar": "TIME"}
+        elif setting.kind == "flag":
+            flags = [f"{flags[0]}/--no-{flags[0].removeprefix('--')}"]
+            syntax = {"default": None}
+        else:
+            continue
+        command = click.option(*flags, setting.name, help=setting.help, **syntax)(command)
+    return command
 
 
 @click.group(
@@ -126,14 +165,7 @@ def show(name: str, namespace: str, consistency: str | None, as_json: bool, clie
 @service.command(
     "set",
     option_sections={
-        "Selection policy": (
-            "--prefer",
-            "--prefer-min",
-            "--use-priority",
-            "--use-weight",
-            "--max-addresses",
-            "--failover",
-        ),
+        "Selection policy": [_flag(rule) for rule in service_settings.RULES],
         "Eviction brake": ("--min-healthy", "--brake-timeout"),
         "Write options": ("--if-revision", "--visible"),
         **CONNECTION_SECTION,
@@ -141,96 +173,7 @@ def show(name: str, namespace: str, consistency: str | None, as_json: bool, clie
 )
 @options.service_argument("name", metavar="SERVICE")
 @options.namespace
-@click.option(
-    "--type",
-    type=options.Choice(("headless", "virtual", "external")),
-    help="What DNS returns: the instances, --virtual-ip, or a CNAME to --external-name",
-)
-@click.option(
-    "--virtual-ip",
-    "virtual_ips",
-    multiple=True,
-    metavar="IP",
-    help="Address of a virtual service (repeatable; replaces the list)",
-)
-@click.option(
-    "--port",
-    "-p",
-    "ports",
-    multiple=True,
-    type=options.port,
-    metavar="NAME=N",
-    help="Port of a virtual service (repeatable; replaces the list)",
-)
-@click.option("--external-name", metavar="NAME", help="CNAME target of an external service")
-@click.option("--dns-ttl", type=options.Duration(), metavar="TIME", help="TTL of the service's DNS records")
-@click.option("--default-ttl", type=options.Duration(), metavar="TIME", help="Lease TTL of registrations without one")
-@click.option("--publish-not-ready/--no-publish-not-ready", default=None, help="Also publish not_ready instances")
-@click.option(
-    "--min-healthy",
-    type=click.FloatRange(0, 1),
-    metavar="FRACTION",
-    help="Eviction brake: the fraction of ready instances to keep",
-)
-@click.option("--brake-timeout", type=options.Duration(), metavar="TIME", help="How long the brake delays evictions")
-@click.option(
-    "--prefer",
-    multiple=True,
-    type=_Tiers(),
-    metavar="TIERS",
-    callback=lambda _context, _option, lists: tuple(tier for tiers in lists for tier in tiers),
-    help="Answer with the nearest instances: some of host,zone,region, in that order",
-)
-@click.option(
-    "--prefer-min",
-    type=click.IntRange(1),
-    metavar="N",
-    help="Ready instances that a preferred tier needs; with fewer, the next tier is used",
-)
-@click.option(
-    "--use-priority/--no-use-priority",
-    default=None,
-    help="Answer only with the ready instances that have the lowest priority value",
-)
-@click.option(
-    "--use-weight/--no-use-weight",
-    default=None,
-    help="Choose the first address of a DNS answer by the weights of the instances",
-)
-@click.option(
-    "--max-addresses",
-    type=click.IntRange(0, limits.DNS_ANSWERS_MAX),
-    metavar="N",
-    help="Most records in an A or AAAA answer, or 0 for no limit; 1 spreads the calls of clients that sort "
-    "addresses, such as glibc",
-)
-@click.option(
-    "--failover",
-    multiple=True,
-    metavar="SITE",
-    callback=_parse_sites,
-    help="Site to use when no local instance is ready, or '*' for any (repeatable, in order; replaces the list)",
-)
-@click.option(
-    "--alias",
-    "aliases",
-    multiple=True,
-    metavar="NAME",
-    help="Further DNS name, or *.NAME for a wildcard (repeatable; replaces the list)",
-)
-@click.option(
-    "--allow-from",
-    multiple=True,
-    metavar="SERVICE",
-    help="Service that may call this one in the mesh: a name in its namespace, NAMESPACE/SERVICE or "
-    "NAMESPACE/* (repeatable; replaces the list)",
-)
-@click.option(
-    "--service-address/--no-service-address",
-    default=None,
-    help="Give the service one address that hosts balance, even before its first instance, or never. "
-    "By default, `discovery settings` decides",
-)
+@_setting_options
 @click.option(
     "--unset",
     multiple=True,
@@ -266,7 +209,7 @@ def set_(
         removed.add("prefer_min")  # it is invalid without prefer
     if "allow_from" in changes:
         changes["allow_from"] = _parse_callers(values["allow_from"], target.namespace)
-    changes |= {setting: empty for setting, empty in _CLEARED_BY.items() if setting in removed}
+    changes |= {kept.name: kept.default for kept in service_settings.KEPT_IF_OMITTED if kept.name in removed}
     before, view = _update(client, target, changes, removed, if_revision, visible)
     if changes.get("service_address"):
         view = _await_address(client, target, view)
@@ -287,7 +230,8 @@ def set_(
 
 def _clearing(view: View) -> View:
     """Return the values that clear those settings of a service that a write would otherwise keep."""
-    return {setting: empty for setting, empty in _CLEARED_BY.items() if view.get(setting, empty) != empty}
+    kept = service_settings.KEPT_IF_OMITTED
+    return {setting.name: setting.default for setting in kept if not setting.is_default(view.get(setting.name))}
 
 
 def _await_address(client: http.Client, target: Service, view: View) -> View:
@@ -408,7 +352,7 @@ def _update(
 
 
 def _reject_old_edge(client: http.Client, server: str) -> None:
-    """Exit with 1 if the cluster has policies. An edge of release 0.1.0 omits them, so its view would delete them."""
+    """Exit with 1 if the cluster has policies. An edge that omits them from its view would delete them."""
     cluster = options.read(client, http.path("cluster"))
     if cluster.get("level", 0) >= feature_levels.POLICIES:
         output.fail(
@@ -519,8 +463,8 @@ def _print(view: Mapping[str, Any], as_json: bool) -> None:
     if as_json:
         output.print_json(view)
         return
-    # A server of release 0.1.0 lacks some settings.
-    settings = {name: _format_setting(name, view[name]) for name in SETTINGS if name in view}
+    # A server shows only the settings that it knows.
+    settings = {name: _format_setting(name, view[name]) for name in service_settings.BY_NAME if name in view}
     held = f", {view['braked']} held back" if view.get("braked") else ""
     pairs = [
         ("service", f"{view['namespace']}/{view['name']}"),
@@ -544,10 +488,11 @@ def _format_setting(name: str, value: Any) -> object:
         return output.ports(value)
     if name == "split":
         return split.format_split(value)
-    if name == "max_addresses":
+    setting = service_settings.BY_NAME[name]
+    if setting.kind == "integer" and setting.default == 0:  # 0 turns it off
         return value or None
     if isinstance(value, list):
         return ",".join(value)
     if isinstance(value, bool):
         return str(value).lower()
-    return f"{value:g} s" if name in _DURATIONS and value is not None else value
+    return f"{value:g} s" if setting.kind == "duration" and value is not None else value

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 from msgspec.structs import asdict
 
-from discovery import feature_levels, limits
+from discovery import feature_levels, limits, service_settings
 from discovery.access import token_lifecycle
 from discovery.command import AuditKind
 from discovery.model import Instance, KeyRecord, Policy, Port, Service, Token
@@ -136,24 +136,23 @@ def service(old: Service | None, new: Service | None) -> Entry:
 
 
 def _settings(spec: Service) -> dict[str, Any]:
-    """Return the settings with the names and units of the API."""
-    policy = spec.policy or Policy()
-    return {
-        "type": spec.type,
-        "virtual_ips": spec.virtual_ips,
+    """Return the settings with the names and units of the API, in the order in which they are stored."""
+    values = service_settings.values(spec)
+    values |= {
         "ports": tuple(map(_port, spec.ports)),
-        "external_name": spec.external_name,
         "dns_ttl": _scaled(spec.dns_ttl, 1, "s"),
         "default_ttl": _scaled(spec.default_ttl_ms, 1000, "s"),
-        "publish_not_ready": spec.publish_not_ready,
         "min_healthy": _scaled(spec.min_healthy_ppm, 10_000, "%"),
         "brake_timeout": _scaled(spec.brake_timeout_ms, 1000, "s"),
-        **asdict(policy),
-        "split": tuple(f"{tag}={_scaled(share, limits.SPLIT_TOTAL // 100, '%')}" for tag, share in policy.split),
-        "aliases": spec.aliases,
-        "allow_from": spec.allow_from,
-        "service_address": spec.service_address,
+        "split": tuple(f"{tag}={_scaled(share, limits.SPLIT_TOTAL // 100, '%')}" for tag, share in values["split"]),
     }
+    return {setting.name: values[setting.name] for setting in sorted(service_settings.SETTINGS, key=_stored_position)}
+
+
+def _stored_position(setting: service_settings.Setting) -> tuple[int, ...]:
+    if setting.is_rule:
+        return Service.__struct_fields__.index("policy"), Policy.__struct_fields__.index(setting.field)
+    return (Service.__struct_fields__.index(setting.field),)
 
 
 def _port(port: Port) -> str:

@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from discovery import feature_levels, limits, validation
+from discovery import feature_levels, limits, service_settings, validation
 from discovery.command import (
     DeleteService,
     Deregister,
@@ -536,15 +536,8 @@ def set_service(ctx: ApplyContext, command: SetService) -> Result:
     if refusal := _alias_refusal(ctx, command, None if old is None else old.spec):
         return refusal
 
-    # A client that does not know these settings must not erase them.
-    if old is not None and not spec.allow_from and not command.clears_callers:
-        spec = msgspec.structs.replace(spec, allow_from=old.spec.allow_from)
-    replaces_limit = spec.max_addresses or command.clears_max_addresses or spec.type == "external"
-    if old is not None and old.spec.max_addresses and not replaces_limit:
-        spec = spec.with_max_addresses(old.spec.max_addresses)
-    if old is not None and not spec.chooses_address and not command.clears_service_address:
-        ends_opt_in = old.spec.service_address and spec.type != "headless"
-        spec = msgspec.structs.replace(spec, service_address=None if ends_opt_in else old.spec.service_address)
+    if old is not None:
+        spec = _with_kept_settings(command, old.spec)
     if old is not None and old.spec == spec:
         return ctx.written(dns=old.mod_revision, service=old)
 
@@ -558,6 +551,18 @@ def set_service(ctx: ApplyContext, command: SetService) -> Result:
         record = ServiceRecord(spec, old.create_revision, mod_revision=ctx.revision, version=old.version + 1)
     ctx.put_service(record)
     return ctx.written(created=old is None, service=record)
+
+
+def _with_kept_settings(command: SetService, old: Service) -> Service:
+    """Return the new settings with those stored ones that a client must not erase by omitting them."""
+    given = service_settings.values(command.service)
+    stored = service_settings.values(old)
+    kept = {}
+    for setting in service_settings.KEPT_IF_OMITTED:
+        is_omitted = given[setting.name] == setting.default and not getattr(command, setting.cleared_by)
+        if is_omitted and setting.outlasts(stored[setting.name], command.service.type):
+            kept[setting.name] = stored[setting.name]
+    return service_settings.changed(command.service, **kept)
 
 
 def _alias_refusal(ctx: ApplyContext, command: SetService, old: Service | None) -> Failure | None:

@@ -16,7 +16,7 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from discovery import feature_levels, limits, validation
+from discovery import feature_levels, limits, service_settings, validation
 from discovery.access import host_tokens, join_token
 from discovery.access.token_lifecycle import is_expired, is_expiring_login, login_issuer, supersedes
 from discovery.command import Failure, Result, Stage, Switch, Unstage, Written
@@ -106,16 +106,8 @@ class ValidatingLoader(Loader):
             _raise_if_invalid(validation.service(record.spec, self.level))
             if (record.spec.namespace, record.spec.name) != (namespace, name):
                 raise CorruptData(f"the settings of service {name} are another's")
-            if self.level < feature_levels.POLICIES and record.spec.has_routing:
-                raise InvalidInput(f"service {name} needs feature level {feature_levels.POLICIES}")
-            if self.level < feature_levels.SITES and record.spec.failover:
-                raise InvalidInput(f"service {name} needs feature level {feature_levels.SITES}")
-            if self.level < feature_levels.MESH and record.spec.allow_from:
-                raise InvalidInput(f"service {name} needs feature level {feature_levels.MESH}")
-            if self.level < feature_levels.MAX_ADDRESSES and record.spec.max_addresses:
-                raise InvalidInput(f"service {name} needs feature level {feature_levels.MAX_ADDRESSES}")
-            if self.level < feature_levels.SERVICE_ADDRESSES and record.spec.chooses_address:
-                raise InvalidInput(f"service {name} needs feature level {feature_levels.SERVICE_ADDRESSES}")
+            if missing := [level for level in service_settings.levels(record.spec) if level > self.level]:
+                raise InvalidInput(f"service {name} needs feature level {min(missing)}")
             aliases += len(record.spec.aliases)
             self._track_revision(record.mod_revision)
         super()._services(rows)

@@ -18,20 +18,9 @@ from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
 
-from discovery import feature_levels, limits, validation
-from discovery.model import (
-    Change,
-    Event,
-    Group,
-    Instance,
-    InstanceRecord,
-    KeyRecord,
-    ServiceRecord,
-    Token,
-    canonical_record,
-    canonical_settings,
-    canonical_token,
-)
+from discovery import feature_levels, limits, service_settings, validation
+from discovery.compat import canonical_record, canonical_settings, canonical_token
+from discovery.model import Change, Event, Group, Instance, InstanceRecord, KeyRecord, ServiceRecord, Token
 from discovery.naming import sites
 from discovery.reserved_keys import core_keys, edge_keys
 from discovery.reserved_keys.issuer_record import issuer_level
@@ -273,73 +262,43 @@ class Snapshot:
         return dict(zip(CONTENT, counts, strict=False)) | {name: len(rows) for name, rows in later.items() if rows}
 
     def level(self) -> int:
-        """Return the feature level required to restore the content, or 0. The cases go from the highest level down."""
-        rule_levels = set(map(validation.token_level, self._tokens))
-        settings = [service[3].spec for service in self._services if service[3] is not None]
-        if any(spec.chooses_address for spec in settings):
-            return feature_levels.SERVICE_ADDRESSES
-        if feature_levels.LOGIN_RULES in map(issuer_level, self._issuers):
-            return feature_levels.LOGIN_RULES
-        if any(spec.max_addresses for spec in settings):
-            return feature_levels.MAX_ADDRESSES
-        if self._has_suspect_hosts:  # a lower level would restore their keys
-            return feature_levels.MARKS
-        if self._has_holds or any(spec.declared or spec.status_is_reported for spec in self._specs()):
-            return feature_levels.HOLDS
-        if self._dated_departures():
-            return feature_levels.DEPARTURES
-        if self._revocations:
-            return feature_levels.REVOCATIONS
-        if feature_levels.CONTAINERS in rule_levels:
-            return feature_levels.CONTAINERS
-        if self._audit:
-            return feature_levels.AUDIT
-        if any(token.serial for token in self._tokens):  # other fields of level 12 can be dropped
-            return feature_levels.CONVERGENCE
-        if any(spec.allow_from for spec in settings):
-            return feature_levels.MESH
-        if (
-            feature_levels.SITES in rule_levels
-            or any(sites.is_mirror(name) for name, _ in self._namespaces)
-            or any(spec.failover for spec in settings)
-            or any(spec.mirror for spec in self._specs())
-        ):
-            return feature_levels.SITES
-        if (
-            feature_levels.POLICIES in rule_levels
-            or any(spec.has_routing for spec in settings)
-            or any(spec.has_position for spec in self._specs())
-        ):
-            return feature_levels.POLICIES
-        if (
-            feature_levels.NAMES in rule_levels
-            or any(map(validation.has_relaxed_name, settings))
-            or any(map(validation.has_relaxed_name, self._specs()))
-        ):
-            return feature_levels.NAMES
-        if self._has_extended_data():
-            return feature_levels.AGENTS
-        if any(lease.ttl_ms > limits.LEASE_TTL_MS_MAX for lease in self._leases.values()):
-            return feature_levels.ATOMIC
-        if self._drains:
-            return feature_levels.RETENTION
-        if any(spec.checks for spec in self._specs()):
-            return feature_levels.CHECKS
-        if self._tokens:
-            return feature_levels.TOKENS
-        return feature_levels.NETWORKS if any(spec.networks for spec in self._specs()) else 0
+        """Return the feature level required to restore the content, or 0 if the base level will do."""
+        level = max(self._needed_levels(), default=0)
+        if level < feature_levels.SITES:  # otherwise no instance can raise it, so save the time
+            level = max([level, *map(_instance_level, self._specs())])
+        return level if level > feature_levels.BASE else 0
 
     def _specs(self) -> Iterator[Instance]:
         return (record.spec for service in self._services for record in service[4].values())
 
-    def _has_extended_data(self) -> bool:
-        """Return whether anything needs feature level 8."""
-        keys = (key for key in self._keys if key.startswith(core_keys.ALL))
-        return (
-            any(is_record(key, self._keys) or validation.is_extended_key(key, self._keys[key].value) for key in keys)
-            or any(spec.is_extended or validation.has_extended_value(spec) for spec in self._specs())
-            or any(lease.ttl_ms > limits.SESSION_LEASE_MS_MAX for lease in self._leases.values())
+    def _needed_levels(self) -> Iterator[int]:
+        for spec in (service[3].spec for service in self._services if service[3] is not None):
+            yield from service_settings.levels(spec)
+            if validation.has_relaxed_name(spec):
+                yield feature_levels.NAMES
+        yield from map(validation.token_level, self._tokens)
+
+        has_holds = self._has_holds or any(spec.declared or spec.status_is_reported for spec in self._specs())
+        longest_ttl_ms = max((lease.ttl_ms for lease in self._leases.values()), default=0)
+        needs = (
+            (feature_levels.LOGIN_RULES, feature_levels.LOGIN_RULES in map(issuer_level, self._issuers)),
+            (feature_levels.MARKS, self._has_suspect_hosts),  # a lower level would restore their keys
+            (feature_levels.HOLDS, has_holds),
+            (feature_levels.DEPARTURES, self._dated_departures()),
+            (feature_levels.REVOCATIONS, self._revocations),
+            (feature_levels.AUDIT, self._audit),
+            (feature_levels.CONVERGENCE, any(token.serial for token in self._tokens)),  # its other fields can be lost
+            (feature_levels.SITES, any(sites.is_mirror(name) for name, _ in self._namespaces)),
+            (feature_levels.AGENTS, self._has_extended_keys() or longest_ttl_ms > limits.SESSION_LEASE_MS_MAX),
+            (feature_levels.ATOMIC, longest_ttl_ms > limits.LEASE_TTL_MS_MAX),
+            (feature_levels.RETENTION, self._drains),
+            (feature_levels.TOKENS, self._tokens),
         )
+        yield from (level for level, is_needed in needs if is_needed)
+
+    def _has_extended_keys(self) -> bool:
+        keys = (key for key in self._keys if key.startswith(core_keys.ALL))
+        return any(is_record(key, self._keys) or validation.is_extended_key(key, self._keys[key].value) for key in keys)
 
     def _sections(self, ordered: bool, convert: Converter | None = None) -> dict[str, Iterable[Any]]:
         namespaces, services = self._namespaces, self._services
@@ -379,6 +338,20 @@ class Snapshot:
             "away": self._away,
             "marks": () if convert is not None and convert.hides_mark_log else self._mark_events,
         }
+
+
+def _instance_level(spec: Instance) -> int:
+    """Return the feature level that restores an instance, apart from its holds."""
+    if spec.mirror:
+        return feature_levels.SITES
+    needed = validation.instance_level(spec)
+    if spec.has_position:
+        return max(needed, feature_levels.POLICIES)
+    if spec.is_extended:
+        return max(needed, feature_levels.AGENTS)
+    if spec.checks:
+        return max(needed, feature_levels.CHECKS)
+    return max(needed, feature_levels.NETWORKS) if spec.networks else needed
 
 
 def _service_row(service: tuple[Any, ...], convert: Converter | None) -> ServiceRow:

@@ -13,7 +13,8 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery.model import Change, Instance, InstanceRecord, Mirror, Service, ServiceRecord, canonical_checks
+from discovery.compat import canonical_checks
+from discovery.model import Change, Instance, InstanceRecord, Mirror, Service, ServiceRecord
 from discovery.naming import sites
 from discovery.naming.zones import AliasIndex
 from discovery.reserved_keys import consul_names

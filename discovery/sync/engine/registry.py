@@ -15,7 +15,7 @@ from urllib.parse import quote, urlencode
 
 import msgspec
 
-from discovery import errors, feature_levels, limits
+from discovery import errors, feature_levels, limits, service_settings
 from discovery.client import bulk
 from discovery.client.errors import UnexpectedResponse
 from discovery.client.http import Client
@@ -38,28 +38,6 @@ REQUEST_S_MAX: Final = 5.0  # timeout per server, after which the next one is tr
 CONNECTIONS: Final = 16  # concurrent writes share a Raft round trip
 # The request itself is valid, and may succeed with a new token or after a pause.
 _RETRYABLE_STATUSES: Final = frozenset({401, 429})
-_POLICY_FIELDS: Final = ("prefer", "prefer_min", "use_priority", "use_weight", "max_addresses", "split", "failover")
-_OPERATOR_SETTINGS: Final = (
-    "dns_ttl",
-    "default_ttl",
-    "min_healthy",
-    "brake_timeout",
-    "aliases",
-    "allow_from",
-    "service_address",
-    *_POLICY_FIELDS,
-)
-_DEFAULTS: Final[Body] = {
-    "aliases": [],
-    "allow_from": [],
-    "prefer": [],
-    "prefer_min": 1,
-    "use_priority": False,
-    "use_weight": False,
-    "max_addresses": 0,
-    "split": {},
-    "failover": [],
-}
 
 
 class TemporaryError(Exception):
@@ -357,12 +335,10 @@ class RegistryClient:
 
     def set_settings(self, key: Key, settings: ManagedSettings, stored: StoredSettings) -> None:
         """Replace the managed settings and keep the operator's. If only defaults remain, delete the settings."""
-        dropped = [*_POLICY_FIELDS] if settings.type == "external" else []  # it has no instances to select from
-        if settings.type != "headless" and stored.others.get("service_address"):  # only a headless one can opt in
-            dropped.append("service_address")
-        body = msgspec.to_builtins(settings) | {
-            name: value for name, value in stored.others.items() if name not in dropped
-        }
+        body = msgspec.to_builtins(settings)
+        for name, value in stored.others.items():
+            if service_settings.BY_NAME[name].outlasts(value, settings.type):
+                body[name] = value
         view = self.request("PUT", f"{_service_path(key)}?if_revision={stored.revision}", body).json()
         if not body:
             # 409: the service has instances. 412: the settings have changed. Release 0.1.0 rejects the condition.
@@ -405,7 +381,11 @@ def _is_quota(response: Response) -> bool:
 
 def _operator_settings(view: Body) -> Body:
     """Return the settings that only operators set, without those that have their default."""
-    return {name: view[name] for name in _OPERATOR_SETTINGS if view.get(name) not in (None, _DEFAULTS.get(name))}
+    return {
+        name: view[name]
+        for name, setting in service_settings.BY_NAME.items()
+        if name not in ManagedSettings.__struct_fields__ and not setting.is_default(view.get(name))
+    }
 
 
 class _Item(bulk.Item):

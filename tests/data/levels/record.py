@@ -25,6 +25,7 @@ from discovery.model import (
 )
 from discovery.reserved_keys import core_keys, openings, own_keys
 from discovery.reserved_keys.agents import SETTINGS_KEY
+from discovery.service_settings import changed
 from discovery.store import Store
 from discovery.store.tables.agent_records import keys_of
 from harness.checkers import level_log
@@ -282,7 +283,7 @@ class Recorder:
         return c.SetService(Service(*self.pick(*SERVICES), allow_from=callers), clears_callers=self.pick(False, True))
 
     def limit_command(self):
-        settings = Service(*self.pick(*SERVICES)).with_max_addresses(self.pick(0, 0, 1, 2, -1))
+        settings = changed(Service(*self.pick(*SERVICES)), max_addresses=self.pick(0, 0, 1, 2, -1))
         return c.SetService(settings, clears_max_addresses=self.pick(False, True))
 
     def address_command(self):

@@ -10,7 +10,8 @@ import msgspec
 from msgspec.structs import replace
 
 from discovery.command import Failure, Meta
-from discovery.model import Change, InstanceRecord, ServiceRecord, canonical_record, canonical_settings
+from discovery.compat import canonical_record, canonical_settings
+from discovery.model import Change, InstanceRecord, ServiceRecord
 from discovery.store import Outcome
 from discovery.store.tables.idempotency import canonical_result
 

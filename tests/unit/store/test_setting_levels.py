@@ -7,12 +7,13 @@ import pytest
 from discovery import command as c
 from discovery.feature_levels import MAX_ADDRESSES, SERVICE_ADDRESSES
 from discovery.model import Service
+from discovery.service_settings import changed
 
 WEB = Service("default", "web")
 pytestmark = pytest.mark.parametrize(
     ("settings", "needed"),
     [
-        (WEB.with_max_addresses(2), MAX_ADDRESSES),
+        (changed(WEB, max_addresses=2), MAX_ADDRESSES),
         (Service("default", "web", service_address=True), SERVICE_ADDRESSES),
         (Service("default", "web", service_address=False), SERVICE_ADDRESSES),
     ],

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from discovery.dns.zone.settings import DnsSettings
 from discovery.model import Policy, Port, Service
+from discovery.service_settings import changed
 from harness.fakes.dns_case import ZONE, Registry, instance, query_packet, responder
 from harness.fakes.dns_selection import answer_shares
 
@@ -81,5 +82,5 @@ def test_other_rules_decide_which_address_remains(rules, fields, expected):
 def test_changed_limit_applies_at_once_up_to_max_answers():
     server = serve(ONE, map(web, range(1, 5)), max_answers=3)
     for limit, expected in ((1, 1), (2, 2), (4, 3), (0, 3)):
-        server.catalog.set_service("default", "web", Service("default", "web").with_max_addresses(limit))
+        server.catalog.set_service("default", "web", changed(Service("default", "web"), max_addresses=limit))
         assert lengths(shares(server)) == {expected}
