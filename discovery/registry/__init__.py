@@ -13,7 +13,7 @@ __all__ = ["Registry"]
 logger: Final = logging.getLogger(__name__)
 """The parent of the loggers of this package."""
 
-# The names in :mod:`.service`, by their exported names. The constants were renamed after release 0.1.0.
+# The names in :mod:`.service`, by their exported names.
 _SERVICE_NAMES: Final = {
     "Registry": "Registry",
     "TELL_S": "STATE_INTERVAL_S",

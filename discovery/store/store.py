@@ -31,6 +31,7 @@ from discovery.store.apply import (
     audit,
     catalog,
     check_results,
+    compat,
     holds,
     intents,
     kv,
@@ -104,6 +105,7 @@ _HANDLERS: Final[dict[type, Callable[[ApplyContext, Any], Result]]] = {
     commands.Note: _note,
     commands.Notes: _notes,
 }
+_HANDLERS_BEFORE_HOLDS: Final = _HANDLERS | compat.HANDLERS
 _NO_INSTANCES: Final[Mapping[str, InstanceRecord]] = MappingProxyType({})
 
 
@@ -226,7 +228,8 @@ class Store:
         """Run the command's handler and, unless it fails, publish its changes as one revision."""
         tokens_before = self._tables.tokens
         ctx.by_operator = type(command) is commands.SetStatus and not command.holder
-        result = _HANDLERS[type(command)](ctx, command)
+        handlers = _HANDLERS if ctx.level >= feature_levels.HOLDS else _HANDLERS_BEFORE_HOLDS
+        result = handlers[type(command)](ctx, command)
         if isinstance(result, Failure):
             return Outcome(result)
 

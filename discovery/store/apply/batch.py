@@ -11,9 +11,8 @@ from itertools import islice
 from discovery import feature_levels, limits, validation
 from discovery.command import Batch, Deregister, Failure, Guards, Register, Result, SetStatus
 from discovery.errors import FieldError
-from discovery.store.apply import catalog
-from discovery.store.apply.context import ApplyContext, invalid, limit_reached, unknown_lease
-from discovery.store.apply.kv import check_legacy_limits
+from discovery.store.apply import catalog, compat
+from discovery.store.apply.context import ApplyContext, invalid, unknown_lease
 from discovery.store.apply.quotas import Growth, fits_any_keys, fits_any_registration
 from discovery.store.tables.state import Tables
 
@@ -29,13 +28,14 @@ def apply(ctx: ApplyContext, batch: Batch) -> Result:
             ctx.remove_key(key, "deleted")
     for put in batch.puts:
         ctx.put_key(put.key, put.value, put.lease)
+    handlers = catalog if ctx.level >= feature_levels.HOLDS else compat
     for change in batch.instances:
         if isinstance(change, Register):
-            catalog.put_permanent(ctx, change)
+            handlers.put_permanent(ctx, change)
         elif isinstance(change, SetStatus):
-            catalog.set_status(ctx, change)
+            handlers.set_status(ctx, change)
         else:
-            catalog.deregister(ctx, change)
+            handlers.deregister(ctx, change)
     return ctx.written()
 
 
@@ -99,6 +99,9 @@ def _instance_refusal(ctx: ApplyContext, batch: Batch) -> Failure | None:
     for change in batch.instances:
         if isinstance(change, Register) and (failure := catalog.permanent_refusal(ctx, change)):
             return failure
+        is_limited = ctx.level < feature_levels.QUOTAS
+        if is_limited and isinstance(change, Register) and (failure := compat.limit_refusal(ctx, change.instance)):
+            return failure
         if not isinstance(change, SetStatus):
             continue
         if (record := ctx.tables.catalog.instance(*target(change))) is None:
@@ -132,7 +135,7 @@ def _lease_refusal(ctx: ApplyContext, batch: Batch) -> Failure | None:
 def _capacity_refusal(ctx: ApplyContext, batch: Batch) -> Failure | None:
     """Check the net growth against the quotas."""
     if ctx.level < feature_levels.QUOTAS:
-        return _legacy_capacity_refusal(ctx, batch)
+        return compat.batch_limit_refusal(ctx, batch)
     count = max(len(batch.instances), len(batch.grants))
     if fits_any_registration(ctx.tables, count) and fits_any_keys(ctx.tables, len(batch.puts)):
         return None
@@ -148,19 +151,3 @@ def _capacity_refusal(ctx: ApplyContext, batch: Batch) -> Failure | None:
         elif isinstance(change, Deregister) and (record := ctx.tables.catalog.instance(*target(change))):
             growth.delete_instance(record)
     return growth.refusal(use_reserve=batch.use_reserve)
-
-
-def _legacy_capacity_refusal(ctx: ApplyContext, batch: Batch) -> Failure | None:
-    """Check a dry run against the limits of feature levels 1 to 6, where deletions do not offset additions."""
-    table = ctx.tables.catalog
-    registered = [target(change) for change in batch.instances if isinstance(change, Register)]
-    instances = [names for names in registered if table.instance(*names) is None]
-    services = {names[:2] for names in instances if table.find(*names[:2]) is None}
-    for resource, added, present, limit in (
-        ("leases", len(batch.grants), len(ctx.tables.leases.records), limits.LEASES_MAX),
-        ("instances", len(instances), table.instances, limits.INSTANCES_MAX),
-        ("services", len(services), table.services, limits.SERVICES_MAX),
-    ):
-        if added and present + added > limit:
-            return limit_reached(resource, limit)
-    return check_legacy_limits(ctx, batch.puts)

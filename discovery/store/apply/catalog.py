@@ -1,8 +1,8 @@
 """Catalog commands: register, deregister, set status, relocate, and service settings.
 
 The *holder* of an instance is the lease with which its client registered it. An *implicit* lease was created by a
-registration and ends with its last instance. What operators want for an instance is in :mod:`.intents`, or below
-feature level 14 in the table of *drains*.
+registration and ends with its last instance. What operators want for an instance is in :mod:`.intents`.
+Below feature level 14, the handlers in :mod:`.compat` replace those for instances.
 
 Failure texts are replicated state and must not change; :mod:`discovery.store.failure_text` rewords them for users.
 """
@@ -28,18 +28,17 @@ from discovery.command import (
     SetStatus,
 )
 from discovery.errors import FieldError
-from discovery.model import OWN_SERVICE, Instance, InstanceRecord, Service, ServiceRecord, lease_text
+from discovery.model import Instance, InstanceRecord, Service, ServiceRecord, lease_text
 from discovery.store.apply import holds, intents
 from discovery.store.apply.context import ApplyContext, check_revision, invalid, limit_reached, unknown_lease
 from discovery.store.apply.quotas import Growth, fits_any_registration
 from discovery.store.tables.catalog import ServiceState
 from discovery.store.tables.departures import INVOLUNTARY
-from discovery.store.tables.drains import Drain
 from discovery.traffic import marks, placement, removals
 from discovery.traffic.holds import NO_INTENT, Intent, own
 
 
-class _LeaseChoice(msgspec.Struct, frozen=True, gc=False):
+class LeaseChoice(msgspec.Struct, frozen=True, gc=False):
     """The lease that an instance will be attached to. It may not exist yet."""
 
     id: int
@@ -47,7 +46,7 @@ class _LeaseChoice(msgspec.Struct, frozen=True, gc=False):
     implicit: bool
 
 
-_NO_LEASE: Final = _LeaseChoice(0, 0, implicit=False)
+NO_LEASE: Final = LeaseChoice(0, 0, implicit=False)
 
 
 def register(ctx: ApplyContext, command: Register) -> Result:
@@ -55,54 +54,38 @@ def register(ctx: ApplyContext, command: Register) -> Result:
     requested = command.instance
     state = ctx.tables.catalog.find(requested.namespace, requested.service)
     record = None if state is None else state.instances.get(requested.id)
-    spec, errors = _resolve_spec(ctx, command, state, record)
+    spec, errors = resolve_spec(ctx, command, state, record)
     if errors:
         return invalid(errors)
-    refusal = _registration_refusal(ctx, command, state, record)
+    refusal = registration_refusal(ctx, command, state, record)
     if refusal is not None:
         return refusal
-    lease = _resolve_lease(ctx, command, state, record)
+    lease = resolve_lease(ctx, command, state, record)
     if isinstance(lease, Failure):
         return lease
 
     # What operators and hosts have said about the instance can outlast a registration.
-    drain = None
-    intent = NO_INTENT
-    if ctx.level >= feature_levels.HOLDS:
-        replaces_status = record is not None and command.status_given
-        spec, intent = _with_holds(ctx, spec, command.holder, replaces_status=replaces_status)
-    elif lease.id:
-        drain = ctx.tables.drains.after_registration(command, ctx.time_ms)
-        if drain:
-            spec = msgspec.structs.replace(spec, status=drain.status)
+    replaces_status = record is not None and command.status_given
+    spec, intent = _with_holds(ctx, spec, command.holder, replaces_status=replaces_status)
     if record is not None and record.spec.marks:
         spec = _with_marks(command, spec, record, lease.id)
 
-    if record is not None and _is_unchanged(ctx, record, spec, lease):
-        result = _renew(ctx, ctx.put_marks(record, spec), lease)
+    if record is not None and is_unchanged(ctx, record, spec, lease):
+        result = renew(ctx, ctx.put_marks(record, spec), lease)
     else:
-        if refusal := _quota_refusal(ctx, record, spec, lease.id):
+        if refusal := quota_refusal(ctx, record, spec, lease.id):
             return refusal
         if ctx.tables.losses.instances:
             ctx.tables.losses.on_return(spec, command.holder)
-        detail = _event_detail(command, record, spec, drain)
-        is_new_process = ctx.tables.base > 0 and _is_new_process(ctx, command, record, lease)
-        result = _replace(ctx, record, spec, lease, detail, is_new_process=is_new_process)
+        detail = event_detail(command, record, spec)
+        has_new_lease = record is None or record.lease != lease.id
+        is_new_process = ctx.tables.base > 0 and has_new_lease and not command.holder
+        result = put_instance(ctx, record, spec, lease, detail, is_new_process=is_new_process)
 
     # The intent is saved last, because a refused command must change nothing.
-    if ctx.level >= feature_levels.HOLDS:
-        if intent is not NO_INTENT:
-            _save_intent(ctx, spec, intent)
-    elif drain is None:
-        ctx.tables.drains.on_replacement(spec)
-    else:
-        ctx.tables.drains.put(drain)
+    if intent is not NO_INTENT:
+        _save_intent(ctx, spec, intent)
     return result
-
-
-def _is_new_process(ctx: ApplyContext, command: Register, old: InstanceRecord | None, lease: _LeaseChoice) -> bool:
-    has_new_lease = old is None or old.lease != lease.id
-    return ctx.level >= feature_levels.HOLDS and has_new_lease and not command.holder
 
 
 def _with_holds(ctx: ApplyContext, spec: Instance, holder: int, *, replaces_status: bool) -> tuple[Instance, Intent]:
@@ -129,14 +112,12 @@ def _save_intent(ctx: ApplyContext, spec: Instance, intent: Intent) -> None:
         intents.save(ctx, intents.names_of(spec), intent, "a new process has registered")
 
 
-def _event_detail(command: Register, old: InstanceRecord | None, spec: Instance, drain: Drain | None) -> str:
+def event_detail(command: Register, old: InstanceRecord | None, spec: Instance) -> str:
     if old is not None:
         has_other_holder = old.lease not in (0, command.holder, command.join)
         return "replaced by another holder" if has_other_holder else ""
     if spec.declared and spec.declared.status != spec.status:
         return f"status {spec.status}, set by an operator"
-    if drain:
-        return f"status {drain.status}, set by an operator before the lease was lost"
     return ""
 
 
@@ -145,10 +126,10 @@ def permanent_refusal(ctx: ApplyContext, command: Register) -> Failure | None:
     requested = command.instance
     state = ctx.tables.catalog.find(requested.namespace, requested.service)
     record = None if state is None else state.instances.get(requested.id)
-    _, errors = _resolve_spec(ctx, command, state, record)
+    _, errors = resolve_spec(ctx, command, state, record)
     if errors:
         return invalid(errors)
-    return _registration_refusal(ctx, command, state, record)
+    return registration_refusal(ctx, command, state, record)
 
 
 def put_permanent(ctx: ApplyContext, command: Register) -> None:
@@ -156,26 +137,23 @@ def put_permanent(ctx: ApplyContext, command: Register) -> None:
     requested = command.instance
     state = ctx.tables.catalog.find(requested.namespace, requested.service)
     record = None if state is None else state.instances.get(requested.id)
-    spec, _ = _resolve_spec(ctx, command, state, record)
+    spec, _ = resolve_spec(ctx, command, state, record)
 
-    if ctx.level < feature_levels.HOLDS:
-        ctx.tables.drains.on_replacement(spec)
-    else:
-        # In a batch, the status is that of the checks.
-        spec, intent = _with_holds(ctx, spec, holder=0, replaces_status=False)
-        if intent is not NO_INTENT:
-            _save_intent(ctx, spec, intent)
+    # In a batch, the status is that of the checks.
+    spec, intent = _with_holds(ctx, spec, holder=0, replaces_status=False)
+    if intent is not NO_INTENT:
+        _save_intent(ctx, spec, intent)
     if record is not None and record.spec.marks:
         spec = _with_marks(command, spec, record, lease_id=0)
 
-    if record is not None and _is_unchanged(ctx, record, spec, _NO_LEASE):
+    if record is not None and is_unchanged(ctx, record, spec, NO_LEASE):
         ctx.put_marks(record, spec)
     else:
         detail = "replaced by another holder" if record and record.lease else ""
-        _replace(ctx, record, spec, _NO_LEASE, detail)
+        put_instance(ctx, record, spec, NO_LEASE, detail)
 
 
-def _quota_refusal(ctx: ApplyContext, old: InstanceRecord | None, spec: Instance, lease_id: int) -> Failure | None:
+def quota_refusal(ctx: ApplyContext, old: InstanceRecord | None, spec: Instance, lease_id: int) -> Failure | None:
     if fits_any_registration(ctx.tables) or ctx.is_own_registration(spec):
         return None
     leases = ctx.tables.leases
@@ -189,7 +167,7 @@ def _quota_refusal(ctx: ApplyContext, old: InstanceRecord | None, spec: Instance
     return growth.refusal()
 
 
-def _resolve_spec(
+def resolve_spec(
     ctx: ApplyContext, command: Register, state: ServiceState | None, record: InstanceRecord | None
 ) -> tuple[Instance, list[FieldError]]:
     """Return the instance as it would be stored, and its validation errors."""
@@ -234,7 +212,7 @@ def _resolve_spec(
     return spec, errors
 
 
-def _registration_refusal(
+def registration_refusal(
     ctx: ApplyContext, command: Register, state: ServiceState | None, record: InstanceRecord | None
 ) -> Failure | None:
     if command.if_revision is not None:
@@ -244,19 +222,7 @@ def _registration_refusal(
     if state is not None and state.record is not None and state.record.spec.type == "external":
         text = f"service {state.name} is external and has no instances: change its type first"
         return Failure("conflict", text, "type", "must not be external")
-    if command.instance.local:
-        refusal = _agent_refusal(ctx, command.instance)
-        if refusal is not None:
-            return refusal
-
-    if ctx.level >= feature_levels.QUOTAS:  # quotas replace the limits below
-        return None
-    catalog = ctx.tables.catalog
-    if record is None and catalog.instances >= limits.INSTANCES_MAX:
-        return limit_reached("instances", limits.INSTANCES_MAX)
-    if state is None and catalog.services >= limits.SERVICES_MAX:
-        return limit_reached("services", limits.SERVICES_MAX)
-    return None
+    return _agent_refusal(ctx, command.instance) if command.instance.local else None
 
 
 def _agent_refusal(ctx: ApplyContext, spec: Instance) -> Failure | None:
@@ -269,9 +235,9 @@ def _agent_refusal(ctx: ApplyContext, spec: Instance) -> Failure | None:
     return Failure("conflict", text, "node", f"must have at most {limit} local services")
 
 
-def _resolve_lease(
+def resolve_lease(
     ctx: ApplyContext, command: Register, state: ServiceState | None, record: InstanceRecord | None
-) -> _LeaseChoice | Failure:
+) -> LeaseChoice | Failure:
     """Choose the lease of a registration: the one that it joins, none, its holder's, or a new one."""
     if command.join:
         return _join_lease(ctx, command)
@@ -281,29 +247,27 @@ def _resolve_lease(
         service_ttl_ms = None if settings is None else settings.spec.default_ttl_ms
         ttl_ms = service_ttl_ms or limits.LEASE_TTL_MS_DEFAULT
     if ttl_ms is None:
-        return _NO_LEASE
+        return NO_LEASE
 
     leases = ctx.tables.leases.records
     is_holder = record is not None and record.lease != 0 and record.lease == command.holder
     if is_holder and leases[command.holder].implicit:
-        return _LeaseChoice(command.holder, ttl_ms, implicit=True)
+        return LeaseChoice(command.holder, ttl_ms, implicit=True)
 
     if errors := validation.lease_id(command.new_lease, "new_lease"):
         return invalid(errors)
     if command.new_lease in leases:
         return lease_exists(command.new_lease)
-    if ctx.level < feature_levels.QUOTAS and len(leases) >= limits.LEASES_MAX:
-        return limit_reached("leases", limits.LEASES_MAX)
-    return _LeaseChoice(command.new_lease, ttl_ms, implicit=True)
+    return LeaseChoice(command.new_lease, ttl_ms, implicit=True)
 
 
-def _join_lease(ctx: ApplyContext, command: Register) -> _LeaseChoice | Failure:
+def _join_lease(ctx: ApplyContext, command: Register) -> LeaseChoice | Failure:
     lease = ctx.tables.leases.records.get(command.join)
     if lease is None:
         return unknown_lease(command.join)
     if refusal := check_attachment_limit(ctx, command.join, [command.instance]):
         return refusal
-    return _LeaseChoice(command.join, lease.ttl_ms, lease.implicit)
+    return LeaseChoice(command.join, lease.ttl_ms, lease.implicit)
 
 
 def check_attachment_limit(ctx: ApplyContext, lease_id: int, items: list[Instance] | list[str]) -> Failure | None:
@@ -326,13 +290,13 @@ def lease_exists(lease_id: int) -> Failure:
     return Failure("conflict", text, "lease", "must be new")
 
 
-def _is_unchanged(ctx: ApplyContext, record: InstanceRecord, spec: Instance, lease: _LeaseChoice) -> bool:
+def is_unchanged(ctx: ApplyContext, record: InstanceRecord, spec: Instance, lease: LeaseChoice) -> bool:
     if record.lease != lease.id or marks.unmarked(record.spec) != marks.unmarked(spec):
         return False
     return not lease.id or ctx.tables.leases.records[lease.id].ttl_ms == lease.ttl_ms
 
 
-def _renew(ctx: ApplyContext, record: InstanceRecord, lease: _LeaseChoice) -> Result:
+def renew(ctx: ApplyContext, record: InstanceRecord, lease: LeaseChoice) -> Result:
     """Handle an identical registration from the same holder: restart the lease and change nothing else."""
     if lease.id:
         ctx.start_lease(lease.id, lease.ttl_ms, implicit=lease.implicit)
@@ -341,11 +305,11 @@ def _renew(ctx: ApplyContext, record: InstanceRecord, lease: _LeaseChoice) -> Re
     return ctx.written(dns=record.mod_revision, instance=record, lease=ctx.brief_lease(lease.id))
 
 
-def _replace(
+def put_instance(
     ctx: ApplyContext,
     old: InstanceRecord | None,
     spec: Instance,
-    lease: _LeaseChoice,
+    lease: LeaseChoice,
     detail: str,
     *,
     is_new_process: bool = False,
@@ -380,8 +344,8 @@ def check_holder(record: InstanceRecord, holder: int) -> Failure | None:
     return Failure("holder_conflict", text, "lease", "must be the lease that holds the instance")
 
 
-def deregister(ctx: ApplyContext, command: Deregister) -> Result:
-    """Remove an instance. A missing instance is not an error."""
+def deregistration_target(ctx: ApplyContext, command: Deregister) -> InstanceRecord | Failure | None:
+    """Return the instance to remove, or the reason why the command is refused, or ``None`` if it is missing."""
     names = (command.namespace, command.service, command.id)
     if errors := validation.names(*names, ctx.level) + validation.revision(command.if_revision):
         return invalid(errors)
@@ -389,13 +353,20 @@ def deregister(ctx: ApplyContext, command: Deregister) -> Result:
     if refusal := check_revision(command.if_revision, record.mod_revision if record else 0):
         return refusal
     if record is None:
+        return None
+    return check_holder(record, command.holder) or record
+
+
+def deregister(ctx: ApplyContext, command: Deregister) -> Result:
+    """Remove an instance. A missing instance is not an error."""
+    record = deregistration_target(ctx, command)
+    if isinstance(record, Failure):
+        return record
+    if record is None:
         return _deregister_missing(ctx, command)
-    if refusal := check_holder(record, command.holder):
-        return refusal
 
     ctx.remove_instance(record, command.reason, None, command.detail, command.planned)
-    if ctx.level >= feature_levels.HOLDS:
-        intents.on_deregistration(ctx, command, record.spec)
+    intents.on_deregistration(ctx, command, record.spec)
     if record.lease:
         ctx.detach(record.lease, record.spec)
     return ctx.written(deleted=1)
@@ -404,14 +375,9 @@ def deregister(ctx: ApplyContext, command: Deregister) -> Result:
 def _deregister_missing(ctx: ApplyContext, command: Deregister) -> Result:
     """Update what outlasts an instance that is already gone: its holds, its loss and its departure."""
     names = (command.namespace, command.service, command.id)
-    if ctx.level >= feature_levels.HOLDS:
-        intents.on_deregistration(ctx, command, None)
-    else:
-        ctx.tables.drains.discard(names)
-
+    intents.on_deregistration(ctx, command, None)
     is_correction = _take_back_loss(ctx, command)
-    is_new_departure = command.reason not in INVOLUNTARY and not is_correction
-    if is_new_departure and ctx.level >= feature_levels.CONVERGENCE:
+    if command.reason not in INVOLUNTARY and not is_correction:
         ctx.tables.departures.on_missing(*names, ctx.departure_revision)
     return ctx.written(dns=ctx.tables.catalog.index(ctx.tables.log.floor, *names))
 
@@ -423,12 +389,6 @@ def _take_back_loss(ctx: ApplyContext, command: Deregister) -> bool:
     """
     key = (command.namespace, command.service)
     losses = ctx.tables.losses
-    if ctx.level < feature_levels.CRASHES:
-        is_correction = ctx.level >= feature_levels.LOSSES and command.detail.endswith(removals.STOP_REQUESTED)
-        if is_correction:
-            losses.on_put(key, ctx.wall_ms, is_new=True, is_ready=False)
-        return is_correction
-
     lost = losses.instances.get((key, command.id))
     if lost is None or command.holder not in (0, lost.lease):
         return False
@@ -447,11 +407,18 @@ def _take_back_loss(ctx: ApplyContext, command: Deregister) -> bool:
 
 def guarded(ctx: ApplyContext, command: Guarded) -> Result:
     """Register or deregister, unless one of the guarded parts of the catalog has changed."""
+    if refusal := guard_refusal(ctx, command):
+        return refusal
+    inner = command.command
+    return register(ctx, inner) if isinstance(inner, Register) else deregister(ctx, inner)
+
+
+def guard_refusal(ctx: ApplyContext, command: Guarded) -> Failure | None:
+    """Return a failure if a guarded part of the catalog has changed."""
     if any(_last_change(ctx, location) > command.revision for location in command.places):
         text = f"what this was decided by has changed since revision {command.revision}: read it again and decide anew"
         return Failure("precondition_failed", text)
-    inner = command.command
-    return register(ctx, inner) if isinstance(inner, Register) else deregister(ctx, inner)
+    return None
 
 
 def _last_change(ctx: ApplyContext, location: tuple[str, str, str]) -> int:
@@ -480,8 +447,8 @@ def status_refusal(record: InstanceRecord, command: SetStatus) -> Failure | None
     return Failure("conflict", text, "status", "must not be set on a mirrored instance")
 
 
-def set_status(ctx: ApplyContext, command: SetStatus) -> Result:
-    """Change the status of an instance without touching its lease."""
+def status_target(ctx: ApplyContext, command: SetStatus) -> InstanceRecord | Failure:
+    """Return the instance whose status is to change, or the reason why the command is refused."""
     names = (command.namespace, command.service, command.id)
     if errors := validation.names(*names, ctx.level):
         return invalid(errors)
@@ -490,30 +457,13 @@ def set_status(ctx: ApplyContext, command: SetStatus) -> Result:
         text = f"no instance {command.id} of {command.service}: register it first"
         return Failure("not_found", text, "id", "must exist")
     refusal = check_revision(command.if_revision, record.mod_revision)
-    refusal = refusal or check_holder(record, command.holder) or status_refusal(record, command)
-    if refusal is not None:
-        return refusal
-
-    if ctx.level >= feature_levels.HOLDS:
-        return holds.set_status(ctx, command, record)
-    return _set_status_with_drains(ctx, command, record)
+    return refusal or check_holder(record, command.holder) or status_refusal(record, command) or record
 
 
-def _set_status_with_drains(ctx: ApplyContext, command: SetStatus, record: InstanceRecord) -> Result:
-    """Change a status by the rules below feature level 14, where holds do not exist."""
-    before = record.spec.status
-    status = command.status
-    # Drains are retained from feature level 7 (RETENTION). The nodes' own instances are exempt: a restore replaces
-    # them.
-    is_own_service = (command.namespace, command.service) == OWN_SERVICE
-    if record.lease and ctx.level >= feature_levels.RETENTION and not is_own_service:
-        is_unready = before == "not_ready" and ctx.level >= feature_levels.CONVERGENCE
-        status = ctx.tables.drains.on_status(command, ctx.owner, is_unready=is_unready)
-
-    if before != status:
-        spec = msgspec.structs.replace(record.spec, status=status)
-        record = ctx.update_instance(record, spec, "updated", f"status {before} -> {status}")
-    return ctx.written(dns=record.mod_revision, instance=record, lease=ctx.brief_lease(record.lease))
+def set_status(ctx: ApplyContext, command: SetStatus) -> Result:
+    """Change the status of an instance without touching its lease."""
+    record = status_target(ctx, command)
+    return record if isinstance(record, Failure) else holds.set_status(ctx, command, record)
 
 
 def set_service(ctx: ApplyContext, command: SetService) -> Result:

@@ -14,9 +14,9 @@ from discovery import feature_levels, limits, validation
 from discovery.command import Compare, Delete, Failure, Get, OpResult, Put, Result, Txn, TxnDone, TxnOp
 from discovery.errors import FieldError
 from discovery.model import KeyRecord
-from discovery.reserved_keys import core_keys
+from discovery.store.apply import compat
 from discovery.store.apply.catalog import check_attachment_limit
-from discovery.store.apply.context import ApplyContext, check_revision, invalid, limit_reached, unknown_lease
+from discovery.store.apply.context import ApplyContext, check_revision, invalid, unknown_lease
 from discovery.store.apply.quotas import Growth, fits_any_keys
 
 _OPERATORS: Final[dict[str, Callable[[Any, Any], bool]]] = {"==": eq, "!=": ne, "<": lt, ">": gt}
@@ -65,8 +65,7 @@ def _limit_errors(op: Delete) -> list[FieldError]:
 def _check_delete_limit(ctx: ApplyContext, ops: Iterable[TxnOp]) -> Failure | None:
     """Return a failure if the deletes would remove too many keys, which would stall every node.
 
-    Counting stops at the limit. A key matched by two deletes counts twice. Older versions lack this rule, so it depends
-    on the feature level.
+    Counting stops at the limit. A key matched by two deletes counts twice.
     """
     if ctx.level < feature_levels.BOUNDED:
         return None
@@ -96,17 +95,8 @@ def _matching(ctx: ApplyContext, op: Delete | Get) -> Iterable[str]:
         return [op.key] if op.key in keys.records else []
     limit = op.limit or None if isinstance(op, Delete) else None
     if ctx.level < feature_levels.OWN_KEYS:
-        return islice(_legacy_matching(ctx, op), limit)
+        return islice(compat.keys_with_prefix(ctx, op), limit)
     return islice(keys.deletable(op.key) if isinstance(op, Delete) else keys.listed(op.key), limit)
-
-
-def _legacy_matching(ctx: ApplyContext, op: Delete | Get) -> Iterable[str]:
-    """Return the keys that a prefix covers below feature level 15. From level 8, it skips agents and settings."""
-    keys = ctx.tables.keys
-    names_folder = isinstance(op, Get) and op.key.startswith(core_keys.ALL)
-    if ctx.level < feature_levels.AGENTS or names_folder:
-        return keys.with_prefix(op.key)
-    return keys.without_agent_records(keys.with_prefix(op.key))
 
 
 def _delete(ctx: ApplyContext, op: Delete) -> int:
@@ -127,7 +117,7 @@ def _check_capacity(ctx: ApplyContext, ops: Sequence[TxnOp]) -> Failure | None:
     if not puts:
         return None
     if ctx.level < feature_levels.QUOTAS:
-        return check_legacy_limits(ctx, puts) or _check_leases(ctx, puts)
+        return compat.key_limit_refusal(ctx, puts) or _check_leases(ctx, puts)
     if fits_any_keys(ctx.tables, len(puts)):
         return _check_leases(ctx, puts)
     growth = Growth(ctx)
@@ -137,20 +127,6 @@ def _check_capacity(ctx: ApplyContext, ops: Sequence[TxnOp]) -> Failure | None:
     for op in puts:
         growth.put_key(op.key, op.value)
     return growth.refusal() or _check_leases(ctx, puts)
-
-
-def check_legacy_limits(ctx: ApplyContext, puts: Sequence[Put]) -> Failure | None:
-    """Apply the limits of feature levels 1 to 6, which all keys share."""
-    keys = ctx.tables.keys
-    new = [op for op in puts if op.key not in keys.records]
-    if new and len(keys.records) + len(new) > limits.KEYS_MAX:
-        return limit_reached("keys", limits.KEYS_MAX)
-    growth = sum(len(op.key) + len(op.value) for op in puts)
-    if ctx.level >= feature_levels.EXACT:  # from feature level 6, replaced values free their space
-        growth -= sum(len(op.key) + len(keys.records[op.key].value) for op in puts if op.key in keys.records)
-    if growth > 0 and keys.bytes + growth > limits.KEYS_BYTES_MAX:
-        return limit_reached("bytes of keys and values", limits.KEYS_BYTES_MAX)
-    return None
 
 
 def _check_leases(ctx: ApplyContext, puts: list[Put]) -> Failure | None:

@@ -23,7 +23,7 @@ from discovery.command import Failure, Result, Stage, Switch, Unstage, Written
 from discovery.errors import CorruptData, FieldError, InvalidInput
 from discovery.model import OWN_SERVICE, InstanceRecord, KeyRecord, Token
 from discovery.reserved_keys import core_keys, overlay_blocks, own_keys
-from discovery.store.apply import restored_holds
+from discovery.store.apply import compat, restored_holds
 from discovery.store.apply.context import ApplyContext, invalid
 from discovery.store.apply.leases import check_history_id
 from discovery.store.snapshot.reader import Loader, frame_decoder, frames
@@ -40,7 +40,6 @@ REVISION_MAX: Final = 2**62
 SERIAL_STEP_MAX: Final = 2**31 - 2**24
 """Secondaries see a step of 2**31 as going back (RFC 1982). The margin covers changes until their next transfer."""
 FORCE_HINT: Final = "to replace its contents, run `discovery snapshot restore --force` (API: ?force=true)"
-_LEGACY_BYTES_MAX: Final = 2**30
 _SECTION_LEVELS: Final = {
     "departures": feature_levels.DEPARTURES,
     "audit": feature_levels.AUDIT,
@@ -176,8 +175,9 @@ class ValidatingLoader(Loader):
         self.max_revision = max(self.max_revision, revision)
 
     def _check_attachments(self, lease: int) -> None:
-        if lease:
-            _check_limit("things on one lease", self.tables.leases.count(lease), limits.LEASE_ATTACHMENTS_MAX)
+        limit = limits.LEASE_ATTACHMENTS_MAX
+        if lease and self.tables.leases.count(lease) > limit:
+            raise InvalidInput(f"the backup holds more than {limit} things on one lease, the limit of a registry")
 
 
 def _raise_if_invalid(errors: list[FieldError]) -> None:
@@ -190,21 +190,6 @@ def _check_unique(kind: str, loaded: int, rows: int) -> None:
         raise CorruptData(f"the backup holds a {kind} twice")
 
 
-def _check_limit(resource: str, count: int, limit: int) -> None:
-    if count > limit:
-        raise InvalidInput(f"the backup holds more than {limit} {resource}, the limit of a registry")
-
-
-def _check_legacy_limits(tables: Tables) -> None:
-    """Apply the limits of feature levels 1 to 6. From level 7, data above a quota can be restored."""
-    _check_limit("services", tables.catalog.services, limits.SERVICES_MAX)
-    _check_limit("leases", len(tables.leases.records), limits.LEASES_MAX)
-    _check_limit("instances", tables.catalog.instances, limits.INSTANCES_MAX)
-    _check_limit("keys", len(tables.keys.records), limits.KEYS_MAX)
-    _check_limit("bytes of keys", tables.keys.bytes, limits.KEYS_BYTES_MAX)
-    _check_limit("tokens", len(tables.tokens), limits.TOKENS_MAX)
-
-
 def stage(ctx: ApplyContext, command: Stage) -> Result:
     """Validate and stage the next part of a backup."""
     tables = ctx.tables
@@ -215,7 +200,7 @@ def stage(ctx: ApplyContext, command: Stage) -> Result:
     staged = tables.staged if command.position else StagedRestore(command.id, ctx.time_ms)
     if staged is None or (staged.id, len(staged.parts)) != (command.id, command.position):
         return Failure("conflict", _RESTORE_SUPERSEDED)
-    bytes_max = limits.RESTORE_BYTES_MAX if ctx.level >= feature_levels.QUOTAS else _LEGACY_BYTES_MAX
+    bytes_max = limits.RESTORE_BYTES_MAX if ctx.level >= feature_levels.QUOTAS else compat.RESTORE_BYTES_MAX
     if staged.size + len(command.frames) > bytes_max:
         return Failure("too_large", f"a backup to restore must be at most {bytes_max} bytes")
     loader = _loader_for(staged)
@@ -246,7 +231,7 @@ def _load_part(loader: ValidatingLoader, part: bytes, level: int = feature_level
     try:
         loader.add(part)
         if level < feature_levels.QUOTAS:
-            _check_legacy_limits(loader.tables)
+            compat.check_backup_limits(loader.tables)
     except _INVALID_BACKUP_ERRORS as error:
         detail = f"it names what it does not hold: {error}" if isinstance(error, KeyError) else str(error)
         return Failure("invalid_input", f"the backup cannot be restored: {detail}")
@@ -422,7 +407,7 @@ def _keep_tokens(old: Tables, fresh: Tables, level: int) -> None:
         fresh.tokens = {**live, **fresh.tokens, **kept}
     elif level >= feature_levels.EXACT:
         fresh.tokens = {**old.tokens, **fresh.tokens}
-    else:  # as older versions do
+    else:
         fresh.tokens.update(old.tokens)
 
 
