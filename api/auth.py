@@ -268,7 +268,7 @@ class Authorizer:
         self._caught_up_at = loop.time()
         try:
             async with asyncio.timeout(limits.TOKEN_CATCH_UP_S_MAX):
-                await self._registry.tokens()
+                await self._registry.wait_for_tokens()
         except (TimeoutError, RegistryError):
             return False
         return True

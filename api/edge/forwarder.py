@@ -324,7 +324,7 @@ class Forwarder:
         if Fact.CHANGES_TOKENS in call.facts:  # they have no revision
             try:
                 async with asyncio.timeout(limits.TOKEN_CATCH_UP_S_MAX):
-                    await self._registry.tokens()
+                    await self._registry.wait_for_tokens()
             except (TimeoutError, Unavailable):
                 return False
         return revision.isdecimal() and await self._link.caught_up(reply.headers[HISTORY], int(revision))

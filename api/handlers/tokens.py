@@ -135,7 +135,7 @@ async def create(call: Call) -> web.StreamResponse:
 async def _check_importable(call: Call, token: Token) -> None:
     """Raise Conflict if a node would not accept the secret, or if revoking this token would leave it valid."""
     require_level(call.registry.status(), feature_levels.SITES)
-    await call.registry.tokens()
+    await call.registry.wait_for_tokens()
     for other in token_lifecycle.secrets_of(call.store.tokens()):
         if other.digest == token.digest and not token_lifecycle.is_expired(other, _now_ms(call)):
             name = token_lifecycle.name_of(other.name)

@@ -153,7 +153,7 @@ class ServedRegistry(NodeStats, Protocol):
     async def barrier(self) -> None:
         """Wait until local reads are linearizable. Raises Unavailable."""
 
-    async def tokens(self) -> None:
+    async def wait_for_tokens(self) -> None:
         """Wait until this node knows every token created before this call. Raises Unavailable."""
 
     def is_member(self, node: str) -> bool:

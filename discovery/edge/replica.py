@@ -231,7 +231,7 @@ class Replica:
             return False
         return await self.hub.visible(revision)
 
-    async def tokens(self) -> None:
+    async def wait_for_tokens(self) -> None:
         """Wait until every token created before this call is known here. Raises Unavailable.
 
         Token changes do not advance the revision. They arrive with the node's status, once a second.

@@ -541,12 +541,11 @@ class Registry:
         """Wait until local reads include every write acknowledged before this call. Raises Unavailable."""
         await self.consensus().read_barrier(limits.BARRIER_TIMEOUT_S)
 
-    async def tokens(self) -> None:
-        """Wait until ``store`` has every token that any node created before this call. Raises Unavailable.
-
-        Despite its name, this returns no tokens. Read them from ``store`` afterward.
-        """
+    async def wait_for_tokens(self) -> None:
+        """Wait until ``store`` has every token that any node created before this call. Raises Unavailable."""
         await self.barrier()
+
+    tokens = wait_for_tokens  # its released name
 
     def staleness_ms(self) -> int:
         """Return the time since the local state was last known to hold everything committed."""

@@ -139,7 +139,7 @@ class MemoryRegistry:
             raise self.failure
         self.barriers += 1
 
-    async def tokens(self) -> None:
+    async def wait_for_tokens(self) -> None:
         await self.barrier()
 
     def staleness_ms(self) -> int:
