@@ -8,11 +8,11 @@ from discovery import feature_levels
 from discovery.access.token_lifecycle import secrets_of
 from discovery.api.watch.encoding import Format
 from discovery.checks.redaction import public_value
-from discovery.feed import edge_frames
+from discovery.feed import compat as feed_compat
 from discovery.store.snapshot.writer import Converter
 
 # An edge of release 0.1.0 runs no checks, and would show their secrets to its readers.
-DOWNGRADE: Final = Converter(edge_frames.downgrade, public_value, tokens=secrets_of)
+DOWNGRADE: Final = Converter(feed_compat.downgrade, public_value, tokens=secrets_of)
 OLD_EDGE: Final = "this cluster keeps keys off edges, which needs release 0.8.0: upgrade this edge"
 
 
@@ -22,7 +22,7 @@ def feed_format(level: int, *, chunked: bool) -> Format:
         sse=False,
         chunked=chunked,
         feed=True,
-        downgraded=level < edge_frames.RECORDS_LEVEL,
+        downgraded=level < feed_compat.RECORDS_LEVEL,
         needs_keys=level < feature_levels.CONVERGENCE,
         compressed=level >= feature_levels.COMPRESSION,
     )
@@ -30,5 +30,5 @@ def feed_format(level: int, *, chunked: bool) -> Format:
 
 def state_converter(current: Converter, level: int) -> Converter:
     """Return the converter of a state file for an edge of a feature level."""
-    convert = DOWNGRADE if level < edge_frames.RECORDS_LEVEL else current
+    convert = DOWNGRADE if level < feed_compat.RECORDS_LEVEL else current
     return convert._replace(hides_mark_log=level < feature_levels.MARK_HISTORY)

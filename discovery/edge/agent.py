@@ -27,6 +27,7 @@ from discovery.api.edge.upstream import Reply, Request, Upstream
 from discovery.api.request.context import AGENT_HELD, AGENT_LOCK
 from discovery.command import PortState
 from discovery.conditions import Condition
+from discovery.edge import compat
 from discovery.edge.replica import Replica
 from discovery.errors import Conflict, NotApplied, RegistryError
 from discovery.model import is_host_name
@@ -158,14 +159,8 @@ class ClusterClient:
 
     async def register(self, agent: AgentInfo) -> str:
         """Register the agent and return its registration. Raises RegistryError."""
-        fields = msgspec.structs.asdict(agent)
+        fields = compat.agent_fields(agent)
         headers: dict[str, str] = {AGENT_LOCK: fields.pop("lock"), AGENT_HELD: self._standing.held(time.monotonic())}
-        if agent.network is None:
-            del fields["network"]
-        if not agent.ca:
-            del fields["ca"]
-        if not agent.record:
-            del fields["record"], fields["boot"]  # nodes of release 0.7.0 reject the fields
         try:
             reply = await self._send("PUT", f"/api/v1/agents/{agent.name}", msgspec.json.encode(fields), headers)
         except Conflict:
@@ -207,11 +202,7 @@ class ClusterClient:
 
     async def report_ports(self, name: str, ports: Sequence[PortState]) -> None:
         """Report the ports that fail or work again. Raises RegistryError."""
-        reports = [msgspec.structs.asdict(port) for port in ports]
-        for report in reports:
-            if report["doubt"] is None:  # an older node refuses a field that it does not know
-                del report["doubt"]
-        body = {"ports": reports}
+        body = {"ports": [compat.port_fields(port) for port in ports]}
         await self.post(f"/api/v1/agents/{name}/ports", msgspec.json.encode(body))
 
     async def _send(self, method: str, path: str, body: bytes, extra: Mapping[str, str] | None = None) -> Reply:

@@ -83,7 +83,7 @@ class Transit:
         self._arrived_s = 0.0
 
     def delay_s(self, sent_ms: int | None, arrived_s: float) -> float:
-        """Return the delay of a frame from the node's clock and this host's, or 0 if an old node has sent none."""
+        """Return the delay of a frame from the node's clock and this host's, or 0 if the node has sent none."""
         if sent_ms is None:
             return 0.0
         offset_s = arrived_s - sent_ms / 1000

@@ -34,7 +34,7 @@ from discovery.api.edge.forwarder import Link
 from discovery.api.edge.upstream import Upstream
 from discovery.conditions import Condition, unsaved
 from discovery.config.schema import Config
-from discovery.edge import agent
+from discovery.edge import agent, compat
 from discovery.edge.feed_client import FeedClient
 from discovery.edge.local_services import EdgeTransport, check_runner
 from discovery.edge.removal import Removal
@@ -62,8 +62,6 @@ from discovery.system.abort import abort_process
 logger: Final = logging.getLogger("discovery.edge")
 
 STATE_FILE: Final = "edge.state2"
-LEGACY_STATE_FILE: Final = "edge.state"
-"""Written by release 0.1.0, which cannot read newer records and receives substitutes for them."""
 METADATA_FILE: Final = "edge.json"
 MEMBERS_FILE: Final = "members.json"
 SAVE_INTERVAL_S: Final = 5.0
@@ -105,9 +103,8 @@ class StateFile:
         self._saved_level = 0
         self._members_path = self._directory.path / MEMBERS_FILE
         self._saved_members = Known()
-        self._legacy_path = self._directory.path / LEGACY_STATE_FILE
         self._outdated_store: Store | None = None
-        self._lacks_records = False
+        self.view_format = frames.FORMAT  # of the loaded state, for the DNS workers
         self._has_token = bool(config.edge.token_file)
         self._error: OSError | None = None
 
@@ -122,27 +119,15 @@ class StateFile:
 
     @property
     def needs_snapshot(self) -> bool:
-        """Whether the loaded state lacks fields that an older version dropped, such as ``allow_from``."""
+        """Whether the loaded state lacks fields that the version which saved it did not know, such as ``allow_from``."""
         return self._outdated_store is not None
-
-    @property
-    def is_legacy(self) -> bool:
-        """Whether it also lacks the policies and mirrors."""
-        return self.needs_snapshot and self._lacks_records
-
-    @property
-    def view_format(self) -> int:
-        """The format of the loaded state for DNS workers. If it is an older one, the snapshot replaces their view."""
-        if self.is_legacy:
-            return frames.INCOMPLETE_FORMAT
-        return frames.OUTDATED_FORMAT if self.needs_snapshot else frames.FORMAT
 
     async def load(self, replica: Replica) -> None:
         """Install the saved state in ``replica``, if it is readable."""
         metadata = self._load_metadata()
         replica.token_required = metadata.token_required
         replica.previous_histories.extend(metadata.previous_histories)
-        path = self._legacy_path if self._legacy_path.exists() else self._path  # after a downgrade, it is the newer one
+        path = compat.newest_state(self._path)
         try:
             store, age_s = await asyncio.to_thread(_read_state, path)
         except FileNotFoundError:
@@ -150,8 +135,8 @@ class StateFile:
         except (OSError, CorruptData) as problem:
             logger.warning("cannot load the saved state from %s, waiting for a node: %s", path, problem)
             return
-        self._lacks_records = path == self._legacy_path or metadata.level < edge_frames.RECORDS_LEVEL
-        if self._lacks_records or metadata.level < min(feature_levels.SERVICE_ADDRESSES, feature_levels.supported()):
+        self.view_format = compat.view_format(path, metadata.level)
+        if self.view_format < frames.FORMAT:
             self._outdated_store = store
         else:
             self._saved, self._saved_level = _version(store), metadata.level
@@ -190,8 +175,8 @@ class StateFile:
                 syscalls.release_free_memory()  # the buffers that encoded the state
             os.utime(self._path, (current_at, current_at))
             self._path.chmod(0o600)
-            self._legacy_path.unlink(missing_ok=True)
-            # last, so that after a crash the state of an older version never counts as complete
+            compat.remove_replaced_state(self._path)
+            # last, so that after a crash a state that lacks fields never counts as complete
             await self._save_metadata(msgspec.structs.replace(metadata, level=self._saved_level))
             self._error = None
         except OSError as problem:
@@ -316,7 +301,7 @@ class Edge:
             self._frontend.xds = xds.create(self._replica, config, self._frontend)
 
     def _reported_conditions(self) -> Sequence[Condition]:
-        """Return the conditions for a heartbeat. Nodes of earlier releases would reject one that has any."""
+        """Return the conditions for a heartbeat. Below their feature level, a node may reject them."""
         return conditions_of(self._replica) if self._replica.level >= feature_levels.CONTAINERS else ()
 
     def _describe(self) -> AgentInfo | None:

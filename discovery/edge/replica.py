@@ -89,7 +89,7 @@ class Replica:
         """Replace the state.
 
         Workers resume or resynchronize. ``age_s`` is the age of a state that was loaded from disk. Its
-        ``view_format`` is lower if an older version saved it.
+        ``view_format`` is lower for a saved state that lacks some fields.
         """
         if self.store.history not in ("", store.history):
             self.previous_histories.append(self.store.history)

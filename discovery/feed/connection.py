@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final, Literal, cast
 
 from discovery import limits
 from discovery.errors import Compacted, Unavailable
-from discovery.feed import consul_keys, frames
+from discovery.feed import compat, consul_keys, frames
 from discovery.feed.silence import Silence
 from discovery.mappings import changed_keys
 from discovery.model import Instance, InstanceRecord, ServiceRecord
@@ -293,7 +293,7 @@ class WorkerConnection(asyncio.Protocol):
     def _resume(self, store: Store) -> bool:
         try:
             groups = store.changes_since(self.revision)
-            changes = [(group.revision, frames.changes_frame(group, self.format)) for group in groups]
+            changes = [(group.revision, compat.changes_frame(group, self.format)) for group in groups]
         except (Compacted, Unavailable, frames.FeedError):  # FeedError: one revision does not fit in a frame
             return False
         self._send(frames.encode(frames.Resume(store.history, self.revision, self.format)))
@@ -322,7 +322,7 @@ class WorkerConnection(asyncio.Protocol):
     async def _send_full_view(
         self, begin: frames.Begin, instances: Sequence[InstanceRecord], services: Sequence[ServiceRecord]
     ) -> None:
-        for frame in frames.full_view(begin, instances, services):
+        for frame in frames.full_view(begin, compat.servable(instances, begin.format), services):
             self._expect_view_ack()  # the worker has read the previous frames, so restart its timeout
             self._send(frame)
             await self._writable.wait()

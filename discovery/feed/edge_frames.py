@@ -10,7 +10,7 @@ same format. Frames are length-prefixed msgpack arrays, as in :mod:`discovery.fe
 * :class:`End`: the last frame, if the node has time to give a reason.
 
 Unknown trailing fields are ignored, so either side can be upgraded first. An edge announces its feature level in
-:data:`LEVEL_HEADER`; below :data:`RECORDS_LEVEL` it gets instances as :func:`downgrade` describes.
+:data:`LEVEL_HEADER`, and :mod:`discovery.feed.compat` converts the instances that it would misread.
 """
 
 from __future__ import annotations
@@ -20,13 +20,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 import msgspec
-from msgspec.structs import replace
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.errors import CorruptData
 from discovery.feed import frames
-from discovery.model import Checks, Group, Instance, InstanceRecord, Token, host_name
-from discovery.naming import sites
+from discovery.model import Group, Token
 from discovery.raft.protocol.status import MemberStatus
 from discovery.store import Snapshot, Store
 from discovery.store.replica import SideData
@@ -38,16 +36,12 @@ LEVEL_HEADER: Final = "X-Registry-Level"
 CLOCK_HEADER: Final = "X-Registry-Clock-Ms"
 """The node's monotonic clock at the start of a feed. With it, an edge can tell how long a frame was under way."""
 TOKEN_REQUIRED_HEADER: Final = "X-Registry-Token-Required"  # noqa: S105
-"""``true`` or ``false``: whether the server of a feed rejects anonymous reads. It is missing before release 0.9.0."""
-RECORDS_LEVEL: Final = feature_levels.SITES
-"""The last feature level that added to the records that DNS needs. An edge below it drops or misreads some of them."""
+"""``true`` or ``false``: whether the server of a feed rejects anonymous reads. The header is optional."""
 _UNCOMPRESSED_BYTES_MAX: Final = 4_096  # a smaller frame costs hardly more than its system call
 _COMPRESSED_BYTES_MAX: Final = 1024 * 1024  # before compression; a larger frame would hold up the event loop
 _GZIP: Final = 16 + zlib.MAX_WBITS
 _COMPRESSION_LEVEL: Final = 1  # compresses to a fifth; higher levels save only another 10%
 _CHUNK_BYTES: Final = 256 * 1024
-_PLACEHOLDER_LABEL: Final = "unsupported"
-_PLACEHOLDER_ADDRESSES: Final = ("192.0.2.1",)  # reserved by RFC 5737; a real one could match a local host
 
 
 class Groups(msgspec.Struct, frozen=True, array_like=True, tag="groups"):
@@ -69,7 +63,7 @@ class State(msgspec.Struct, frozen=True, array_like=True, tag="state"):
     Args:
         stale_ms: how far the node's state may be out of date.
         tokens: one for each secret of each token, if they may have changed since the previous frame.
-        clock_ms: the node's monotonic clock, like :data:`CLOCK_HEADER`; ``None`` before release 0.9.0.
+        clock_ms: the node's monotonic clock, like :data:`CLOCK_HEADER`, if it sends one.
     """
 
     leader: str | None
@@ -144,26 +138,3 @@ def _decompress(chunks: Iterable[bytes]) -> Iterator[bytes]:
         raise CorruptData(f"cannot decompress the registry snapshot: {error}") from error
     if not unpacker.eof:
         raise CorruptData("the compressed registry snapshot is truncated")
-
-
-def downgrade(record: InstanceRecord) -> InstanceRecord:
-    """Return an instance in a form that an edge of release 0.1.0 serves safely.
-
-    Edges do not vote on the feature level, so such an edge may follow a newer cluster. It ignores fields that it does
-    not know. But it cannot decode a new check type or serve a host name, and it takes a mirror namespace for a local
-    one. Every instance is still sent, because an edge treats the deletion of an unknown instance as corruption.
-
-    Checks that it would misread are omitted. An instance with a host name or of another site is ``draining`` and has no
-    ports, which keeps it out of DNS, Envoy, Prometheus and the healthy instances of the Consul API.
-    """
-    spec = record.spec
-    if sites.is_mirror(spec.namespace):
-        names = spec.namespace, spec.service, spec.id
-        spec = Instance(*names, _PLACEHOLDER_ADDRESSES, hostname=_PLACEHOLDER_LABEL, status="draining")
-    if spec.checks is not None and spec.checks.is_extended:
-        items = tuple(check for check in spec.checks.items if not check.is_extended)
-        spec = replace(spec, checks=Checks(spec.checks.node, items) if items else None)
-    if host_name(spec) is not None:
-        # Without a label, the edge would try to derive one from an IP address.
-        spec = replace(spec, status="draining", ports=(), hostname=spec.hostname or _PLACEHOLDER_LABEL)
-    return record if spec is record.spec else replace(record, spec=spec)

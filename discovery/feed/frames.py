@@ -47,27 +47,15 @@ from itertools import islice
 from typing import Final, TypeVar
 
 import msgspec
-from msgspec.structs import replace
 
 from discovery import limits
 from discovery.feed import consul_keys
-from discovery.model import Change, Group, Instance, InstanceRecord, KeyRecord, ServiceRecord, host_name
-from discovery.naming import sites
-from discovery.reserved_keys import consul_names
+from discovery.model import Change, Group, Instance, InstanceRecord, KeyRecord, ServiceRecord
 
 PROTOCOL: Final = 1
 FORMAT: Final = 5
-"""Release 0.1.0 has format 0. Format 3 adds host names, policies, mirrors, more query criteria and the settings.
-
-Format 4 adds the hosts of agents, and format 5 the service addresses.
-"""
-_FORMAT_WITH_MIRRORS: Final = 3  # from this one on, a worker ignores what it does not know
-OUTDATED_FORMAT: Final = 3
-"""The format of a view from the state that an edge of 0.7.0 to 0.9.0 saved. It may lack ``max_addresses``."""
-INCOMPLETE_FORMAT: Final = 1
-"""The format of a view from the state that an edge of release 0.1.0 saved. It has no mirrors and may lack policies."""
+"""The view format. :mod:`discovery.feed.compat` lists the others, and converts to them."""
 ITEMS_PER_FRAME: Final = 256
-_FORMAT_0_CRITERIA: Final = frozenset({"service", "tag", "meta"})
 _LENGTH: Final = struct.Struct("!I")
 LENGTH_BYTES: Final = _LENGTH.size
 _Item = TypeVar("_Item")
@@ -230,7 +218,7 @@ class Changes(msgspec.Struct, frozen=True, array_like=True, tag="changes"):
 class Overrides(msgspec.Struct, frozen=True, array_like=True, tag="overrides"):
     """A change of the overrides. It applies in every phase, to the current view and to later ones.
 
-    An older node sends none. The overrides of its predecessor then end with its :class:`Resume` or :class:`End`.
+    If a node sends none, the overrides of its predecessor end with its :class:`Resume` or :class:`End`.
 
     Args:
         put: new and changed overrides.
@@ -363,56 +351,19 @@ def key_record(spec: Instance) -> InstanceRecord:
     return InstanceRecord(spec, 0, 1, 1, 1)
 
 
-def to_format_0(record: InstanceRecord) -> InstanceRecord | None:
-    """Return an instance in a form that a worker of format 0 can serve, or ``None`` if there is none."""
-    spec = record.spec
-    if host_name(spec) is not None:
-        return None
-    if spec.checks is not None:  # it cannot decode all check types, and has no use for checks
-        return replace(record, spec=replace(spec, checks=None))
-    is_query = (spec.namespace, spec.service) == consul_keys.DNS_LOCATIONS[consul_names.QUERIES]
-    if is_query and any(kind not in _FORMAT_0_CRITERIA for kind, _ in spec.meta):
-        return replace(record, spec=replace(spec, meta=(spec.meta[0], ("refused", ""))))
-    return record
-
-
-def _to_format(record: InstanceRecord, format: int) -> InstanceRecord | None:
-    """Return an instance in a form that a worker of an older format can serve, or ``None`` if there is none."""
-    spec = record.spec
-    if sites.is_mirror(spec.namespace):  # it would get names, PTR records and zone transfers
-        return None
-    if (spec.namespace, spec.service) == consul_keys.DNS_LOCATIONS[consul_names.QUERIES]:
-        known = tuple(pair for pair in spec.meta if pair[0] not in consul_keys.FAILOVER_PAIRS)
-        record = replace(record, spec=replace(spec, meta=known))
-    return record if format else to_format_0(record)
-
-
-def _change_to_format(change: ViewChange, format: int) -> ViewChange:
-    if not isinstance(change, PutInstance):
-        return change
-    record, spec = _to_format(change.record, format), change.record.spec
-    return DropInstance(spec.namespace, spec.service, spec.id) if record is None else PutInstance(record)
-
-
-def changes_frame(group: Group, format: int = FORMAT) -> bytes | None:
+def changes_frame(group: Group) -> bytes | None:
     """Encode the :class:`Changes` frame of one revision. Return ``None`` if the revision does not affect DNS."""
     changes = view_changes(group.changes)
-    if format < _FORMAT_WITH_MIRRORS:
-        changes = tuple([_change_to_format(change, format) for change in changes])
     return encode(Changes(group.revision, group.serial, changes)) if changes else None
 
 
-def full_view(begin: Begin, instances: Sequence[InstanceRecord], services: Sequence[ServiceRecord]) -> Iterator[bytes]:
+def full_view(begin: Begin, instances: Iterable[InstanceRecord], services: Sequence[ServiceRecord]) -> Iterator[bytes]:
     """Yield encoded Begin, Items… and End frames lazily, so that the caller can pause between them."""
     yield encode(begin)
     for part in _batches(services):
         yield encode(Items(services=part))
     for batch in _batches(instances):
-        if begin.format >= _FORMAT_WITH_MIRRORS:
-            yield from _fitting_frames(Items, batch)
-        else:
-            converted = (_to_format(record, begin.format) for record in batch)
-            yield from _fitting_frames(Items, tuple(filter(None, converted)))
+        yield from _fitting_frames(Items, batch)
     yield encode(End(begin.revision))
 
 
@@ -434,7 +385,7 @@ def _fitting_frames(frame: Callable[[tuple[_Item, ...]], FromNode], batch: tuple
         yield from _fitting_frames(frame, batch[middle:])
 
 
-def _batches(records: Sequence[_Item]) -> Iterator[tuple[_Item, ...]]:
+def _batches(records: Iterable[_Item]) -> Iterator[tuple[_Item, ...]]:
     rest = iter(records)
     while batch := tuple(islice(rest, ITEMS_PER_FRAME)):
         yield batch

@@ -26,7 +26,7 @@ import msgspec
 
 from discovery import limits
 from discovery.conditions import SILENT_WORKER, Condition
-from discovery.feed import consul_keys, frames, silence
+from discovery.feed import compat, consul_keys, frames, silence
 from discovery.feed.connection import WorkerConnection, kernel_pid, last_dns_revision, reject_update, resolve_waiter
 from discovery.mappings import changed_keys
 from discovery.model import Group, Instance, InstanceRecord
@@ -145,8 +145,8 @@ class FeedHub:
         """Feed workers from this store. Called at startup, after bootstrap, and after installing a snapshot.
 
         Args:
-            view_format: lower for a state that an older edge saved, which lacks the newer fields. A worker that got
-                its view from such a state needs a full copy once the edge has a complete one.
+            view_format: lower for an edge's saved state that lacks some fields. A worker that got its view from such a
+                state needs a full copy once the edge has a complete one.
         """
         self._store = store
         self._store_format = view_format
@@ -210,8 +210,8 @@ class FeedHub:
                 self._sync(connection)
             elif connection.format == frames.FORMAT:
                 connection.publish(group.revision, frame)
-            else:  # a worker of another release
-                converted = frames.changes_frame(group, connection.format)
+            else:
+                converted = compat.changes_frame(group, connection.format)
                 connection.publish(group.revision, converted or frame)
 
         # A check that is already scheduled before this revision's deadline is enough.

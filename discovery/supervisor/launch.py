@@ -25,6 +25,7 @@ from discovery.containers.model.settings import TrackerSettings
 from discovery.errors import ConfigError
 from discovery.model import is_host_name
 from discovery.security import LOCAL_TOKEN_FILE
+from discovery.supervisor.compat import EXPLICIT_DNS_SETTINGS
 from discovery.supervisor.sockets import Sockets, bound_address, preferred_address
 from discovery.system import atomic_file, host, liveness, process, standby, syscalls
 
@@ -37,7 +38,6 @@ FEED_SOCKET: Final = "feed"
 TRACKER_SOCKET: Final = "news"  # the path of the directory leaves room for a socket name of four letters
 STATIC_FILE: Final = "static-records"
 VERSIONS_FILE: Final = "static-versions"
-_KEPT: Final = ("node", "consul_auto", "max_answers")  # a worker's defaults differ, the last in release 0.1.0
 NODE_SLOT: Final = 0  # in the liveness table; the workers use the following slots
 
 
@@ -97,7 +97,9 @@ def _changes(values: Mapping[str, Any], defaults: Mapping[str, Any]) -> dict[str
 def _brief(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Return DNS settings without those that a worker of any release has by default."""
     defaults = dns_settings(Config(), ())
-    return {key: value for key, value in settings.items() if value != defaults.get(key, "") or key in _KEPT}
+    return {
+        key: value for key, value in settings.items() if value != defaults.get(key, "") or key in EXPLICIT_DNS_SETTINGS
+    }
 
 
 def dns_settings(config: Config, addresses: Sequence[str]) -> dict[str, Any]:

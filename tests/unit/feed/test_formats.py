@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from discovery.command import Meta, SetService, StartHistory, encode
-from discovery.feed import consul_keys, frames
+from discovery.edge.compat import INCOMPLETE_FORMAT, OUTDATED_FORMAT
+from discovery.feed import compat, consul_keys, frames
 from discovery.feed.server import FeedHub
 from discovery.model import Change, Check, Checks, Group, Instance, Policy, Service
 from discovery.store import Store
@@ -20,7 +21,7 @@ CHECKED = instance("web", "a", "10.0.0.1", checks=Checks("n1", (Check("https", p
 
 def sent(spec: Instance, format: int) -> frames.ViewChange:
     change = Change("put", "instance", spec.namespace, spec.service, spec.id, instance_record(spec))
-    [result] = frames.decode_from_node(frames.changes_frame(Group(1, 1, 0, (change,)), format)[4:]).changes
+    [result] = frames.decode_from_node(compat.changes_frame(Group(1, 1, 0, (change,)), format)[4:]).changes
     return result
 
 
@@ -28,16 +29,17 @@ def test_format_0_gets_no_host_names_or_checks() -> None:
     assert sent(NAMED, frames.FORMAT).record.spec == NAMED
     assert sent(NAMED, 0) == frames.DropInstance("default", "db", "a")
     assert sent(CHECKED, 0).record.spec.checks is None
-    view = frames.full_view(frames.Begin("h", 1, 1), [instance_record(NAMED), instance_record(CHECKED)], [])
+    records = [instance_record(NAMED), instance_record(CHECKED)]
+    view = frames.full_view(frames.Begin("h", 1, 1), compat.servable(records, 0), [])
     assert frames.decode_from_node(list(view)[1][4:]).instances == (sent(CHECKED, 0).record,)
 
 
-@pytest.mark.parametrize("format", [0, frames.INCOMPLETE_FORMAT])
+@pytest.mark.parametrize("format", [0, INCOMPLETE_FORMAT])
 def test_older_formats_get_no_mirrors_or_query_failover(format: int) -> None:
     remote = instance("web", "a", "10.0.1.1", namespace="default@east")
     assert sent(remote, frames.FORMAT).record.spec == remote
     assert sent(remote, format) == frames.DropInstance("default@east", "web", "a")
-    view = frames.full_view(frames.Begin("h", 1, 1, format), [instance_record(remote)], [])
+    view = frames.full_view(frames.Begin("h", 1, 1, format), compat.servable([instance_record(remote)], format), [])
     assert frames.decode_from_node(list(view)[1][4:]).instances == ()
     query = consul_keys.dns_instance(
         "consul/query/1", b'{"name":"q","service":"web","nearest_n":1,"datacenters":["e"]}'
@@ -69,7 +71,7 @@ def test_format_0_refuses_queries_with_criteria_that_it_lacks(fields: bytes, ref
         (0, 0, frames.Resume),
         (frames.FORMAT, frames.FORMAT, frames.Resume),
         (frames.FORMAT, 0, frames.Begin),
-        (frames.FORMAT, frames.INCOMPLETE_FORMAT, frames.Begin),
+        (frames.FORMAT, INCOMPLETE_FORMAT, frames.Begin),
         (frames.FORMAT + 1, frames.FORMAT + 1, frames.Begin),
         (frames.FORMAT + 1, frames.FORMAT, frames.Resume),
     ],
@@ -99,7 +101,7 @@ async def test_only_view_of_same_format_is_resumed(format: int, view_format: int
     await hub.stop()
 
 
-@pytest.mark.parametrize("format", [frames.INCOMPLETE_FORMAT, frames.OUTDATED_FORMAT])
+@pytest.mark.parametrize("format", [INCOMPLETE_FORMAT, OUTDATED_FORMAT])
 async def test_view_of_an_incomplete_state_is_replaced_at_the_same_revision(format: int, tmp_path: Path) -> None:
     """An upgraded edge first serves the state that it saved without the policies, and then a node's snapshot."""
     saved, complete, hub = Store(), Store(), FeedHub(lambda pid: None)
