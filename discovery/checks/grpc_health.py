@@ -3,9 +3,9 @@
 The h2 library implements HTTP/2. This module adds the gRPC framing and the two small messages; grpcio would add 10 MB
 and its own threads. h2 takes over 1 MB, so it is loaded for the first gRPC check.
 
-Upgrade constraint: a running node of release 0.1.0 imports this module on its first gRPC check, which can be
-after the new files are installed. Its other ``discovery`` modules are then still the old ones. Keep the path of this
-module and the signature of :func:`ask`, and use only ``discovery`` names that release 0.1.0 also has.
+Upgrade constraint: a running node may import this module on its first gRPC check, after a newer version is installed.
+Its other ``discovery`` modules are then still the old ones. Keep the path of this module and the signature of
+:func:`ask`, and import from ``discovery`` only ``limits``, with the names that every release has.
 """
 
 from __future__ import annotations
@@ -42,10 +42,7 @@ class _Response(msgspec.Struct):
 
 
 async def ask(address: str, port: int, service: str) -> str:
-    """Connect without TLS and call :func:`check`.
-
-    Nodes of release 0.1.0 call this function, so its name and signature must not change (see above).
-    """
+    """Connect without TLS and call :func:`check`. Only a node that awaits its upgrade calls this (see above)."""
     reader, writer = await asyncio.open_connection(address, port)
     try:
         return await check(reader, writer, f"[{address}]:{port}" if ":" in address else f"{address}:{port}", service)

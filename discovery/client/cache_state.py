@@ -39,7 +39,7 @@ class CacheState(WatchState):
 
     Attributes:
         current: the last complete state, at the position of the agent that last confirmed it.
-        zone: the cluster's DNS zone. Servers up to release 0.9.0 do not report it.
+        zone: the cluster's DNS zone, or empty if the server does not report it.
     """
 
     _request_headers = ASK_FOR_VIEWPOINT

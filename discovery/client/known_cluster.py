@@ -100,7 +100,7 @@ def load(ca_file: Path) -> KnownCluster:
         members = tuple(map(str, document["members"]))
         departed = tuple(map(str, document["departed"]))
         authorities = tuple(map(str, document["authorities"]))
-        external = _secure_urls(map(str, document.get("external", ())))  # both are absent before release 0.10.0
+        external = _secure_urls(map(str, document.get("external", ())))  # both are optional
         former_external = tuple(map(str, document.get("former_external", ())))
     except (ValueError, KeyError, TypeError, RecursionError):
         return KnownCluster()

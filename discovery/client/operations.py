@@ -197,7 +197,7 @@ class Operations:
             return state
 
         target = with_query(path("namespaces", namespace, "services", service, "sites"), _consistency(strong))
-        response = yield from self.call("GET", target, allow=(404,))  # the next server may be of an earlier release
+        response = yield from self.call("GET", target, allow=(404,))  # the next server may lack this route
         with errors.parsing(response):
             entries = response.json()["sites"] if response.ok else []
             mirrored = {entry["site"] for entry in entries}

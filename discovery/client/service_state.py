@@ -89,7 +89,7 @@ class ServiceSettings(NamedTuple):
 
     @classmethod
     def from_json(cls, view: Mapping[str, Any]) -> Self:
-        """Convert settings from the API. A server of an earlier release sends no rules."""
+        """Convert settings from the API. The rules are optional."""
         shares = [(tag, round(percent * limits.SPLIT_TOTAL / 100)) for tag, percent in view.get("split", {}).items()]
         policy = Policy(
             prefer=tuple(view.get("prefer", ())),

@@ -78,7 +78,7 @@ class WatchState(abc.ABC):
         """Load the state from the start, with a new cursor. The old state is kept until the new one is complete."""
 
     def _fall_back(self) -> bool:
-        """Switch to a query that a server of an earlier release accepts, and return whether there is one."""
+        """Switch to a simpler query after the server has rejected one, and return whether there is one."""
         return False
 
     def _on_stale(self) -> None:  # noqa: B027 -- optional

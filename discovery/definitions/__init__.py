@@ -1,1 +1,1 @@
-"""A module name that daemons of 0.7.0 still start. The code is in :mod:`discovery.agent.files`."""
+"""A module name that a daemon may start until it is upgraded. The code is in :mod:`discovery.agent.files`."""

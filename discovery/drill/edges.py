@@ -19,7 +19,7 @@ TIMEOUT_S: Final = 2.0
 async def find_edges(target: TargetCluster, plan: Plan) -> None:
     """Set ``target.edges`` and ``target.unqueried_edges``. Raises :class:`ClusterError` if the plan is wrong."""
     agents: list[Any] = []
-    with contextlib.suppress(*API_ERRORS):  # older releases have no agents
+    with contextlib.suppress(*API_ERRORS):  # not every server lists agents
         listed = (await target.get(target.urls[0], "/api/v1/agents", READ_TIMEOUT))["agents"]
         agents = [agent for agent in listed if agent["role"] == "edge" and agent["status"] == "alive"]
     configured = [_name_server(name, address) for name, address in plan.edges.items()]

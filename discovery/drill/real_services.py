@@ -41,7 +41,7 @@ class RealServices:
     async def read(self) -> AtRisk:
         """Read the current instances and sessions."""
         url = self._target.urls[0]
-        with contextlib.suppress(*API_ERRORS):  # older releases lack this route
+        with contextlib.suppress(*API_ERRORS):  # not every server has this route
             identity = await self._target.get(url, "/api/v1/whoami", READ_TIMEOUT)
             if "read" not in identity["everywhere"]:
                 self.unknown["permission"] = (

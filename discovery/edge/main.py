@@ -119,7 +119,7 @@ class StateFile:
 
     @property
     def needs_snapshot(self) -> bool:
-        """Whether the loaded state lacks fields that the version which saved it did not know, such as ``allow_from``."""
+        """Whether the loaded state lacks fields that its writer did not know, such as ``allow_from``."""
         return self._outdated_store is not None
 
     async def load(self, replica: Replica) -> None:

@@ -17,10 +17,10 @@ from typing import Any, Final, Literal
 import msgspec
 
 from discovery import conditions
-from discovery.access import host_tokens, join_token, trust
+from discovery.access import host_tokens, join_token
 from discovery.client.instance import Instance
 from discovery.conditions import DISK_REMEDY, RENEW_REMEDY, Condition
-from discovery.explain import obstacles
+from discovery.explain import compat, obstacles
 from discovery.explain.host_diagnosis import brief
 from discovery.registry import lost_data
 from discovery.reserved_keys import sync_keys, sync_tokens
@@ -70,7 +70,7 @@ _REPAIR_EDGE: Final = (
     "run `discovery tokens join --edge`, and the printed command on the edge's host; "
     "or add a current node to its edge.follow and restart it"
 )
-_UPGRADE_EDGE: Final = f"upgrade the edge. Then {_REPAIR_EDGE}"
+UPGRADE_EDGE: Final = f"upgrade the edge. Then {_REPAIR_EDGE}"
 
 Samples = Mapping[str, Sequence[tuple[Mapping[str, str], float]]]
 
@@ -171,7 +171,7 @@ class ClusterView(msgspec.Struct, frozen=True):
 
     @property
     def empty_members(self) -> list[Mapping[str, Any]]:
-        """The members that run with an empty data directory, according to any node. Before 0.10.0, none says so."""
+        """The members that run with an empty data directory, according to any node."""
         views = (self.cluster, *(node.cluster for node in self.reachable))
         ids = {member["id"] for view in views for member in view.get("members", ()) if member.get("empty")}
         if self.cluster.get("history"):  # then a member is alive only with its data, whoever else uses its id
@@ -623,18 +623,14 @@ def _check_conditions(view: ClusterView) -> Iterator[Finding]:
 
 
 def _conditions_of_agent(agent: Mapping[str, Any]) -> list[Condition]:
-    raised = msgspec.convert(agent.get("conditions", ()), list[Condition])
-    is_unreported = agent.get("ca") == trust.UNWRITABLE and not raised  # release 0.8.0 reports only that field
-    return [conditions.CLIENT_FILES] if is_unreported else raised
+    return msgspec.convert(agent.get("conditions", ()), list[Condition]) or compat.conditions_from_fields(agent)
 
 
 def _conditions_of(node: NodeReport) -> list[Condition]:
-    """Return the conditions of a host that has responded. Before release 0.9.0, it has only metrics."""
+    """Return the conditions of a host that has responded."""
     if "conditions" in node.cluster:
         return msgspec.convert(node.cluster["conditions"], list[Condition])
-    samples = ((name.removeprefix("discovery_"), *sample) for name, each in node.metrics.items() for sample in each)
-    children = ((child["name"], child["starts"], child["held"]) for child in node.cluster.get("processes", ()))
-    return [*conditions.of_metrics(samples), *conditions.of_processes(children)]
+    return compat.conditions_from_metrics(node.metrics, node.cluster)
 
 
 def _finding(host: str, condition: Condition) -> Finding:
@@ -908,7 +904,7 @@ def _edge_failure(edge: Mapping[str, Any]) -> tuple[str, str]:
     """Return the cause of an edge's failure, and its remedy.
 
     The cluster does not know an edge's ``edge.follow``. It knows which members the edge has contacted, and which had
-    joined when the edge last learned the members. Nodes of release 0.7.0 report neither.
+    joined when the edge last learned the members. Both fields are optional.
     """
     if edge.get("contacted_nodes") != [] or edge["earlier_nodes"]:
         return (
@@ -917,27 +913,7 @@ def _edge_failure(edge: Mapping[str, Any]) -> tuple[str, str]:
         )
     if learns_members(edge["version"]):
         return "follows only nodes that are gone (all were replaced while it was away)", _REPAIR_EDGE
-    return f"follows only nodes that are gone (release {edge['version']} does not learn new ones)", _UPGRADE_EDGE
-
-
-def stranding_warning(id: str, edge: Mapping[str, Any]) -> str:
-    """Return a warning if an edge may depend on the member ``id``, otherwise an empty string."""
-    contacted = set(edge["contacted_nodes"])
-    earlier = set(edge["earlier_nodes"])
-    if learns_members(edge["version"]) or contacted - {id} or id not in contacted | earlier:
-        return ""
-    if not earlier - {id}:
-        what = f"will probably be cut off, because all other nodes are newer than {edge['name']}"
-        return old_edge_warning(edge["name"], edge["version"], what)
-    return old_edge_warning(edge["name"], edge["version"], f"has used only {id}") if contacted else ""
-
-
-def old_edge_warning(name: str, version: str, what: str) -> str:
-    """Return a warning about an edge that does not learn the members."""
-    return (
-        f"the edge {name} {what}. Release {version} follows only the nodes in its edge.follow. "
-        f"Unless that lists a remaining node, {_UPGRADE_EDGE}"
-    )
+    return f"follows only nodes that are gone (release {edge['version']} does not learn new ones)", UPGRADE_EDGE
 
 
 RULES: Final[tuple[Callable[[ClusterView], Iterator[Finding]], ...]] = (

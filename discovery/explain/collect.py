@@ -22,8 +22,8 @@ from discovery.client import http
 from discovery.client.protocol import Unreachable
 from discovery.client.service_state import parse_default_min_healthy
 from discovery.config.addresses import parse_ip
-from discovery.explain import instances, mirrors, policy, projects, syncs, target
-from discovery.explain.facts import Facts, Gap, Host, Json, Lookup
+from discovery.explain import compat, instances, mirrors, policy, projects, syncs, target
+from discovery.explain.facts import Facts, Gap, Host, Lookup
 from discovery.explain.obstacles import Fleet
 from discovery.explain.target import Target
 from discovery.model import OWN_SERVICE, STATUSES, is_instance_id, is_name
@@ -45,11 +45,6 @@ SITES_READ_MAX: Final = 20
 ABSENT_CALLERS_MAX: Final = 10
 _DETAIL_CHARS_MAX: Final = 300
 _STATIC_TYPES: Final = ("SRV", "TXT", "MX", "PTR")
-_CONSUL_TYPES: Final = {
-    "serfHealth": "agent",
-    "_node_maintenance": "maintenance",
-    "_service_maintenance": "maintenance",
-}
 RESOLV_CONF: Final = Path("/etc/resolv.conf")
 LOOKUP_TIMEOUT_S: Final = 3.0
 BRIEF_LOOKUP_TIMEOUT_S: Final = 1.5  # lets a resolver with "timeout:1" try its second name server
@@ -297,7 +292,7 @@ class Collector:
         return next((zone for zone in zones if not self._is_extra_zone(zone)), CONSUL_ZONE)
 
     def _is_extra_zone(self, zone: str) -> bool:
-        """Return whether a zone lacks the Consul servers' name. Release 0.1.0 reports no ``zone``."""
+        """Return whether a zone lacks the Consul servers' name. Without ``zone``, the response does not tell."""
         response = self._get(http.path("resolve"), name=f"{consul_names.SERVER_SERVICE}.service.{zone}") or {}
         return "zone" in response and ("source" in response or response["rcode"] != "NOERROR")
 
@@ -441,7 +436,7 @@ class Collector:
             if facts.service is not None:
                 found = name
                 break
-        # Release 0.1.0 rejects a name with an underscore, which means that it has no such service.
+        # A server that rejects the name, say for an underscore, has no such service.
         failures = [gap for gap in facts.gaps[gaps:] if gap.status != HTTPStatus.BAD_REQUEST]
         facts.gaps[gaps:] = failures[:1] if facts.service is None else []
         facts.service_missing = facts.service is None and not failures
@@ -528,24 +523,9 @@ class Collector:
         if body is not None:
             facts.results = {result["id"]: result for result in body["instances"]}
         elif self._status == HTTPStatus.NOT_FOUND and found.namespace == consul_names.NAMESPACE:
-            self._consul_results()
-
-    def _consul_results(self) -> None:
-        """Read Consul checks from a server of release 0.1.0. Its list has no pages, so skip a huge service."""
-        facts = self._facts
-        entries = self._get(f"/v1/health/service/{facts.target.service}") if facts.instances_complete else None
-        by_id = {instance["id"]: instance for instance in facts.instances}
-        by_endpoint = {
-            (instance["addresses"][0], instance["ports"][0]["port"] if instance["ports"] else 0): instance
-            for instance in facts.instances
-        }
-        for entry in entries or ():
-            service = entry["Service"]
-            endpoint = service["Address"] or entry["Node"]["Address"], service["Port"]
-            instance = by_id.get(service["ID"]) or by_endpoint.get(endpoint)
-            if instance is not None and service["ID"] != f"{instance['service']}:{instance['id']}":  # not a native one
-                names = {"service": service["Service"], "id": service["ID"], "node": entry["Node"]["Node"]}
-                facts.results[instance["id"]] = {"consul": names, "checks": list(map(_check_result, entry["Checks"]))}
+            # This list has no pages, so skip a huge service.
+            entries = self._get(f"/v1/health/service/{found.service}") if facts.instances_complete else None
+            facts.results |= compat.results_from_consul_api(entries or (), facts.instances)
 
     def _callers(self, allow_from: list[str]) -> None:
         """Find the callers that do not exist. A list omits what the token may not read, so a 404 must confirm it."""
@@ -592,21 +572,6 @@ class Collector:
 
 def _service_path(namespace: str, service: str, *rest: str) -> str:
     return http.path("namespaces", namespace, "services", service, *rest)
-
-
-def _check_result(check: Json) -> Json:
-    """Convert a check of the Consul API to the form of the native API."""
-    return {
-        "id": check["CheckID"],
-        "name": check["Name"],
-        "type": _CONSUL_TYPES.get(check["CheckID"].partition(":")[0]) or check.get("Type") or "external",
-        "scope": "instance" if check["ServiceID"] else "node",
-        "status": check["Status"],
-        "output": check["Output"],
-        "notes": check["Notes"],
-        "agent": None,
-        "since": None,
-    }
 
 
 def system_resolver(name: str) -> list[str]:

@@ -13,6 +13,7 @@ from discovery.access import mesh
 from discovery.explain import (
     addresses,
     calls,
+    compat,
     holds,
     host_diagnosis,
     instances,
@@ -563,13 +564,13 @@ def _no_record(facts: Facts) -> Finding:
     elif target.kind == "other" and "_tag" in target.name.split("."):
         remedy = f"Tag names are [_PORT._PROTOCOL.]TAG._tag.SERVICE.NAMESPACE.svc.{facts.zone}"
     elif facts.service is not None and target.tags and not target.consul_zone and "split" not in facts.service:
-        remedy = "Upgrade the server. Tag names need version 0.7.0."
+        remedy = compat.NO_TAG_NAMES
     elif (
         facts.service is not None
         and not (target.consul_zone or facts.source or facts.environment)
         and not target.name.endswith(facts.service["dns"][0])
     ):
-        remedy = f"Use {facts.service['dns'][0]}. Servers of version 0.1.0 know the service only by that name."
+        remedy = compat.ONE_NAME.format(name=facts.service["dns"][0])
     elif facts.service is not None:
         remedy = f"Compare the name with: discovery instances {target.service} -n {target.namespace}"
     elif target.consul_zone:

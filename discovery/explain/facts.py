@@ -192,7 +192,7 @@ class Facts:
     @property
     def other_site(self) -> str:
         """The site that the name of a service or instance selects, unless it is the server's own."""
-        own = (self.cluster or {}).get("datacenter")  # a server of release 0.1.0 knows no other sites
+        own = (self.cluster or {}).get("datacenter")  # a server that reports none knows no other sites
         site = self.target.site or self.target.datacenter
         return site if own and self.target.kind == "service" and site != own.lower() else ""
 
@@ -213,7 +213,7 @@ class Facts:
 
     @property
     def policy(self) -> Json:
-        """The policy settings of the service. They are empty if it has no rule, as on a server of release 0.1.0."""
+        """The policy settings of the service. They are empty if it has no rule."""
         service = self.service or {}
         if all(rule.is_default(service.get(rule.name)) for rule in RULES):
             return {}

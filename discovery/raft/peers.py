@@ -129,7 +129,7 @@ class PeerManager:
 
     def _on_original_pinged(self, copy: Announcement, host: str, ping: asyncio.Future[bytes]) -> None:
         """Report a copy whose original still runs. Ignore a recovered one for good, if this cluster has a leader."""
-        responded = isinstance(ping.exception(), NotFound | None)  # version 0.1.0 responds with NotFound
+        responded = isinstance(ping.exception(), NotFound | None)  # NotFound: the peer runs, but knows no ping
         if responded and copy.cluster == self._members.identity.cluster:
             self.on_copy(copy.node, host)
         elif responded and self.running is not None and self.running[0].status().leader:

@@ -10,14 +10,13 @@ from typing import Any, Final, get_args
 import click
 
 from discovery import limits
+from discovery.cli.admin import compat
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Command
 from discovery.client import http
 from discovery.command import AuditKind
 
 HEADINGS: Final = ("ID", "TIME", "ACTOR", "FROM", "KIND", "ACTION", "NAME", "DETAIL")
-OLD_SERVER_HINT: Final = "this node or edge is older than 0.8.0; upgrade it, or pass another with --server"
-UPGRADE_HINT: Final = "the audit trail starts once all nodes run version 0.8.0 or later; see `discovery members`"
 
 
 @click.command(
@@ -90,7 +89,7 @@ def _read(query: Mapping[str, Any], limit: int, client: http.Client) -> dict[str
     while True:
         size = min(limit - len(records), limits.LIST_LIMIT_MAX) if limit else limits.LIST_LIMIT_MAX
         response = client.get(http.with_query(http.path("audit"), {**query, "limit": size}))
-        hint = OLD_SERVER_HINT if response.status == HTTPStatus.NOT_FOUND else ""
+        hint = compat.NO_AUDIT_ROUTE if response.status == HTTPStatus.NOT_FOUND else ""
         body: dict[str, Any] = output.require_success(response, hint).json()
         records += body["records"]
         if "next" not in body or len(records) == limit:
@@ -107,7 +106,7 @@ def _row(record: Mapping[str, Any]) -> tuple[object, ...]:
 def _print_notes(body: Mapping[str, Any], kinds: Sequence[str], since: float | None) -> None:
     """Say why the table may lack changes that the filters match."""
     if not body["recording"]:
-        output.warn(UPGRADE_HINT)
+        output.warn(compat.NO_AUDIT_TRAIL)
     if "next" in body:
         output.note(f"note: there are older records; add --before {body['next']}, or --limit 0 for all")
         return

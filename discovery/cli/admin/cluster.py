@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import sys
 import time
 from collections.abc import Mapping, Sequence
@@ -13,12 +12,11 @@ import click
 
 from discovery import feature_levels
 from discovery.access import host_tokens
+from discovery.cli.admin import compat
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Command, Group
 from discovery.cli.common.progress import Progress
-from discovery.client.http import API, Client, Unreachable, path
-from discovery.explain.cluster import old_edge_warning, stranding_warning
-from discovery.retry.server_list import usable
+from discovery.client.http import API, Client, path
 from discovery.text import printable
 
 PATH: Final = API + "cluster"
@@ -43,10 +41,6 @@ starts, unless you revoke that token.""",
 }
 """What a removed host keeps, by its role and by whether the removal revoked a token."""
 RESOLVER_REMAINS: Final = "If its resolver uses the daemon, run `discovery setup-resolver --undo` on that host."
-SETTINGS_EPILOG: Final = """\b
-A cluster created by release 0.1.0 has cluster-wide Consul IDs. To scope them to agents:
-  discovery settings --consul-ids agent"""
-STRANDING_TIMEOUT_S: Final = 3.0  # the node that is removed may hang
 
 
 @click.group(
@@ -125,7 +119,7 @@ def remove(id: str, as_json: bool, client: Client) -> None:
     The host stops serving DNS and the API. If it is the leader, it transfers leadership first. An edge is removed
     together with the services of its host; one that was not set up with `discovery join` must have failed.
     """
-    for warning in stranding_warnings(id, client):
+    for warning in compat.stranding_warnings(id, client):
         output.warn(warning)
     response = client.write("DELETE", path("cluster", "members", id))
     role = "node"
@@ -210,7 +204,7 @@ def leader(to: str | None, as_json: bool, client: Client) -> None:
         output.fail(f"{body['node']} does not know of a leader (term {body['term']})")
 
 
-@click.command(cls=Command, epilog=SETTINGS_EPILOG)
+@click.command(cls=Command, epilog=compat.SETTINGS_EPILOG)
 @click.option(
     "--consul-ids",
     type=options.Choice(["agent", "cluster"]),
@@ -267,24 +261,6 @@ def is_edge_without_leader(cluster: Mapping[str, Any]) -> bool:
     """Return whether a cluster status is that of an edge whose forwarded requests would probably time out."""
     is_member = any(member["id"] == cluster["node"] for member in cluster["members"])
     return not (is_member or cluster["leader"])
-
-
-def stranding_warnings(id: str, client: Client) -> list[str]:
-    """Return a warning for each older edge that the removal of a member may leave without a node to follow."""
-    warnings: list[str] = []
-    servers = client.server_list.configured
-    token = client.token
-    timeout_s = min(client.timeout_s, STRANDING_TIMEOUT_S)
-    with contextlib.suppress(Unreachable, ValueError, LookupError, TypeError):  # they must not prevent the removal
-        with Client(servers, token, timeout_s) as cluster:
-            url = {member["id"]: member["http"] for member in cluster.get(PATH).json()["members"]}[id.lower()]
-            agents = cluster.get(f"{API}agents").json()["agents"]
-        warnings += [stranding_warning(id.lower(), agent) for agent in agents if agent["role"] == "edge"]
-        for node in usable(servers, [url]):
-            with Client([node], token, timeout_s) as member:
-                addresses = member.get(f"{API}agents").json()["unregistered_edges"]
-            warnings += [old_edge_warning(f"at {address}", "0.1.0", f"follows {id}") for address in addresses]
-    return [warning for warning in warnings if warning]
 
 
 def edge_table(agents: Sequence[Mapping[str, Any]] | None) -> list[str]:

@@ -83,7 +83,7 @@ def add(
 
     view = options.write(client, "PUT", http.path("issuers", name), body)
     output.show(view, f"trusted the issuer {view['name']}", as_json)
-    for reason in view.get("ignored_keys", ()):  # nodes of release 0.9.0 report none
+    for reason in view.get("ignored_keys", ()):
         output.warn(f"ignoring a key: {reason}")
     for rule in allow:
         if rule.startswith("operate") and " if " not in rule:

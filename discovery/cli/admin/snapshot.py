@@ -166,7 +166,7 @@ def restore(file: str, force: bool, as_json: bool, client: Client) -> None:
         f"restored revision {header.revision} of history {header.history}; "
         f"the cluster is now at revision {body['revision']} of history {body['history']}"
     )
-    output.warn_of_restored_tokens(body.get("tokens_to_review", ()))  # nodes before release 0.9.0 report none
+    output.warn_of_restored_tokens(body.get("tokens_to_review", ()))
 
 
 class _Upload(io.BufferedIOBase):

@@ -20,6 +20,7 @@ import msgspec
 
 from discovery import feature_levels, limits
 from discovery.access import host_tokens
+from discovery.cli.admin import compat
 from discovery.cli.admin.cluster import edge_table, fetch_agents, is_edge_without_leader
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Command
@@ -327,7 +328,7 @@ def _probe_node(id: str, url: str, token: str, timeout_s: float) -> NodeReport:
             metrics = node.get("/metrics")
             cluster = response.json() if response.ok else {}
             can_list = not (cluster and is_edge_without_leader(cluster))
-            has_quotas = b"discovery_quota_limit" in metrics.body  # 0.1.0 has none
+            has_quotas = b"discovery_quota_limit" in metrics.body
             quotas = _fetch_list(node, "quotas") if can_list and has_quotas else ()
             tokens = _fetch_list(node, "tokens", "?limit=10000") if can_list and TOKENS_DUE.search(metrics.body) else ()
     except (Unreachable, ValueError) as error:  # ValueError: the server is not a discovery node
@@ -418,12 +419,10 @@ def _format_outages(view: ClusterView) -> list[str]:
     if view.outages is None and view.cut_off_edge:
         return ["services: not checked, because this edge is cut off"]
     if view.outages is None:
-        remedy = "check its link to the leader, or use --server with another node (0.9.0 or later)"
+        remedy = f"check its link to the leader, or use --server with another node ({compat.OUTAGES_RELEASE} or later)"
         failure = f"services: not checked, because this server did not list them\n-> {remedy}"
         return [failure] if level >= feature_levels.SITES else []
-    notes = (
-        [] if level >= feature_levels.LOSSES else ["services: lost instances are not counted until all nodes run 0.9.0"]
-    )
+    notes = [] if level >= feature_levels.LOSSES else [compat.NO_LOSSES]
     if view.outages.get("is_partial"):
         notes.append("services: only those that this token may read are checked")
     if not view.cluster["leader"]:
@@ -454,7 +453,7 @@ def _format_outages(view: ClusterView) -> list[str]:
 
 
 def _format_suspects(view: ClusterView) -> list[str]:
-    summary = view.cluster.get("suspects")  # absent before release 0.10.0
+    summary = view.cluster.get("suspects")
     if not (summary and summary["instances"]):
         return []
     shown = summary["instances"]

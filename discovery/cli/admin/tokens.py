@@ -15,7 +15,7 @@ from click.core import ParameterSource
 
 from discovery import limits, model, validation
 from discovery.access import acl, host_tokens, join_token, token_lifecycle
-from discovery.cli.admin import helm_command
+from discovery.cli.admin import compat, helm_command
 from discovery.cli.common import options, output, targets
 from discovery.cli.common.command import Command, Group
 from discovery.cli.setup import commands, join_tokens
@@ -484,7 +484,7 @@ def show(as_json: bool, client: Client) -> None:
 
 
 def _row(token: Mapping[str, Any]) -> tuple[object, ...]:
-    state = token.get("state", "valid")  # nodes before release 0.8.0 report none
+    state = token.get("state", "valid")
     expires = (token["expires"] or "never") + ("" if state == "valid" else f" ({state})")
     return token["name"], ", ".join(token["allow"]), token["created"], expires, _overlap(token), token.get("creator")
 
@@ -598,7 +598,7 @@ def whoami(service: str | None, namespace: str, as_json: bool, client: Client) -
     """
     path = http.with_query(http.path("whoami"), {"services": service and str(targets.service(service, namespace))})
     response = client.get(path)
-    hint = "whoami needs release 0.9.0 on the server" if response.status == HTTPStatus.NOT_FOUND else ""
+    hint = compat.NO_WHOAMI if response.status == HTTPStatus.NOT_FOUND else ""
     body = output.require_success(response, hint).json()
     if as_json:
         output.print_json(body)

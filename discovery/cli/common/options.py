@@ -390,7 +390,7 @@ def read(client: Client, path: str, **query: object) -> Any:
 def get_narrowed(client: Client, path: str, narrowing: Mapping[str, object], **query: object) -> Response:
     """Get a page of a list, filtered by the parameters in ``narrowing`` if the server accepts them.
 
-    A server before 0.10.0 rejects them, and any page can come from one. The caller must therefore filter too.
+    Any page can come from a server that rejects them. The caller must therefore filter too.
     """
     response = client.get(http.with_query(path, {**query, **narrowing}))
     is_narrowed = any(value is not None for value in narrowing.values())

@@ -121,7 +121,7 @@ class Baseline:
 
     def _read_sessions(self, client: Client) -> set[str]:
         if self._daemon.is_edge and self._agent_lease is None:
-            return set()  # it is no agent, as in 0.1.0, whose edges redirect this request to a node that may refuse it
+            return set()  # an edge that is no agent may redirect this request to a node that refuses it
         return {session["ID"] for session in _get(client, f"/v1/session/node/{quote(self._name, safe='')}")}
 
 

@@ -178,7 +178,7 @@ def instances(
     query = {"status": status if status in STATUSES else None, "tag": tag, "limit": limit, "after": after}
     query["consistency"] = consistency
 
-    # The filters decide what is listed. `narrowing` only saves pages, because older servers reject it.
+    # The filters decide what is listed. `narrowing` only saves pages, because a server may reject it.
     filters: list[listing.Filter] = []
     if status and status not in STATUSES:
         filters.append(listing.UI_STATUSES[status])
@@ -431,7 +431,7 @@ def events(
         (namespace, service), instance_id = targets.instance_or_service(service, None, namespace)
     revision, start = since
     query = {"namespace": namespace, "service": service, "since": revision}
-    response = options.get_narrowed(client, http.path("events"), {"marks": "true"}, **query)  # since release 0.11.0
+    response = options.get_narrowed(client, http.path("events"), {"marks": "true"}, **query)
     body = output.require_success(response).json()
     selected = [
         event
@@ -440,7 +440,7 @@ def events(
         and (start is None or datetime.fromisoformat(event["time"]).timestamp() >= start)
     ]
     if as_json:
-        # Scripts of earlier releases expect only registrations, updates and removals in `events`.
+        # Scripts expect only registrations, updates and removals in `events`.
         body["events"] = [event for event in selected if "suspect" not in event]
         body["marks"] = [event for event in selected if "suspect" in event]
         output.print_json(body)

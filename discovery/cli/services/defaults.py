@@ -1,14 +1,12 @@
 """The ID and the address of an instance that is registered without ``--id`` or ``--address``.
 
 The ID is chosen so that it never replaces another instance unnoticed. The server chooses the address: the one that its
-agent advertises for a client on the same host, and otherwise the one that the request came from. Release 0.1.0 requires
-an address, so the client works out the equivalent.
+agent advertises for a client on the same host, and otherwise the one that the request came from.
 """
 
 from __future__ import annotations
 
 import contextlib
-import ipaddress
 import json
 import re
 import socket
@@ -16,14 +14,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Any
-from urllib.parse import urlsplit
 
 from discovery import limits, validation
 from discovery.cli.common import output
-from discovery.client.http import API, Body, Client, Response, Unreachable, with_query
+from discovery.cli.services import compat
+from discovery.client.http import Body, Client, Response, Unreachable, with_query
 from discovery.client.protocol import CONNECT_TIMEOUT_S
 from discovery.client.service_names import Service
-from discovery.system.host import has_address, route_source
+from discovery.system.host import has_address
 
 Instance = Mapping[str, Any]
 
@@ -119,7 +117,7 @@ class RegisteringClient(Client):
         response = super().send(method, path, body, headers, **options)
         if method != "PUT" or not isinstance(body, bytes):
             return response
-        if _demands_address(response) and (address := self._own_address(response.server)):
+        if address := compat.demanded_address(self, response):
             body = json.dumps({**json.loads(body.decode(errors="surrogateescape")), "addresses": [address]}).encode()
             response = super().send(method, path, body, headers, **options)
         with contextlib.suppress(ValueError, LookupError, TypeError):
@@ -137,30 +135,3 @@ class RegisteringClient(Client):
             if has_address(address):  # another host may have the same instance ID
                 return address
         return ""
-
-    def _own_address(self, server: str) -> str | None:
-        """Return the address that reaches ``server``. For a server on loopback, prefer the one that it advertises."""
-        address = _source_for(server)
-        if address is None or not ipaddress.ip_address(address).is_loopback:
-            return address
-        with contextlib.suppress(Unreachable, ValueError, LookupError, TypeError):
-            with Client([server], self.token, self.timeout_s) as node:
-                cluster = node.get(f"{API}cluster").json()
-            members = {member["id"]: member for member in cluster["members"]}
-            # An edge is not a member. Its host's address is the one that reaches the leader.
-            member = members.get(cluster["node"]) or members[cluster["leader"]]
-            return _source_for(f"//{member['raft']}") or address
-        return address
-
-
-def _demands_address(response: Response) -> bool:
-    if response.status != HTTPStatus.BAD_REQUEST:
-        return False
-    try:
-        return any(error["field"] == "address" and "required" in error["rule"] for error in response.json()["errors"])
-    except (ValueError, LookupError, TypeError):
-        return False
-
-
-def _source_for(url: str) -> str | None:
-    return route_source(urlsplit(url).hostname or "", 9, prefer_ipv4=True)

@@ -12,7 +12,7 @@ import click
 from discovery import validation
 from discovery.cli.common import options, output, targets
 from discovery.cli.common.command import Command, Group
-from discovery.cli.services import listing
+from discovery.cli.services import compat, listing
 from discovery.client import http
 from discovery.client.service_names import Service
 from discovery.explain.holds import end_command
@@ -23,7 +23,6 @@ from discovery.traffic.holds import STATUS_OF
 
 _ABSENT: Final = "not registered"
 _IDS_CHARS_MAX: Final = 60
-_NO_EFFECT: Final = "the server did not tell which services are left without a ready instance; that needs 0.11.0"
 _ENDED_BY: Final = {"draining": "discovery undrain", "maintenance": "discovery maintenance off"}
 
 resume_status = click.option(
@@ -191,7 +190,7 @@ def _change(
     held = _fetch_holds(client)
     supports_holds = held is not None
     if kind == "weight" and not supports_holds:
-        output.fail("this command needs 0.10.0 or later on all servers", hint="register the instance with the weight")
+        output.fail(compat.NO_WEIGHTS, hint="register the instance with the weight")
     is_one_namespace = targets.has_namespace_flag() and selection["namespace"] != ""
     is_whole_host = _is_by_host(selection) and selection["service"] is None and not is_one_namespace
     is_host_maintenance = kind == "maintenance" and is_whole_host
@@ -219,8 +218,10 @@ def _change(
             after = _put(client, instance, "weight", new_weight, visible)
         elif supports_holds:
             after = _set_hold(client, instance, kind, resume, visible)
+        elif compat.can_hold_by_status(instance, kind, resume, by_host=_is_by_host(selection)):
+            after = _put(client, instance, "status", resume or STATUS_OF[kind], visible)
         else:
-            after = _set_status(client, instance, kind, resume, visible, by_host=_is_by_host(selection))
+            after = instance
         if after is None:
             output.warn(f"{name} was deregistered in the meantime")
             continue
@@ -233,7 +234,7 @@ def _change(
     if not results:
         output.fail("no instance matches", hint="`discovery instances` lists them")
     if kind == "maintenance" and not resume and not supports_holds:
-        output.warn("this maintenance ends when an instance restarts, because not all servers run 0.10.0 or later")
+        output.warn(compat.BRIEF_MAINTENANCE)
     if as_json:
         output.print_json({"instances": [each for each in results if each["status"] != _ABSENT]})
 
@@ -256,7 +257,7 @@ def _fetch_effect(
     address: str | None,
     host: str | None,
 ) -> Sequence[Mapping[str, Any]] | None:
-    """Return the effect of a hold on each service, or ``None`` if the server does not tell, as before 0.11.0."""
+    """Return the effect of a hold on each service, or ``None`` if the server does not tell."""
     query = {"host": host, "address": address, "host_maintenance": "true" if is_host_maintenance else None}
     if service is not None:
         target, instance_id = targets.instance_or_service(service, instance_id, namespace)
@@ -270,7 +271,7 @@ def _fetch_effect(
 def _warn_of_effect(effect: Sequence[Mapping[str, Any]] | None) -> None:
     """Name the emptied services on stderr, because scripts read stdout."""
     if effect is None:
-        output.hint(_NO_EFFECT)
+        output.hint(compat.NO_EFFECT)
     for each in effect or ():
         if not each["is_emptied"]:
             continue
@@ -288,7 +289,7 @@ def _is_agent(client: http.Client, host: str) -> bool:
 
 def _show_effect(effect: Sequence[Mapping[str, Any]] | None, as_json: bool, *, may_be_empty: bool) -> None:
     if effect is None:
-        output.fail(_NO_EFFECT)
+        output.fail(compat.NO_EFFECT)
     if not effect and not may_be_empty:
         output.fail("no instance matches", hint="`discovery instances` lists them")
     _warn_of_effect(effect)
@@ -351,26 +352,6 @@ def _set_hold(
     if response.status == HTTPStatus.NO_CONTENT:
         return {**instance, "status": _ABSENT}
     return None if response.status == HTTPStatus.NOT_FOUND else output.require_success(response).json()
-
-
-def _set_status(
-    client: http.Client,
-    instance: Mapping[str, Any],
-    kind: HoldKind,
-    resume: str | None,
-    visible: str | None,
-    *,
-    by_host: bool,
-) -> Mapping[str, Any] | None:
-    """Do what :func:`_set_hold` does below feature level 14, where a hold replaces the instance's only status."""
-    current = instance["status"]
-    status = STATUS_OF[kind]
-    would_end_another = current != status and (resume or current == "maintenance")
-    has_reporter = instance["lease"] or instance.get("checks") or instance.get("node")
-    would_become_ready = by_host and current == "not_ready" and not has_reporter  # at the end of the hold
-    if would_end_another or would_become_ready:
-        return instance
-    return _put(client, instance, "status", resume or status, visible)
 
 
 def _put(

@@ -181,7 +181,7 @@ def _confirm(prefix: str, stored: str, client: http.Client) -> None:
     while "next" in body:
         response = client.get(http.with_query(key_path(stored), query | {"after": body["next"]}))
         if response.status == HTTPStatus.BAD_REQUEST and "value_bytes" in query:
-            del query["value_bytes"]  # release 0.1.0 rejects it, and always sends the values
+            del query["value_bytes"]  # a server that does not know it always sends the values
             continue
         body = output.require_success(response).json()
         keys += [item["key"] for item in body["items"] if own_keys.find(item["key"]) not in spared]

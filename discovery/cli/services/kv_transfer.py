@@ -65,7 +65,7 @@ def export(prefix: str, consul: bool, stale: bool, as_json: bool, client: http.C
 
 
 def _is_native(prefix: str, key: str) -> bool:
-    """Return whether an export of native keys has a key. A server of release 0.10.0 or earlier also sends own keys."""
+    """Return whether an export of native keys has a key. Not every server leaves out the product's own keys."""
     if key.startswith(consul_names.KV) or kv_file.is_cluster_state(key):
         return False
     return not own_keys.is_hidden_from(prefix, key)

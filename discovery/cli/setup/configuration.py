@@ -69,7 +69,7 @@ class Cluster:
     """The settings that all hosts share. ``members`` excludes this host, and an edge gets no ``ca_key``.
 
     ``secret`` is the cluster secret, if there is one. ``links`` are the certificates that follow a node's own,
-    and ``former`` those of the CAs that were rotated out. Nodes before 0.11.0 send no TTLs.
+    and ``former`` those of the CAs that were rotated out. The TTLs are optional.
     """
 
     ca: str

@@ -133,7 +133,7 @@ def overlay_flags(node: Client, has_network: bool = False, environment: str | No
 
 def _overlay(node: Client) -> dict[str, Any]:
     response = node.get(f"{API}overlay")
-    if response.status == HTTPStatus.NOT_FOUND:  # a node of an earlier release
+    if response.status == HTTPStatus.NOT_FOUND:  # the node does not support the overlay
         return {}
     return dict(output.require_success(response).json())
 

@@ -66,7 +66,7 @@ def check(wanted: OverlayOptions, address: str, has_engines: bool, is_new_host: 
 def check_bridges(client: Client, name: str, cidr: str) -> None:
     """Check that a range overlaps no member's container bridge, unless the host ``name`` already has a block."""
     response = client.get(with_query(path("overlay"), {"range": cidr}))
-    if response.status == HTTPStatus.NOT_FOUND:  # a daemon of an earlier release
+    if response.status == HTTPStatus.NOT_FOUND:  # the daemon does not support the overlay
         return
     cluster = msgspec.convert(output.require_success(response).json(), overlay_blocks.OverlayHosts)
     has_block = any(host.name == name for host in cluster.hosts)

@@ -178,7 +178,7 @@ class Remote:
         published = self._send("GET", trust.PATH)
         try:
             members = server_list.entries_of_json(cluster.json()["members"])
-            return trust.read_bundle({"trusted": self._ca, **published.json()}), members  # 0.7.0 lacks the field
+            return trust.read_bundle({"trusted": self._ca, **published.json()}), members  # the field is optional
         except (ValueError, KeyError, TypeError) as error:
             raise SetupError(f"cannot decode the response of {cluster.server}") from error
 

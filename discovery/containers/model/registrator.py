@@ -58,7 +58,7 @@ def declared_services(
     Args:
         labels: the container's ``discovery.`` labels, which override the derived settings.
         namespace: the default for containers without a namespace label.
-        strict: whether every service needs its check. Otherwise some are served without it, as in release 0.7.0.
+        strict: whether every service needs its check. Otherwise some are served without it.
     """
     settings = _settings(container)
     own_ports = internal or container.network_mode == "host"

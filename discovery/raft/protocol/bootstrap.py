@@ -40,7 +40,7 @@ class Announcement(msgspec.Struct, frozen=True, array_like=True):
         supersedes: ids of the clusters that its cluster replaced through ``discovery recover``.
         has_backup: whether it was started with a backup to restore.
         starts_empty: whether it knows that no member of its cluster announced a backup.
-        process: a random id of its process, which tells a copy of its data directory from it. Empty before 0.9.0.
+        process: a random id of its process, which tells a copy of its data directory from it. It may be empty.
         external_url: its ``http.external_url``.
     """
 

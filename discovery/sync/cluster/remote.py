@@ -43,7 +43,7 @@ class Identity(msgspec.Struct, frozen=True):
     """The properties that distinguish one cluster from another.
 
     Args:
-        site: its datacenter in lower case. It is empty for release 0.1.0.
+        site: its datacenter in lower case, or empty if the server does not report it.
         history: the ID of its sequence of revisions. A restore changes it.
     """
 
@@ -55,7 +55,7 @@ class Server(msgspec.Struct, frozen=True):
     """A server that was current when it was selected, and the history that it had then.
 
     Args:
-        consul: the value for ``?consul=``, or ``None`` for a server of release 0.1.0, which rejects it.
+        consul: the value for ``?consul=``, or ``None`` for a server that rejects it.
     """
 
     url: str

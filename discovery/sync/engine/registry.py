@@ -241,7 +241,9 @@ class RegistryClient:
                 f"this sync needs feature level {feature_levels.SITES}, but the cluster has {level}; upgrade its nodes"
             )
         if "datacenter" not in view:
-            raise PermanentError("the server is an edge of release 0.1.0; upgrade it, or use a node as --server")
+            raise PermanentError(
+                "the server is an edge that is older than the cluster; upgrade it, or use a node as --server"
+            )
 
     def services(self, wanted: Callable[[str], bool]) -> Iterator[Key]:
         """Yield the services of those namespaces that the owner can write and that are ``wanted``."""
@@ -298,7 +300,7 @@ class RegistryClient:
         """Register instances with few requests, and return the result of each. Raises TemporaryError.
 
         Args:
-            before_request: called before each request, of which a node of release 0.1.0 needs one per instance.
+            before_request: called before each request. A node without the bulk route needs one per instance.
         """
         items = [_item(put) for put in puts]
 
@@ -341,7 +343,7 @@ class RegistryClient:
                 body[name] = value
         view = self.request("PUT", f"{_service_path(key)}?if_revision={stored.revision}", body).json()
         if not body:
-            # 409: the service has instances. 412: the settings have changed. Release 0.1.0 rejects the condition.
+            # 409: the service has instances. 412: the settings have changed. Lower levels reject the condition.
             condition = f"?if_revision={view['revision']}" if self.level >= feature_levels.POLICIES else ""
             self.request("DELETE", _service_path(key) + condition, allow=(409, 412))
         elif settings != ManagedSettings() and not self.read_claims(key, [self.owner.name]):

@@ -1,7 +1,7 @@
 """The engine's own interface between the reconciler and what it mirrors. A new source needs only an adapter.
 
 There are two implementations. :mod:`.adapter_source` serves every adapter, and compares one instance at a time.
-Kubernetes compares whole services, because it also mirrors their settings, and keeps the leases of release 0.1.0.
+Kubernetes compares whole services, because it also mirrors their settings, and gives each shard of services one lease.
 """
 
 from __future__ import annotations

@@ -48,7 +48,7 @@ def _read_settings(settings_path: str) -> Any:
 
 
 def _pods(settings: dict[str, Any]) -> list[members.Pod]:
-    """Return the expected pods. The chart of release 0.9.0 lists none, and leaves the members to the operator."""
+    """Return the expected pods. A chart that lists none leaves the members to the operator."""
     return msgspec.convert(settings.get("pods", []), list[members.Pod])
 
 

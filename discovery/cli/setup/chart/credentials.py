@@ -43,7 +43,7 @@ def operator_token(settings: dict[str, Any]) -> str:
 
 
 def _has_bootstrapped(settings: dict[str, Any]) -> bool:
-    """Return whether the release has had a cluster. Up to release 0.10.0, only the operator's token shows that."""
+    """Return whether the release has had a cluster. If no field says so, the operator's token shows that."""
     return bool(Field(settings["ca"], _BOOTSTRAPPED_FIELD).text or operator_token(settings))
 
 

@@ -13,6 +13,7 @@ from typing import Any, Final
 import msgspec
 
 from discovery import limits
+from discovery.cli.setup.chart import compat
 from discovery.cli.setup.chart.apis import registry
 from discovery.cli.setup.errors import SetupError
 from discovery.client.http import Client, Unreachable, path
@@ -49,13 +50,12 @@ def ask_to_join(id: str, pods: Sequence[Pod], token: str) -> None:
         raise SetupError(f"the chart does not expect {id}: set the value nodes, and do not use `kubectl scale`")
     leader, members = _find_leader([pod for pod in pods if pod != own], token)
     request: dict[str, object] = {"id": id, "raft": own.raft, "http": own.http}
-    leader_decides = "empty" in members[0]  # release 0.9.0 knows neither that field nor if_empty
     with Client([leader.http], token, limits.MEMBERSHIP_TIMEOUT_S + _STATUS_TIMEOUT_S) as client:
-        if leader_decides:
+        if "empty" in members[0]:  # the leader can decide
             request["if_empty"] = True
         else:
-            trail = registry(client, "GET", path("audit") + f"?kind=member&name={id}")["records"]
-            _check_plain_add(own, pods, members, trail)
+            earlier = [pod.id for pod in pods[: pods.index(own)]]
+            compat.check_growth(client, id, own.raft, earlier, members, is_added=own.is_added)
         registry(client, "POST", path("cluster", "members"), request)
     logger.info("the leader has added this node, and must now connect to it")
 
@@ -74,27 +74,6 @@ def _find_leader(pods: Sequence[Pod], token: str) -> tuple[Pod, list[dict[str, A
             return pod, cluster["members"]
         reasons.append(f"{pod.id} does not lead")
     raise SetupError(f"found no leader ({'; '.join(reasons)})")
-
-
-def _check_plain_add(
-    own: Pod, pods: Sequence[Pod], members: Sequence[dict[str, Any]], trail: Sequence[dict[str, Any]]
-) -> None:
-    """Allow only a growth, in the order of the pods. A leader of release 0.9.0 adds any node that it is asked to.
-
-    ``trail`` has the audit records of this member, newest first.
-    """
-    add = f"`discovery members add {own.id} --raft {own.raft}`"
-    if trail and trail[0]["action"] == "removed":
-        raise SetupError(f"an operator has removed {own.id}: to add it again, run {add}")
-    if not own.is_added:
-        raise SetupError(
-            f"the leader runs release 0.9.0, which does not replace members by itself: run `discovery members remove "
-            f"{own.id}`, then {add}"
-        )
-    voters = {member["id"] for member in members if member["role"] != "learner"}
-    for earlier in pods[: pods.index(own)]:
-        if earlier.id not in voters:
-            raise SetupError(f"{earlier.id} must become a voter first")
 
 
 def differences(pods: Sequence[Pod], members: Collection[str]) -> Iterator[str]:

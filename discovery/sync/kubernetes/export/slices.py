@@ -1,7 +1,7 @@
 """Assign endpoints to EndpointSlices, so that none moves from one slice to another. No I/O.
 
 Linkerd drops an endpoint that leaves a slice, even if another slice has it, until that other slice is updated. A slice
-therefore has one port, and keeps its endpoints. Only *legacy* slices, those of 0.9.0 and earlier, must pass theirs on.
+therefore has one port, and keeps its endpoints. Only *legacy* slices (:mod:`.compat`) must pass theirs on.
 """
 
 from __future__ import annotations

@@ -5,7 +5,8 @@ import json
 import pytest
 
 from discovery.access import host_tokens
-from discovery.explain.cluster import ClusterView, NodeReport, diagnose, stranding_warning
+from discovery.cli.admin.compat import stranding_warning
+from discovery.explain.cluster import ClusterView, NodeReport, diagnose
 
 MEMBER = {"id": "n1", "role": "leader", "alive": True, "raft": "127.0.0.1:8300", "http": "", "applied": 9, "level": 11}
 CLUSTER = {"node": "n1", "leader": "n1", "term": 1, "revision": 9, "history": "h", "level": 11, "members": [MEMBER]}

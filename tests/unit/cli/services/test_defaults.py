@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from discovery.cli.services import defaults
+from discovery.cli.services import compat, defaults
 
 REQUIRED = (400, {"errors": [{"field": "address", "rule": "is required (or addresses)"}]})
 CLUSTER = {"node": "n1", "leader": "n1", "members": [{"id": "n1", "raft": "10.0.0.1:8300"}]}
 
 
 def test_old_server_on_loopback_gets_the_address_that_it_advertises(server, monkeypatch) -> None:
-    monkeypatch.setattr(defaults, "route_source", lambda host, port, prefer_ipv4: host)
+    monkeypatch.setattr(compat, "route_source", lambda host, port, prefer_ipv4: host)
     server.respond_with(REQUIRED, (200, CLUSTER), (201, {"addresses": ["10.0.0.1"]}))
     with defaults.RegisteringClient([server.url]) as client:
         assert client.write("PUT", "/instance", {"ttl": 5}).status == 201
