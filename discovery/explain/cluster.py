@@ -26,6 +26,7 @@ from discovery.registry import lost_data
 from discovery.reserved_keys import sync_keys, sync_tokens
 from discovery.reserved_keys.compat import learns_members
 from discovery.security import rotation_plan
+from discovery.text import counted
 from discovery.traffic.name_servers import NameServer
 
 SILENCE_MS_MAX: Final = 5_000
@@ -248,7 +249,7 @@ def summarize(view: ClusterView, findings: Sequence[Finding]) -> str:
     counts = _count_outages(view.outages)
     services = ", ".join(_describe_services(count, state) for state, count in counts.items() if count)
     problems = [finding for finding in findings if finding.kind == "problem"]
-    advice = f", with {_plural(len(findings), 'piece')} of advice" if findings else ""
+    advice = f", with {counted(len(findings), 'piece')} of advice" if findings else ""
     if problems:
         parts = [_summarize_problems(view, problems), services]
     elif counts["down"] or counts[_AWAY]:
@@ -282,11 +283,7 @@ def _summarize_problems(view: ClusterView, problems: Sequence[Finding]) -> str:
         state = SUMMARY_LEADERLESS_NODES if view.leaderless_members else SUMMARY_CUT_OFF
     else:
         state = SUMMARY_NO_LEADER if view.half_reachable else SUMMARY_PARTITIONED
-    return f"{state}: {_plural(len(problems), 'problem')}"
-
-
-def _plural(number: int, noun: str) -> str:
-    return f"{number} {noun}{'' if number == 1 else 's'}"
+    return f"{state}: {counted(len(problems), 'problem')}"
 
 
 def _no_reports(node: NodeReport) -> Finding:
@@ -593,7 +590,7 @@ def _expiry_text(remaining_s: float) -> str:
     if remaining_s <= 0:
         return "has expired"
     days = int(remaining_s / 86_400)
-    return f"expires in {_plural(days, 'day') if days else 'less than a day'}"
+    return f"expires in {counted(days, 'day') if days else 'less than a day'}"
 
 
 def _check_access(view: ClusterView) -> Iterator[Finding]:
@@ -766,7 +763,7 @@ def _check_token_dates(view: ClusterView) -> Iterator[Finding]:
     now = max((node.now for node in view.nodes), default=0.0)
     tokens = (token for token in view.tokens if token["expires"] and token["expires"] > token["created"])
     if names := [token["name"] for token in tokens if _left_s(token["created"], now) > TOKEN_EARLY_S_MAX]:
-        what = f"has {_plural(len(names), 'token')} dated in the future, which may last too long: {', '.join(names)}"
+        what = f"has {counted(len(names), 'token')} dated in the future, which may last too long: {', '.join(names)}"
         yield Finding("advice", "", what, "a clock was or is wrong; run `discovery tokens revoke NAME` for each")
 
 
@@ -774,13 +771,13 @@ def _check_host_tokens(view: ClusterView) -> Iterator[Finding]:
     tokens = {token["name"]: token["allow"] for token in view.tokens if not token["expires"]}
     edges = [agent["name"] for agent in view.agents if agent["role"] == "edge"]
     if names := host_tokens.orphans(tokens, [member["id"] for member in view.members], edges):
-        what = f"has {_plural(len(names), 'valid token')} of hosts that are gone: {', '.join(names)}"
+        what = f"has {counted(len(names), 'valid token')} of hosts that are gone: {', '.join(names)}"
         yield Finding("advice", "", what, "run `discovery tokens revoke NAME` for each that is no longer in use")
 
 
 def _check_brakes(view: ClusterView) -> Iterator[Finding]:
     if braked := view.cluster.get("braked"):
-        what = f"is holding back {_plural(braked, 'expired lease')} because of eviction brakes (min_healthy)"
+        what = f"is holding back {counted(braked, 'expired lease')} because of eviction brakes (min_healthy)"
         yield Finding(
             "advice",
             "",

@@ -73,15 +73,7 @@ def list_(as_json: bool, client: Client) -> None:
 @click.argument("id")
 @click.option("--raft", required=True, metavar="HOST:PORT", help="Raft address that the other members connect to")
 @click.option("--http", default="", metavar="URL", help="URL of the node's API")
-@click.option(
-    "--wait",
-    "wait_s",
-    type=options.Duration(),
-    default=60.0,
-    show_default=True,
-    metavar="TIME",
-    help="Time to wait for the node to become a voter; 0 does not wait",
-)
+@options.duration("--wait", "wait_s", default=60.0, help="Time to wait for the node to become a voter; 0 does not wait")
 @options.client
 def add(id: str, raft: str, http: str, wait_s: float, as_json: bool, client: Client) -> None:
     """Add a node to the cluster.

@@ -111,19 +111,9 @@ Exit codes: 0 all scenarios passed; 1 a scenario failed, the cluster was not hea
 @click.option(
     "--readers", type=click.IntRange(2, READERS_MAX), metavar="N", help="Clients in read-storm  [default: 400]"
 )
-@click.option(
-    "--write-gap", "write_gap_s", type=options.Duration(), metavar="TIME", help="Longest acceptable pause in writes"
-)
-@click.option(
-    "--dns-gap", "dns_gap_s", type=options.Duration(), metavar="TIME", help="Longest acceptable pause in DNS responses"
-)
-@click.option(
-    "--lateness",
-    "lateness_s",
-    type=options.Duration(),
-    metavar="TIME",
-    help="Longest acceptable eviction delay after the TTL",
-)
+@options.duration("--write-gap", "write_gap_s", help="Longest acceptable pause in writes")
+@options.duration("--dns-gap", "dns_gap_s", help="Longest acceptable pause in DNS responses")
+@options.duration("--lateness", "lateness_s", help="Longest acceptable eviction delay after the TTL")
 @click.option(
     "--strict", is_flag=True, help="Fail if a measurement exceeds its goal; by default it may be ten times the goal"
 )

@@ -53,7 +53,7 @@ def issuers() -> None:
     "nested one. Append 'as consul' to map the service's name as the Consul API does, and "
     "'if CLAIM=VALUE and CLAIM is \"SOME VALUE\"' to limit the rule to some JWTs",
 )
-@click.option("--ttl", type=options.Duration(), default="1h", show_default=True, metavar="TIME", help="Token lifetime")
+@options.duration("--ttl", default="1h", help="Token lifetime")
 @options.client
 def add(
     name: str,

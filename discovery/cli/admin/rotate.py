@@ -34,15 +34,7 @@ All nodes must be running; the command names any that it waits for. The cluster 
 is interrupted, repeat it on any host to finish the rotation."""
 
 
-_wait_option = click.option(
-    "--wait",
-    "wait_s",
-    type=options.Duration(),
-    default=120.0,
-    show_default=True,
-    metavar="TIME",
-    help="Time to wait for each phase",
-)
+_wait_option = options.duration("--wait", "wait_s", default=120.0, help="Time to wait for each phase")
 
 
 @click.command("rotate", cls=Command, epilog=_EPILOG)

@@ -51,9 +51,7 @@ allow_option = click.option(
     "'register:default/NAME as consul' maps the name as the Consul API does. "
     "operate:alias:NAME or operate:alias:*.SUFFIX allows adding these aliases",
 )
-ttl_option = click.option(
-    "--ttl", type=options.Duration(), metavar="TIME", help="Lifetime of the token  [default: no expiry]"
-)
+ttl_option = options.duration("--ttl", help="Lifetime of the token  [default: no expiry]")
 login_option = click.option(
     "--login", is_flag=True, help="Print the `discovery login` command that gives a laptop or a CI host this token"
 )
@@ -236,7 +234,7 @@ def _hint_at_consul_names(allow: Sequence[str]) -> None:
     metavar="NAME",
     help="Limit an edge's containers to this namespace (repeatable); a trailing * is a wildcard  [default: all]",
 )
-@click.option("--ttl", type=options.Duration(), metavar="TIME", help="Lifetime of the token  [default: 24h]")
+@options.duration("--ttl", help="Lifetime of the token  [default: 24h]")
 @options.client
 def join(
     edge: bool,
@@ -365,20 +363,8 @@ def _label(text: str, parameter: str) -> str:
 
 @tokens.command()
 @click.argument("name")
-@click.option(
-    "--overlap",
-    type=options.Duration(),
-    default="1h",
-    show_default=True,
-    metavar="TIME",
-    help="How long the old secret keeps working",
-)
-@click.option(
-    "--ttl",
-    type=options.Duration(none=True),
-    metavar="TIME",
-    help="New lifetime of the token, or none  [default: as long as before]",
-)
+@options.duration("--overlap", default="1h", help="How long the old secret keeps working")
+@options.duration("--ttl", none=True, help="New lifetime of the token, or none  [default: as long as before]")
 @login_option
 @options.client
 def rotate(name: str, overlap: float, ttl: float | str | None, login: bool, as_json: bool, client: Client) -> None:
@@ -406,15 +392,8 @@ def rotate(name: str, overlap: float, ttl: float | str | None, login: bool, as_j
 
 @tokens.command()
 @click.argument("name")
-@click.option(
-    "--ttl", type=options.Duration(none=True), metavar="TIME", help="Time from now until the token expires, or none"
-)
-@click.option(
-    "--overlap",
-    type=options.Duration(),
-    metavar="TIME",
-    help="Time from now until the old secrets of a rotation expire; 0 ends them at once",
-)
+@options.duration("--ttl", none=True, help="Time from now until the token expires, or none")
+@options.duration("--overlap", help="Time from now until the old secrets of a rotation expire; 0 ends them at once")
 @options.client
 def extend(name: str, ttl: float | str | None, overlap: float | None, as_json: bool, client: Client) -> None:
     """Postpone the expiry of a token, and keep its secret.

@@ -67,6 +67,11 @@ class Duration(click.ParamType[Any]):
             self.fail(f"{value!r} {error}", param, ctx)
 
 
+def duration(*names: str, none: bool = False, **settings: Any) -> Callable[[Callback], Callback]:
+    """Return an option whose value is a :class:`Duration`. The help shows its default, if it has one."""
+    return click.option(*names, type=Duration(none), metavar="TIME", show_default="default" in settings, **settings)
+
+
 def moment(text: str) -> float:
     """Convert a parameter with :func:`parse_moment`."""
     if (unix_s := parse_moment(text)) is None:
@@ -162,14 +167,9 @@ _jwt_file = click.option(
     callback=lambda ctx, _, value: ctx.meta.update({_JWT_FILE: value}),
     help="File with a platform's JWT to log in with, in place of a token  [default: $DISCOVERY_JWT_FILE]",
 )
-_timeout = click.option(
-    "--timeout",
-    "timeout_s",
-    type=Duration(),
-    default=TIMEOUT_S,
-    show_default=True,
-    metavar="TIME",
-    help="Time to wait for each server's response",
+_timeout = duration("--timeout", "timeout_s", default=TIMEOUT_S, help="Time to wait for each server's response")
+log_format = click.option(
+    "--log-format", type=Choice(["text", "json"]), default="text", show_default=True, help="Log format"
 )
 json_flag = click.option("--json", "as_json", is_flag=True, help="Print the result and errors as JSON")
 

@@ -84,21 +84,9 @@ takes them over, or their leases expire.""",
 )
 @click.option("--network", default="", metavar="NAME", help="Network to prefer if a container has several")
 @options.namespace
-@click.option(
-    "--ttl",
-    "ttl_s",
-    type=options.Duration(),
-    metavar="TIME",
-    help="Lease TTL for containers without a TTL label  [default: 15]",
-)
+@options.duration("--ttl", "ttl_s", help="Lease TTL for containers without a TTL label  [default: 15]")
 @click.option("--listen", default="", metavar="HOST:PORT", help="Address for /metrics, /healthz and /events")
-@click.option(
-    "--log-format",
-    type=options.Choice(["text", "json"]),
-    default="text",
-    show_default=True,
-    help="Log format",
-)
+@options.log_format
 @click.option(
     "--log-level",
     default="info",

@@ -42,15 +42,7 @@ complete; check the log); 2 usage or configuration error."""
 @click.command(cls=Command, epilog=EPILOG)
 @click.option("--config", type=click.Path(path_type=Path), metavar="FILE", help="TOML configuration file of the node")
 @click.option("--data-dir", metavar="DIR", help=health_target.DATA_DIR_HELP)
-@click.option(
-    "--wait",
-    "wait_s",
-    type=options.Duration(),
-    default=120.0,
-    show_default=True,
-    metavar="TIME",
-    help="Time to wait for the upgrade to complete",
-)
+@options.duration("--wait", "wait_s", default=120.0, help="Time to wait for the upgrade to complete")
 @options.json_flag
 def upgrade(config: Path | None, data_dir: str | None, wait_s: float, as_json: bool) -> None:
     """Switch the running daemon to the installed version.

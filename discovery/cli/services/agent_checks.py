@@ -60,12 +60,8 @@ check_options = options.combined(
         metavar="PORT[/SVC]",
         help="Require SERVING from grpc.health.v1 on PORT or HOST:PORT (repeatable)",
     ),
-    click.option(
-        "--check-interval", type=options.Duration(), metavar="TIME", help="Time between probes  [default: 10]"
-    ),
-    click.option(
-        "--check-timeout", type=options.Duration(), metavar="TIME", help="Timeout of each probe  [default: 2]"
-    ),
+    options.duration("--check-interval", help="Time between probes  [default: 10]"),
+    options.duration("--check-timeout", help="Timeout of each probe  [default: 2]"),
     click.option(
         "--check-rise", type=int, metavar="N", help="Consecutive successes that make a check pass  [default: 1]"
     ),

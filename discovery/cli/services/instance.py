@@ -52,7 +52,7 @@ registration_options = options.combined(
     click.option("--hostname", metavar="LABEL", help="DNS label of the instance within the service"),
     click.option("--weight", type=int, metavar="N", help="SRV weight  [default: 1]"),
     click.option("--priority", type=int, metavar="N", help="SRV priority  [default: 0]"),
-    click.option("--dns-ttl", type=options.Duration(), metavar="TIME", help="TTL of its DNS records"),
+    options.duration("--dns-ttl", help="TTL of its DNS records"),
     click.option(
         "--locality",
         metavar="REGION/ZONE",
@@ -117,11 +117,8 @@ If another address already has the default id, the id is ADDRESS-PORT, so that b
 @options.service_argument("service")
 @registration_options
 @agent_checks.check_options
-@click.option(
-    "--ttl",
-    type=options.Duration(none=True),
-    metavar="TIME",
-    help="Lease TTL, or none for a permanent instance  [default: 15, or none with checks]",
+@options.duration(
+    "--ttl", none=True, help="Lease TTL, or none for a permanent instance  [default: 15, or none with checks]"
 )
 @click.option("--join", metavar="LEASE", help="Attach the instance to this existing lease instead of creating one")
 @options.lease

@@ -19,6 +19,7 @@ from discovery.cli.services import kv_space, kv_transfer
 from discovery.client import http
 from discovery.reserved_keys import consul_names, kv_entry, own_keys
 from discovery.system import user_files
+from discovery.text import counted
 
 _TOO_MANY_KEYS: Final = 413
 ATTEMPTS_MAX: Final = 10
@@ -187,11 +188,11 @@ def _confirm(prefix: str, stored: str, client: http.Client) -> None:
         keys += [item["key"] for item in body["items"] if own_keys.find(item["key"]) not in spared]
     if keys:
         of_consul = sum(key.startswith(consul_names.KV) for key in keys)
-        counted = f"{len(keys)} {'keys' if keys[1:] else 'key'}" + (f" ({of_consul} of Consul)" if of_consul else "")
+        amount = counted(len(keys), "key") + (f" ({of_consul} of Consul)" if of_consul else "")
         if records := sum(own_keys.find(key) is not None for key in keys):
             output.warn(f"{records} of these keys hold the state of discovery itself")
         client.close()  # a firewall may drop the idle connection while the user decides
-        click.confirm(f"Delete {counted} with the prefix {prefix!r}?", abort=True, err=True)
+        click.confirm(f"Delete {amount} with the prefix {prefix!r}?", abort=True, err=True)
 
 
 def _delete_in_batches(prefix: str, client: http.Client) -> dict[str, Any]:

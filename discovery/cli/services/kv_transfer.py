@@ -24,7 +24,7 @@ from discovery.client import http
 from discovery.client.problem import format_problem
 from discovery.reserved_keys import consul_names, own_keys
 from discovery.system import user_files
-from discovery.text import printable
+from discovery.text import counted, printable
 
 _LINE_BYTES_MAX: Final = 2 * limits.CONSUL_STORED_VALUE_BYTES_MAX
 _COPY_MEMORY_BYTES_MAX: Final = 16 * 1024 * 1024
@@ -56,9 +56,9 @@ def export(prefix: str, consul: bool, stale: bool, as_json: bool, client: http.C
         native = {key: item for key, item in keys.items() if _is_native(prefix, key)}
         entries = [Entry(key, value) for key, (value, leased) in native.items() if not leased]
         if leased_count := len(native) - len(entries):
-            output.note(f"note: left out {_count(leased_count, 'key')} with a lease")
+            output.note(f"note: left out {counted(leased_count, 'key')} with a lease")
         if consul_count := sum(key.startswith(consul_names.KV) for key in keys):
-            output.note(f"note: left out {_count(consul_count, 'Consul key')}; export Consul keys with --consul")
+            output.note(f"note: left out {counted(consul_count, 'Consul key')}; export Consul keys with --consul")
     if not entries:
         output.note(f"note: no {'Consul' if consul else 'native'} keys to export{'' if consul else '; see --consul'}")
     click.echo(kv_file.dump(entries))
@@ -161,7 +161,7 @@ def import_(file: str, consul: bool, prefix: str, as_json: bool, client: http.Cl
     if entries and not consul:
         output.note("note: Consul clients (/v1/kv) cannot see native keys; to import keys for them, pass --consul")
     noun = "Consul key" if consul else "native key"
-    output.show({"imported": len(entries)}, f"imported {_count(len(entries), noun)}", as_json)
+    output.show({"imported": len(entries)}, f"imported {counted(len(entries), noun)}", as_json)
 
 
 def _read_import(file: str, prefix: str, consul: bool) -> kv_file.Import:
@@ -227,7 +227,3 @@ def _describe_error(response: http.Response, consul: bool) -> str:
     return (
         f"{printable(response.body[:500].decode(errors='replace').strip())} ({response.status} from {response.server})"
     )
-
-
-def _count(number: int, noun: str) -> str:
-    return f"{number} {noun}{'' if number == 1 else 's'}"

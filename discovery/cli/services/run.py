@@ -80,21 +80,15 @@ The exit code is that of CMD, 128+N if signal N terminated it, or 126 or 127 if 
 )
 @options.service_argument("service")
 @instance.registration_options
-@click.option("--ttl", type=options.Duration(), metavar="TIME", help="Lease TTL  [default: 15]")
-@click.option(
+@options.duration("--ttl", help="Lease TTL  [default: 15]")
+@options.duration(
     "--drain",
     "drain_s",
-    type=options.Duration(),
     default=0,
-    metavar="TIME",
-    help="Delay between removal from DNS and signaling CMD, so that cached answers can expire  [default: 0]",
+    help="Delay between removal from DNS and signaling CMD, so that cached answers can expire",
 )
-@click.option(
-    "--grace",
-    "grace_s",
-    type=options.Duration(),
-    metavar="TIME",
-    help="Time for CMD to exit after the signal before it is killed  [default: no limit]",
+@options.duration(
+    "--grace", "grace_s", help="Time for CMD to exit after the signal before it is killed  [default: no limit]"
 )
 @click.option(
     "--mesh", is_flag=True, help="Give CMD a certificate, and put its ports behind an Envoy that requires mutual TLS"
@@ -134,24 +128,13 @@ The exit code is that of CMD, 128+N if signal N terminated it, or 126 or 127 if 
     metavar="PORT",
     help="Require a TCP connection to a port number, port name or HOST:PORT (repeatable)",
 )
-@click.option(
+@options.duration(
     "--check-interval",
     "interval_s",
-    type=options.Duration(),
     default=5,
-    show_default=True,
-    metavar="TIME",
     help="Time between checks; at most 0.25 s until the instance is first ready",
 )
-@click.option(
-    "--check-timeout",
-    "timeout_s",
-    type=options.Duration(),
-    default=2,
-    show_default=True,
-    metavar="TIME",
-    help="Timeout of each check",
-)
+@options.duration("--check-timeout", "timeout_s", default=2, help="Timeout of each check")
 @click.option(
     "--check-rise",
     "rise",

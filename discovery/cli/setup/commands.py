@@ -186,14 +186,8 @@ config_dir_option: Final = click.option(
     metavar="DIR",
     help="Directory of the configuration  [default: /etc/discovery for root, else ~/.config/discovery]",
 )
-wait_option: Final = click.option(
-    "--wait",
-    "timeout_s",
-    type=options.Duration(),
-    default=120.0,
-    show_default=True,
-    metavar="TIME",
-    help="Time to wait for the daemon at each step",
+wait_option: Final = options.duration(
+    "--wait", "timeout_s", default=120.0, help="Time to wait for the daemon at each step"
 )
 yes_option: Final = click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation")
 overlay_public_option: Final = click.option(
@@ -280,11 +274,9 @@ _host_options: Final = options.combined(
     metavar="URL",
     help="URL of a TCP load balancer for edges and clients that cannot reach the nodes",
 )
-@click.option(
+@options.duration(
     "--cert-lifetime",
     "cert_lifetime_s",
-    type=options.Duration(),
-    metavar="TIME",
     help="Lifetime of node certificates, which are renewed halfway  [default: 90d]",
 )
 @click.option(

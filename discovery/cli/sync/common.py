@@ -132,12 +132,6 @@ def _parse_keep_stale(ctx: click.Context, param: click.Parameter, value: str) ->
     return float(options.Duration().convert(value, param, ctx))
 
 
-def _decorate(command: Callback, decorators: Sequence[Decorator]) -> Callback:
-    for decorator in reversed(decorators):
-        command = decorator(command)
-    return command
-
-
 def name_option(default: str) -> Decorator:
     """Add ``--name``."""
     return click.option(
@@ -180,7 +174,7 @@ def source_options(help: str, *, default: Sequence[str] = (), token_help: str = 
 
         url = click.option("--source", multiple=True, default=default, show_default=True, metavar="URL", help=help)
         flags = [click.option(flag, type=_FILE, metavar="FILE", help=text) for flag, text in files.items()]
-        return _decorate(with_source, [url, *flags])
+        return options.combined(url, *flags)(with_source)
 
     return decorate
 
@@ -211,7 +205,7 @@ def sync_options(*, keep_stale: str = "1h") -> Decorator:
             settings = RunSettings(ttl_s, keep_stale_s, once or dry_run, dry_run)
             command(common=SyncOptions(settings, listen, connect), **values)
 
-        return _decorate(with_options, _flags(keep_stale))
+        return options.combined(*_flags(keep_stale))(with_options)
 
     return decorate
 
@@ -220,14 +214,11 @@ def _flags(keep_stale: str) -> list[Decorator]:
     return [
         click.option("--once", is_flag=True, help="Exit when the registry matches the source. Data lasts for --ttl"),
         click.option("--dry-run", is_flag=True, help="Print the writes that a sync would send now, and exit"),
-        click.option(
+        options.duration(
             "--ttl",
             "ttl_s",
-            type=options.Duration(),
             default=TTL_S,
-            show_default=True,
             callback=_validate_ttl,
-            metavar="TIME",
             help="How long mirrored services outlive the last replica of the sync",
         ),
         click.option(
@@ -246,9 +237,7 @@ def _flags(keep_stale: str) -> list[Decorator]:
             metavar="HOST:PORT",
             help="Address for /metrics, /healthz and /readyz",
         ),
-        click.option(
-            "--log-format", type=options.Choice(["text", "json"]), default="text", show_default=True, help="Log format"
-        ),
+        options.log_format,
         click.option(
             "--log-level",
             default="info",

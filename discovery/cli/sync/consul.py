@@ -151,26 +151,15 @@ docs/guides/migration.md.""",
 @shared.source_options("URL or HOST[:PORT] of this host's Consul agent (required)", token_help=_TOKEN_HELP)
 @name_option(NAME)
 @click.option("--back", is_flag=True, help="Hand the services back to the Consul agent")
-@click.option(
+@options.duration(
     "--grace",
     "grace_s",
-    type=options.Duration(),
     default="15m",
-    show_default=True,
-    metavar="TIME",
     help="TTL of the copied checks. Their applications must report to them or register them again within this time",
 )
 @click.option("--one-way", is_flag=True, help="Do not wait for copies in Consul, because the sync writes none")
 @click.option("--ignore-sessions", is_flag=True, help="Continue although the old agent has sessions")
-@click.option(
-    "--wait",
-    "wait_s",
-    type=options.Duration(),
-    default="2m",
-    show_default=True,
-    metavar="TIME",
-    help="Time to wait for the services to appear on the other side",
-)
+@options.duration("--wait", "wait_s", default="2m", help="Time to wait for the services to appear on the other side")
 @click.option("--dry-run", is_flag=True, help="Print what would be copied, and exit")
 @options.servers
 def handover(

@@ -168,13 +168,10 @@ and changes only objects that it has created. They stay while the registry is un
     metavar="NS",
     help="Namespace of the registry to write to the Kubernetes namespace of the same name (repeatable)",
 )
-@click.option(
+@options.duration(
     "--export-grace",
     "grace_s",
-    type=options.Duration(),
     default="10m",
-    show_default=True,
-    metavar="TIME",
     help="How long an exported Service keeps its cluster IP and ports after its last instance has gone",
 )
 @click.option("--no-import", is_flag=True, help="Only export; mirror nothing into the registry")

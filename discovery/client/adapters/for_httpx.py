@@ -1,7 +1,8 @@
 """The adapter for httpx and httpx2, blocking and asyncio. It imports neither, and uses the one of each request.
 
-httpx has no public way to reach the transports of an existing client. :func:`mount` therefore uses private attributes,
-which it checks first. :func:`mounts` uses none, but cannot see the client's settings.
+httpx has no public way to reach the transports of an existing client, or to tell whether one uses a proxy.
+:func:`mount` therefore uses private attributes, which it checks first. :func:`mounts` uses none, but cannot see the
+client's settings.
 """
 
 from __future__ import annotations
