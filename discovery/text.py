@@ -1,9 +1,11 @@
-"""Format counts, and make text from a client, a server or a file safe to print or log.
+"""Format counts and lists, and make text from a client, a server or a file safe to print or log.
 
-This module imports nothing, because the client library and the OCI hook use it.
+This module imports nothing else of the project, because the client library and the OCI hook use it.
 """
 
 from __future__ import annotations
+
+from collections.abc import Iterable
 
 
 def printable(text: str) -> str:
@@ -16,3 +18,10 @@ def printable(text: str) -> str:
 def counted(number: int, noun: str) -> str:
     """Return a number with its noun, such as ``1 key`` or ``2 keys``."""
     return f"{number} {noun}{'' if number == 1 else 's'}"
+
+
+def brief(items: Iterable[str], limit: int = 5) -> str:
+    """Join the first few items, and count the rest."""
+    everything = list(items)
+    more = f" and {len(everything) - limit} more" if len(everything) > limit else ""
+    return ", ".join(everything[:limit]) + more

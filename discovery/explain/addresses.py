@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from discovery.client.instance import Instance
 from discovery.explain import instances, obstacles
 from discovery.explain.facts import Facts, Finding, Json
-from discovery.explain.host_diagnosis import brief
 from discovery.explain.obstacles import Obstacle
 from discovery.reserved_keys.agents import is_loopback
+from discovery.text import brief
 
 
 def diagnose(facts: Facts, resolves: bool | None) -> Iterator[Finding]:

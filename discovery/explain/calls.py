@@ -11,7 +11,7 @@ from discovery import feature_levels
 from discovery.access import mesh
 from discovery.explain import instances
 from discovery.explain.facts import Facts, Finding, Json
-from discovery.explain.host_diagnosis import brief
+from discovery.text import brief
 
 _COMMAND_CHARS_MAX: Final = 500  # a longer one would be cut off in the output
 _CUT_OFF: Final = "A sidecar that has no contact with a leader keeps the callers that it last knew."

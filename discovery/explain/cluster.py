@@ -21,12 +21,11 @@ from discovery.access import host_tokens, join_token
 from discovery.client.instance import Instance
 from discovery.conditions import DISK_REMEDY, RENEW_REMEDY, Condition
 from discovery.explain import compat, obstacles
-from discovery.explain.host_diagnosis import brief
 from discovery.registry import lost_data
 from discovery.reserved_keys import sync_keys, sync_tokens
 from discovery.reserved_keys.compat import learns_members
 from discovery.security import rotation_plan
-from discovery.text import counted
+from discovery.text import brief, counted
 from discovery.traffic.name_servers import NameServer
 
 SILENCE_MS_MAX: Final = 5_000

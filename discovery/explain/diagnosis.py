@@ -25,7 +25,6 @@ from discovery.explain import (
 )
 from discovery.explain.calls import MeshReport
 from discovery.explain.facts import Facts, Finding, Host, Json
-from discovery.explain.host_diagnosis import brief
 from discovery.explain.instances import InstanceReport
 from discovery.explain.policy import SelectionReport
 from discovery.explain.projects import CallReport
@@ -33,6 +32,7 @@ from discovery.explain.target import SIMILAR_MAX, similar
 from discovery.naming import sites
 from discovery.registry import lost_data
 from discovery.reserved_keys import consul_names
+from discovery.text import brief
 
 REMOVALS_MAX: Final = 5
 CONDITIONS_MAX: Final = 5

@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from discovery.explain.host_diagnosis import brief
+from discovery.text import brief
 
 _COMMANDS: Final = {
     "drain": "discovery undrain {namespace}/{service}/{id}",

@@ -10,18 +10,11 @@ from discovery.explain import instances
 from discovery.explain.facts import Facts, Finding, Host, Json, Lookup
 from discovery.naming.private_names import SHORT_NAMES_DOMAIN
 from discovery.syntax import inputs
+from discovery.text import brief
 
 DNS_PORT: Final = 53
 RESOLVED_STUBS: Final = frozenset({"127.0.0.53", "127.0.0.54"})
 DOCKER_RESOLVER: Final = "127.0.0.11"
-_ITEMS_MAX: Final = 5
-
-
-def brief(items: Iterable[str]) -> str:
-    """Join the first few items."""
-    everything = list(items)
-    more = f" and {len(everything) - _ITEMS_MAX} more" if len(everything) > _ITEMS_MAX else ""
-    return ", ".join(everything[:_ITEMS_MAX]) + more
 
 
 def is_about_resolver(finding: Finding) -> bool:

@@ -6,10 +6,10 @@ from collections.abc import Iterator
 
 from discovery.explain import instances
 from discovery.explain.facts import Facts, Finding, Json
-from discovery.explain.host_diagnosis import brief
 from discovery.model import Instance
 from discovery.naming import sites
 from discovery.reserved_keys import sync_keys
+from discovery.text import brief
 from discovery.traffic import selection
 
 _STALE_REMEDY = "Run discovery sync status. The last known instances are kept for the sync's --keep-stale."

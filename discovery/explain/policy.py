@@ -13,8 +13,8 @@ from discovery.client.instance import Instance, seen_from
 from discovery.client.service_state import ServiceSettings
 from discovery.explain import instances
 from discovery.explain.facts import Facts, Finding, Json
-from discovery.explain.host_diagnosis import brief
 from discovery.explain.target import similar
+from discovery.text import brief
 from discovery.traffic.selection import Position, select
 from discovery.traffic.selection_outcome import outcomes
 

@@ -13,7 +13,7 @@ from typing import Final, Literal, NamedTuple
 from discovery.client.instance import Instance
 from discovery.explain import calls, instances, obstacles
 from discovery.explain.facts import Facts, Finding, Json
-from discovery.explain.host_diagnosis import brief
+from discovery.text import brief
 from discovery.traffic import projects, reach
 from discovery.traffic.hosts import Host
 from discovery.traffic.projects import ALLOWING, EVERY, CallerGroup, Opening, PrivateContainer

@@ -10,8 +10,8 @@ from typing import Final
 
 from discovery.explain import compat, instances
 from discovery.explain.facts import Facts, Finding, Json
-from discovery.explain.host_diagnosis import brief
 from discovery.model import Instance, Mirror, Port, Service
+from discovery.text import brief
 from discovery.traffic import balancing
 from discovery.traffic.reach import CLUSTER_ADDRESS
 

@@ -17,6 +17,7 @@ import msgspec
 from discovery.conditions import Condition
 from discovery.liveness.host_probes import RECHECK_S, Endpoint, ProbeHistory, Response
 from discovery.reserved_keys.agents import is_loopback
+from discovery.text import brief
 
 TICK_S: Final = 0.1
 REPORT_S: Final = 0.5  # a report is also sent as soon as it changes
@@ -267,18 +268,15 @@ class HostDetector:
                 f"allow TCP port {port} from the nodes in the firewall of such a host; nothing needs to listen there. "
                 "`discovery status` as root on that host prints the commands"
             )
-            yield Condition("host_probes", f"cannot probe {_some(names)}, {effect}", remedy, "advice")
+            yield Condition(
+                "host_probes", f"cannot probe {brief(sorted(names), _NAMES_SHOWN)}, {effect}", remedy, "advice"
+            )
 
         names = [name for name, since in self._unlocated_since.items() if now - since >= UNLOCATED_S]
         if names and is_leader:  # the nodes share their connections, so all would report the same
-            what = f"knows of no connection from an address of {_some(names)}, {effect}"
+            what = f"knows of no connection from an address of {brief(sorted(names), _NAMES_SHOWN)}, {effect}"
             remedy = (
                 "let them connect to the nodes without NAT, a proxy or another edge in between. A load balancer must "
                 "keep the client's address; with the Helm chart, set service.externalTrafficPolicy=Local"
             )
             yield Condition("host_probes", what, remedy, "advice")
-
-
-def _some(names: Collection[str]) -> str:
-    shown = ", ".join(sorted(names)[:_NAMES_SHOWN])
-    return shown if len(names) <= _NAMES_SHOWN else f"{shown} and {len(names) - _NAMES_SHOWN} more"

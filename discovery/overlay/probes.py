@@ -22,6 +22,7 @@ from discovery.conditions import Condition
 from discovery.containers.tracker.tasks import wait_for_event
 from discovery.overlay.plan import MTU, PORT, TCP_IP_BYTES, VXLAN_BYTES, gateway
 from discovery.reserved_keys.overlay_blocks import OverlayHost
+from discovery.text import brief
 
 logger: Final = logging.getLogger(__name__)
 
@@ -207,10 +208,8 @@ class Probes:
         silent = self.silent_peers
         if not silent:
             return
-        named = silent[:NAMES_MAX]
-        what = f"gets no response through the overlay's tunnel from {', '.join(peer.name for peer in named)}"
-        if len(silent) > NAMES_MAX:
-            what += f" and {len(silent) - NAMES_MAX} more"
+        names = brief((peer.name for peer in silent), NAMES_MAX)
+        what = f"gets no response through the overlay's tunnel from {names}"
         # A block in one direction fails the probes of both hosts, so the firewall of either may be the cause.
         remedy = (
             f"allow UDP port {PORT} between the hosts in both directions, and check that each runs the overlay. "

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 
 from discovery.syntax.inputs import InvalidValue
 from discovery.system import netlink
+from discovery.text import brief
 
 PREFIX: Final = "interface:"
 _WORD: Final = re.compile(r"[A-Za-z][\w-]{0,14}(\.\d{1,4})?", re.ASCII)  # the suffix is that of a VLAN
@@ -127,8 +128,7 @@ def _in_network(text: str, candidates: Sequence[Candidate]) -> list[Candidate]:
 
 
 def _describe(candidates: Sequence[Candidate]) -> str:
-    listed = ", ".join(f"{each.ip} ({each.alias or each.interface})" for each in candidates[:_LISTED_MAX])
-    return listed + (f" and {len(candidates) - _LISTED_MAX} more" if candidates[_LISTED_MAX:] else "")
+    return brief((f"{each.ip} ({each.alias or each.interface})" for each in candidates), _LISTED_MAX)
 
 
 def _has_interface(name: str) -> bool:

@@ -121,9 +121,9 @@ def _decode(blocks: Iterator[bytes], path: UserPath, errors: str, utf16: bool) -
         raise InvalidFile(path, f"must be {encoding}", line) from None
 
 
-def read_toml(path: UserPath, *, stdin: bool = False) -> dict[str, Any]:
+def read_toml(path: UserPath) -> dict[str, Any]:
     """Parse a TOML file. Raises InvalidFile."""
-    return parse_toml(read_text(path, stdin=stdin, max_bytes=limits.TOML_FILE_BYTES_MAX), path)
+    return parse_toml(read_text(path, max_bytes=limits.TOML_FILE_BYTES_MAX), path)
 
 
 def parse_toml(text: str, path: UserPath) -> dict[str, Any]:

@@ -14,6 +14,7 @@ from discovery.client.http import API, Client, Unreachable
 from discovery.errors import RegistryError, Unavailable
 from discovery.reserved_keys.agents import liveness_key
 from discovery.supervisor.upgrade_status import Daemon
+from discovery.text import brief
 
 NAMES_MAX: Final = 10
 _FAILURES: Final = (OSError, ValueError, KeyError, Unreachable, RegistryError, msgspec.MsgspecError)
@@ -46,14 +47,9 @@ class Losses(msgspec.Struct, frozen=True):
         if self.agent_failed:
             yield "this host's agent failed meanwhile, which took its Consul services out of DNS"
         if self.evicted:
-            yield f"these instances of this host were evicted meanwhile: {_listed(self.evicted)}"
+            yield f"these instances of this host were evicted meanwhile: {brief(self.evicted, NAMES_MAX)}"
         if self.ended_sessions:
-            yield f"these sessions expired or were destroyed meanwhile: {_listed(self.ended_sessions)}"
-
-
-def _listed(names: tuple[str, ...]) -> str:
-    rest = f" and {len(names) - NAMES_MAX} more" if len(names) > NAMES_MAX else ""
-    return ", ".join(names[:NAMES_MAX]) + rest
+            yield f"these sessions expired or were destroyed meanwhile: {brief(self.ended_sessions, NAMES_MAX)}"
 
 
 class _Instance(msgspec.Struct):

@@ -10,9 +10,9 @@ from discovery.cli.common import output
 from discovery.explain import policy
 from discovery.explain.diagnosis import Explanation
 from discovery.explain.facts import Finding, Host, Json
-from discovery.explain.host_diagnosis import brief, is_about_resolver
+from discovery.explain.host_diagnosis import is_about_resolver
 from discovery.explain.instances import InstanceReport, has_failed_probe
-from discovery.text import printable
+from discovery.text import brief, printable
 
 RECORDS_MAX: Final = 10
 LINE_CHARS_MAX: Final = 600

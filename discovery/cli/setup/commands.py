@@ -31,6 +31,7 @@ from discovery.reserved_keys import overlay_blocks
 from discovery.reserved_keys.agents import LOCALITY_RULE, is_locality
 from discovery.syntax import inputs
 from discovery.system import own_address, user_files
+from discovery.text import brief
 
 if TYPE_CHECKING:
     from discovery.cli.setup.container_network import NetworkOptions
@@ -445,8 +446,7 @@ def set_address(
     if left is None:
         output.warn("cannot list the instances, so some may keep this host's former address: run `discovery status`")
     elif left:
-        names = ", ".join(f"{name} ({left[name]})" for name in list(left)[:10])
-        names += f" and {len(left) - 10} more" if len(left) > 10 else ""
+        names = brief((f"{name} ({former})" for name, former in left.items()), limit=10)
         output.warn(f"these instances still have a former address of this host, so register them again: {names}")
     if settings:
         click.echo("\n" + "\n\n".join(settings))

@@ -21,7 +21,7 @@ from discovery.cli.setup.local import LocalDaemon
 from discovery.cli.setup.name_servers import COMMAND, Docker, Engine
 from discovery.containers.model.releases import Feature
 from discovery.system import atomic_file, user_files
-from discovery.text import printable
+from discovery.text import brief, printable
 
 DOCKER_SOCKET: Final = Path("/run/docker.sock")
 NAMES_SHOWN_MAX: Final = 10
@@ -211,11 +211,8 @@ def _confirm_restart(url: str) -> None:
         raise SetupError(str(error), "nothing has changed. Start Docker, then run this command again") from error
     if not names:
         return
-    shown = ", ".join(names[:NAMES_SHOWN_MAX])
-    if len(names) > NAMES_SHOWN_MAX:
-        shown += f" and {len(names) - NAMES_SHOWN_MAX} more"
     lines = [
-        f"Docker must restart, which stops its running containers: {shown}",
+        f"Docker must restart, which stops its running containers: {brief(names, NAMES_SHOWN_MAX)}",
         "Only those with a restart policy start again. With live-restore, all keep running with their old setting.",
     ]
     preflight.confirm(lines, "restart Docker")

@@ -23,6 +23,7 @@ from discovery.drill.report.observations import (
     longest_gap,
     subtract_spans,
 )
+from discovery.text import brief
 
 TOLERANCE: Final = 10.0
 DNS_GAP_S_GOAL: Final = 0.25
@@ -360,11 +361,9 @@ def _must_be_zero(key: str, label: str, violations: Sequence[str]) -> Measure:
     return Measure(key, label, len(violations), "", 0, 0, _summarize(violations))
 
 
-def _summarize(items: Iterable[str], limit: int = 3) -> str:
+def _summarize(items: Iterable[str]) -> str:
     """Join the first few distinct items, and count the rest."""
-    distinct = list(dict.fromkeys(items))
-    more = f" and {len(distinct) - limit} more" if len(distinct) > limit else ""
-    return ", ".join(distinct[:limit]) + more
+    return brief(dict.fromkeys(items), limit=3)
 
 
 def _lateness(scenario: str, observations: Observations, limits: Limits) -> list[Measure]:
