@@ -177,12 +177,9 @@ def show(files: tuple[Path, ...], as_json: bool) -> None:
             pem = _read_pem(file)
             with _prefix_errors(file):
                 descriptions += [(file, description) for description in ca.describe(pem)]
-    if as_json:
-        output.print_json(
-            [{"file": str(file), **msgspec.to_builtins(description)} for file, description in descriptions]
-        )
-        return
-    click.echo("\n\n".join(_format_description(file, description) for file, description in descriptions))
+    documents = [{"file": str(file), **msgspec.to_builtins(description)} for file, description in descriptions]
+    text = "\n\n".join(_format_description(file, description) for file, description in descriptions)
+    output.show(documents, text, as_json)
 
 
 @certs.command()

@@ -456,10 +456,8 @@ def _print_token(response: Response, as_json: bool, cluster: join_token.JoinToke
 def show(as_json: bool, client: Client) -> None:
     """List the tokens, without their secrets."""
     body = options.read(client, PATH, limit=10000)
-    if as_json:
-        output.print_json(body)
-        return
-    click.echo(output.table(("NAME", "ALLOW", "CREATED", "EXPIRES", "OVERLAP", "CREATOR"), map(_row, body["tokens"])))
+    table = output.table(("NAME", "ALLOW", "CREATED", "EXPIRES", "OVERLAP", "CREATOR"), map(_row, body["tokens"]))
+    output.show(body, table, as_json)
 
 
 def _row(token: Mapping[str, Any]) -> tuple[object, ...]:

@@ -42,7 +42,7 @@ def replace(daemon: Daemon, before: Progress, deadline: float, report: Callable[
         raise NotFound(f"the supervisor (process {daemon.supervisor}) has exited") from error
     last = before
     while time.monotonic() < deadline:
-        current = _poll(daemon, last)
+        current = _poll(daemon)
         _report_changes(last, current, report)
         last = current
         if current.refused > before.refused:
@@ -69,7 +69,7 @@ def find_daemon(directory: Path) -> Daemon:
         time.sleep(POLL_INTERVAL_S)
 
 
-def _poll(daemon: Daemon, last: Progress) -> Progress:
+def _poll(daemon: Daemon) -> Progress:
     try:
         os.kill(daemon.supervisor, 0)
         return upgrade_status.read(daemon)

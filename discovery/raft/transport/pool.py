@@ -202,17 +202,14 @@ class Transport:
             dialer = self._dialers.pop(peer, None)
             if dialer is not None:
                 dialer.cancel()
-            connection = self._connections.pop(peer, None)
-            if connection is not None:
-                connection.close()
-                self._events.peer_disconnected(peer, closed_by_peer=False)
+            self.disconnect(peer)
         self._slow_peers = frozenset(slow_peers)
         for peer, candidates in addresses.items():
             if peer != self._node:
                 self.add_peer(peer, candidates)
 
     def disconnect(self, peer: str) -> None:
-        """Close a connection that leads to the wrong node. The dialer starts again with the first address."""
+        """Close the connection to a peer, as when it is the wrong node. Its dialer restarts at the first address."""
         connection = self._connections.pop(peer, None)
         if connection is not None:
             connection.close()
