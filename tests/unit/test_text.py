@@ -1,10 +1,10 @@
-"""Escaping text for terminals and logs."""
+"""Formatting and escaping text for terminals and logs."""
 
 from __future__ import annotations
 
 import pytest
 
-from discovery.text import printable
+from discovery.text import brief, counted, printable
 
 
 @pytest.mark.parametrize(
@@ -18,3 +18,12 @@ from discovery.text import printable
 )
 def test_only_unprintable_characters_are_escaped(text: str, expected: str) -> None:
     assert printable(text) == expected
+
+
+def test_only_one_is_singular() -> None:
+    assert [counted(number, "key") for number in (0, 1, 2)] == ["0 keys", "1 key", "2 keys"]
+
+
+def test_items_beyond_the_limit_are_counted() -> None:
+    assert brief("ab", limit=2) == "a, b"
+    assert brief("abc", limit=2) == "a, b and 1 more"

@@ -40,7 +40,7 @@ def test_older_formats_get_no_mirrors_or_query_failover(format: int) -> None:
     assert sent(remote, frames.FORMAT).record.spec == remote
     assert sent(remote, format) == frames.DropInstance("default@east", "web", "a")
     view = frames.full_view(frames.Begin("h", 1, 1, format), compat.servable([instance_record(remote)], format), [])
-    assert frames.decode_from_node(list(view)[1][4:]).instances == ()
+    assert [type(frames.decode_from_node(frame[4:])) for frame in view] == [frames.Begin, frames.End]
     query = consul_keys.dns_instance(
         "consul/query/1", b'{"name":"q","service":"web","nearest_n":1,"datacenters":["e"]}'
     )
