@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from discovery.client.http import API, Client, Unreachable
 from discovery.explain.cluster import UPGRADE_EDGE
-from discovery.reserved_keys.agents import learns_members
+from discovery.reserved_keys.compat import learns_members
 from discovery.retry.server_list import usable
 
 NO_AUDIT_ROUTE: Final = "this node or edge is older than 0.8.0; upgrade it, or pass another with --server"
