@@ -32,7 +32,7 @@ from discovery.syntax import inputs
 
 HEADER: Final = "X-Registry-Members"
 EXTERNAL: Final = "external="
-"""Precedes an external URL in a list of members. Clients before release 0.10.0 skip such an entry as invalid."""
+"""Precedes an external URL in a list of members. A client that does not know it skips the entry as invalid."""
 DEFAULT_PORT: Final = 8500
 RESTORED_REVISION: Final = 2**30
 """A restored or recovered cluster starts above this revision. A new one counts from 0."""
