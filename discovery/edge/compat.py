@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery import feature_levels
+from discovery import feature_levels, service_settings
 from discovery.command import PortState
 from discovery.feed import frames
 from discovery.feed.compat import RECORDS_LEVEL
@@ -36,7 +36,7 @@ def view_format(path: Path, level: int) -> int:
     """Return the view format that a file can provide, if a version of this feature level saved it."""
     if path.name == LEGACY_STATE_FILE or level < RECORDS_LEVEL:
         return INCOMPLETE_FORMAT
-    if level < min(feature_levels.SERVICE_ADDRESSES, feature_levels.supported()):
+    if level < min(service_settings.LEVEL, feature_levels.supported()):
         return OUTDATED_FORMAT
     return frames.FORMAT
 
