@@ -100,6 +100,12 @@ def test_host_without_an_engine_is_an_error(tmp_path, monkeypatch):
         '[http]\nlisten = ["h"]\n[dns]\nlisten = [\n  "a",  # the first\n  "c",\n]\n',
         'dns.listen = ["a"]\n',
         'dns = { listen = ["a"] }\n',
+        "dns = { ttl = 1 }\n",
+        "dns = {}\n",
+        'dns.ttl = 1\nid = "a"\n[http]\nlisten = []\n',
+        "[dns.names]\na = 1\n[http]\n[dns]\nttl = 1\n",
+        "[dns.names]\na = 1\n",
+        "[dns]\nttl = 1",
         '[dns]\r\nlisten = ["a"]\r\n',
     ],
 )
