@@ -13,10 +13,6 @@ from discovery.system import user_files
 
 BYTES_MIN: Final = 16  # a shorter secret could be brute-forced from one recorded handshake
 _TEXT_BYTES: Final = bytes(range(0x20, 0x7F)) + b"\t\r\n"
-CHANGED_WARNING: Final = (
-    "has a byte order mark or CRLF between its lines, which version 0.1.0 takes as part of the secret; "
-    "to stay connected to peers that do, insert an empty line (LF) at the start of the file on every node"
-)
 
 
 def read(path: str) -> bytes:
@@ -47,11 +43,6 @@ def in_use(configured_file: str, data_dir: str) -> bytes | None:
         os.path.exists(marker) and user_files.read_text(marker).strip() == identify(configured)
     )
     return read(str(stored)) if is_replaced and os.path.exists(stored) else configured
-
-
-def differs_in_older_versions(path: str) -> bool:
-    """Return whether release 0.1.0 reads another secret from this file. Raises InvalidFile."""
-    return read(path) != user_files.read_bytes(path).strip()
 
 
 def _parse(data: bytes) -> bytes:
