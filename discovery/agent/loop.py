@@ -77,7 +77,9 @@ class AgentLoop:
             a registration.
     """
 
-    def __init__(self, describe: Callable[[], AgentInfo | None], transport: Transport) -> None:
+    def __init__(
+        self, describe: Callable[[], AgentInfo | None], transport: Transport, reconciler: Reconciler | None = None
+    ) -> None:
         self._describe = describe
         self._transport = transport
         self._accepted: _Accepted | None = None
@@ -85,7 +87,7 @@ class AgentLoop:
         self._contested_fields: set[str] = set()  # those of the latest refusal
         self._decided = asyncio.Event()
         self._wake = asyncio.Event()
-        self.reconciler: Reconciler | None = None
+        self.reconciler = reconciler
         self.on_removal: Callable[[bool], None] = lambda is_removed: None
         self.refusal = ""
         self.is_contested = False

@@ -20,7 +20,7 @@ import signal
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -58,6 +58,9 @@ from discovery.store import Store
 from discovery.supervisor.launch import NodeSettings
 from discovery.system import atomic_file, liveness, syscalls
 from discovery.system.abort import abort_process
+
+if TYPE_CHECKING:
+    from discovery.api.envoy.xds.server import Server as XdsServer
 
 logger: Final = logging.getLogger("discovery.edge")
 
@@ -240,7 +243,11 @@ class Edge:
         self._hub = FeedHub()
         self._replica = Replica(config.id, self._hub)
         self._frontend = Frontend(
-            settings, self._replica, self._tasks, lambda doubts: self._ports.set_container_doubts(doubts)
+            settings,
+            self._replica,
+            self._tasks,
+            on_doubts=lambda doubts: self._ports.set_container_doubts(doubts),
+            on_new_network=lambda agent: self._agent_loop.wake(),
         )
         self._feed_client = FeedClient(
             self._replica, config.edge.follow, config.edge.token_file, config.zone, config.edge.accept_history
@@ -261,8 +268,7 @@ class Edge:
         self._frontend.set_agent(self._host.identify(description))
         self._has_address = bool(config.agent.address)
         self._client_files = ClientFiles(find_ca_file(config, settings.config_file))
-        self._agent_loop = AgentLoop(self._describe, self._cluster)
-        self._frontend.on_new_network = lambda agent: self._agent_loop.wake()
+        self._agent_loop: AgentLoop = AgentLoop(self._describe, self._cluster)
         self._agent_loop.on_removal = Removal(Path(config.data_dir), self._replica).update
         self._host.is_duplicate = lambda: self._agent_loop.is_duplicate
         self._checks = check_runner(
@@ -295,10 +301,11 @@ class Edge:
         self._replica.conditions += [self._cluster.wall_clock.conditions, self._feed_client.conditions]
         self._frontend.addresses.is_copy = lambda: self._agent_loop.is_duplicate
         self._cluster.conditions = self._reported_conditions
+        self._xds: XdsServer | None = None
         if settings.xds_fds:
             from discovery.edge import xds  # only at start-up, and only if xDS is enabled
 
-            self._frontend.xds = xds.create(self._replica, config, self._frontend)
+            self._xds = xds.create(self._replica, config, self._frontend)
 
     def _reported_conditions(self) -> Sequence[Condition]:
         """Return the conditions for a heartbeat. Below their feature level, a node may reject them."""
@@ -422,7 +429,7 @@ class Edge:
                 await self._feed_client.synced.wait()
         has_certificate = bool(os.environ.get(client_tls.CERT_VARIABLE))
         link = Link(self._upstream, self._agent_loop, self._token, self._replica.caught_up, has_certificate)
-        await self._frontend.start(self._services, self._checks.allowlist, link=link)
+        await self._frontend.start(self._services, self._checks.allowlist, link=link, xds=self._xds)
         if self._feed_client.following:
             await self._agent_loop.wait_decided()
         await self._frontend.has_current_addresses.wait()

@@ -6,6 +6,7 @@ from typing import Final
 
 from discovery import feature_levels
 from discovery.agent.loop import AgentLoop
+from discovery.agent.reconciler import Reconciler
 from discovery.consul import agent_membership
 from discovery.errors import Conflict, NotApplied
 from discovery.model import Group
@@ -32,16 +33,23 @@ class NodeAgent:
 
     Args:
         files: the host's client files, whose state is part of the registration.
+        reconciler: as in :class:`AgentLoop`.
 
     Attributes:
         loop: registers the node as soon as the feature level allows it. Run it as a task.
     """
 
-    def __init__(self, registry: Registry, agent: AgentInfo, files: ClientFiles | None = None) -> None:
+    def __init__(
+        self,
+        registry: Registry,
+        agent: AgentInfo,
+        files: ClientFiles | None = None,
+        reconciler: Reconciler | None = None,
+    ) -> None:
         self._files = files or ClientFiles(None)
         self._registry = registry
         self._agent = agent
-        self.loop = AgentLoop(self._describe, self)
+        self.loop = AgentLoop(self._describe, self, reconciler)
         registry.startup_problem = REGISTERING
         registry.consensus().on_request(_DATACENTER, lambda peer, payload: agent.datacenter.encode())
         registry.waiting.catalog_listeners.append(self)

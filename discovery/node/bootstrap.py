@@ -356,7 +356,7 @@ class Bootstrap:
         try:
             response = await self._raft.request(node, REQUEST, b"", REQUEST_TIMEOUT_S)
             return msgspec.msgpack.decode(response, type=Offer)
-        except NotFound:  # version 0.1.0 has neither this request nor --restore
+        except NotFound:  # a member that does not know this request has no backup either
             return Offer()
         except (RegistryError, msgspec.MsgspecError) as error:
             if self._raft.starts_empty():

@@ -46,7 +46,7 @@ class SupervisorMessage(msgspec.Struct, frozen=True):
         workers: the index and pid of every running DNS worker.
         reload: reload the certificates, and apply these DNS and log settings if there are any.
         children: the name, start count and restart delay in seconds of each child process.
-        reload_error: why the configuration could not be reloaded. A supervisor of release 0.1.0 only logs it.
+        reload_error: why the configuration could not be reloaded.
         upgrade_error: why an upgrade could not load the new processes.
         records: the DNS settings, after only the static records have changed.
     """

@@ -79,6 +79,7 @@ class Frontend:
         settings: the settings from the supervisor.
         registry: the registry to serve.
         tasks: runs the background tasks.
+        on_new_network: called with :attr:`agent` when the network of its host has changed.
         renewer: renews the HTTPS certificate of a node that has the CA key.
 
     Attributes:
@@ -87,8 +88,6 @@ class Frontend:
         local_token: the token in the data directory; ``None`` if requests need no token.
         addresses: notices a lost address. Run it as a task.
         has_current_addresses: clear while DNS waits for the tracker; see :meth:`hold_dns_for_tracker`.
-        on_new_network: called with ``agent`` when the network of its host has changed.
-        xds: the xDS server, if it is enabled. Set it before :meth:`start`.
     """
 
     def __init__(
@@ -97,6 +96,7 @@ class Frontend:
         registry: ServedRegistry,
         tasks: BackgroundTasks,
         on_doubts: OnDoubts,
+        on_new_network: Callable[[AgentInfo], None],
         renewer: Renewer | None = None,
     ) -> None:
         self._settings = settings
@@ -106,10 +106,10 @@ class Frontend:
         self._server: Server | None = None
         self._runner: web.ServerRunner | None = None
         self.agent = describe_agent(settings)
-        self.on_new_network: Callable[[AgentInfo], None] = lambda agent: None
+        self._on_new_network = on_new_network
         self._network = NetworkWatch(settings.config, _dns_addresses(settings))
         self._hub: FeedHub | None = None
-        self.xds: XdsServer | None = None
+        self._xds: XdsServer | None = None
         self.cert_reloader = _https_reloader(settings.config, renewer)
         self.local_token = _create_local_token(settings.config)
         self._tracker_reports = TrackerReports(settings.tracker_socket, on_doubts)
@@ -216,6 +216,7 @@ class Frontend:
         allowlist: Allowlist = EMPTY_ALLOWLIST,
         link: Link | None = None,
         authority: Authority | None = None,
+        xds: XdsServer | None = None,
     ) -> None:
         """Serve HTTP and xDS on the sockets from the supervisor. The arguments go to :mod:`discovery.api.app`."""
         config = self._settings.config
@@ -240,16 +241,17 @@ class Frontend:
             balancers=tuple(url for url in balancers if url != self._settings.http_url),
         )
         resources.report_low_limit()
-        self._server = app.make_app(self._registry, resolver=self._resolver, settings=api_settings, streams=self.xds)
+        self._server = app.make_app(self._registry, resolver=self._resolver, settings=api_settings, streams=xds)
         if (reloader := self.cert_reloader) is not None:
             self._server.certificate = lambda: CertificateStatus(reloader.expires, reloader.load_error)
         listeners = [socket.socket(fileno=fd) for fd in self._settings.http_fds]
         self._runner = await app.serve(
             self._server, listeners, ssl_context=self._tls_context(), shutdown_timeout_s=SHUTDOWN_TIMEOUT_S
         )
-        if self.xds is not None:
-            await self.xds.start([socket.socket(fileno=fd) for fd in self._settings.xds_fds], self._tls_context())
-            self._tasks.spawn("xds", self.xds.watch())
+        self._xds = xds
+        if xds is not None:
+            await xds.start([socket.socket(fileno=fd) for fd in self._settings.xds_fds], self._tls_context())
+            self._tasks.spawn("xds", xds.watch())
 
     def set_agent(self, agent: AgentInfo) -> None:
         """Replace the description of this agent, also while serving. Add the current network of its host."""
@@ -284,7 +286,7 @@ class Frontend:
         previous = self.agent
         self.set_agent(previous)
         if self.agent != previous:
-            self.on_new_network(self.agent)
+            self._on_new_network(self.agent)
 
     def _certificate_names(self) -> tuple[str, ...]:
         credentials = None if self.cert_reloader is None else self.cert_reloader.current
@@ -319,8 +321,8 @@ class Frontend:
         if self._server is not None:
             self._server.start_draining()
         self._registry.waiting.close()
-        if self.xds is not None:
-            await self.xds.stop()
+        if self._xds is not None:
+            await self._xds.stop()
 
     async def finish_requests(self) -> None:
         """Wait for requests in flight. aiohttp's own shutdown would discard the unread part of their bodies."""

@@ -56,6 +56,7 @@ from discovery.node.member_reaper import MemberReaper
 from discovery.node.relocation import Relocator
 from discovery.node.rotation import Rotator
 from discovery.node.sync_reaper import SyncReaper
+from discovery.raft.admin import MemberHooks
 from discovery.raft.core.syncobj_patch import verify_source
 from discovery.raft.node import Raft, RaftConfig
 from discovery.raft.storage import data_dir
@@ -91,59 +92,49 @@ class Node:
         self._tasks = BackgroundTasks(abort_process)
         self._agent_tasks = BackgroundTasks(abort_process)  # the agent stays alive until the requests have finished
 
+        config = settings.config
         self._hub = FeedHub()
-        self._registry = Registry(
-            settings.config.id, self._hub, history=lambda: secrets.token_hex(8), fatal=abort_process
+        self._registry = registry = Registry(
+            config.id, self._hub, history=lambda: secrets.token_hex(8), fatal=abort_process
         )
-        self._certificates = Certificates(settings.config, self._registry.lead)
-        self._registry.samples.append(self._certificates.samples)
+        self._certificates = Certificates(config, registry.lead)
+        self._member_reaper = MemberReaper(registry)
         self._raft = self._open_raft(_raft_config(settings, self._certificates))
-        self._registry.attach(self._raft)
+        registry.attach(self._raft)  # each needs the other: Raft applies commands to it, and it proposes them
+        self._bootstrap = Bootstrap(registry, self._raft, Path(config.data_dir), config.restore)
 
-        self._bootstrap = Bootstrap(self._registry, self._raft, Path(settings.config.data_dir), settings.config.restore)
-        self._registry.conditions.append(self._bootstrap.conditions)
-        self._member_reaper = MemberReaper(self._registry)
-        self._raft.admin.after_removal = self._member_reaper.clean_up
-        self._raft.on_copy(self._registry.agents.claims.refused)
-        self._raft.admin.before_change = self._registry.prepare_write
-
-        self._self_registration = _create_self_registration(settings, self._registry)
+        # The frontend calls these two only while it runs. By then, the parts that they name exist.
         self._frontend = Frontend(
             settings,
-            self._registry,
+            registry,
             self._tasks,
-            lambda doubts: self._ports.set_container_doubts(doubts),
-            self._certificates.renewer,
+            on_doubts=lambda doubts: self._ports.set_container_doubts(doubts),
+            on_new_network=lambda agent: self._agent.update(agent),
+            renewer=self._certificates.renewer,
         )
-        self._rotator = Rotator(self._raft, self._registry, self._certificates, self._cert_reloaders())
+        self._self_registration = _create_self_registration(settings, registry)
+        self._rotator = Rotator(self._raft, registry, self._certificates, self._cert_reloaders())
 
-        file = record_file.RecordFile(
-            Path(settings.config.data_dir), settings.config.id, record_file.boot_id(), is_upgrade=control.is_upgrade
-        )
-        self._host = Host(file, self._registry, self._hub.override)
+        boot = record_file.boot_id()
+        file = record_file.RecordFile(Path(config.data_dir), config.id, boot, is_upgrade=control.is_upgrade)
+        self._host = Host(file, registry, self._hub.override)
         self._frontend.set_agent(self._host.identify(self._frontend.agent))
-        self._client_files = ClientFiles(find_ca_file(settings.config, settings.config_file))
-        self._agent = NodeAgent(self._registry, self._frontend.agent, self._client_files)
-        self._frontend.on_new_network = self._agent.update
-
-        self._checks = check_runner(
-            self._registry, settings.config, lambda: self._frontend.agent.address, abort_process
-        )
-        self._registry.samples.append(self._checks.samples)
+        self._checks = check_runner(registry, config, lambda: self._frontend.agent.address, abort_process)
         self._services = self._local_services()
-        self._agent.loop.reconciler = self._services.reconciler
+        self._client_files = ClientFiles(find_ca_file(config, settings.config_file))
+        reconciler = self._services.reconciler
+        self._agent: NodeAgent = NodeAgent(registry, self._frontend.agent, self._client_files, reconciler)
         self._ports: PortWatch = PortWatch(
-            self._host, self._registry, lambda ports: self._registry.write(MarkPorts(settings.config.id, ports))
+            self._host, registry, lambda ports: registry.write(MarkPorts(config.id, ports))
         )
-        self._registry.conditions.append(self._ports.conditions)
-
-        parts = (control, self._certificates, self._client_files, self._host, self._services.reconciler.files)
-        self._registry.conditions += [part.conditions for part in parts]
-        self._registry.conditions.append(self._registry.agents.wall_clock.conditions)
         api_port = urlsplit(settings.http_url).port or HTTPS_PORT
-        self._host_monitor = HostMonitor(self._registry, self._tasks, self._raft.transport.peer_addresses, api_port)
-        self._registry.conditions.append(self._host_monitor.conditions)
-        self._frontend.xds = self._xds_server() if settings.xds_fds else None
+        self._host_monitor = HostMonitor(registry, self._tasks, self._raft.transport.peer_addresses, api_port)
+        self._xds = self._xds_server() if settings.xds_fds else None
+
+        registry.samples += [self._certificates.samples, self._checks.samples]
+        own = (self._bootstrap, self._ports, control, self._certificates, self._client_files, self._host)
+        parts = (*own, reconciler.files, registry.agents.wall_clock, self._host_monitor)
+        registry.conditions += [part.conditions for part in parts]
 
     def _local_services(self) -> LocalServices:
         config = self._settings.config
@@ -152,9 +143,14 @@ class Node:
         return LocalServices(config, self._host, transport, self._checks, self._control.request_reload)
 
     def _open_raft(self, config: RaftConfig) -> Raft:
+        hooks = MemberHooks(
+            before_change=self._registry.prepare_write,
+            after_removal=self._member_reaper.clean_up,
+            on_copy=lambda node, host: self._registry.agents.claims.refused(node, host),
+        )
         try:
             when_unlocked(lambda: live_recovery.run_pending(config.directory, time.time()))
-            return when_unlocked(lambda: Raft(config, self._registry, fatal=self._on_fatal))
+            return when_unlocked(lambda: Raft(config, self._registry, fatal=self._on_fatal, hooks=hooks))
         except OSError as error:  # a full disk raises DiskFull instead
             raise CorruptData(
                 f"cannot read the data directory: {error}. Repair the disk and start the node again, "
@@ -247,7 +243,9 @@ class Node:
 
         if self._raft.cluster:  # a new node starts its API at once, so that the API can report what it is waiting for
             await self._registry.current.wait()
-        await self._frontend.start(self._services, self._checks.allowlist, authority=self._certificates.authority)
+        await self._frontend.start(
+            self._services, self._checks.allowlist, authority=self._certificates.authority, xds=self._xds
+        )
 
     def _cert_reloaders(self) -> list[CertReloader]:
         reloaders = (self._certificates.peer, self._frontend.cert_reloader)

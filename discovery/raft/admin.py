@@ -13,7 +13,7 @@ import contextlib
 import logging
 import time
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
@@ -62,15 +62,26 @@ class RaftNode(Protocol):
         """Transfer leadership to ``peer``, or to the most up-to-date voter, and return the new leader."""
 
 
+class MemberHooks(NamedTuple):
+    """The callbacks with which the rest of a node takes part in what happens to members.
+
+    Args:
+        before_change: gets the timeout before a request goes to the leader. It returns the time left, or raises.
+        after_removal: gets the id of a removed member and the actor, on the leader. Its RegistryError is ignored.
+        on_copy: gets a member's id and an IP address whenever a copy of that member is refused there.
+    """
+
+    before_change: Callable[[float], Awaitable[float]] | None = None
+    after_removal: Callable[[str, str], Awaitable[None]] | None = None
+    on_copy: Callable[[str, str], None] = lambda node, host: None
+
+
 class Admin:
     """The administrative operations of one node. An ``actor`` is recorded in the audit trail."""
 
-    def __init__(self, raft: RaftNode) -> None:
+    def __init__(self, raft: RaftNode, hooks: MemberHooks) -> None:
         self._raft = raft
-        self.after_removal: Callable[[str, str], Awaitable[None]] | None = None
-        """Awaited on the leader with the id of a removed member and the actor. Its RegistryError is ignored."""
-        self.before_change: Callable[[float], Awaitable[float]] | None = None
-        """Awaited with the timeout before a request goes to the leader. It returns the time left, or raises."""
+        self._hooks = hooks
         raft.on_request(_CHANGE_RPC, self._on_change_request)
         raft.on_request(_TRANSFER_RPC, self._on_transfer_request)
 
@@ -150,8 +161,8 @@ class Admin:
 
     async def _send_to_leader(self, kind: str, payload: bytes, timeout_s: float) -> None:
         """Send a request to the current leader, and retry until the result is definite or the timeout expires."""
-        if self.before_change is not None:
-            timeout_s = await self.before_change(timeout_s)
+        if self._hooks.before_change is not None:
+            timeout_s = await self._hooks.before_change(timeout_s)
         deadline = time.monotonic() + timeout_s
         last_error: NotApplied | OutcomeUnknown = Unavailable("no leader is known")
         while (remaining_s := deadline - time.monotonic()) > 0:
@@ -184,9 +195,9 @@ class Admin:
                 raise Conflict(f"cannot remove {change.node}: it is the leader, and no other voter can take over")
             raise Unavailable(f"{change.node} is transferring leadership; the next leader will remove it")
         await self._raft.change(change, limits.MEMBERSHIP_TIMEOUT_S)
-        if isinstance(change, Remove) and self.after_removal is not None:
+        if isinstance(change, Remove) and self._hooks.after_removal is not None:
             with contextlib.suppress(RegistryError):
-                await self.after_removal(change.node, change.actor)
+                await self._hooks.after_removal(change.node, change.actor)
         return b""
 
     def _is_only_live_voter(self) -> bool:

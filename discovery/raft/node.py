@@ -26,7 +26,7 @@ import msgspec
 from discovery import feature_levels, limits
 from discovery.errors import REPLACE_MEMBER, ConfigError, CorruptData, NotApplied, OutcomeUnknown, Unavailable
 from discovery.raft import status_report
-from discovery.raft.admin import AddressUpdater, Admin
+from discovery.raft.admin import AddressUpdater, Admin, MemberHooks
 from discovery.raft.core.engine import Engine
 from discovery.raft.driver import Driver
 from discovery.raft.membership import Membership, format_ids
@@ -77,6 +77,9 @@ class RaftConfig(msgspec.Struct, frozen=True):
     external_url: str = ""
 
 
+_NO_HOOKS: Final = MemberHooks()
+
+
 class Raft:
     """A member of a Raft cluster. The constructor blocks while it reads the data directory.
 
@@ -95,6 +98,7 @@ class Raft:
         machine: Machine,
         *,
         fatal: Callable[[str, BaseException], object] = abort_process,
+        hooks: MemberHooks = _NO_HOOKS,
     ) -> None:
         _validate_config(config)
         self._config, self._machine, self._fatal = config, machine, fatal
@@ -131,10 +135,11 @@ class Raft:
             self._wal.initialize,
             self._create_engine,
             self._fatal,
+            hooks.on_copy,
         )
         self._engine: Engine | None = None
         self._driver: Driver | None = None
-        self.admin = Admin(self)
+        self.admin = Admin(self, hooks)
         self._address_updater = AddressUpdater(self, self.admin, self._members)
         self._calls: Final = PendingCalls()
         self._before_round: Callable[[], None] | None = None
@@ -237,10 +242,6 @@ class Raft:
         self._before_round = callback
         if self._engine is not None:
             self._engine.before_round = callback
-
-    def on_copy(self, callback: Callable[[str, str], None]) -> None:
-        """Call ``callback`` with a member's id and an IP address whenever a copy of that member is refused there."""
-        self._peers.on_copy = callback
 
     def on_transfer(self, before: Callable[[], Awaitable[None]], after: Callable[[], Awaitable[None]]) -> None:
         """Set the hooks that :meth:`hand_over` awaits before and after each attempt, whether or not it succeeds."""

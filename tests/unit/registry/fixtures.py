@@ -15,7 +15,9 @@ import pytest
 from discovery import feature_levels
 from discovery.feed import frames
 from discovery.feed.server import FeedHub
+from discovery.node.member_reaper import MemberReaper
 from discovery.raft import Raft, RaftConfig
+from discovery.raft.admin import MemberHooks
 from discovery.raft.protocol.types import RaftSettings
 from discovery.registry.service import Registry
 from harness.waiting import until
@@ -155,7 +157,8 @@ async def _node(name: str, sock: socket.socket, peers: dict[str, str], path: Pat
         fatal=lambda task, error: failures.append(f"{task}: {error!r}"),
     )
     config = RaftConfig(name, "cluster.local", path / name, peers, peers[name], settings=SETTINGS, level=level)
-    raft = Raft(config, registry, fatal=lambda task, error: failures.append(f"{task}: {error!r}"))
+    hooks = MemberHooks(after_removal=MemberReaper(registry).clean_up)
+    raft = Raft(config, registry, fatal=lambda task, error: failures.append(f"{task}: {error!r}"), hooks=hooks)
     registry.attach(raft)
     node = Node(name, raft, registry, hub, clock, failures)
     node.killed = killed

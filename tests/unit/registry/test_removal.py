@@ -38,7 +38,6 @@ async def test_leader_that_removes_itself_loses_its_token_and_stops_serving(star
     await until(lambda: all(node.registry.level >= 8 for node in nodes))
     removed, others = leader(nodes), followers(nodes)
     for node in nodes:
-        node.raft.admin.after_removal = MemberReaper(node.registry).clean_up
         await add_host(node.registry, node.name)
     await removed.raft.admin.remove(removed.name)
     await (registry := others[0].registry).barrier()

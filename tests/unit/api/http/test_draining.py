@@ -22,7 +22,13 @@ async def test_draining_node_responds_with_connection_close(registry: Any, reque
     port, plain = listener.getsockname()[1], loader.load(None, {}, {})
     fds = (listener.detach(),)
     settings = NodeSettings(plain, "http://127.0.0.1", "", "", fds, -1, -1, "", dns_settings(plain, ()))
-    front = Frontend(settings, registry, BackgroundTasks(log_task_failure), on_doubts=lambda doubts: None)
+    front = Frontend(
+        settings,
+        registry,
+        BackgroundTasks(log_task_failure),
+        on_doubts=lambda doubts: None,
+        on_new_network=lambda agent: None,
+    )
     await front.start()
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     responded = asyncio.Event()
