@@ -13,8 +13,7 @@ RELEASES = {__version__, *(path.stem for path in (ROOT / "tests/data/interfaces"
 DEFINE_RELEASES = {"discovery/__init__.py", "discovery/feature_levels.py"}
 STORED_FORMATS = {"discovery/store/snapshot/backup.py"}
 """The definitions of stored formats, which may say which release wrote a format."""
-NOT_YET_MOVED = {"discovery/config/cluster_secret.py", "discovery/node/bootstrap.py", "discovery/node/control.py"}
-EXCEPTIONS = DEFINE_RELEASES | STORED_FORMATS | NOT_YET_MOVED
+EXCEPTIONS = DEFINE_RELEASES | STORED_FORMATS
 
 _FULL = "|".join(map(re.escape, RELEASES))
 _SHORT = "|".join(re.escape(release.removesuffix(".0")) for release in RELEASES)
