@@ -214,7 +214,7 @@ class Worker:
                 self._listen_deadline = min(self._listen_deadline, time.monotonic() + SYNC_S_MAX)
             wait_s = min(wait_s, max(0.0, self._listen_deadline - time.monotonic()))
 
-        if self.responder.held:
+        if self.responder.waiting_queries:
             wait_s = min(wait_s, HELD_RETRY_S)
         has_signed_work = self.tsig_handler is not None and self.tsig_handler.pending
         if self.feed.pending or self._waiter.pending or has_signed_work:
@@ -345,7 +345,7 @@ class Worker:
 
     def _has_deferred(self) -> bool:
         is_forwarding = self.forwarding is not None and bool(self.forwarding.forwarder.waiting)
-        return self._waiter.pending or bool(self.responder.held) or is_forwarding
+        return self._waiter.pending or bool(self.responder.waiting_queries) or is_forwarding
 
     def _samples(self) -> tuple[frames.Sample, ...]:
         """Return this worker's metrics. Counters are totals since the worker started."""

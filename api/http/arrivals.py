@@ -23,21 +23,21 @@ class Arrivals:
     """The unparsed reads of one server.
 
     Attributes:
-        held: received bytes by the parser of their connection, oldest first.
+        unparsed: received bytes by the parser of their connection, oldest first.
     """
 
     def __init__(self) -> None:
-        self.held: Final[dict[Parser, bytes]] = {}
+        self.unparsed: Final[dict[Parser, bytes]] = {}
         self._count = 0  # reads parsed since the last reset; reset only at the limit, so most reads schedule nothing
 
     def feed(self, parser: Parser, data: bytes) -> None:
         """Pass ``data`` to ``parser``, now or in a later iteration, after any bytes already held for it."""
-        if parser not in self.held and self._count < limits.READ_ARRIVALS_MAX:
+        if parser not in self.unparsed and self._count < limits.READ_ARRIVALS_MAX:
             self._parse(parser, data)
             return
-        data = self.held[parser] = self.held.get(parser, b"") + data
+        data = self.unparsed[parser] = self.unparsed.get(parser, b"") + data
         if len(data) > HELD_BYTES:
-            self._parse(parser, self.held.pop(parser))
+            self._parse(parser, self.unparsed.pop(parser))
 
     def _parse(self, parser: Parser, data: bytes) -> None:
         self._count += 1
@@ -47,5 +47,5 @@ class Arrivals:
 
     def _next_iteration(self) -> None:
         self._count = 0
-        for parser in list(itertools.islice(self.held, limits.READ_ARRIVALS_MAX)):
-            self._parse(parser, self.held.pop(parser))
+        for parser in list(itertools.islice(self.unparsed, limits.READ_ARRIVALS_MAX)):
+            self._parse(parser, self.unparsed.pop(parser))

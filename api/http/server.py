@@ -190,16 +190,16 @@ class Connection(web.RequestHandler):
         arrivals = self.server.arrivals
         if not data:  # aiohttp resumes its paused parser
             _feed_parser(self, data)
-        elif (arrivals.held and self.parse in arrivals.held) or (
+        elif (arrivals.unparsed and self.parse in arrivals.unparsed) or (
             data.startswith(READ_PREFIXES) and self.transport is not None and self._awaits_request()
         ):
             arrivals.feed(self.parse, data)
         else:
             self.parse(data)
 
-    def is_held(self) -> bool:
+    def has_unparsed_request(self) -> bool:
         """Return whether a read request is buffered, to be parsed in a later loop iteration."""
-        held = self.server.arrivals.held
+        held = self.server.arrivals.unparsed
         return bool(held) and self.parse in held
 
     def parse(self, data: bytes) -> None:
@@ -283,7 +283,7 @@ class Connection(web.RequestHandler):
 
     def is_idle(self) -> bool:
         """Return whether no handler is running or about to run."""
-        return self._awaits_request() and not self.is_held()
+        return self._awaits_request() and not self.has_unparsed_request()
 
     def _awaits_request(self) -> bool:
         return self._phase in ("head", "response") and not self._pending_checks
@@ -531,7 +531,9 @@ class Server(web.Server):
         The order of preference is: the newest queued read, then the oldest connection with an incomplete head, then
         with an incomplete body, then an idle one.
         """
-        if (reader := next((c for c in reversed(candidates) if c.queued or c.is_held()), None)) is not None:
+        if (
+            reader := next((c for c in reversed(candidates) if c.queued or c.has_unparsed_request()), None)
+        ) is not None:
             self.refused += 1
             reader.reject(Overloaded("too many connections are waiting for reads; retry later or use another node"))
             return True
@@ -551,7 +553,7 @@ class Server(web.Server):
         """Stop counting a connection. Idempotent."""
         self.awaiting_head.pop(connection, None)
         self.receiving.pop(connection, None)
-        self.arrivals.held.pop(connection.parse, None)
+        self.arrivals.unparsed.pop(connection.parse, None)
         self.untrack_blocked(connection)
         own = self.peers.get(connection.peer)
         if own is None or connection not in own:
@@ -611,7 +613,7 @@ class Server(web.Server):
         self.clock += SWEEP_S
         timeout = RequestTimeout(f"the request headers must arrive within {limits.HTTP_HEADER_S_MAX:.0f} s")
         for connection in _started_by(self.awaiting_head.items(), now - limits.HTTP_HEADER_S_MAX):
-            if not connection.is_held():  # its request has arrived, and waits for this server
+            if not connection.has_unparsed_request():  # its request has arrived, and waits for this server
                 self.refused += 1
                 connection.reject(timeout)
         for connection in _started_by(_starts(self.sending), now - limits.HTTP_SEND_S_MAX):

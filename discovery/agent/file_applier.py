@@ -220,7 +220,7 @@ class FileApplier:
         store = self._host.view.store
         agent = self._transport.describe()
         basis = plan.Basis.of(store, agent)
-        if definition.lacks_token or plan.why_held(store, basis, directory, definition.service_id):
+        if definition.lacks_token or plan.why_deferred(store, basis, directory, definition.service_id):
             return None
         if plan.conflict(store, basis, definition) or plan.released(store, basis, [definition]):
             return None
@@ -260,7 +260,7 @@ class FileApplier:
             service_id = plan.checked_service(transport.store, basis, name)
             if service_id in outdated or Name("service", service_id or "") in self._obsolete:
                 continue  # the service keeps this check until its new definition or its removal is accepted
-            if service_id and plan.why_held(transport.store, basis, directory, service_id):
+            if service_id and plan.why_deferred(transport.store, basis, directory, service_id):
                 continue
             if await self._attempt(name, f"deregister {name}, which no file defines", self._deregister, name, now):
                 self._obsolete.discard(name)
@@ -318,7 +318,7 @@ class FileApplier:
         assert self._basis is not None
         store = self._transport.store
         name = definition.name
-        reason = plan.why_held(store, self._basis, self._directory, name.id) if name.kind == "service" else ""
+        reason = plan.why_deferred(store, self._basis, self._directory, name.id) if name.kind == "service" else ""
         if reason and not plan.is_registered(store, self._basis, name):
             raise ConsulError(409, reason)
         if reason := plan.conflict(store, self._basis, definition):

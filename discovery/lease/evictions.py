@@ -1,8 +1,8 @@
 """The leader's eviction loop, which removes expired leases (docs/guarantees.md, guarantees 4 and 5).
 
 1. Take the leases that are due, then confirm leadership with a quorum.
-2. Drop those that were renewed in the meantime. Mark the rest as *held* and propose one command, bound to the term.
-3. Heartbeats for held leases wait for that command's outcome (:meth:`Evictor.outcome`). The command skips a lease that
+2. Drop those that were renewed in the meantime. Mark the rest as evicting and propose one command, bound to the term.
+3. Heartbeats for those leases wait for that command's outcome (:meth:`Evictor.outcome`). The command skips a lease that
    a registration has restarted since, and that lease stays alive.
 4. The eviction *brake* keeps an expired lease if its service would fall below ``min_healthy``. Such a *braked* lease is
    *parked* (taken off the timers) until the service can lose it, ``brake_timeout`` passes, or it is renewed.
@@ -32,7 +32,7 @@ WAIT_S_MAX: Final = 1.0
 RETRY_S: Final = 0.05
 BACKPRESSURE_S_MAX: Final = 1.0
 OUTCOME_S_MAX: Final = 86_400.0
-"""Effectively no timeout: heartbeats for a held lease must wait until the eviction is applied or leadership ends."""
+"""Effectively no timeout: heartbeats for its leases must wait until the eviction is applied or leadership ends."""
 
 
 class BrakeTimers:
@@ -58,8 +58,8 @@ class BrakeTimers:
     def release_due(self, lessor: Lessor, releasable: Iterable[int], now: float) -> None:
         """Make leases due again if their brake has timed out or their service can now lose them."""
         self._overdue &= lessor.braked  # the others were evicted or registered again
-        # A held lease already has an eviction in flight. Its heartbeats must keep waiting for that outcome.
-        lessor.release([id for id in releasable if id in lessor.braked and id not in lessor.held], now)
+        # The heartbeats of a lease whose eviction is in flight must keep waiting for that outcome.
+        lessor.release([id for id in releasable if id in lessor.braked and id not in lessor.evicting], now)
 
         while self.next_deadline() <= now:
             deadline, id = heapq.heappop(self._deadlines)
@@ -68,7 +68,7 @@ class BrakeTimers:
             del self._deadline_by_lease[id]
             if id in lessor.braked:
                 self._overdue.add(id)
-                if id not in lessor.held:
+                if id not in lessor.evicting:
                     lessor.release((id,), now)
 
     def overdue(self, expired: Iterable[ExpiredLease]) -> tuple[int, ...]:
@@ -82,7 +82,7 @@ class BrakeTimers:
             self._deadline_by_lease.pop(id, None)
             lessor.braked.discard(id)
         # If another eviction is already in flight for a lease, its outcome decides.
-        lessor.release([id for id in ids if id not in lessor.held], now)
+        lessor.release([id for id in ids if id not in lessor.evicting], now)
 
     def next_deadline(self) -> float:
         """Return the lease time of the earliest brake timeout, or ``inf``."""
@@ -119,7 +119,7 @@ class Evictor:
         self._tasks = tasks
         self._wall_ms = wall_ms
         self._running: dict[asyncio.Task[None], None] = {}
-        self._outcomes: dict[int, asyncio.Future[bool]] = {}  # by held lease; the leases of a command share one
+        self._outcomes: dict[int, asyncio.Future[bool]] = {}  # by lease; the leases of a command share one
         self._weights: dict[asyncio.Future[bool], int] = {}  # the instances and keys of each eviction in flight
         self._wakeup = asyncio.Event()
         self._store = store
@@ -148,7 +148,7 @@ class Evictor:
         self._unbraked.clear()
 
     def outcome(self, id: int) -> asyncio.Future[bool] | None:
-        """Return the pending eviction of a held lease.
+        """Return the eviction that is in flight for a lease.
 
         The future yields True once the eviction was applied, skipped or definitely not applied, and False if its
         outcome is unknown.
@@ -241,7 +241,7 @@ class Evictor:
         expired = lessor.still_due(candidates, now)
         size, weight = self._next_batch(expired)
         batch = expired[:size]
-        lessor.hold(due.id for due in batch)
+        lessor.start_evicting(due.id for due in batch)
 
         lessor.release([due.id for due in expired[size:]], now)  # they are due again in the next round
         if batch:
@@ -269,7 +269,7 @@ class Evictor:
     async def _evict(
         self, term: int, expired: Sequence[ExpiredLease], now: float, outcome: asyncio.Future[bool]
     ) -> None:
-        """Evict held leases, park or release those that remain, and resolve ``outcome``."""
+        """Evict some leases, park or release those that remain, and resolve ``outcome``."""
         lessor = self._leadership.lessor
         result = await self._propose(term, expired, now)
         if result is None:

@@ -89,13 +89,13 @@ class _Renewal(msgspec.Struct):
     """Renewals made by the leader of ``term`` but not yet acknowledged.
 
     Args:
-        held: (index in ``results``, lease, heartbeat) of leases with an eviction in flight.
+        waiting: (index in ``results``, lease, heartbeat) of leases with an eviction in flight.
         checkpointed: leases whose checkpoint must be cleared first.
     """
 
     term: int
     results: list[int]
-    held: list[tuple[int, int, Beat]] = []
+    waiting: list[tuple[int, int, Beat]] = []
     checkpointed: list[int] = []
 
 
@@ -232,8 +232,8 @@ class HeartbeatService:
         If the lease had expired and was kept by the eviction brake (``min_healthy``), it becomes a normal lease again.
         """
         lessor = self._leadership.lessor
-        if lease in lessor.held:
-            renewal.held.append((len(renewal.results), lease, item))
+        if lease in lessor.evicting:
+            renewal.waiting.append((len(renewal.results), lease, item))
         if lease in lessor.checkpointed:
             renewal.checkpointed.append(lease)
         if lease in lessor.braked:
@@ -249,7 +249,7 @@ class HeartbeatService:
         """
         confirmed_term = await self._join_round(count)
         self._check_term(renewal, confirmed_term)
-        if renewal.held:
+        if renewal.waiting:
             await self._await_evictions(renewal)
         if renewal.checkpointed:
             await self._checkpoints.clear(renewal.checkpointed)
@@ -261,8 +261,8 @@ class HeartbeatService:
             raise NotApplied("leadership changed before the heartbeat was confirmed")
 
     async def _await_evictions(self, renewal: _Renewal) -> None:
-        """Wait for the evictions of held leases, then evaluate the heartbeats of evicted leases again."""
-        outcomes = dict.fromkeys(self._evictions.outcome(lease) for _, lease, _ in renewal.held)
+        """Wait for the evictions in flight, then evaluate the heartbeats of evicted leases again."""
+        outcomes = dict.fromkeys(self._evictions.outcome(lease) for _, lease, _ in renewal.waiting)
         for outcome in outcomes:
             if outcome is None:  # the eviction ended during the round
                 continue
@@ -273,7 +273,7 @@ class HeartbeatService:
             raise NotApplied("leadership was lost while an eviction of the lease was pending")
 
         lessor = self._leadership.lessor
-        evicted = {index: item for index, lease, item in renewal.held if lessor.version(lease) is None}
+        evicted = {index: item for index, lease, item in renewal.waiting if lessor.version(lease) is None}
         if not evicted:
             return
         # The result is not always MISSING: the instance may have been registered again, with another lease.

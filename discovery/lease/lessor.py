@@ -10,7 +10,7 @@ The replicated state holds leases and their TTLs. Deadlines exist only here, in 
    is acknowledged only after older checkpoints are cleared (``checkpointed``). After a planned leadership transfer,
    ``shorten`` applies the previous leader's remaining times (:mod:`discovery.lease.carryover`).
 3. ``demote`` drops all clocks. Nothing expires on a node that is not the leader.
-4. A lease with an eviction in flight is *held*: heartbeats renew it, but are not acknowledged until the outcome is
+4. A lease with an eviction in flight is in ``evicting``: heartbeats renew it, but are not acknowledged until the outcome is
    known. :meth:`Lessor.due` takes leases off the wheel. Each must then be put back (``still_due``, ``release``), kept
    by the eviction brake (``park``) or dropped (``forget``, ``demote``), or it would never expire.
 5. Time during which the process did not run (a pause, swapping) does not count: see :class:`LeaseClock`. Nor does time
@@ -168,7 +168,7 @@ class Lessor:
         self.active = False
         self.is_awaited: Callable[[int, float], bool] = lambda id, now: False
         """Returns whether an overdue lease that nobody has renewed since the promotion must not expire yet."""
-        self.held: set[int] = set()
+        self.evicting: set[int] = set()
         """Leases with an eviction in flight (rule 4)."""
         self.checkpointed: set[int] = set()
         """Leases for which the log may hold less than the full TTL (rule 2)."""
@@ -231,7 +231,7 @@ class Lessor:
         """Drop all clocks, because this node is not the leader."""
         self.active = False
         self._clocks = {}
-        self.held.clear()
+        self.evicting.clear()
         self.checkpointed.clear()
         self.braked.clear()
         self._wheel = TimingWheel()
@@ -271,7 +271,7 @@ class Lessor:
         # The version changed, so an existing checkpoint is obsolete and one in flight will be skipped.
         self.checkpointed.discard(id)
         self.braked.discard(id)
-        if id not in self.held:  # `release` schedules a held lease
+        if id not in self.evicting:  # `release` schedules such a lease
             self._schedule(id, clock, now)
         if ttl_ms >= limits.LEASE_CHECKPOINT_TTL_MS_MIN:
             self._schedule_checkpoint(id, clock, now)
@@ -283,14 +283,14 @@ class Lessor:
             return
         self._wheel.remove(clock.slot, id)
         self._cancel_checkpoint(id, clock)
-        self.held.discard(id)
+        self.evicting.discard(id)
         self.checkpointed.discard(id)
         self.braked.discard(id)
 
     def renew(self, id: int, now: float) -> int | None:
         """Renew a lease and return its TTL in milliseconds, or ``None`` if it does not exist.
 
-        The heartbeat may be acknowledged only after a quorum has confirmed the leader. If the ID is in ``held`` or
+        The heartbeat may be acknowledged only after a quorum has confirmed the leader. If the ID is in ``evicting`` or
         ``checkpointed``, it must also wait for the eviction's outcome or for the checkpoint to be cleared in the log.
         """
         clock = self._clocks.get(id)
@@ -303,9 +303,9 @@ class Lessor:
     def renew_all(self, ids: Sequence[int], now: float) -> list[int] | None:
         """Renew many leases and return their TTLs in milliseconds.
 
-        Return ``None``, possibly after renewing some, if one is missing, held, checkpointed or braked.
+        Return ``None``, possibly after renewing some, if one is missing, being evicted, checkpointed or braked.
         """
-        for unsettled in (self.held, self.checkpointed, self.braked):
+        for unsettled in (self.evicting, self.checkpointed, self.braked):
             if unsettled and not unsettled.isdisjoint(ids):
                 return None
         clocks = self._clocks
@@ -400,14 +400,14 @@ class Lessor:
                 self._schedule(due.id, clock, now)
         return expired
 
-    def hold(self, ids: Iterable[int]) -> None:
-        """Mark leases from :meth:`due` as held, because their eviction is about to be proposed."""
-        self.held.update(id for id in ids if id in self._clocks)
+    def start_evicting(self, ids: Iterable[int]) -> None:
+        """Mark leases from :meth:`due` as evicting, just before their eviction is proposed."""
+        self.evicting.update(id for id in ids if id in self._clocks)
 
     def release(self, ids: Iterable[int], now: float) -> None:
         """Put leases that were not evicted back on the wheel, honoring any heartbeats received in the meantime."""
         for id in ids:
-            self.held.discard(id)
+            self.evicting.discard(id)
             clock = self._clocks.get(id)
             if clock is not None and clock.slot == _NO_SLOT:
                 self._schedule(id, clock, now)
@@ -418,7 +418,7 @@ class Lessor:
         if clock is None or clock.slot != _NO_SLOT or clock.deadline() > now:
             self.release((id,), now)
             return False
-        self.held.discard(id)
+        self.evicting.discard(id)
         self.braked.add(id)
         return True
 
@@ -439,7 +439,7 @@ class Lessor:
                 clock = self._clocks[id]
                 clock.checkpoint_slot = _NO_SLOT
                 idle_s = now - clock.renewed
-                if idle_s >= _checkpoint_after_s(clock.ttl_ms) and id not in self.held:
+                if idle_s >= _checkpoint_after_s(clock.ttl_ms) and id not in self.evicting:
                     left_ms = max(1, math.ceil(clock.ttl_ms - idle_s * 1000))
                     checkpoints.append((id, clock.version, left_ms))
                     self.checkpointed.add(id)

@@ -143,7 +143,7 @@ class Driver:
         self._changed_peers: set[str] = set()  # connected or disconnected since the last pass started
         _, applied = engine.members()
         self._published_configuration = applied  # as of the last ``after_pass``
-        self._held_reads: list[tuple[Hashable, int | Exception]] = []
+        self._waiting_reads: list[tuple[Hashable, int | Exception]] = []
         self._pass_waiters: list[asyncio.Future[None]] = []
         self.after_pass: Callable[[], None] = _noop
         """Called after each pass and its sync."""
@@ -309,7 +309,7 @@ class Driver:
             if applied is self._published_configuration:
                 _resolve_futures(output.readable)
             else:  # the reader must see the new members and feature level, which ``after_pass`` publishes
-                self._held_reads += output.readable
+                self._waiting_reads += output.readable
 
     def _end_sync(self, disk_full: DiskFull | None) -> None:
         """Report the outcome of the write to the engine. If the disk is full, drop the late messages."""
@@ -344,9 +344,9 @@ class Driver:
         self.after_pass()
         _, applied = self._engine.members()
         self._published_configuration = applied
-        if self._held_reads:
-            _resolve_futures(self._held_reads)
-            self._held_reads = []
+        if self._waiting_reads:
+            _resolve_futures(self._waiting_reads)
+            self._waiting_reads = []
         while self._pass_waiters:
             _resolve(self._pass_waiters.pop(0))
 

@@ -54,7 +54,7 @@ def side_data(tables: Tables, groups: Sequence[Group]) -> SideData:
             key = (change.namespace, change.service)
             brake = tables.brakes.services.get(key)
             if key not in brakes and (brake is not None or isinstance(record, ServiceRecord)):
-                brakes[key] = [] if brake is None else sorted(brake.held.items())
+                brakes[key] = [] if brake is None else sorted(brake.braked_at_ms.items())
             if isinstance(record, InstanceRecord | KeyRecord) and record.lease in tables.leases.records:
                 leases[record.lease] = tables.leases.records[record.lease].ttl_ms
     held = tuple((*key, held) for key, held in brakes.items())
@@ -116,7 +116,7 @@ def _set_brake(tables: Tables, key: tuple[str, str], held: list[tuple[int, int]]
     """Replace a service's braked leases. An unknown lease is skipped; the node sends it again with its records."""
     brakes = tables.brakes
     before = brakes.services.pop(key, None)
-    for lease in () if before is None else before.held:
+    for lease in () if before is None else before.braked_at_ms:
         brakes.leases.pop(lease, None)
     for lease, since_ms in held:
         if lease in tables.leases.records:

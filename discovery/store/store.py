@@ -573,7 +573,7 @@ class Store:
     def braked(self, namespace: str, service: str) -> int:
         """Return the number of expired leases that the service's brake is holding back."""
         brake = self._tables.brakes.services.get((namespace, service))
-        return 0 if brake is None else len(brake.held)
+        return 0 if brake is None else len(brake.braked_at_ms)
 
     def brake_timeout_ms(self, namespace: str, service: str) -> int | None:
         """Return how long the service's brake holds, or ``None`` if it has no brake."""

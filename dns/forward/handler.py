@@ -44,7 +44,7 @@ from discovery.dns.protocol.sections import Response, RRSet
 from discovery.dns.server.cache import cache_key, common_form
 from discovery.dns.server.deferred import Send
 from discovery.dns.server.edns_options import packed_address
-from discovery.dns.server.responder import HeldQuery, Responder
+from discovery.dns.server.responder import Responder, WaitingQuery
 from discovery.dns.transport.loop import Loop
 from discovery.dns.transport.mmsg import SLOTS
 from discovery.dns.zone import reverse
@@ -214,7 +214,7 @@ class ForwardHandler:
         zone = self._zone()
         if zone is None or not zone.hosts.private_environments or self.responder.catalog is None:
             return None
-        if self._newcomers.must_wait(zone.hosts, query.labels, host, self._clock()) and self.responder.may_hold:
+        if self._newcomers.must_wait(zone.hosts, query.labels, host, self._clock()) and self.responder.may_wait:
             return self._hold(query, packet, host, send)
         meaning = project_names.meaning(zone, query.labels, query.rtype, host)
         if meaning is None:
@@ -229,7 +229,7 @@ class ForwardHandler:
 
     def _hold(self, query: Query, packet: bytes, host: str, send: Send) -> bytes:
         self.responder.general_queries -= 1  # it is counted when it is repeated
-        self.responder.held.append(HeldQuery(packet, host, send, query.idle_s))
+        self.responder.waiting_queries.append(WaitingQuery(packet, host, send, query.idle_s))
         return b""
 
     def _answer_short_name(self, query: Query, packet: bytes, host: str, send: Send) -> bytes | None:
@@ -260,7 +260,7 @@ class ForwardHandler:
         """Respond as to a full name, or with the RCODE ``denial``. Return ``None`` if that name does not exist."""
         completed = replace(query, labels=labels)  # its question, which owns the records, keeps the short name
         response = self.responder.resolve_locally(completed)
-        if response.is_provisional and self.responder.may_hold:
+        if response.is_provisional and self.responder.may_wait:
             return self._hold(query, packet, host, send)
         if response.rcode == codes.NXDOMAIN:
             return None

@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from discovery.dns.protocol import codes
 from discovery.dns.server.feed_client import SLICE_S
-from discovery.dns.server.responder import HeldQuery, Responder
+from discovery.dns.server.responder import Responder, WaitingQuery
 from discovery.dns.transport.mmsg import Slots, decode_sender
 from discovery.dns.transport.tcp import ReplyChannel
 from discovery.dns.zone import build
@@ -128,7 +128,7 @@ class IndexWaiter:
         self._clock = clock
         self._waiting: deque[_Waiting] = deque()
         self._build = build.DONE  # what the first query waits for
-        self._retry_at = 0.0  # for the held queries
+        self._retry_at = 0.0  # for the waiting queries
         responder.may_postpone = True
 
     @property
@@ -141,7 +141,7 @@ class IndexWaiter:
         if packet[2:] not in self.responder.postponed:
             return None if self._fallback is None else self._fallback.handle(packet, host, send, idle_s)
         if self.responder.postponed[packet[2:]] is build.SERVICE_ADDRESS:
-            self.responder.held.append(HeldQuery(packet, host, send, idle_s))
+            self.responder.waiting_queries.append(WaitingQuery(packet, host, send, idle_s))
             return b""
         if len(self._waiting) >= WAITING_MAX:  # a UDP client repeats a dropped query, but may give up after SERVFAIL
             return None if idle_s is None else self.responder.error_response(packet, codes.SERVFAIL, idle_s)
@@ -150,8 +150,8 @@ class IndexWaiter:
 
     def work(self, slice_s: float = SLICE_S) -> None:
         """Build indexes and respond for about ``slice_s`` seconds. Call it in every iteration of the event loop."""
-        if self.responder.held and self._clock() >= self._retry_at:
-            self._repeat_held()
+        if self.responder.waiting_queries and self._clock() >= self._retry_at:
+            self._repeat_waiting()
         self.responder.postponed.clear()
         if not self._waiting:
             return
@@ -163,10 +163,10 @@ class IndexWaiter:
             if self._clock() >= end:
                 break
 
-    def _repeat_held(self) -> None:
+    def _repeat_waiting(self) -> None:
         responder = self.responder
-        held, responder.held = responder.held, []
-        for packet, host, send, idle_s in held:
+        waiting, responder.waiting_queries = responder.waiting_queries, []
+        for packet, host, send, idle_s in waiting:
             responder.postponed.clear()
             reply = responder.handle_message(packet, host, idle_s)
             if reply is None:

@@ -77,7 +77,7 @@ class ForwardedReplies(Protocol):
         """Discard the responses, because their names may now be local."""
 
 
-class HeldQuery(NamedTuple):
+class WaitingQuery(NamedTuple):
     """A query that waits for a service address. The fields are the arguments of a deferred handler."""
 
     packet: bytes
@@ -106,7 +106,7 @@ class Responder:
         should_forward: if set, decides whether to leave a query to the forwarder instead of responding.
         may_postpone: whether a query that needs an incomplete index gets no response, instead of completing it.
         postponed: what each such query, without its ID, waits for. See :mod:`discovery.dns.server.deferred`.
-        held: the queries that wait for a service address. Deferred handlers add them while :attr:`may_hold`.
+        waiting_queries: the queries that wait for a service address. Deferred handlers add them while :attr:`may_wait`.
         ra_flag: ``RA`` if forwarding is enabled, else 0.
         on_rejected: returns the response to a message that the parser rejected with an RCODE.
     """
@@ -133,7 +133,7 @@ class Responder:
         self.should_forward: Callable[[Query, Response], bool] | None = None
         self.may_postpone = False
         self.postponed: Final[dict[bytes, Build]] = {}
-        self.held: list[HeldQuery] = []
+        self.waiting_queries: list[WaitingQuery] = []
         self.ra_flag = 0
         self.on_rejected: Callable[[bytes, int, float | None], bytes | None] = self.error_response
         self._forwarded: ForwardedReplies | None = None
@@ -180,9 +180,9 @@ class Responder:
         self._forwarded_queries = replies.cached_queries
 
     @property
-    def may_hold(self) -> bool:
+    def may_wait(self) -> bool:
         """Whether a query with a provisional response can wait for the final one."""
-        return self.may_postpone and len(self.held) < limits.DNS_HELD_QUERIES_MAX
+        return self.may_postpone and len(self.waiting_queries) < limits.DNS_WAITING_QUERIES_MAX
 
     @property
     def queries(self) -> int:
@@ -491,7 +491,7 @@ class Responder:
             return None
 
         response = self._resolve(self._annotate(query, idle_s), self.may_postpone)
-        if response.is_provisional and self.may_hold:
+        if response.is_provisional and self.may_wait:
             raise IndexIncomplete(SERVICE_ADDRESS)
         if self.should_forward is not None and self.should_forward(query, response):
             return None

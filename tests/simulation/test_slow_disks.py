@@ -76,7 +76,7 @@ def test_heartbeat_waits_for_an_eviction_that_is_being_synced():
     scenario = Scenario()
     leader = scenario.leader
     scenario.run(0.8)
-    while scenario.lease not in leader.registry.lead.lessor.held:
+    while scenario.lease not in leader.registry.lead.lessor.evicting:
         scenario.run(0.0001)
     leader.hung_disk = True
     results = send_heartbeat(scenario, leader)

@@ -4,7 +4,7 @@ A mistake in a file must not take a running service out of DNS. So a file that i
 its last good definitions, and does not affect the other files.
 
 There is one exception, because a service without its check would always count as healthy. Suppose that ``web.hcl`` is
-valid, but its check is in ``check.hcl``, which is not. Then ``web`` is *held*: it is not added, and if it is already
+valid, but its check is in ``check.hcl``, which is not. Then ``web`` is *deferred*: it is not added, and if it is already
 registered, it loses no check. A check whose ``service_id`` names no service in the files is a *stray*. It could be
 meant for any service, so it holds all that are new or have lost a check.
 """
@@ -24,13 +24,15 @@ Files = Mapping[str, File]
 Awaited = Mapping[str, Sequence[str]]
 
 
-def assemble(files: Files, previous: Sequence[Definition], awaited: Awaited, held: Collection[str] = ()) -> Directory:
+def assemble(
+    files: Files, previous: Sequence[Definition], awaited: Awaited, deferred: Collection[str] = ()
+) -> Directory:
     """Return the definitions in force.
 
     Args:
         files: by path, as :func:`discovery.agent.files.loader.read` returns them.
         previous: :attr:`Directory.written` of the previous reading.
-        awaited, held: those fields of the previous reading's :class:`Directory`.
+        awaited, deferred: those fields of the previous reading's :class:`Directory`.
     """
     fresh = [item for file in files.values() for item in file.definitions]
     defined = {item.name for item in fresh}
@@ -68,20 +70,20 @@ def assemble(files: Files, previous: Sequence[Definition], awaited: Awaited, hel
         ignored=tuple(sorted({key for file in files.values() for key in file.settings})),
         incomplete=incomplete,
         strays=strays,
-        held=frozenset(id for id in _unproven(definitions, previous, held) if strays or id in incomplete),
+        deferred=frozenset(id for id in _unproven(definitions, previous, deferred) if strays or id in incomplete),
         awaited=still_awaited,
         former=frozenset(name for item in previous for name in item.names),
     )
 
 
-def _unproven(definitions: Sequence[Definition], previous: Sequence[Definition], held: Collection[str]) -> set[str]:
-    """Return the IDs of the services that are new, have fewer checks than before, or were already held back."""
+def _unproven(definitions: Sequence[Definition], previous: Sequence[Definition], deferred: Collection[str]) -> set[str]:
+    """Return the IDs of the services that are new, have fewer checks than before, or were already deferred."""
     before = {item.name: len(item.check_ids) for item in _with_checks_in_services(previous)}
     return {
         item.name.id
         for item in definitions
         if item.name.kind == "service"
-        and (item.name not in before or len(item.check_ids) < before[item.name] or item.name.id in held)
+        and (item.name not in before or len(item.check_ids) < before[item.name] or item.name.id in deferred)
     }
 
 

@@ -87,7 +87,7 @@ class Directory(msgspec.Struct, frozen=True):
         ignored: the top-level keys that define no service or check.
         incomplete: by service ID, why a service may lack a check, and therefore must not be added or lose one.
         strays: by ``service_id``, why a check belongs to no service in the files. It may be meant for any of them.
-        held: the IDs of the services that are new or have lost a check, and may be missing one (:mod:`.assembly`).
+        deferred: the IDs of the services that are new or have lost a check, and may be missing one (:mod:`.assembly`).
         awaited: by path, the values of ``service_id`` in the checks that cannot be used.
         former: what the previous reading defined.
         has_unread_files: a file has never been valid, so it may define any stored entry, and those must stay.
@@ -101,7 +101,7 @@ class Directory(msgspec.Struct, frozen=True):
     ignored: tuple[str, ...] = ()
     incomplete: dict[str, str] = {}
     strays: dict[str, str] = {}
-    held: frozenset[str] = frozenset()
+    deferred: frozenset[str] = frozenset()
     awaited: dict[str, list[str]] = {}
     former: frozenset[Name] = frozenset()
     has_unread_files: bool = False

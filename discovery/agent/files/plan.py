@@ -60,9 +60,9 @@ def is_registered(store: Store, basis: Basis, name: Name) -> bool:
     return _own_entry(store, basis, name) is not None
 
 
-def why_held(store: Store, basis: Basis, directory: Directory, id: str) -> str:
+def why_deferred(store: Store, basis: Basis, directory: Directory, id: str) -> str:
     """Return why a service must not be added or lose a check, or an empty string."""
-    strays = directory.strays.items() if id in directory.held else ()
+    strays = directory.strays.items() if id in directory.deferred else ()
     reasons = (reason for other, reason in strays if not _is_from_client(store, basis, other))
     return directory.incomplete.get(id) or next(reasons, "")
 

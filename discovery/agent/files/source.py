@@ -30,14 +30,14 @@ class _Saved(msgspec.Struct, frozen=True):
     Args:
         definitions: :attr:`Directory.written`. On the disk, they have no tokens.
         unread: the files that have been invalid since the first reading; ``None`` until the directory was listed.
-        awaited, held: as in :class:`Directory`.
+        awaited, deferred: as in :class:`Directory`.
     """
 
     format: Literal[1]
     definitions: tuple[Definition, ...] = ()
     unread: tuple[str, ...] | None = None
     awaited: dict[str, list[str]] = {}
-    held: tuple[str, ...] = ()
+    deferred: tuple[str, ...] = msgspec.field(default=(), name="held")
 
 
 class Source:
@@ -90,11 +90,11 @@ class Source:
             path: file.size if file.is_usable else self._sizes.get(path, 0) for path, file in (files | settling).items()
         }
 
-        directory = assembly.assemble(files | settling, last.definitions, last.awaited, last.held)
+        directory = assembly.assemble(files | settling, last.definitions, last.awaited, last.deferred)
         unread = last.unread
         if not any(file.is_directory for file in files.values()):
             unread = tuple(path for path, file in files.items() if file.error and (unread is None or path in unread))
-        self._last = _Saved(1, directory.written, unread, directory.awaited, tuple(sorted(directory.held)))
+        self._last = _Saved(1, directory.written, unread, directory.awaited, tuple(sorted(directory.deferred)))
         self._save(self._last)
         self._log(directory, agent_settings.warnings(files, self._config), self._logged if is_automatic else set())
         return replace(directory, has_unread_files=unread != (), is_settling=bool(settling))

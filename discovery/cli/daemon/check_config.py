@@ -134,7 +134,7 @@ def _check_service_files(config: Config) -> tuple[tuple[str, ...], list[str]]:
     if directory.scripts and not config.checks.scripts:
         notes.append(f"without --checks-scripts, these checks stay critical: {', '.join(directory.scripts)}")
     left_out = tuple(f"service {id!r} cannot be added: {reason}" for id, reason in directory.incomplete.items())
-    if directory.held:
+    if directory.deferred:
         left_out += tuple(f"no new service can be added: {reason}" for reason in directory.strays.values())
     return directory.errors + left_out, notes
 

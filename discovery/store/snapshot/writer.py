@@ -197,7 +197,7 @@ class Snapshot:
         self._tokens = [tables.tokens[name] for name in sorted(tables.tokens)]
         self._revocations = list(tables.revocations)
         self._brakes: list[BrakeRow] = [
-            (*key, brake.losses.copy(), sorted(brake.held.items()))
+            (*key, brake.losses.copy(), sorted(brake.braked_at_ms.items()))
             for key, brake in sorted(tables.brakes.services.items(), key=itemgetter(0))
         ]
 

@@ -43,11 +43,11 @@ class Brake(msgspec.Struct, gc=False):
 
     Args:
         losses: (log time in ms, number of ready instances that expired), oldest first.
-        held: for each braked lease, the log time in ms at which it was braked.
+        braked_at_ms: for each braked lease, the log time in ms at which it was braked.
     """
 
     losses: list[tuple[int, int]]
-    held: dict[int, int]
+    braked_at_ms: dict[int, int]
 
 
 class Brakes:
@@ -68,18 +68,18 @@ class Brakes:
 
     def hold(self, lease_id: int, key: ServiceKey, now_ms: int) -> None:
         """Hold a lease back."""
-        self.get_or_create(key).held[lease_id] = now_ms
+        self.get_or_create(key).braked_at_ms[lease_id] = now_ms
         self.leases[lease_id] = key
 
     def since_ms(self, lease_id: int) -> int:
         """Return the log time at which a braked lease was braked."""
-        return self.services[self.leases[lease_id]].held[lease_id]
+        return self.services[self.leases[lease_id]].braked_at_ms[lease_id]
 
     def release(self, lease_id: int) -> ServiceKey | None:
         """Release a lease, and return the service whose brake held it, if any."""
         key = self.leases.pop(lease_id, None)
         if key is not None:
-            del self.services[key].held[lease_id]
+            del self.services[key].braked_at_ms[lease_id]
         return key
 
     def record_loss(self, key: ServiceKey, count: int, now_ms: int, timeout_ms: int) -> None:
@@ -115,7 +115,7 @@ class Brakes:
     def forget(self, key: ServiceKey) -> None:
         """Drop the brake of a service that no longer exists, unless it still holds a lease."""
         brake = self.services.get(key)
-        if brake is not None and not brake.held:
+        if brake is not None and not brake.braked_at_ms:
             del self.services[key]
 
     def releasable(self, catalog: Catalog, leases: Mapping[int, LeaseRecord], now_ms: int) -> Iterator[int]:
@@ -125,9 +125,9 @@ class Brakes:
         """
         headroom: dict[ServiceKey, int] = {}
         for key, brake in self.services.items():
-            if not brake.held or not self._cached_headroom(key, catalog, now_ms, headroom):
+            if not brake.braked_at_ms or not self._cached_headroom(key, catalog, now_ms, headroom):
                 continue
-            for lease_id in brake.held:
+            for lease_id in brake.braked_at_ms:
                 lost = braked_services(leases[lease_id], catalog, feature_levels.LEVEL)[0]
                 if all(
                     count <= self._cached_headroom(service, catalog, now_ms, headroom)

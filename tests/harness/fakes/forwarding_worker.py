@@ -63,8 +63,8 @@ class Server:
         self.replies = server.serve([(query_packet(name, rtype, rd=True), (client, 5353))])
         while self.attempts:
             self._answer_as_upstream(self.attempts.pop())
-        if self.responder.held:
-            self.responder.held.clear()
+        if self.responder.waiting_queries:
+            self.responder.waiting_queries.clear()
             return "held"
         [(reply, _)] = self.replies
         message = dnslib.DNSRecord.parse(reply)

@@ -93,11 +93,11 @@ class _ProbedLessor(Lessor):
             self._expiry.renewed(id, self._node)
         return super().renew_all(ids, now)
 
-    def hold(self, ids: Iterable[int]) -> None:
+    def start_evicting(self, ids: Iterable[int]) -> None:
         ids = list(ids)
         for id in ids:
             self._expiry.evicting(id, self._node)
-        super().hold(ids)
+        super().start_evicting(ids)
 
 
 def _raise(task: str, error: BaseException) -> None:

@@ -267,7 +267,7 @@ def test_braked_lease_stays_held_while_eviction_is_pending() -> None:
     leader.configure(None)
     leader.run(WAIT_S_MAX + LATE_S)
     for _ in range(round(BRAKE_S / STEP_S)):  # first it is releasable, then its brake has also timed out
-        assert leader.lessor.held == {1}
+        assert leader.lessor.evicting == {1}
         leader.wait(STEP_S)
     assert len(leader.proposed) == 2
     leader.wait(BRAKE_S)

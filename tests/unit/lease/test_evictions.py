@@ -195,7 +195,7 @@ async def test_registration_during_eviction_keeps_lease_and_acknowledges_heartbe
     proposals.gate.set()
     assert (await late).renewed == 1
     assert ids(member) == ["a"]
-    assert not member.registry.lead.lessor.held
+    assert not member.registry.lead.lessor.evicting
     await until(lambda: not ids(member))
 
 

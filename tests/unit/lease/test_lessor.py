@@ -79,8 +79,8 @@ class LessorAgainstNaiveModel(RuleBasedStateMachine):
 
     @rule()
     def evictions_not_applied(self):
-        self.lessor.hold(self.taken)
-        assert self.lessor.held == self.taken
+        self.lessor.start_evicting(self.taken)
+        assert self.lessor.evicting == self.taken
         self.lessor.release(list(self.taken), self.now)
         self.taken, self.released = set(), self.now
 
@@ -199,18 +199,18 @@ def test_still_due_drops_restarted_lease():
 def test_held_lease_keeps_heartbeats_after_release():
     clocks = lessor(Lease(1, 1_000))
     assert ids(clocks.due(1.1)) == [1]
-    clocks.hold([1, 99])
-    assert clocks.held == {1}
+    clocks.start_evicting([1, 99])
+    assert clocks.evicting == {1}
     assert clocks.renew(1, 1.2)
     clocks.release([1], 1.3)
-    assert not clocks.held
+    assert not clocks.evicting
     assert clocks.due(2.19) == []
     assert ids(clocks.due(2.25)) == [1]
 
 
 def test_released_lease_is_due_again_in_next_slot():
     clocks = lessor(Lease(1, 1_000))
-    clocks.hold([due.id for due in clocks.due(1.1)])
+    clocks.start_evicting([due.id for due in clocks.due(1.1)])
     clocks.release([1], 1.1)
     assert ids(clocks.due(1.12)) == [1]
 
@@ -376,7 +376,7 @@ def test_lease_clock_never_decreases_or_runs_ahead(steps):
 
 def test_removed_lease_is_no_longer_braked():
     clocks = lessor(Lease(1, 1_000))
-    clocks.hold(ids(clocks.due(60.0)))
+    clocks.start_evicting(ids(clocks.due(60.0)))
     assert (clocks.park(1, 60.0), clocks.braked) == (True, {1})
     clocks.forget(1)
     assert not clocks.braked
@@ -457,18 +457,18 @@ def test_candidate_that_restarted_and_expired_again_is_due_only_once(version):
 
 def test_held_lease_is_not_due_again_after_a_registration():
     clocks = lessor(Lease(1, 1_000))
-    clocks.hold(ids(clocks.due(1.1)))
+    clocks.start_evicting(ids(clocks.due(1.1)))
     clocks.start(1, 2, 1_000, 1.1)
     assert clocks.due(5.0) == []
 
 
 def test_parked_lease_is_braked_instead_of_held_until_it_restarts():
     clocks = lessor(Lease(1, 1_000), Lease(2, 1_000))
-    clocks.hold(ids(clocks.due(1.1)))
+    clocks.start_evicting(ids(clocks.due(1.1)))
     clocks.renew(2, 1.1)
     assert clocks.park(1, 1.2)
     assert not clocks.park(2, 1.2)
-    assert clocks.held == set()
+    assert clocks.evicting == set()
     assert ids(clocks.due(5.0)) == [2]
     clocks.start(1, 2, 1_000, 5.0)
     assert clocks.braked == set()

@@ -239,7 +239,7 @@ def test_lookup_does_not_wait_for_a_service_that_gets_no_address(worker):
 
 
 def test_only_so_many_lookups_wait(worker, monkeypatch):
-    monkeypatch.setattr(limits, "DNS_HELD_QUERIES_MAX", 2)
+    monkeypatch.setattr(limits, "DNS_WAITING_QUERIES_MAX", 2)
     worker.zone.put_instance(web("a", "h2", A))
 
     assert [worker.ask() for _ in range(3)] == [WAITS, WAITS, [A]]
