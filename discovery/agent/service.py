@@ -12,8 +12,8 @@ from discovery.agent.reconciler import Reconciler
 from discovery.agent.transport import Transport
 from discovery.checks.runner import Runner
 from discovery.config.schema import Config
-from discovery.lease.leadership import BackgroundTasks
 from discovery.system import file_changes
+from discovery.system.tasks import BackgroundTasks
 
 
 class LocalServices:

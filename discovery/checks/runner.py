@@ -25,11 +25,11 @@ from discovery.checks.scripts import Scripts
 from discovery.checks.subjects import CheckedConsul, CheckedInstance, Declared, Key, consul_key
 from discovery.errors import RegistryError
 from discovery.feed.frames import Sample
-from discovery.lease.leadership import BackgroundTasks
 from discovery.model import CHECK_TYPES, Group, InstanceRecord
 from discovery.registry.waiters import ChangeNotifier
 from discovery.store import Store
 from discovery.system import resources
+from discovery.system.tasks import BackgroundTasks
 
 if TYPE_CHECKING:  # an edge uses this module too, and has no Raft
     from discovery.registry.service import Registry

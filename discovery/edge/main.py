@@ -43,7 +43,6 @@ from discovery.errors import ConfigError, CorruptData, NotApplied
 from discovery.feed import edge_frames, frames
 from discovery.feed.frames import Sample
 from discovery.feed.server import FeedHub
-from discovery.lease.leadership import BackgroundTasks
 from discovery.node.client_files import ClientFiles, find_ca_file
 from discovery.node.control import Control, run_supervised, when_unlocked
 from discovery.node.frontend import Frontend, report_liveness
@@ -58,6 +57,7 @@ from discovery.store import Store
 from discovery.supervisor.launch import NodeSettings
 from discovery.system import atomic_file, liveness, syscalls
 from discovery.system.abort import abort_process
+from discovery.system.tasks import BackgroundTasks
 
 if TYPE_CHECKING:
     from discovery.api.envoy.xds.server import Server as XdsServer

@@ -29,8 +29,9 @@ from discovery import feature_levels, limits
 from discovery.command import LeaseEffect
 from discovery.errors import InvalidInput, NotApplied, RegistryError
 from discovery.lease.evictions import Evictor
-from discovery.lease.leadership import BackgroundTasks, Consensus, Leadership
+from discovery.lease.leadership import Consensus, Leadership
 from discovery.store import Store
+from discovery.system.tasks import BackgroundTasks
 
 logger: Final = logging.getLogger(__name__)
 

@@ -15,7 +15,8 @@ from typing import Final
 from discovery import limits
 from discovery.command import Checkpoint, Failure, encode
 from discovery.errors import NotApplied, RegistryError
-from discovery.lease.leadership import BackgroundTasks, Consensus, Leadership, retrieve_exception
+from discovery.lease.leadership import Consensus, Leadership, retrieve_exception
+from discovery.system.tasks import BackgroundTasks
 
 logger: Final = logging.getLogger(__name__)
 

@@ -22,9 +22,10 @@ from typing import Any, Final
 from discovery import limits
 from discovery.command import Evict, Failure, Unbrake, Written, encode
 from discovery.errors import NotApplied, RegistryError
-from discovery.lease.leadership import BackgroundTasks, Consensus, Leadership
+from discovery.lease.leadership import Consensus, Leadership
 from discovery.lease.lessor import ExpiredLease, Lessor
 from discovery.store import Store
+from discovery.system.tasks import BackgroundTasks
 
 logger: Final = logging.getLogger(__name__)
 

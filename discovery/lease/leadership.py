@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from discovery import feature_levels
@@ -163,32 +163,3 @@ def retrieve_exception(future: asyncio.Future[Any]) -> None:
     """Keep asyncio from logging the exception of a future that perhaps nobody awaits. This is a done callback."""
     if not future.cancelled():
         future.exception()
-
-
-class BackgroundTasks:
-    """A set of background tasks whose failure is fatal.
-
-    Args:
-        fatal: called with the task's name and exception. It is expected to exit the process.
-    """
-
-    def __init__(self, fatal: Callable[[str, BaseException], object]) -> None:
-        self._fatal = fatal
-        self._tasks: dict[asyncio.Task[None], None] = {}
-
-    def spawn(self, name: str, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Run ``work`` as a task. An exception in it is fatal."""
-        task = asyncio.get_running_loop().create_task(work, name=name)
-        self._tasks[task] = None
-        task.add_done_callback(self._done)
-        return task
-
-    def cancel(self) -> None:
-        """Cancel all tasks."""
-        for task in list(self._tasks):
-            task.cancel()
-
-    def _done(self, task: asyncio.Task[None]) -> None:
-        self._tasks.pop(task, None)
-        if not task.cancelled() and (error := task.exception()) is not None:
-            self._fatal(task.get_name(), error)

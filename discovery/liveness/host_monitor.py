@@ -17,7 +17,6 @@ from discovery import feature_levels, limits
 from discovery.command import MarkHost, encode
 from discovery.conditions import Condition
 from discovery.errors import InvalidInput, RegistryError
-from discovery.lease.leadership import BackgroundTasks
 from discovery.liveness.host_detector import REPORT_S, TICK_S, VOUCH_S, HostDetector, Report
 from discovery.liveness.kernel import Acknowledgments, Feeds, Prober
 from discovery.registry.agent_directory import AgentDirectory
@@ -25,6 +24,7 @@ from discovery.registry.service import Registry
 from discovery.reserved_keys.agents import stored_settings
 from discovery.syntax import inputs
 from discovery.system import resources
+from discovery.system.tasks import BackgroundTasks
 
 logger: Final = logging.getLogger(__name__)
 

@@ -34,7 +34,6 @@ from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.zone import static_file
 from discovery.dns.zone.settings import DnsSettings
 from discovery.feed.server import FeedHub
-from discovery.lease.leadership import BackgroundTasks
 from discovery.model import Token
 from discovery.naming.environments import namespace_in
 from discovery.node import external_urls
@@ -55,6 +54,7 @@ from discovery.store import Store
 from discovery.supervisor.launch import NodeSettings
 from discovery.system import host, liveness, log, resources
 from discovery.system.state_file import StateFile
+from discovery.system.tasks import BackgroundTasks
 from discovery.traffic.hosts import Host
 from discovery.traffic.projects import CallerGroup, ContainerService
 from discovery.validation import canonical_host, host_rule

@@ -39,7 +39,6 @@ from discovery.errors import CorruptData, DiskFull, RegistryError
 from discovery.feature_levels import UnsupportedFeatureLevel, supported
 from discovery.feed.connection import reject_update
 from discovery.feed.server import FeedHub
-from discovery.lease.leadership import BackgroundTasks
 from discovery.liveness.host_monitor import HostMonitor
 from discovery.node import live_recovery, self_registration
 from discovery.node.address_allocator import AddressAllocator
@@ -65,6 +64,7 @@ from discovery.security.cert_reloader import CertReloader
 from discovery.supervisor.launch import NodeSettings
 from discovery.system import liveness, syscalls
 from discovery.system.abort import abort_process
+from discovery.system.tasks import BackgroundTasks
 
 if TYPE_CHECKING:
     from discovery.api.envoy.xds.server import Server as XdsServer

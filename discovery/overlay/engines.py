@@ -16,7 +16,7 @@ from discovery.containers.model.container import EngineNetwork
 from discovery.containers.model.desired import Claim, Options
 from discovery.containers.tracker.engine import Engine, EngineUnavailable
 from discovery.containers.tracker.plan import Cause
-from discovery.containers.tracker.tasks import BackgroundTasks
+from discovery.containers.tracker.tasks import TrackerTasks
 from discovery.containers.tracker.telemetry import Telemetry
 from discovery.containers.tracker.watcher import EngineWatcher
 from discovery.overlay.targets import Inspected
@@ -33,7 +33,7 @@ class LocalEngine:
         is_known: whether the containers and their networks have been listed once.
     """
 
-    def __init__(self, url: str, options: Options, tasks: BackgroundTasks, on_change: Callable[[], None]) -> None:
+    def __init__(self, url: str, options: Options, tasks: TrackerTasks, on_change: Callable[[], None]) -> None:
         self.is_known = False
         self.networks: Mapping[str, EngineNetwork] = {}
         self._on_change = on_change
@@ -46,8 +46,8 @@ class LocalEngine:
         self._is_podman = False
         self._is_foreign = False
         self._error = ""
-        tasks.start(self._watcher.run())
-        tasks.start(self._follow_networks())
+        tasks.spawn("engines", self._watcher.run())
+        tasks.spawn("engines", self._follow_networks())
 
     def set_claims(self, container: str, claims: Sequence[Claim], cause: Cause) -> None:
         """Take the watcher's news of a container. One that has started may be on a new network."""

@@ -27,7 +27,7 @@ from discovery.containers.model import address, overlay_files
 from discovery.containers.model.desired import Options
 from discovery.containers.model.overlay_files import ClusterAddress, Membership, Report, Services, ServicesDecoder
 from discovery.containers.model.selection import Sources
-from discovery.containers.tracker.tasks import BackgroundTasks, wait_for_event
+from discovery.containers.tracker.tasks import TrackerTasks, wait_for_event
 from discovery.overlay import access, changes, kernel, ledger, services
 from discovery.overlay.engines import LocalEngine
 from discovery.overlay.host import HostState
@@ -59,7 +59,7 @@ FIREWALL_DROPS: Final = Condition(
 class Overlay:
     """The overlay of one host. Create it inside a running event loop."""
 
-    def __init__(self, settings: Containers, directory: Path, tasks: BackgroundTasks) -> None:
+    def __init__(self, settings: Containers, directory: Path, tasks: TrackerTasks) -> None:
         self._settings = settings
         self._options = _options(settings)
         self._woken = asyncio.Event()
@@ -80,11 +80,11 @@ class Overlay:
         self._logged: Sequence[Condition] = ()
         self._failing_since_s = math.inf
         self._dropped_at_s = -math.inf
-        tasks.start(self._probes.run())
-        tasks.start(self._probes.verify_doubts())
-        tasks.start(follow_directory(directory, self._read_files))
+        tasks.spawn("main", self._probes.run())
+        tasks.spawn("main", self._probes.verify_doubts())
+        tasks.spawn("main", follow_directory(directory, self._read_files))
         for follower in changes.followers(settings.overlay, self._on_host_change):
-            tasks.start(follower)
+            tasks.spawn("main", follower)
 
     def _on_host_change(self) -> None:
         self._must_observe = True
@@ -309,9 +309,9 @@ async def run(settings: SettingsFile) -> bool:
             await asyncio.sleep(CHECK_INTERVAL_S)
         outcomes.put_nowait(True)
 
-    with contextlib.closing(BackgroundTasks()) as tasks:
-        tasks.start(Overlay(settings.config.containers, settings.directory, tasks).run())
-        tasks.start(watch_settings())
+    with contextlib.closing(TrackerTasks()) as tasks:
+        tasks.spawn("main", Overlay(settings.config.containers, settings.directory, tasks).run())
+        tasks.spawn("main", watch_settings())
         async with asyncio.TaskGroup() as group:
             failure = group.create_task(tasks.wait_for_failure())
             starts_again = await outcomes.get()

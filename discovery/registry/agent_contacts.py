@@ -17,11 +17,12 @@ from discovery.conditions import Condition
 from discovery.errors import NotApplied, RegistryError
 from discovery.feed.frames import Sample
 from discovery.lease.heartbeats import MISSING, Beat
-from discovery.lease.leadership import BackgroundTasks, Consensus
+from discovery.lease.leadership import Consensus
 from discovery.registry.clocks import NodeClock
 from discovery.registry.metrics import condition_samples
 from discovery.registry.name_claims import NameClaims
 from discovery.reserved_keys.agents import TTL_MS
+from discovery.system.tasks import BackgroundTasks
 
 # The RPC kind is sent between nodes of different versions and must not change.
 KIND: Final = "agent-contacts"

@@ -48,7 +48,7 @@ from discovery.lease.carryover import Carryover
 from discovery.lease.checkpoints import Checkpointer
 from discovery.lease.evictions import Evictor
 from discovery.lease.heartbeats import MISSING, Beat, HeartbeatResult, HeartbeatService, Records, summary
-from discovery.lease.leadership import BackgroundTasks, Consensus, Leadership, log_task_failure, require_feature_level
+from discovery.lease.leadership import Consensus, Leadership, log_task_failure, require_feature_level
 from discovery.lease.remaining import RemainingTimes
 from discovery.model import Lease, lease_text
 from discovery.raft.protocol.types import RaftStatus, Role
@@ -61,6 +61,7 @@ from discovery.registry.waiters import ChangeNotifier
 from discovery.reserved_keys.core_keys import NODES
 from discovery.store import Outcome, Store
 from discovery.store.failure_text import to_exception
+from discovery.system.tasks import BackgroundTasks
 
 logger: Final = logging.getLogger(__name__)
 

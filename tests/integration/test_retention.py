@@ -14,7 +14,7 @@ import pytest
 from discovery.client.async_http import AsyncClient
 from discovery.containers.model.desired import Claim
 from discovery.containers.tracker.reconciler import Reconciler
-from discovery.containers.tracker.tasks import BackgroundTasks
+from discovery.containers.tracker.tasks import TrackerTasks
 from discovery.containers.tracker.telemetry import Telemetry
 from harness.cluster.nodes import Node, free_port
 from harness.waiting import eventually
@@ -71,9 +71,9 @@ def test_drain_set_while_run_is_paused_survives_the_lost_lease(node: Node, drain
 async def test_container_agent_keeps_a_drain_across_a_lost_lease(node: Node) -> None:
     claim = Claim(("default", "container", "a"), "c1", "c1", "1", {"address": "127.0.0.1", "ttl": 3}, "ready")
     async with AsyncClient([node.url], node.token, tls_context=lambda: node.tls) as registrar:
-        with contextlib.closing(BackgroundTasks()) as tasks:
+        with contextlib.closing(TrackerTasks()) as tasks:
             desk = Reconciler(registrar, "host", Telemetry(), tasks)
-            tasks.start(desk.run_heartbeats())
+            tasks.spawn("test_retention", desk.run_heartbeats())
             desk.set_claims("c1", [claim])
             await asyncio.to_thread(eventually, lambda: in_dns(node, "container"))
             lease = node.request("PUT", f"{path('container')}/status", {"status": "draining"}).json()["lease"]["id"]

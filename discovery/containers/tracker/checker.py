@@ -21,7 +21,7 @@ from discovery.checks.probes import Prober
 from discovery.containers.model.desired import Claim, Key
 from discovery.containers.tracker.plan import Cause
 from discovery.containers.tracker.sink import ClaimSink
-from discovery.containers.tracker.tasks import BackgroundTasks
+from discovery.containers.tracker.tasks import TrackerTasks
 from discovery.containers.tracker.telemetry import Telemetry
 from discovery.model import Check, is_host_name
 from discovery.retry.backoff import retry_delay_s
@@ -35,7 +35,7 @@ _Subject = tuple[str, Check]
 class ClaimChecker:
     """The checks of one engine's containers. ``host`` is the tracker's name in ``User-Agent``."""
 
-    def __init__(self, sink: ClaimSink, host: str, telemetry: Telemetry, tasks: BackgroundTasks) -> None:
+    def __init__(self, sink: ClaimSink, host: str, telemetry: Telemetry, tasks: TrackerTasks) -> None:
         self._sink: Final = sink
         self._prober: Final = Prober(host, Allowlist())
         self._telemetry: Final = telemetry
@@ -62,7 +62,7 @@ class ClaimChecker:
             self._passing.pop((container, subject), None)
             self._failed.discard((container, subject))
         for subject in wanted.keys() - running.keys():
-            running[subject] = self._tasks.start(self._probe(wanted[subject], subject[1]))
+            running[subject] = self._tasks.spawn("checker", self._probe(wanted[subject], subject[1]))
         self._claims.pop(container, None)
         if running:
             self._probes[container], self._claims[container] = running, (claims, cause)

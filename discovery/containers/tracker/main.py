@@ -35,7 +35,7 @@ from discovery.containers.tracker.reconciler import Reconciler, backoff_s, descr
 from discovery.containers.tracker.registrar import REGISTRY_ERRORS
 from discovery.containers.tracker.resolver_watcher import ResolverWatcher
 from discovery.containers.tracker.sink import ClaimSink
-from discovery.containers.tracker.tasks import BackgroundTasks, wait_for_event
+from discovery.containers.tracker.tasks import TrackerTasks, wait_for_event
 from discovery.containers.tracker.telemetry import Telemetry
 from discovery.containers.tracker.watcher import EngineWatcher
 from discovery.security import client_tls
@@ -68,7 +68,7 @@ class Tracker:
         servers = to_list(settings.servers, learns=settings.learns)
         token = Login(Path(settings.jwt_file), logger.warning) if settings.jwt_file else settings.token
         self._client = AsyncClient(servers, token, settings.token_file, partial(client_tls.context, settings.ca_file))
-        self._tasks = BackgroundTasks()
+        self._tasks = TrackerTasks()
         self._reconciler = Reconciler(self._client, settings.host, self._telemetry, self._tasks, settings.environment)
         options = desired.Options(
             settings.host,

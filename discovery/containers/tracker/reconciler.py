@@ -17,6 +17,7 @@ import math
 import random
 import re
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
@@ -41,7 +42,7 @@ from discovery.containers.tracker.plan import (
     Withdraw,
 )
 from discovery.containers.tracker.registrar import REGISTRY_ERRORS, Registrar
-from discovery.containers.tracker.tasks import BackgroundTasks, wait_for_event
+from discovery.containers.tracker.tasks import TrackerTasks, wait_for_event
 from discovery.containers.tracker.telemetry import ID_TAKEN, REJECTED_BY_REGISTRY, Telemetry
 from discovery.retry.backoff import retry_delay_s
 from discovery.traffic import reach, removals
@@ -99,7 +100,7 @@ class Reconciler:
     """
 
     def __init__(
-        self, client: AsyncClient, host: str, telemetry: Telemetry, tasks: BackgroundTasks, environment: str = ""
+        self, client: AsyncClient, host: str, telemetry: Telemetry, tasks: TrackerTasks, environment: str = ""
     ) -> None:
         self._environment = environment
         self.planner = Planner()
@@ -109,7 +110,7 @@ class Reconciler:
         self._registrar = Registrar(client, tasks)
         self._host = host
         self._telemetry = telemetry
-        self._start_task = tasks.start
+        self._start_task = partial(tasks.spawn, "reconciler")
         self._wakeups: dict[Key, asyncio.Event] = {}  # one per key that has a running task
         self._renewals: dict[Key, Renewal] = {}
         self._crashed: dict[str, list[tuple[Key, str]]] = {}  # by container, its last instances and their leases

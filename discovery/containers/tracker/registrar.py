@@ -9,7 +9,7 @@ from typing import Final
 from discovery.client import bulk
 from discovery.client.async_http import FAILOVER_STATUSES, AsyncClient, Response, Unreachable
 from discovery.client.protocol import instance_path
-from discovery.containers.tracker.tasks import BackgroundTasks
+from discovery.containers.tracker.tasks import TrackerTasks
 
 REGISTRY_ERRORS: Final = (Unreachable, KeyError, TypeError)
 """Exceptions raised when no server responds, or when the response (from a proxy, for example) is malformed."""
@@ -18,7 +18,7 @@ REGISTRY_ERRORS: Final = (Unreachable, KeyError, TypeError)
 class Registrar:
     """A queue of registrations with one request in flight. Those that arrive meanwhile share the next one."""
 
-    def __init__(self, client: AsyncClient, tasks: BackgroundTasks) -> None:
+    def __init__(self, client: AsyncClient, tasks: TrackerTasks) -> None:
         self._client: Final = client
         self._tasks: Final = tasks
         self._queue: list[tuple[bulk.Item, asyncio.Future[Response | None]]] = []
@@ -30,7 +30,7 @@ class Registrar:
         self._queue.append((item, future))
         if not self._sending:
             self._sending = True
-            self._tasks.start(self._drain())
+            self._tasks.spawn("registrar", self._drain())
         try:
             response = await future or await self._send_single(item)
         except asyncio.CancelledError:  # the address may be another container's by the time that it would be sent

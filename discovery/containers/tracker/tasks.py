@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Coroutine
-from typing import Any
+
+from discovery.system.tasks import BackgroundTasks
 
 
 async def wait_for_event(event: asyncio.Event, timeout_s: float) -> bool:
@@ -20,23 +20,15 @@ async def wait_for_event(event: asyncio.Event, timeout_s: float) -> bool:
     return event.is_set()
 
 
-class BackgroundTasks:
-    """A set of background tasks that reports the first failure. Create it inside a running event loop."""
+class TrackerTasks(BackgroundTasks):
+    """Background tasks whose first failure somebody awaits. Create it inside a running event loop."""
 
     def __init__(self) -> None:
-        self._running: set[asyncio.Task[None]] = set()
+        super().__init__(self._on_failure)
         self._failure: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
-    def start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Start a task and hold a reference to it until it finishes."""
-        task = asyncio.create_task(work)
-        self._running.add(task)
-        task.add_done_callback(self._on_done)
-        return task
-
-    def _on_done(self, task: asyncio.Task[None]) -> None:
-        self._running.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None and not self._failure.done():
+    def _on_failure(self, name: str, error: BaseException) -> None:
+        if not self._failure.done():
             self._failure.set_exception(error)
 
     async def wait_for_failure(self) -> None:
@@ -45,7 +37,5 @@ class BackgroundTasks:
 
     def close(self) -> None:
         """Cancel all running tasks."""
-        for task in tuple(self._running):
-            task.cancel()
-        with contextlib.suppress(asyncio.InvalidStateError):
-            self._failure.cancel()
+        self.cancel()
+        self._failure.cancel()

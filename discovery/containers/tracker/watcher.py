@@ -22,6 +22,7 @@ import math
 import random
 import signal
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Final, NamedTuple
 
 from discovery.containers.linux import pidfd
@@ -35,7 +36,7 @@ from discovery.containers.tracker.plan import DIED, Cause
 from discovery.containers.tracker.reconciler import CRASHES_MAX, backoff_s
 from discovery.containers.tracker.resolver_watcher import ResolverWatcher
 from discovery.containers.tracker.sink import ClaimSink
-from discovery.containers.tracker.tasks import BackgroundTasks, wait_for_event
+from discovery.containers.tracker.tasks import TrackerTasks, wait_for_event
 from discovery.containers.tracker.telemetry import ID_TAKEN, INVALID_LABELS, REJECTED_BY_REGISTRY, Telemetry
 from discovery.errors import FieldError
 from discovery.retry.backoff import retry_delay_s
@@ -95,7 +96,7 @@ class EngineWatcher:
         sink: ClaimSink,
         options: Options,
         telemetry: Telemetry,
-        tasks: BackgroundTasks,
+        tasks: TrackerTasks,
         on_resync: Callable[[], None],
         *,
         runs_checks: bool = True,
@@ -114,7 +115,7 @@ class EngineWatcher:
         self._options = options
         self._telemetry = telemetry
         self._on_resync = on_resync
-        self._start_task = tasks.start
+        self._start_task = partial(tasks.spawn, "watcher")
 
         self._failures = 0  # consecutive failures of the connection
         self._trusts_pids = False

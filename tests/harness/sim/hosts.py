@@ -46,7 +46,6 @@ from discovery.edge.replica import Replica
 from discovery.errors import NotApplied
 from discovery.feed import edge_frames
 from discovery.feed.server import FeedHub
-from discovery.lease.leadership import BackgroundTasks
 from discovery.model import Check, Token
 from discovery.node.agent import NodeAgent
 from discovery.node.local_services import NodeTransport
@@ -56,6 +55,7 @@ from discovery.registry.service import Registry
 from discovery.reserved_keys.agents import NEW_CLUSTER, SETTINGS_KEY, AgentInfo
 from discovery.security import tokens
 from discovery.store import Outcome, Store
+from discovery.system.tasks import BackgroundTasks
 from harness.sim.event_loop import SimLoop
 from harness.sim.invariants import Invariants
 from harness.sim.node import SimNode

@@ -28,7 +28,7 @@ from discovery.consul.writer import CatalogWriter
 from discovery.containers.model.desired import Claim
 from discovery.containers.tracker.plan import DIED, Cause
 from discovery.containers.tracker.reconciler import Reconciler
-from discovery.containers.tracker.tasks import BackgroundTasks
+from discovery.containers.tracker.tasks import TrackerTasks
 from discovery.containers.tracker.telemetry import Telemetry
 from discovery.errors import NotApplied, OutcomeUnknown
 from discovery.explain.facts import Facts
@@ -477,7 +477,7 @@ async def test_declared_containers_follow_their_tracker(agent: Agent) -> None:
         await until(lambda: shown() == set(addresses), 5)
         await expect(agent.client, *addresses)
 
-    tasks = BackgroundTasks()
+    tasks = TrackerTasks()
     async with async_http.AsyncClient([f"http://127.0.0.1:{agent.client.port}"]) as client:
         tracker = Reconciler(client, "n1", Telemetry(), tasks)
         tracker.set_claims("a", [claim("a", "172.17.0.2")])

@@ -9,8 +9,9 @@ import pytest
 
 from discovery.command import DropToken
 from discovery.errors import Conflict
-from discovery.lease.leadership import BackgroundTasks, require_feature_level
+from discovery.lease.leadership import require_feature_level
 from discovery.raft.protocol.status import MemberStatus, RaftStatus
+from discovery.system.tasks import BackgroundTasks
 
 UNREACHABLE = (False, None)
 CURRENT = (True, 7)

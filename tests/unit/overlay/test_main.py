@@ -14,7 +14,7 @@ from discovery import limits
 from discovery.config.schema import Containers
 from discovery.containers.model import overlay_files
 from discovery.containers.model.overlay_files import Backend, BalancedService, Membership, Report, Services
-from discovery.containers.tracker.tasks import BackgroundTasks
+from discovery.containers.tracker.tasks import TrackerTasks
 from discovery.overlay import changes, engines, ledger, main, probes
 from discovery.overlay.host import HostState, Link
 from discovery.reserved_keys.overlay_blocks import OverlayHost, OverlayHosts
@@ -93,7 +93,7 @@ class Host:
         self.directory = directory
         self.now = 1000
         self.kernel = FakeKernel()
-        self.tasks = BackgroundTasks()
+        self.tasks = TrackerTasks()
         self.engine = FakeEngine(directory / "engine.sock")
         self.engine.containers[ID] = inspection()
         self.engine.overrides["/networks"] = [{"Name": "bridge", "Driver": "bridge"}]
@@ -102,7 +102,7 @@ class Host:
 
     def start(self, url=None, **options):
         settings = Containers(engines=(url or self.engine.tcp_url,), overlay=RANGE, **options)
-        self.tasks.start(main.Overlay(settings, self.directory, self.tasks).run())
+        self.tasks.spawn("test_main", main.Overlay(settings, self.directory, self.tasks).run())
 
     def report(self):
         return StateFile(self.directory / overlay_files.REPORT, Report()).value

@@ -13,8 +13,9 @@ from discovery import limits
 from discovery.conditions import Condition
 from discovery.errors import NotApplied
 from discovery.lease.heartbeats import MISSING, Beat
-from discovery.lease.leadership import BackgroundTasks, log_task_failure
+from discovery.lease.leadership import log_task_failure
 from discovery.registry.agent_contacts import AgentContacts, Lag, View, merge
+from discovery.system.tasks import BackgroundTasks
 
 
 class Node:

@@ -9,9 +9,10 @@ from typing import Any
 import pytest
 
 from discovery.config import loader
-from discovery.lease.leadership import BackgroundTasks, log_task_failure
+from discovery.lease.leadership import log_task_failure
 from discovery.node.frontend import Frontend
 from discovery.supervisor.launch import NodeSettings, dns_settings
+from discovery.system.tasks import BackgroundTasks
 
 
 @pytest.mark.parametrize(

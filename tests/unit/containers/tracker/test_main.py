@@ -103,7 +103,7 @@ async def test_background_task_exception_terminates_agent(tmp_path: Path) -> Non
         raise KeyError("internal error")
 
     agent = Tracker(TrackerSettings((f"unix://{tmp_path}/none",), ("http://127.0.0.1:1",), "h1"))
-    agent._tasks.start(fail())
+    agent._tasks.spawn("test", fail())
     with pytest.raises(ExceptionGroup):
         await asyncio.wait_for(agent.run(), 30)
 

@@ -16,7 +16,7 @@ from discovery.containers.model.desired import Claim, Key
 from discovery.containers.tracker import reconciler as reconciler_module
 from discovery.containers.tracker.plan import DIED, Cause
 from discovery.containers.tracker.reconciler import Reconciler
-from discovery.containers.tracker.tasks import BackgroundTasks
+from discovery.containers.tracker.tasks import TrackerTasks
 from discovery.containers.tracker.telemetry import Telemetry
 from discovery.errors import NotApplied
 from discovery.model import Instance, lease_text
@@ -116,9 +116,9 @@ async def api() -> AsyncIterator[Api]:
 
 @pytest.fixture
 async def reconciler(api: Api) -> Any:
-    tasks = BackgroundTasks()
+    tasks = TrackerTasks()
     instance = Reconciler(api, "h1", Telemetry(), tasks)
-    tasks.start(instance.run_heartbeats())
+    tasks.spawn("test_reconciler", instance.run_heartbeats())
     yield instance
     tasks.close()
 
@@ -464,7 +464,7 @@ async def test_refused_heartbeat_batch_registers_each_instance_again(reconciler:
 
 
 async def test_leases_are_renewed_at_shutdown(api: Api) -> None:
-    tasks = BackgroundTasks()
+    tasks = TrackerTasks()
     reconciler = Reconciler(api, "h1", Telemetry(), tasks)
     reconciler.set_claims("c1", [claim()])
     await until(lambda: reconciler.planner.registered)

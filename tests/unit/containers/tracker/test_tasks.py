@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from discovery.containers.tracker.tasks import BackgroundTasks, wait_for_event
+from discovery.containers.tracker.tasks import TrackerTasks, wait_for_event
 
 
 async def test_wait_for_event_returns_whether_event_is_set() -> None:
@@ -41,8 +41,8 @@ async def test_wait_for_failure_raises_task_exception() -> None:
     async def fail() -> None:
         raise ValueError("task failed")
 
-    tasks = BackgroundTasks()
-    tasks.start(fail())
+    tasks = TrackerTasks()
+    tasks.spawn("test_tasks", fail())
     with pytest.raises(ValueError, match="task failed"):
         await asyncio.wait_for(tasks.wait_for_failure(), 30)
     tasks.close()

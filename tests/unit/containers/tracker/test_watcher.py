@@ -20,7 +20,7 @@ from discovery.containers.model.desired import Claim, Options
 from discovery.containers.model.selection import Sources
 from discovery.containers.tracker import engine, reconciler, watcher
 from discovery.containers.tracker.plan import NO_CAUSE, Cause
-from discovery.containers.tracker.tasks import BackgroundTasks
+from discovery.containers.tracker.tasks import TrackerTasks
 from discovery.containers.tracker.telemetry import Telemetry
 from discovery.containers.tracker.watcher import EngineWatcher
 from harness.containers.samples import ID, inspection
@@ -55,7 +55,7 @@ class WatcherEnv:
         self.reconciler = FakeReconciler()
         self.telemetry = Telemetry()
         self.resyncs = 0
-        self.tasks = BackgroundTasks()
+        self.tasks = TrackerTasks()
         self.use(self.engine.url)
         self.processes: list[subprocess.Popen[bytes]] = []
         self.task: asyncio.Task[None] | None = None

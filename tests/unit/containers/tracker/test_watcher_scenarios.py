@@ -17,7 +17,7 @@ from discovery.containers.model.selection import Sources
 from discovery.containers.tracker import watcher
 from discovery.containers.tracker.engine import EngineUnavailable, Event, Summary
 from discovery.containers.tracker.plan import DIED
-from discovery.containers.tracker.tasks import BackgroundTasks
+from discovery.containers.tracker.tasks import TrackerTasks
 from discovery.containers.tracker.telemetry import ID_TAKEN, INVALID_LABELS, REJECTED_BY_REGISTRY, Telemetry
 from discovery.traffic.removals import STOP_REQUESTED
 from harness.containers.samples import ID, container
@@ -83,7 +83,7 @@ class Host(VirtualTime):
     def __init__(self, monkeypatch, registrator=False, **options):
         super().__init__()
         self.loop.expected_error = EngineUnavailable
-        self.tasks = self.loop.run(BackgroundTasks)
+        self.tasks = self.loop.run(TrackerTasks)
         self.is_local = True
         self.pids_in_cgroup = set()
         self.reused_pids = set()

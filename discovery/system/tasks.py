@@ -1,0 +1,36 @@
+"""Run tasks in the background, and notice their failure."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+
+class BackgroundTasks:
+    """A set of background tasks whose failure is fatal.
+
+    Args:
+        fatal: called with the task's name and exception. It is expected to exit the process.
+    """
+
+    def __init__(self, fatal: Callable[[str, BaseException], object]) -> None:
+        self._fatal = fatal
+        self._tasks: dict[asyncio.Task[None], None] = {}
+
+    def spawn(self, name: str, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Run ``work`` as a task. An exception in it is fatal."""
+        task = asyncio.get_running_loop().create_task(work, name=name)
+        self._tasks[task] = None
+        task.add_done_callback(self._done)
+        return task
+
+    def cancel(self) -> None:
+        """Cancel all tasks."""
+        for task in list(self._tasks):
+            task.cancel()
+
+    def _done(self, task: asyncio.Task[None]) -> None:
+        self._tasks.pop(task, None)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self._fatal(task.get_name(), error)
