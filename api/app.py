@@ -80,7 +80,7 @@ from discovery.reserved_keys.agents import AgentInfo, Caller
 from discovery.reserved_keys.consul_records import node_named, service_at
 from discovery.store import Store
 
-log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 
 CSP: Final = "default-src 'none'; frame-ancestors 'none'"
 _NODE: Final = istr("X-Registry-Node")
@@ -252,7 +252,7 @@ class App:
             if isinstance(error, UnknownHost):
                 response.force_close()
         except Exception as error:
-            log.exception("internal error in a request handler; please report it", extra={"route": route_name})
+            logger.exception("internal error in a request handler; please report it", extra={"route": route_name})
             response = self._error_response(request, problem.internal_error(error))
 
         if response.status >= 500 and route_name != "readyz" and self._callers.uses_balancer(request):

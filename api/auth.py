@@ -39,7 +39,7 @@ from discovery.registry import host_removal
 from discovery.registry.token_index import TokenIndex
 from discovery.reserved_keys import consul_names, edge_keys
 
-log: Final = logging.getLogger("discovery.audit")
+logger: Final = logging.getLogger("discovery.audit")
 RECHECK_INTERVAL_S: Final = 2.0  # how often the tokens of open watches are checked
 CATCH_UP_INTERVAL_S: Final = 0.05  # limits the load that unknown tokens can put on the leader
 CONSUL_PREFIX: Final = "/v1/"
@@ -167,7 +167,7 @@ class Authorizer:
         """Log a denied request. Log lines are rate limited, and each includes the total count."""
         if self._denials.admit(self._wall_clock()):
             detail = error.detail[:REASON_CHARS_MAX]
-            log.info("access denied: %s (denials so far: %d): %s", _describe(call), self._denials.total, detail)
+            logger.info("access denied: %s (denials so far: %d): %s", _describe(call), self._denials.total, detail)
 
     async def authenticate(self, text: str) -> Access:
         """Return the permissions of a token, or the anonymous ones for an empty string.
@@ -371,7 +371,7 @@ def _audited(handler: Callable[[Call], Awaitable[web.StreamResponse]]) -> Callab
             outcome = f"{error.status}, {error.detail}"
             raise
         finally:
-            log.info("operator request: %s, result: %s", request, outcome)
+            logger.info("operator request: %s, result: %s", request, outcome)
 
     return handle
 

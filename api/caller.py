@@ -26,7 +26,7 @@ from discovery.reserved_keys import consul_names, consul_records, core_keys
 from discovery.reserved_keys.agents import AgentInfo, Caller, ClientPlace
 from discovery.system import netlink
 
-log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 
 AGENT: Final = istr("X-Registry-Agent")
 """The name of the edge, if it is an agent."""
@@ -78,7 +78,7 @@ class Callers:
                 self._networks = HostNetworks(netlink.links(), netlink.addresses(), agent.address)
             except OSError as error:
                 if not self._warned:
-                    log.warning(
+                    logger.warning(
                         "cannot list the network interfaces, so containers count as remote clients; "
                         "allow AF_NETLINK in the service's RestrictAddressFamilies: %s",
                         error,

@@ -66,7 +66,7 @@ if TYPE_CHECKING:
     from discovery.dns.primary.notify import Notifier
     from discovery.dns.transport.encrypted import EncryptedListeners
 
-log: Final = logging.getLogger("discovery.dns.worker")  # not __main__
+logger: Final = logging.getLogger("discovery.dns.worker")  # not __main__
 
 REPORT_INTERVAL_S: Final = 1.0
 # How long the first worker keeps its ports closed for the first sync, once the node process has opened the feed. A
@@ -299,7 +299,7 @@ class Worker:
 
         self.feed.mark_bound()
         self._report_at = time.monotonic()  # the node process watches for silence from the first report
-        log.info("DNS worker is listening", extra={"synced": self.feed.synced})
+        logger.info("DNS worker is listening", extra={"synced": self.feed.synced})
 
     def _sockets_of_predecessor(self) -> dict[tuple[str, int], socket.socket]:
         """Return the UDP sockets that an earlier worker or daemon has left open, by host and port."""
@@ -394,7 +394,7 @@ def _cookies(secret_fd: int | None) -> Cookies | None:
     try:
         return Cookies(_cookie_secret(secret_fd))
     except ConfigError as error:
-        log.error("DNS cookies are disabled", extra={"error": error.detail})
+        logger.error("DNS cookies are disabled", extra={"error": error.detail})
         return None
 
 

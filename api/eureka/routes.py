@@ -35,7 +35,7 @@ from discovery.registry import tracker_meta
 from discovery.reserved_keys import consul_names
 from discovery.traffic.holds import withholding
 
-log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 
 _BASES: Final = ("/eureka/", "/eureka/v2/", "/eureka/namespaces/{namespace}/")
 _LOST_LEASE: Final = 1  # a registration that names any lease counts as the same process, and so keeps a drain
@@ -214,7 +214,7 @@ def _log_refusal(call: Call, error: RegistryError) -> None:
             "error": error.detail[:REASON_CHARS_MAX],
             "total": refusals.total,
         }
-        log.warning("refused a Eureka request", extra=fields)
+        logger.warning("refused a Eureka request", extra=fields)
 
 
 async def _translate(handler: Handler, call: Call) -> web.StreamResponse:

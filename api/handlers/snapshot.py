@@ -30,7 +30,7 @@ from discovery.registry import restored_tokens
 from discovery.store import Snapshot
 from discovery.store.snapshot import backup
 
-log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 
 ABORT_TIMEOUT_S: Final = 2.0
 
@@ -81,7 +81,7 @@ async def _send(call: Call, headers: dict[str, str], encode: Encoder) -> web.Str
                 await response.write(chunk)
             await response.write_eof()
         except ConnectionError:
-            log.info("client disconnected during a backup download")
+            logger.info("client disconnected during a backup download")
     return response
 
 

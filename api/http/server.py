@@ -42,7 +42,7 @@ from discovery.errors import Overloaded, RegistryError
 from discovery.raft.protocol.status import CertificateStatus
 from discovery.system import resources
 
-log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 
 SWEEP_S: Final = 0.5  # interval between timeout checks
 DEFERRED_BYTES_MAX: Final = 8192  # the time to write a larger response must count against the read budget
@@ -412,7 +412,7 @@ def _error_of(status: int, exc: BaseException | None, message: str | None) -> Re
     if 400 <= status < 500:
         first_line = (message or "cannot parse it").strip().splitlines()[0].rstrip(":")
         return BadRequest(f"invalid HTTP request: {first_line[:200]}")
-    log.error("internal error in the HTTP server; please report it", exc_info=exc)
+    logger.error("internal error in the HTTP server; please report it", exc_info=exc)
     return internal_error(exc if isinstance(exc, Exception) else RuntimeError())
 
 
@@ -502,7 +502,7 @@ class Server(web.Server):
             try:
                 flush()
             except Exception:  # the other clients must still get their responses
-                log.exception("internal error in the HTTP server; please report it")
+                logger.exception("internal error in the HTTP server; please report it")
 
     # Connection limits
 

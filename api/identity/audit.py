@@ -21,7 +21,7 @@ from discovery.errors import RegistryError
 from discovery.feed.frames import Sample
 from discovery.registry.audit import Writer
 
-log: Final = logging.getLogger("discovery.audit")
+logger: Final = logging.getLogger("discovery.audit")
 
 Action = Literal["issued", "refused"]
 
@@ -83,7 +83,7 @@ class IdentityAudit:
                 while self._pending:
                     await self._write()
         if self._pending:
-            log.warning("cannot add %d records of identity requests to the audit trail", len(self._pending))
+            logger.warning("cannot add %d records of identity requests to the audit trail", len(self._pending))
 
     async def _run(self) -> None:
         while self._pending:

@@ -34,7 +34,7 @@ from discovery.registry.clocks import cluster_time
 from discovery.reserved_keys.issuer_record import Issuer
 from discovery.security import tokens
 
-log: Final = logging.getLogger("discovery.audit")
+logger: Final = logging.getLogger("discovery.audit")
 
 _NOMAD_CLAIM: Final = "nomad_allocation_id"
 _SUBJECT_CHARS_MAX: Final = 256  # in the audit trail
@@ -104,7 +104,7 @@ class Logins:
         await audit.note(call.registry, actor, "identity", "login", token.name, f"issuer {issuer.name}; sub {subject}")
         if grant.unfit:
             fields = {"issuer": issuer.name, "subject": subject, "reason": _summary(grant.unfit)}
-            log.info("skipping rules in a login", extra=fields)
+            logger.info("skipping rules in a login", extra=fields)
         return text, token
 
     async def _admit(self, call: Call, jwt: str, method: str | None) -> tuple[Issuer, rules.Claims, rules.Grant]:

@@ -31,7 +31,7 @@ from discovery.registry.topics import Topic, TopicIndex, index_of
 from discovery.registry.waiters import ChangeNotifier
 from discovery.store import Store
 
-log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 
 SLICE_S: Final = 0.003
 STEPS_PER_SLICE: Final = 200  # writes reach the kernel after the slice, at about 0.01 ms each
@@ -311,7 +311,9 @@ class WatchManager:
         try:
             return group.step()
         except Exception:
-            log.exception("internal error while sending changes, watchers resume from the change log; please report it")
+            logger.exception(
+                "internal error while sending changes, watchers resume from the change log; please report it"
+            )
             group.reset()
             return False
 

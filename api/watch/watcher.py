@@ -25,7 +25,7 @@ from discovery.store import Store
 if TYPE_CHECKING:
     from discovery.api.watch.manager import WatchManager
 
-log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 
 CATCH_UP_REVISIONS: Final = 1_024  # revisions sent from the change log before it is read again
 SLOW: Final = "slow_reader"
@@ -158,7 +158,7 @@ class Watcher:
         """Send the reason as the last message and end the watch."""
         if self.end_reason:
             return
-        log.info("terminating a watch (topic: %s, reason: %s): %s", " ".join(self.group.topic), reason, detail)
+        logger.info("terminating a watch (topic: %s, reason: %s): %s", " ".join(self.group.topic), reason, detail)
         transport = self._connection.transport
         if transport is not None and not transport.is_closing():
             transport.write(self._manager.end_message(self.revision, reason, detail, self.group.format))

@@ -19,7 +19,7 @@ from discovery.agent.transport import REFUSAL_RETRY_S, Transport, send_all
 from discovery.consul.fields import ConsulError
 from discovery.errors import ClientError, Forbidden, Unauthorized
 
-log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 
 _NO_PROOF: Final = "this agent has no proof that its client may register it"
 _ACTIONS: Final = ("hold", "remove", "report", "restore")
@@ -131,7 +131,7 @@ class Corrector:
         elif outcome == "gone" and slot.declared is not None:
             host.dropped.add(name, "somebody has deregistered it during the outage", sent_s)
         elif outcome == "done" and correction.action in ("restore", "remove"):
-            log.info("%s %s to match this host", "restored" if correction.action == "restore" else "removed", name)
+            logger.info("%s %s to match this host", "restored" if correction.action == "restore" else "removed", name)
 
     async def _try(self, slot: Slot, correction: Correction) -> Outcome | None:
         """Return the outcome of a correction, or ``None`` if the cluster refuses it."""
@@ -142,7 +142,7 @@ class Corrector:
             reason = error.text
         except ClientError as error:
             reason = _NO_PROOF if isinstance(error, Forbidden) and not proof.is_usable else error.detail
-        log.warning(
+        logger.warning(
             "correction refused, leaving it to the client: cannot %s %s: %s", correction.action, slot.name, reason
         )
         if correction.action != "hold":  # even then, the cluster puts back the holds that keep traffic away

@@ -26,7 +26,7 @@ from discovery.conditions import Condition
 from discovery.consul.fields import ConsulError
 from discovery.errors import ClientError, ConfigError, NotApplied, OutcomeUnknown, Overloaded, RegistryError
 
-log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 
 SETTLING_POLL_S: Final = 1.0
 SCAN_INTERVAL_S: Final = 300.0
@@ -155,7 +155,7 @@ class FileApplier:
             self._scan_at_s = 0.0
         else:
             self._basis = None
-        log.info("read %d definitions from the service files", len(directory.written))
+        logger.info("read %d definitions from the service files", len(directory.written))
         self._tokens = dict.fromkeys(directory.former, "") | self._tokens
         self._tokens |= {name: item.token for item in directory.definitions for name in item.names}
         self._scripts.complete = False
@@ -308,7 +308,7 @@ class FileApplier:
                 raise
             reason = f"cannot {action}: {error.text if isinstance(error, ConsulError) else error.detail}"
             if reason != logged:
-                log.warning("service definition refused, will retry: %s", reason)
+                logger.warning("service definition refused, will retry: %s", reason)
             self._refusals[name] = (reason, now + REFUSAL_RETRY_S)
             return False
         self._refusals.pop(name, None)
@@ -330,7 +330,7 @@ class FileApplier:
                 raise ConsulError(403, f"{error.text} (it is the edge's own): give the definition a `token`") from error
             raise
         if definition.name not in self._unsent:
-            log.info("restored %s from %s, because it was removed or replaced", definition.name, definition.file)
+            logger.info("restored %s from %s, because it was removed or replaced", definition.name, definition.file)
 
     async def _deregister(self, name: Name) -> None:
         assert self._basis is not None
@@ -348,7 +348,7 @@ class FileApplier:
                 await self._transport.deregister(name, "")
             else:
                 raise
-        log.info("deregistered %s, which no file defines", name)
+        logger.info("deregistered %s, which no file defines", name)
 
 
 def _phase(definition: Definition) -> bool:

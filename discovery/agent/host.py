@@ -40,7 +40,7 @@ from discovery.reserved_keys.agents import AgentInfo, is_loopback
 from discovery.store import Store
 from discovery.traffic.health import CheckStatus
 
-log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 
 TICK_S: Final = 0.25
 PAUSE_S: Final = 2.0
@@ -286,7 +286,7 @@ class Host:
             return slot
         after = transitions.unwritten(slot, situation)
         if (after.declared, after.must_remove) != (slot.declared, slot.must_remove):
-            log.warning("dropping the undelivered change of %s: its token has expired or was revoked", slot.name)
+            logger.warning("dropping the undelivered change of %s: its token has expired or was revoked", slot.name)
             self.dropped.add(slot.name, "its token has expired or was revoked", situation.now)
         return after
 

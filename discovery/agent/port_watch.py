@@ -27,7 +27,7 @@ from discovery.reserved_keys.agents import stored_settings
 from discovery.system import listeners, netlink
 from discovery.traffic.marks import REASONS, host_of
 
-log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 
 POLL_S: Final = 0.2
 SLOW_POLL_S: Final = 2.0
@@ -131,7 +131,7 @@ class PortWatch:
                 await self._observe()
             except OSError as error:
                 if not self._kernel_error:
-                    log.warning("cannot watch the listening ports of this host: %s", error)
+                    logger.warning("cannot watch the listening ports of this host: %s", error)
                 self._kernel_error = error.strerror or str(error)
                 self._publish(ClosedPorts())  # a mark must not stay if nothing would notice the port's return
                 await asyncio.sleep(SLOW_POLL_S)
@@ -232,7 +232,7 @@ class PortWatch:
         closed: dict[Location, PortFinding] = dict.fromkeys(ports.closed(now), "port")
         findings = doubts | closed
         for location, finding in sorted(findings.items() - self._findings.items()):
-            log.info("instance %s is suspect, because %s", "/".join(location), REASONS[finding])
+            logger.info("instance %s is suspect, because %s", "/".join(location), REASONS[finding])
         self._findings = findings
         self._host.set_port_findings(findings)
 

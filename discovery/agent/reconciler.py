@@ -18,7 +18,7 @@ from discovery.checks.allowlist import Allowlist
 from discovery.checks.scripts import Scripts
 from discovery.errors import RegistryError
 
-log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 
 POLL_S: Final = 1.0
 STARTUP_POLL_S: Final = 0.1
@@ -60,7 +60,7 @@ class Reconciler:
                 warn_at_s = clock() + OUTAGE_WARNING_S
             except RegistryError as error:
                 if clock() >= warn_at_s and self.files.has_files:
-                    log.warning("cannot apply the service files, will retry: %s", error.detail)
+                    logger.warning("cannot apply the service files, will retry: %s", error.detail)
                     warn_at_s = math.inf
             self.files.end_pass()
 

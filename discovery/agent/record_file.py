@@ -24,7 +24,7 @@ from discovery.agent.record import Contents, HostRecord
 from discovery.store import Store
 from discovery.system import atomic_file
 
-log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 
 FILE: Final = "host.json"
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
@@ -82,7 +82,7 @@ class RecordFile:
             contents = self._decode(data, header, proofs)
         except (OSError, ValueError, msgspec.MsgspecError) as error:
             if not isinstance(error, FileNotFoundError):
-                log.warning("cannot read %s; taking this host's services from the registry: %s", self._path, error)
+                logger.warning("cannot read %s; taking this host's services from the registry: %s", self._path, error)
             absent_s = 0.0
             id = secrets.token_hex(8)
             contents = Contents()
@@ -99,7 +99,7 @@ class RecordFile:
         if header.agent == self._agent:
             return contents
         # The entries belong to the former name in the registry, as do their vouchers.
-        log.warning(
+        logger.warning(
             "the ID of this agent has changed from %r to %r, so it drops the %d services and checks in its record; "
             "register them again and remove the former member, or restart with that --id",
             header.agent,
@@ -119,7 +119,7 @@ class RecordFile:
             atomic_file.write(self._path, data, temporary=self._path.with_suffix(".new"))
         except OSError as error:
             if self.error is None or error.errno != self.error.errno:
-                log.warning("cannot save the record of this host's services, will retry: %s", error)
+                logger.warning("cannot save the record of this host's services, will retry: %s", error)
             self.error = error.with_traceback(None)
             return False
         self.error = None

@@ -34,7 +34,7 @@ from discovery.system.tasks import BackgroundTasks
 if TYPE_CHECKING:  # an edge uses this module too, and has no Raft
     from discovery.registry.service import Registry
 
-log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 
 PASSED, FAILED = "passed", "failed"
 POLL_INTERVAL_S: Final = 0.5
@@ -341,7 +341,7 @@ class Runner:
         try:
             outcome = await self._evaluator.run(probe, store)
         except Exception:
-            log.exception("internal error in a %s check, counting it as failed; please report this", kind)
+            logger.exception("internal error in a %s check, counting it as failed; please report this", kind)
             outcome = Outcome("critical", "internal error")
         if outcome is not None:
             self._results[kind, FAILED if outcome.status == "critical" else PASSED] += 1
@@ -363,7 +363,7 @@ class Runner:
             try:
                 await self._backend.submit(Report(renewals=tuple(items)))
             except RegistryError as error:
-                log.debug("cannot renew the leases of checked instances: %s", error.detail)
+                logger.debug("cannot renew the leases of checked instances: %s", error.detail)
                 self._scheduler.retry_renewals(items)
 
     async def _submit_results(self) -> None:
@@ -380,7 +380,7 @@ class Runner:
                     done = True
                 except RegistryError as error:
                     level = logging.INFO if done else logging.DEBUG
-                    log.log(level, "cannot write check results, will retry: %s", error.detail)
+                    logger.log(level, "cannot write check results, will retry: %s", error.detail)
                     done = False
                     await asyncio.sleep(RETRY_S)
                 self._scheduler.report_submitted(report, self._clock(), done=done)

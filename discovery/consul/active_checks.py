@@ -21,7 +21,7 @@ from discovery.reserved_keys.consul_records import CheckRecord, check_at, key_of
 from discovery.store import Store
 from discovery.traffic.health import worst
 
-log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 
 BATCH_SIZE: Final = 32  # results planned per event loop iteration
 _NAME_CHARS_MAX: Final = 100  # of a name in an output
@@ -126,4 +126,4 @@ async def _record(registry: CatalogBackend, result: ConsulResult, actor: str) ->
     try:
         await CatalogWriter(registry, actor).run(record)
     except (ClientError, ConsulError) as error:  # a retry would fail too, and delay the other results
-        log.warning("cannot record the result of the Consul check stored at %s, skipping it: %s", result.key, error)
+        logger.warning("cannot record the result of the Consul check stored at %s, skipping it: %s", result.key, error)

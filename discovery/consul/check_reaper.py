@@ -31,7 +31,7 @@ from discovery.registry.service import Registry
 from discovery.reserved_keys import consul_names, core_keys
 from discovery.reserved_keys.consul_records import MAINTENANCE, CheckRecord, ServiceRecord
 
-log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 
 BATCH_SIZE: Final = 32  # keys processed concurrently, about 2 ms per event loop iteration
 ACTOR: Final = "consul"
@@ -171,11 +171,11 @@ class CheckReaper(LeaderLoop):
         try:
             await process(key)
         except ClientError as error:
-            log.warning("cannot update the Consul check or service stored at %s, skipping it: %s", key, error.detail)
+            logger.warning("cannot update the Consul check or service stored at %s, skipping it: %s", key, error.detail)
         except RegistryError:
             raise
         except Exception:
-            log.exception("internal error while processing Consul key %s, skipping it; please report this", key)
+            logger.exception("internal error while processing Consul key %s, skipping it; please report this", key)
 
     async def _process_key(self, key: str) -> None:
         """Process a queued key. It leaves the queue first, so that a concurrent change queues it again."""
@@ -225,7 +225,7 @@ class CheckReaper(LeaderLoop):
         try:
             await self._writer().run(lambda catalog: agent_membership.plan_removal(catalog, name))
             await host_removal.revoke_logins(self._registry, name, ACTOR)
-            log.info("removed the failed agent %s with its local services", name)
+            logger.info("removed the failed agent %s with its local services", name)
         except (NotFound, Conflict):  # it was removed meanwhile, or is alive again
             self._agents.forget(name)
         except ClientError:
@@ -262,5 +262,5 @@ class CheckReaper(LeaderLoop):
 
         removed = await self._writer().run(remove)
         if removed:
-            log.info("deregistered Consul service %s: %s", record.id, detail)
+            logger.info("deregistered Consul service %s: %s", record.id, detail)
         return removed

@@ -43,7 +43,7 @@ from discovery.store import Store
 if TYPE_CHECKING:  # an edge uses this module too, and has no registry
     from discovery.registry.service import Registry
 
-log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 
 LOCKS_PER_BATCH: Final = 32  # locks that are released concurrently
 SESSIONS_PER_BATCH: Final = 32  # sessions that end concurrently, so that Raft commits them together
@@ -297,7 +297,7 @@ class SessionReaper:
         if session is None:
             return record is None  # a key that holds something other than a session has no locks
         if cause := self._invalidation_reason(session):
-            log.info("invalidating Consul session %s: %s", id, cause)
+            logger.info("invalidating Consul session %s: %s", id, cause)
         return bool(cause)
 
     async def _clean_up(self, id: str) -> bool:
@@ -307,14 +307,14 @@ class SessionReaper:
             if not await self._invalidator.release_locks(id):
                 self.due[id] = None
         except ClientError as error:
-            log.info("cannot clean up Consul session %s, will retry: %s", id, error.detail)
+            logger.info("cannot clean up Consul session %s, will retry: %s", id, error.detail)
             self.due[id] = None
             return False
         except RegistryError:
             self.due[id] = None
             raise
         except Exception:
-            log.exception("internal error while processing Consul session %s, skipping it; please report this", id)
+            logger.exception("internal error while processing Consul session %s, skipping it; please report this", id)
         return True
 
     def _invalidation_reason(self, session: SessionRecord) -> str:

@@ -10,7 +10,7 @@ The replicated state holds leases and their TTLs. Deadlines exist only here, in 
    is acknowledged only after older checkpoints are cleared (``checkpointed``). After a planned leadership transfer,
    ``shorten`` applies the previous leader's remaining times (:mod:`discovery.lease.carryover`).
 3. ``demote`` drops all clocks. Nothing expires on a node that is not the leader.
-4. A lease with an eviction in flight is in ``evicting``: heartbeats renew it, but are not acknowledged until the outcome is
+4. Heartbeats renew a lease whose eviction is in flight (``evicting``), but are not acknowledged until the outcome is
    known. :meth:`Lessor.due` takes leases off the wheel. Each must then be put back (``still_due``, ``release``), kept
    by the eviction brake (``park``) or dropped (``forget``, ``demote``), or it would never expire.
 5. Time during which the process did not run (a pause, swapping) does not count: see :class:`LeaseClock`. Nor does time

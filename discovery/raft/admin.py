@@ -25,7 +25,7 @@ from discovery.raft.protocol.bootstrap import MEMBERS_BYTES_MAX, members_bytes
 from discovery.raft.protocol.configuration import Add, Admit, Change, Remove, Update, decode_change
 from discovery.raft.protocol.types import RaftStatus
 
-_log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 _CHANGE_RPC: Final = "raft.change"
 _TRANSFER_RPC: Final = "raft.lead"
 _CONFIGURED_ADDRESS_RPC: Final = "raft.configured-address"
@@ -247,7 +247,7 @@ class AddressUpdater:
             return
         stored = members.raft_address(node)
         if len(members.active.members) > 1:
-            _log.warning(
+            logger.warning(
                 "this node advertises %s, but its stored address is %s; unless another member's --peer has the new "
                 "address, run: discovery members update %s --raft %s",
                 address,
@@ -271,10 +271,10 @@ class AddressUpdater:
                     await self._raft.read_barrier(limits.BARRIER_TIMEOUT_S)
                     if members.raft_address(node) == stored:  # an update by the operator takes precedence
                         await self._admin.update(node, address, members.http_address(node), actor=node)
-                        _log.info("stored the new Raft address of this node: %s", address)
+                        logger.info("stored the new Raft address of this node: %s", address)
                         return
             except RegistryError as error:
-                _log.debug("cannot store the new Raft address yet: %s", error.detail)
+                logger.debug("cannot store the new Raft address yet: %s", error.detail)
             await asyncio.sleep(_ADDRESS_RETRY_S)
 
     async def _is_confirmed(self, address: str) -> bool:

@@ -30,7 +30,7 @@ from discovery.raft.protocol import messages
 from discovery.raft.protocol.types import EngineAPI, Job, Machine, Output, SnapshotStore, run_job
 from discovery.system.abort import abort_process
 
-_log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 _CLOSE_TIMEOUT_S: Final = 5.0
 _GATHER_FROM: Final = 3  # with this many new commands and reads, a pass waits for more, so that they share its sync
 _GATHER_ITERATIONS: Final = 3  # loop iterations that an HTTP request needs from its socket to the engine
@@ -321,7 +321,7 @@ class Driver:
         if disk_full is not None:
             self.disk_full_count += 1
             if not was_full:
-                _log.error(
+                logger.error(
                     "cannot write the Raft log; this node will not vote, lead or accept writes: %s", disk_full.detail
                 )
             self._engine.sync_failed(disk_full.detail)
@@ -329,7 +329,7 @@ class Driver:
             return
 
         if was_full:
-            _log.warning("disk space is available again; resuming normal operation")
+            logger.warning("disk space is available again; resuming normal operation")
         self.syncs += 1
         self.sync_s += self._clock() - self._sync_started_at
         self._engine.synced()
@@ -396,7 +396,7 @@ class Driver:
             return
         error = future.exception()
         if isinstance(error, DiskFull):
-            _log.error("cannot store a snapshot, will retry: %s", error.detail)
+            logger.error("cannot store a snapshot, will retry: %s", error.detail)
         elif error is not None and not isinstance(error, CorruptData):
             self._fatal("cannot write or load a snapshot", error)
             return

@@ -30,7 +30,7 @@ from discovery.raft.protocol.identity import Identity
 from discovery.raft.storage.data_dir import DataDirectory, check_level
 from discovery.raft.transport.handshake import Refused, decode_announcement, encode_announcement
 
-_log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 _INDEX_MAX: Final = 2**63 - 1  # a log index that no configuration reaches
 _COPIES_MAX: Final = 16
 _REMOVED_MESSAGE: Final = (
@@ -110,8 +110,8 @@ class Membership:
         fields = {name: getattr(applied, name) for name in ("members", "former", "index", "level")}
         self.identity = msgspec.structs.replace(identity, **fields)
         if applied.level > identity.level:
-            _log.info("cluster raised to feature level %d: all members support it", applied.level)
-        _log.info("applied the configuration at index %d; members: %s", applied.index, format_ids(applied.members))
+            logger.info("cluster raised to feature level %d: all members support it", applied.level)
+        logger.info("applied the configuration at index %d; members: %s", applied.index, format_ids(applied.members))
         return True
 
     @property
@@ -140,11 +140,11 @@ class Membership:
     def _log_member_role(self) -> None:
         role = self.active.member_role(self.node, self.identity.incarnation)
         if self.removed:
-            _log.warning("no longer a cluster member: this node %s", self.removal_message)
+            logger.warning("no longer a cluster member: this node %s", self.removal_message)
         elif role == "learner":
-            _log.info("this node is a learner: it will become a voter once it has caught up")
+            logger.info("this node is a learner: it will become a voter once it has caught up")
         elif role == "voter":
-            _log.info("this node is a voter")
+            logger.info("this node is a voter")
 
     def announcement(self) -> Announcement:
         """Return this node's current announcement."""
@@ -299,7 +299,7 @@ class Membership:
         try:
             announcement = decode_announcement(data) if isinstance(data, bytes) else data
         except Refused as error:
-            _log.warning("ignoring invalid node metadata from peer %s: %s", peer, error.__cause__)
+            logger.warning("ignoring invalid node metadata from peer %s: %s", peer, error.__cause__)
             return
         if announcement.node == peer:
             self._rejected_reason = ""
@@ -378,7 +378,7 @@ class Membership:
         if self.is_new_copy(copy):
             copies = (*self.identity.copies, copy.cluster)[-_COPIES_MAX:]
             self.identity = msgspec.structs.replace(self.identity, copies=copies)
-            _log.warning("ignoring a recovered copy of %s at %s: the original is still running", copy.node, copy.raft)
+            logger.warning("ignoring a recovered copy of %s at %s: the original is still running", copy.node, copy.raft)
 
     def check_levels(self) -> None:
         """Check that this version supports the feature level of the cluster that it belongs to or would join.
@@ -409,7 +409,7 @@ class Membership:
             and announcement.index > identity.removed_at
         ):
             self.identity = msgspec.structs.replace(identity, removed_at=announcement.index)
-            _log.warning("peer %s reports a membership change: this node %s", announcement.node, self.removal_message)
+            logger.warning("peer %s reports a membership change: this node %s", announcement.node, self.removal_message)
 
     def _fence(self, successor: Announcement) -> None:
         """Leave the superseded cluster, and stop dialing once the new one has a member with this id."""
@@ -442,7 +442,7 @@ class Membership:
         self.identity = identity
         self.active = self.identity.configuration()
         self._update_starts_empty()
-        _log.info("joined cluster %s; members: %s", identity.cluster, format_ids(identity.members))
+        logger.info("joined cluster %s; members: %s", identity.cluster, format_ids(identity.members))
         return True
 
     def accepts(self, peer: str) -> bool:
@@ -456,7 +456,7 @@ class Membership:
             return True
         if reason != self._rejection_reasons.get(peer):
             self._rejection_reasons[peer] = reason
-            _log.log(
+            logger.log(
                 logging.WARNING if kind == "stranger" else logging.DEBUG, "peer is not counted as a member: %s", reason
             )
         return kind == "outsider"
@@ -487,7 +487,7 @@ class Membership:
                     f"--peer until `discovery members` shows that (`discovery members update {peer} --raft {address}` "
                     f"stores it); otherwise correct --peer"
                 )
-            _log.warning("--peer differs from the stored members: %s %s", peer, advice)
+            logger.warning("--peer differs from the stored members: %s %s", peer, advice)
 
 
 def format_ids(ids: Iterable[str]) -> str:

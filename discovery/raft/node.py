@@ -43,7 +43,7 @@ from discovery.raft.transport.rpc import Handler
 from discovery.security.cert_reloader import CertReloader
 from discovery.system.abort import abort_process
 
-_log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 
 
 class RaftConfig(msgspec.Struct, frozen=True):

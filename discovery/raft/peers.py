@@ -28,7 +28,7 @@ from discovery.raft.transport.pool import Transport
 from discovery.raft.transport.rpc import Rpc
 from discovery.security.cert_reloader import CertReloader
 
-_log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 _ANNOUNCE_RPC: Final = "raft.announce"
 _RPC_MESSAGES: Final = (messages.AppRequest, messages.AppResponse)
 _PING_RPC: Final = "raft.ping"
@@ -147,14 +147,14 @@ class PeerManager:
 
     def peer_connected(self, peer: str, announcement: Announcement) -> None:
         """Handle a new connection, and classify the peer by its announcement."""
-        _log.info("peer %s connected (version %s)", peer, announcement.version)
+        logger.info("peer %s connected (version %s)", peer, announcement.version)
         self._members.on_announcement(peer, announcement)
         self._announce(peer)  # the handshake may have started before this node became a member
         self._reevaluate()
 
     def peer_disconnected(self, peer: str, closed_by_peer: bool) -> None:
         """Handle a lost connection."""
-        _log.info("peer %s disconnected", peer)
+        logger.info("peer %s disconnected", peer)
         self._members.on_disconnected(peer)
         self.rpc.disconnected(peer)
         if peer in self.accepted | self._empty_peers and self.running is not None:
@@ -184,7 +184,7 @@ class PeerManager:
         try:
             joined = self._members.try_join(self._first_write)
         except DiskFull as error:
-            _log.error("cannot bootstrap or join the cluster, will retry: %s", error.detail)
+            logger.error("cannot bootstrap or join the cluster, will retry: %s", error.detail)
             asyncio.get_running_loop().call_later(_RETRY_S, self._reevaluate)
             return
         except (OSError, CorruptData) as error:
@@ -254,7 +254,7 @@ class PeerManager:
         try:
             await asyncio.to_thread(self._directory.store, identity)
         except DiskFull as error:
-            _log.error("cannot store identity.json, disk full: %s", error.detail)
+            logger.error("cannot store identity.json, disk full: %s", error.detail)
         except OSError as error:
             self._fatal("cannot store identity.json", error)
 

@@ -9,7 +9,7 @@ from typing import Final
 from discovery.model import Token
 from discovery.store import Store
 
-log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 
 
 def report(before: Mapping[str, Token], store: Store) -> list[str]:
@@ -17,5 +17,5 @@ def report(before: Mapping[str, Token], store: Store) -> list[str]:
     known = {token.digest for token in before.values()}
     names = [token.name for token in store.tokens() if token.digest not in known]
     if names:
-        log.warning("the restore added tokens that may have been revoked since the backup: %s", ", ".join(names))
+        logger.warning("the restore added tokens that may have been revoked since the backup: %s", ", ".join(names))
     return names

@@ -16,7 +16,7 @@ from discovery.security.renewal_scheduler import Renewer
 from discovery.security.server_tls import Credentials, InvalidCertificate, TlsFiles, format_time, load
 from discovery.system.file_changes import POLL_INTERVAL_S, ChangeDetector, Versions, versions
 
-_log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 WARNING_INTERVAL_S: Final = 24 * 3600.0
 
 
@@ -78,10 +78,10 @@ class CertReloader:
         except InvalidCertificate as error:
             self.load_error = str(error)
             effect = "keeping the previous one" if self.current else "TLS is unavailable until this is fixed"
-            _log.error("cannot load the certificate: %s; %s", error, effect)
+            logger.error("cannot load the certificate: %s; %s", error, effect)
             return
         first, self.current, self.load_error = self.current is None, new, ""
-        _log.info(
+        logger.info(
             "loaded the certificate %s%s, valid until %s",
             self._files.cert,
             "" if first else " for new connections",
@@ -119,7 +119,7 @@ class CertReloader:
             return
         if warning := msgspec.structs.replace(self.current, expires=self.expires).validity_warning(now):
             level = logging.WARNING if self.current.not_before <= now < self.current.expires else logging.ERROR
-            _log.log(level, "certificate needs attention: %s %s", self._files.cert, warning)
+            logger.log(level, "certificate needs attention: %s %s", self._files.cert, warning)
 
     def _versions(self) -> Versions:
         return versions((self._files.cert, self._files.key, self._files.ca))

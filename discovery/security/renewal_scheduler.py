@@ -16,7 +16,7 @@ import msgspec
 from discovery.errors import Unavailable
 from discovery.security.renewal_plan import Report, Request
 
-_log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 POLL_INTERVAL_S: Final = 0.5
 CHECK_INTERVAL_S: Final = 3600.0
 """The files are checked this often even if nothing is due, so that a missing CA key is reported early."""
@@ -102,11 +102,11 @@ class Renewer:
             times.append(now + min(RETRY_S_MAX, max(1.0, self.request.lifetime_s / 20)))
             if report.error != previous.error or not 0 <= now - self._logged_at < CHECK_INTERVAL_S:
                 self._logged_at = now
-                _log.error("cannot renew the certificate, retrying: %s", report.error)
+                logger.error("cannot renew the certificate, retrying: %s", report.error)
         self._checked_at, self._next_check_at = now, min(times)
         renewed = [path for path, item in report.managed.items() if item.renewed]
         for path in renewed:
-            _log.info("renewed the certificate %s", path)
+            logger.info("renewed the certificate %s", path)
         return bool(renewed)
 
     async def run(self, on_renewed: Callable[[], None]) -> None:

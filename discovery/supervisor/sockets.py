@@ -24,7 +24,7 @@ from discovery.config.schema import BY_KEY, Config, value_of, with_value
 from discovery.errors import ConfigError
 from discovery.syntax import inputs
 
-log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 
 BACKLOG: Final = 1024
 RETRY_S: Final = 2.0  # allows the children of a just-killed supervisor to release the port
@@ -79,7 +79,7 @@ def adopt(descriptors: Mapping[str, Sequence[int]], config: Config) -> Sockets:
             try:
                 group += [_listen_tcp(key, address) for address in addresses]
             except ConfigError as error:
-                log.error("cannot open a new listener, skipping it until the next restart: %s", error.detail)
+                logger.error("cannot open a new listener, skipping it until the next restart: %s", error.detail)
     return sockets
 
 
@@ -103,7 +103,7 @@ def effective_config(bound: Mapping[str, Sequence[str]], config: Config) -> Conf
         configured = value_of(config, _KEYS[name])
         is_single = isinstance(configured, str)
         if (addresses or not is_single) and not _addresses_match((configured,) if is_single else configured, addresses):
-            log.info("restart required for %s; keeping the current address", _KEYS[name])
+            logger.info("restart required for %s; keeping the current address", _KEYS[name])
             config = with_value(config, _KEYS[name], addresses[0] if is_single else tuple(addresses))
     return config
 
@@ -211,7 +211,7 @@ def _bind(key: str, transport: Transport, address: str, retry_s: float) -> socke
             if error.errno != errno.EADDRINUSE or time.monotonic() >= deadline:
                 raise ConfigError(_bind_error_text(key, transport, address, error)) from error
         if not waited:
-            log.info("%s port %s is in use; waiting in case a previous node is exiting", transport, address)
+            logger.info("%s port %s is in use; waiting in case a previous node is exiting", transport, address)
             waited = True
         time.sleep(RETRY_INTERVAL_S)
 

@@ -7,7 +7,7 @@ import os
 import threading
 from typing import Final, NoReturn
 
-_log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 _FATAL_LOG_TIMEOUT_S: Final = 1.0
 
 
@@ -17,7 +17,7 @@ def abort_process(operation: str, error: BaseException) -> NoReturn:
     exit_timer = threading.Timer(_FATAL_LOG_TIMEOUT_S, os._exit, (1,))
     exit_timer.daemon = True
     exit_timer.start()
-    _log.critical("fatal error, stopping the node: %s", operation, exc_info=error)
+    logger.critical("fatal error, stopping the node: %s", operation, exc_info=error)
     for handler in (*logging.getLogger().handlers, *logging.getLogger("discovery").handlers):
         handler.flush()
     os._exit(1)

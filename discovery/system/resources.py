@@ -18,7 +18,7 @@ from typing import Final
 from discovery import limits
 from discovery.conditions import Condition
 
-log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 
 HTTP_SHARE: Final = 1 / 2
 WAITING_SHARE: Final = HTTP_SHARE * 3 / 4  # the other HTTP connections serve /healthz, heartbeats and writes
@@ -87,7 +87,7 @@ def require_spare_file() -> None:
 def report(what: str) -> None:
     """Raise the condition ``files`` for a while. ``what`` is as in :class:`Condition`, and one of a few texts."""
     if what not in _reported_s:
-        log.warning("local resources are running short: this host %s", what)
+        logger.warning("local resources are running short: this host %s", what)
     _reported_s[what] = time.monotonic()
 
 

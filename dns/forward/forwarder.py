@@ -27,7 +27,7 @@ from discovery.dns.protocol import codes
 from discovery.dns.protocol.name import Labels
 from discovery.dns.protocol.sections import Response
 
-log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 
 STAGGER_S: Final = 0.25
 RETRY_S: Final = 1.0
@@ -455,7 +455,7 @@ class Forwarder:
             try:
                 callback(response)
             except Exception:  # one failing callback must not affect the others
-                log.exception("internal error while delivering a forwarded response", extra={"client": client})
+                logger.exception("internal error while delivering a forwarded response", extra={"client": client})
 
     # Timers
 

@@ -53,7 +53,7 @@ from discovery.feed import frames
 from discovery.naming import private_names
 from discovery.system import file_changes
 
-log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 _RCODE_AT: Final = 1  # both offsets are relative to the end of the ID
@@ -185,7 +185,7 @@ class ForwardHandler:
         except QueryRejected:
             return None
         except Exception:
-            log.exception(
+            logger.exception(
                 "internal error while forwarding a query",
                 extra={"packet": packet[:512].hex()},
             )
@@ -436,10 +436,10 @@ def _build_pools(
             zones.setdefault(name.from_text(split(entry)[0]), {})
         try:
             for problem in read_resolv_conf(path)[1] if path else ():
-                log.warning("ignoring invalid DNS upstream", extra={"upstream": entry, "error": problem})
+                logger.warning("ignoring invalid DNS upstream", extra={"upstream": entry, "error": problem})
             targets = parse_excluding_self(entry, listen)
         except InvalidTarget as error:  # a resolv.conf that is unreadable or lists no servers
-            log.error("ignoring invalid DNS upstream", extra={"upstream": entry, "error": str(error)})
+            logger.error("ignoring invalid DNS upstream", extra={"upstream": entry, "error": str(error)})
             continue
         for target in targets:
             address = (target.host, target.port)

@@ -17,7 +17,7 @@ from discovery.dns.forward.forwarder import Attempt, Forwarder
 from discovery.dns.forward.upstreams import Random, Upstream
 from discovery.dns.transport.loop import READ, WRITE, Loop
 
-log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 
 _PORT_MIN: Final = 1024
 _PORTS: Final = 65536 - _PORT_MIN
@@ -104,7 +104,7 @@ class SocketTransport:
         try:
             self.receiver.received(attempt, packet, self._clock())
         except Exception:
-            log.exception(
+            logger.exception(
                 "internal error while handling an upstream response",
                 extra={"packet": packet[:512].hex()},
             )

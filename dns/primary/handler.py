@@ -35,7 +35,7 @@ from discovery.dns.zone.catalog import Origin, Zone
 from discovery.security.tsig_keyfile import InvalidKeyFile, Key, load
 from discovery.system import file_changes
 
-log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 
 SLICE_S: Final = 0.001
 _STEPS_PER_CLOCK_CHECK: Final = 8
@@ -76,7 +76,7 @@ class KeyFiles:
         try:
             self.keys[name] = load(name, path)
         except InvalidKeyFile as error:
-            log.error("cannot load TSIG key file", extra={"key": name, "path": path, "error": str(error)})
+            logger.error("cannot load TSIG key file", extra={"key": name, "path": path, "error": str(error)})
 
 
 class ActiveTransfer:
@@ -314,11 +314,11 @@ class TsigHandler:
                 if active.is_abandoned or not connection.has_capacity() or self._clock() >= end:
                     return True
         except JournalOverrun:
-            log.warning("zone transfer aborted: the zone changed too fast to take a snapshot")
+            logger.warning("zone transfer aborted: the zone changed too fast to take a snapshot")
             connection.close()
             return False
         except Exception:
-            log.exception("internal error during a zone transfer")
+            logger.exception("internal error during a zone transfer")
             connection.close()
             return False
         connection.end_push()

@@ -26,7 +26,7 @@ from discovery.dns.zone.catalog import Origin, Zone
 from discovery.feed import frames
 from discovery.model import Instance, Service
 
-log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 
 SLICE_S: Final = 0.001
 PREPARE_S_MAX: Final = limits.VISIBLE_TIMEOUT_S / 2  # the node replaces a worker that is later than that timeout
@@ -189,7 +189,7 @@ class FeedClient:
         try:
             callback(frame.rcode)
         except Exception:  # a failing callback must not stop the worker
-            log.exception("internal error while responding to a DNS update")
+            logger.exception("internal error while responding to a DNS update")
 
     def work(self, slice_s: float = SLICE_S) -> None:
         """Apply frames for about ``slice_s`` seconds. Afterward, :attr:`pending` shows whether any remain."""
@@ -238,7 +238,7 @@ class FeedClient:
     def _disconnect(self, reason: str) -> None:
         if self._sock is None:
             return
-        log.info(
+        logger.info(
             "lost connection to the node process; serving the last known state",
             extra={"reason": reason, "revision": self.revision},
         )
@@ -358,7 +358,7 @@ class FeedClient:
         self._building = None
         self._responder.install(self.zone)
         self.full_syncs += 1
-        log.info("full sync complete", extra={"history": self.history, "revision": self.revision})
+        logger.info("full sync complete", extra={"history": self.history, "revision": self.revision})
         self._ack_due = True
         self.on_full_sync()
 

@@ -17,8 +17,8 @@ from discovery.dns.transport.mmsg import Slots
 from discovery.dns.transport.tcp import MessageHandler
 from discovery.dns.transport.udp import Server
 
-log: Final = logging.getLogger("discovery.dns.queries")
-log.setLevel(logging.INFO)  # the option asks for these lines, whatever `log.level` is
+logger: Final = logging.getLogger("discovery.dns.queries")
+logger.setLevel(logging.INFO)  # the option asks for these lines, whatever `log.level` is
 
 _WINDOW_S: Final = 1.0
 _OPCODE_MASK: Final = 0x7800
@@ -43,7 +43,7 @@ class QueryLog:
         """Return how many of ``count`` responses to log. In each new second, first report how many were skipped."""
         if (now := self._clock()) >= self._window_end:
             if self._skipped:
-                log.info("DNS query log is over its rate limit", extra={"skipped": self._skipped})
+                logger.info("DNS query log is over its rate limit", extra={"skipped": self._skipped})
             self._window_end, self._remaining, self._skipped = now + _WINDOW_S, self._rate, 0
         admitted = min(count, self._remaining)
         self._remaining -= admitted
@@ -122,4 +122,4 @@ def _write(reply: bytes, client: bytes, transport: str) -> None:
     fields |= {"rcode": codes.RCODE_TEXT.get(flags & 0xF, flags & 0xF), "answers": answers}
     if flags & message.TC:
         fields["truncated"] = True
-    log.info("DNS query", extra=fields)
+    logger.info("DNS query", extra=fields)

@@ -45,7 +45,7 @@ from discovery.dns.zone.plan import Group
 from discovery.dns.zone.service import ServiceRoster
 from discovery.dns.zone.settings import DnsSettings
 
-log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 
 _VERSION_NAMES: Final = frozenset({(b"version", b"bind"), (b"version", b"server")})
 _NODE_NAMES: Final = frozenset({(b"id", b"server"), (b"hostname", b"bind")})
@@ -478,7 +478,7 @@ class Responder:
     def _internal_error(self, packet: bytes) -> bytes:
         self.errors += 1
         if self.errors.bit_count() == 1:  # log only at powers of two, so that a flood cannot fill the disk
-            log.exception("internal error while handling a DNS query", extra={"packet": packet[:512].hex()})
+            logger.exception("internal error while handling a DNS query", extra={"packet": packet[:512].hex()})
         return message.error_response(packet, codes.SERVFAIL)
 
     def _general_path(self, packet: bytes, idle_s: float | None) -> bytes | None:

@@ -19,7 +19,7 @@ from typing import Final, Protocol
 from discovery import limits
 from discovery.dns.transport.loop import EXCLUSIVE, READ, WRITE, Loop
 
-log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 
 _LENGTH_BYTES: Final = 2
 _READ_BYTES: Final = 64 * 1024
@@ -130,7 +130,7 @@ class TcpServer:
         """Count and log the exception being handled. It closes one connection and must not stop the worker."""
         self.errors += 1
         if self.errors & (self.errors - 1) == 0:  # log only at powers of two, so that a flood cannot fill the disk
-            log.exception("internal error on a DNS connection; closing it", extra={"client": client})
+            logger.exception("internal error on a DNS connection; closing it", extra={"client": client})
 
     def _evict_idlest(self) -> None:
         """Close the connection that has been idle longest."""

@@ -20,7 +20,7 @@ from discovery.dns.transport.tcp import Connection, TcpServer
 from discovery.security.server_tls import InvalidCertificate, TlsFiles, load_https
 from discovery.system import file_changes
 
-log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 
 _ALPN_PROTOCOLS: Final = ["dot", "h2"]
 _CIPHERS: Final = "ECDHE+AESGCM:ECDHE+CHACHA20"  # for TLS 1.2; HTTP/2 forbids nearly all others (RFC 9113 appendix A)
@@ -52,7 +52,7 @@ class Certificate:
         try:
             context = load_https(self._files, "").server
         except InvalidCertificate as error:
-            log.debug("cannot load TLS certificate: %s", error)
+            logger.debug("cannot load TLS certificate: %s", error)
             return
         context.minimum_version = ssl.TLSVersion.TLSv1_2  # RFC 8310 section 8.2; some resolvers lack TLS 1.3
         context.set_ciphers(_CIPHERS)

@@ -15,7 +15,7 @@ from discovery.dns.transport.loop import READ, Loop
 from discovery.dns.transport.mmsg import Slots
 from discovery.system import socket_keeper
 
-log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 
 BATCH: Final = mmsg.SLOTS
 _BATCHES_PER_EVENT: Final = 4  # about a millisecond; then registry changes, TCP and timers are handled
@@ -159,7 +159,7 @@ class UdpSocket:
         except Exception:
             self.errors += 1
             if self.errors & (self.errors - 1) == 0:  # log only at powers of two, so that a flood cannot fill the disk
-                log.exception("internal error while handling a batch of DNS datagrams")
+                logger.exception("internal error while handling a batch of DNS datagrams")
             return 0
 
     def _on_event(self, events: int) -> None:

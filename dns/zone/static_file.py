@@ -11,7 +11,7 @@ from discovery.dns.zone.settings import DnsSettings
 from discovery.naming import static_records
 from discovery.naming.static_records import StaticRecords
 
-log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 
 
 def read(settings: DnsSettings) -> StaticRecords:
@@ -22,5 +22,5 @@ def read(settings: DnsSettings) -> StaticRecords:
         with open(settings.static_file, "rb") as file:
             return static_records.decode(file.read())
     except (OSError, msgspec.DecodeError) as error:
-        log.error("cannot load the static DNS records; reload the configuration", extra={"error": str(error)})
+        logger.error("cannot load the static DNS records; reload the configuration", extra={"error": str(error)})
         return static_records.NONE

@@ -37,7 +37,7 @@ from discovery.api.http.server import client_of
 if TYPE_CHECKING:
     from discovery.api.envoy.xds.server import Server
 
-log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 HTTP1_RESPONSE: Final = (
@@ -275,7 +275,7 @@ class Connection(asyncio.Protocol):
                 self._notify_writable()
             self._limit_eventless(0 if events else self._eventless + len(data))
         except (H2Error, UnicodeDecodeError) as error:
-            log.info("closing xDS connection from %s after a protocol error: %s", self.peer, error)
+            logger.info("closing xDS connection from %s after a protocol error: %s", self.peer, error)
             self.close()
         self.flush()
 

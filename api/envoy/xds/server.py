@@ -33,7 +33,7 @@ from discovery.registry.agent_directory import AgentDirectory
 from discovery.system import resources
 from discovery.traffic.selection import Position
 
-log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 logging.getLogger("hpack").setLevel(logging.INFO)  # at DEBUG it logs several lines per header
 
 TICK_S: Final = 1.0
@@ -145,7 +145,7 @@ class Server:
         self.refused += 1
         if self.now() - self._refusal_logged_at >= REFUSAL_LOG_INTERVAL_S:
             self._refusal_logged_at = self.now()
-            log.warning("refusing xDS client %s (refusals so far: %d): %s", peer, self.refused, reason)
+            logger.warning("refusing xDS client %s (refusals so far: %d): %s", peer, self.refused, reason)
 
     def remove_connection(self, connection: Connection) -> None:
         """Forget a closed connection."""
@@ -171,7 +171,7 @@ class Server:
             if connection.process_input():
                 self._pending_input[connection] = None
         except Exception:
-            log.exception("internal error in an xDS connection; please report this")
+            logger.exception("internal error in an xDS connection; please report this")
             connection.abort()
         if self._pending_input:
             asyncio.get_running_loop().call_soon(self._process_input)
@@ -250,7 +250,7 @@ class Server:
         except H2Error as error:  # the client closed the stream, and h2 noticed it first
             call.end(GrpcError(Code.UNAVAILABLE, str(error), "gone"))
         except Exception as unexpected:
-            log.exception("internal error in an xDS stream; please report this")
+            logger.exception("internal error in an xDS stream; please report this")
             call.end(GrpcError(Code.INTERNAL, f"internal error ({type(unexpected).__name__}); see the node's log"))
 
     def stream_ended(self, call: GrpcCall, reason: str) -> None:
@@ -261,7 +261,7 @@ class Server:
             del self._stream_counts[call.peer]
         self.ends[reason] += 1
         if reason != "gone":
-            log.info("xDS stream to %s ended: %s", call.peer, reason)
+            logger.info("xDS stream to %s ended: %s", call.peer, reason)
 
     # Timeouts
 

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from discovery.api.envoy.xds.connection import GrpcCall
     from discovery.api.envoy.xds.server import Server
 
-log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 
 JAVA_USER_AGENT: Final = "gRPC Java"
 REASON_CHARS_MAX: Final = 1_000
@@ -105,7 +105,7 @@ class Stream:
         """Log that the client requested a resource that cannot exist, once per stream and type."""
         if kind not in self._reported:
             self._reported.add(kind)
-            log.warning(
+            logger.warning(
                 "xDS client %r (%s) requested the %s %r, which this server does not provide",
                 excerpt(self._node),
                 self._call.peer,
@@ -213,7 +213,7 @@ class Stream:
         if reason == state.last_nack:
             return  # already logged; a resource that changes often would be rejected just as often
         state.last_nack = reason
-        log.warning(
+        logger.warning(
             "Envoy %s (%s) rejected xDS response %s of type %s and keeps its previous configuration: %s",
             excerpt(self._node),
             self._call.peer,

@@ -34,7 +34,7 @@ from discovery.api.schema.codec import excerpt
 from discovery.errors import InvalidInput, Overloaded
 from discovery.traffic.reach import Viewpoint
 
-log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 
 WILDCARD: Final = "*"
 RESOURCES_PER_TURN: Final = 20  # services encoded per event loop iteration
@@ -127,10 +127,10 @@ class EndpointSubscription:
         try:
             query = self._cache.parse(name, self._viewpoint)
         except InvalidInput as error:
-            log.warning("ignoring invalid xDS resource name %r: the name %s", excerpt(name), error.errors[0].rule)
+            logger.warning("ignoring invalid xDS resource name %r: the name %s", excerpt(name), error.errors[0].rule)
             return
         if not self._access.allows("read", AccessTarget(query.namespace, query.service)):
-            log.warning("ignoring xDS resource %r: the client lacks permission to read that service", excerpt(name))
+            logger.warning("ignoring xDS resource %r: the client lacks permission to read that service", excerpt(name))
             return
         resource = self._resources[name] = self._cache.subscribe(name, query, self)
         self._due[resource] = None

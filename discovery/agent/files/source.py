@@ -16,7 +16,7 @@ from discovery.agent.files.model import Definition, Directory, File
 from discovery.config.schema import Config
 from discovery.system import atomic_file, file_changes
 
-log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 
 FILE: Final = "service-files.json"
 SETTLE_S: Final = 5.0
@@ -114,12 +114,12 @@ class Source:
         keys = ", ".join(repr(key[:60]) for key in directory.ignored[:_IGNORED_KEYS_SHOWN])
         for error in directory.errors:
             if error not in known:
-                log.error("invalid service file, keeping its last good definitions: %s", error)
+                logger.error("invalid service file, keeping its last good definitions: %s", error)
         for warning in (*directory.warnings, *settings):
             if warning not in known:
-                log.warning("service file may not work as intended: %s", warning)
+                logger.warning("service file may not work as intended: %s", warning)
         if keys and keys not in known:
-            log.info("ignoring keys in the service files that define no service or check: %s", keys)
+            logger.info("ignoring keys in the service files that define no service or check: %s", keys)
         self._logged = {*directory.errors, *directory.warnings, *settings, keys}
 
     def _read_saved(self) -> _Saved:
@@ -129,7 +129,7 @@ class Source:
         except FileNotFoundError:
             pass
         except (OSError, ValueError, msgspec.MsgspecError) as error:
-            log.warning("cannot read the last good service definitions in %s: %s", self._path, error)
+            logger.warning("cannot read the last good service definitions in %s: %s", self._path, error)
         return _Saved(1)
 
     def _save(self, saved: _Saved) -> None:
@@ -140,4 +140,4 @@ class Source:
                 atomic_file.write(self._path, data, temporary=self._path.with_suffix(".new"))
                 self._on_disk = data
         except OSError as error:
-            log.warning("cannot save the last good service definitions: %s", error)
+            logger.warning("cannot save the last good service definitions: %s", error)

@@ -23,7 +23,7 @@ from discovery.raft.protocol.bootstrap import Announcement
 from discovery.raft.transport.handshake import TAG_BYTES, Dialer, FrameMac, Handshake, Listener, Refused
 from discovery.raft.transport.tls import RECORD_PREFIXES, TlsStream
 
-_log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 _LENGTH: Final = struct.Struct(">I")
 _USER_TIMEOUT_MS: Final = 5_000
 _JOINED_BYTES_MAX: Final = 128 * 1024
@@ -168,7 +168,7 @@ class Connection(asyncio.Protocol):
         else:
             transport.writelines(frames)
         if transport.get_write_buffer_size() > limits.PEER_SEND_BUFFER_BYTES_MAX:
-            _log.warning("send buffer for peer %s is full; reconnecting", self.peer)
+            logger.warning("send buffer for peer %s is full; reconnecting", self.peer)
             transport.abort()
 
     def mark_processed(self) -> None:

@@ -31,7 +31,7 @@ from discovery.raft.transport.tls import TlsStream
 from discovery.security.cert_reloader import CertReloader
 from discovery.syntax import inputs
 
-_log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 _DIAL_TIMEOUT_S: Final = 1.0
 _KEY_QUERY_TIMEOUT_S: Final = 5.0
 _PUBLIC_KEY_BYTES: Final = 32
@@ -309,7 +309,7 @@ class Transport:
         key = peer if peer in self._addresses else ""
         if now - self._warned_at.get(key, -_WARNING_INTERVAL_S) >= _WARNING_INTERVAL_S:
             self._warned_at[key] = now
-            _log.warning("peer connection rejected: %s", text)
+            logger.warning("peer connection rejected: %s", text)
 
     # -- internals ----------------------------------------------------------------------------------------------
 

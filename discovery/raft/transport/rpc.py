@@ -18,7 +18,7 @@ from discovery import limits
 from discovery.errors import InvalidInput, NotFound, OutcomeUnknown, Overloaded, RegistryError, Unavailable, from_code
 from discovery.raft.protocol.messages import AppRequest, AppResponse
 
-_log: Final = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 
 Handler = Callable[[str, bytes], bytes | Awaitable[bytes]]
 """A function (peer, payload) -> response. Work that depends on message order must precede the first ``await``."""
@@ -140,7 +140,7 @@ class Rpc:
 
     def _send_error(self, peer: str, request_id: int, error: Exception) -> None:
         if not isinstance(error, RegistryError):
-            _log.error("internal error while handling a request from peer %s", peer, exc_info=error)
+            logger.error("internal error while handling a request from peer %s", peer, exc_info=error)
             error = InvalidInput(f"internal error in the request handler: {type(error).__name__}")
         self._send(peer, AppResponse(request_id, error.code, error.detail.encode()))
 

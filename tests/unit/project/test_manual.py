@@ -92,7 +92,7 @@ def warning_messages():
             continue
         levels = [part for arg in node.args[:1] for part in branches(arg)]
         below_warning = method == "log" and {*map(ast.unparse, levels)} <= {"logging.INFO", "logging.DEBUG"}
-        if ast.unparse(node.func.value).strip("_") in ("log", "logger") and not below_warning:
+        if ast.unparse(node.func.value) == "logger" and not below_warning:
             text = string_value(node.args[method == "log"])
             messages[re.sub(r"%(\.\d+)?[a-z]", "…", text)] = f"{relative(path)}:{node.lineno}"
     return messages
