@@ -40,8 +40,6 @@ OnFailure = Literal["not_ready", "deregister"]
 CONTAINER_HOST: Final = "container.host"
 """The key of the metadata that names the host of a container's tracker."""
 CONTAINER_NAME: Final = "container.name"
-CONTAINER_ID: Final = "container.id"
-"""The key of the metadata that marks an instance as a container."""
 OWN_SERVICE: Final = ("system", "discovery")
 """Namespace and name of the service whose instances are the nodes themselves."""
 DRILL_NAMESPACE: Final = "drill"

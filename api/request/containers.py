@@ -12,7 +12,7 @@ from discovery.access.acl import AccessTarget
 from discovery.api.request.context import Call
 from discovery.command import Register
 from discovery.errors import Forbidden, NotApplied
-from discovery.model import CONTAINER_ID
+from discovery.traffic.reach import CONTAINER_ID
 
 _LIMIT: Final = "this token is an edge's, and may only keep the containers of its host registered"
 _REMEDY: Final = "use an application's or an operator's token (CLI: --token-file), or run the command on a node"

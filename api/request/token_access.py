@@ -9,9 +9,10 @@ from discovery.access import acl, host_tokens, token_lifecycle
 from discovery.access.acl import EVERYTHING, Access, AccessTarget, Permission
 from discovery.api.request.context import Call
 from discovery.errors import Forbidden
-from discovery.model import CONTAINER_ID, Instance, Token
+from discovery.model import Instance, Token
 from discovery.reserved_keys import edge_keys
 from discovery.reserved_keys.agents import PERMISSION_TARGET
+from discovery.traffic.reach import CONTAINER_ID
 
 AGENT_RULE: Final = f"register:{PERMISSION_TARGET.namespace}/{PERMISSION_TARGET.service}"
 

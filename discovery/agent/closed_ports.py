@@ -15,9 +15,10 @@ from typing import Final
 
 import msgspec
 
-from discovery.model import CONTAINER_ID, OWN_SERVICE, Instance, InstanceRecord, PortFinding, is_host_name
+from discovery.model import OWN_SERVICE, Instance, InstanceRecord, PortFinding, is_host_name
 from discovery.reserved_keys.agents import is_loopback
 from discovery.traffic.marks import port_finding
+from discovery.traffic.reach import CONTAINER_ID
 
 Location = tuple[str, str, str]
 Endpoint = tuple[str, int]

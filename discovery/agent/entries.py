@@ -13,12 +13,13 @@ from typing import Literal, NamedTuple
 import msgspec
 
 from discovery.command import Deregister
-from discovery.model import CONTAINER_ID, OWN_SERVICE, HoldKind, Instance, InstanceRecord
+from discovery.model import OWN_SERVICE, HoldKind, Instance, InstanceRecord
 from discovery.reserved_keys import consul_names, consul_records, core_keys
 from discovery.reserved_keys.agents import is_loopback
 from discovery.reserved_keys.consul_records import LIVENESS, MAINTENANCE, CheckRecord, ServiceRecord
 from discovery.store import Store
 from discovery.traffic.marks import unmarked
+from discovery.traffic.reach import CONTAINER_ID
 
 Kind = Literal["service", "check", "instance"]
 Location = tuple[str, str, str]

@@ -20,6 +20,7 @@ from discovery import limits
 from discovery.syntax import inputs
 
 CONTAINER_ID: Final = "container.id"
+"""The key of the metadata that marks an instance as a container."""
 HOST_ADDRESS: Final = "container.host_address"
 """The key of the metadata with the address of a container's host. It matters if that host has no agent."""
 PUBLISHED: Final = "container.published"

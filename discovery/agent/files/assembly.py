@@ -6,7 +6,7 @@ its last good definitions, and does not affect the other files.
 There is one exception, because a service without its check would always count as healthy. Suppose that ``web.hcl`` is
 valid, but its check is in ``check.hcl``, which is not. ``web`` is then deferred: it is not added, and if it is already
 registered, it loses no check. A check whose ``service_id`` names no service in the files is a *stray*. It could be
-meant for any service, so it holds all that are new or have lost a check.
+meant for any service, so it defers all that are new or have lost a check.
 """
 
 from __future__ import annotations

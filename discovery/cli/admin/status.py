@@ -32,9 +32,9 @@ from discovery.errors import ConfigError
 from discovery.explain import holds, suspects
 from discovery.explain.cluster import ClusterView, Finding, NodeReport, Samples, diagnose, summarize
 from discovery.explain.obstacles import Fleet
-from discovery.model import CONTAINER_ID
 from discovery.retry import server_list
 from discovery.system import dns_probe, threads
+from discovery.traffic.reach import CONTAINER_ID
 
 if TYPE_CHECKING:
     from discovery.cli.setup.firewall.check import Blocked

@@ -15,9 +15,9 @@ from discovery import limits, validation
 from discovery.cli.common import options, output
 from discovery.client import http
 from discovery.client.service_names import Service
-from discovery.model import CONTAINER_HOST, CONTAINER_ID, STATUSES
+from discovery.model import CONTAINER_HOST, STATUSES
 from discovery.naming import environments
-from discovery.traffic.reach import CLUSTER_ADDRESS, HOST_ADDRESS
+from discovery.traffic.reach import CLUSTER_ADDRESS, CONTAINER_ID, HOST_ADDRESS
 
 Filter = Callable[[Mapping[str, Any]], bool]
 

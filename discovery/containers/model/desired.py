@@ -18,8 +18,9 @@ from discovery.containers.model.container import Container
 from discovery.containers.model.labels import ServiceSpec
 from discovery.containers.model.selection import Sources, select_services
 from discovery.errors import FieldError
-from discovery.model import CONTAINER_HOST, CONTAINER_ID, CONTAINER_NAME, Check, Status, is_label
+from discovery.model import CONTAINER_HOST, CONTAINER_NAME, Check, Status, is_label
 from discovery.traffic import projects, reach
+from discovery.traffic.reach import CONTAINER_ID
 
 Key = tuple[str, str, str]
 """Namespace, service and id of an instance."""

@@ -10,12 +10,13 @@ from msgspec.structs import replace
 from discovery import limits, validation
 from discovery.command import ExpectReturn, Failure, Result, SetHold, SetHostMaintenance, SetStatus
 from discovery.errors import FieldError
-from discovery.model import CONTAINER_ID, HoldKind, Instance, InstanceRecord
+from discovery.model import HoldKind, Instance, InstanceRecord
 from discovery.reserved_keys import consul_names, core_keys
 from discovery.store.apply import intents
 from discovery.store.apply.context import ApplyContext, check_revision, invalid
 from discovery.traffic import health, holds
 from discovery.traffic.holds import DRAINS, NO_INTENT, STATUS_OF, Intent
+from discovery.traffic.reach import CONTAINER_ID
 
 
 def set_hold(ctx: ApplyContext, command: SetHold) -> Result:

@@ -14,13 +14,14 @@ from msgspec.structs import replace
 
 from discovery import limits
 from discovery.command import AuditKind, Deregister
-from discovery.model import CONTAINER_ID, HoldKind, Instance, InstanceRecord
+from discovery.model import HoldKind, Instance, InstanceRecord
 from discovery.reserved_keys import core_keys
 from discovery.store.tables.departures import INVOLUNTARY
 from discovery.store.tables.drains import InstanceKey
 from discovery.store.tables.state import Tables
 from discovery.traffic import holds
 from discovery.traffic.holds import DRAINS, NO_INTENT, Absence, Intent
+from discovery.traffic.reach import CONTAINER_ID
 
 
 class Context(Protocol):

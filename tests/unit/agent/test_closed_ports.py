@@ -8,7 +8,8 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.agent.closed_ports import CONFIRM_INTERVAL_S, FLAP_CLOSINGS, FLAP_HOLD_S, ClosedPorts
-from discovery.model import CONTAINER_ID, Instance, InstanceRecord, Port
+from discovery.model import Instance, InstanceRecord, Port
+from discovery.traffic.reach import CONTAINER_ID
 
 OWN = "10.0.0.1"
 WEB = ("default", "web", "a")

@@ -19,10 +19,10 @@ from discovery.command import Deregister, Evict, Failure, Meta, SetHold, Stage, 
 from discovery.consul import parsing
 from discovery.consul.planner import CatalogPlan
 from discovery.consul.scope import AgentScope
-from discovery.model import CONTAINER_ID
 from discovery.reserved_keys.agents import AgentInfo, Caller
 from discovery.reserved_keys.consul_records import NodeRecord
 from discovery.store import Store
+from discovery.traffic.reach import CONTAINER_ID
 from harness.commands import leased
 
 AGENT = AgentInfo("h1", "10.0.0.1", "edge", record="id", boot="boot")

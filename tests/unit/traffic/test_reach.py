@@ -7,7 +7,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from discovery import model
 from discovery.traffic import reach
 from discovery.traffic.hosts import Host, HostNetwork, Hosts, SubnetRoute, seen_from
 from harness.fakes.container_hosts import DOCKER, container, host
@@ -155,10 +154,6 @@ def test_address_that_several_hosts_have_identifies_none():
     network = HostNetwork(addresses=("169.254.1.1",))
     hosts = Hosts([Host("h1", "10.0.0.1", network), Host("h2", "10.0.0.2", network)])
     assert hosts.of_caller("169.254.1.1") is None
-
-
-def test_client_uses_the_key_of_the_model():
-    assert reach.CONTAINER_ID == model.CONTAINER_ID
 
 
 subnets = st.lists(st.sampled_from([DOCKER, "172.17.0.0/24", "172.18.0.0/16", "10.88.0.0/16"]), unique=True)

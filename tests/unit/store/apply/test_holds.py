@@ -24,11 +24,12 @@ from discovery.command import (
     Written,
     encode,
 )
-from discovery.model import CONTAINER_ID, Check, Checks, Mirror, Token, Verdict
+from discovery.model import Check, Checks, Mirror, Token, Verdict
 from discovery.reserved_keys import consul_names, core_keys
 from discovery.store import Store
 from discovery.store.snapshot.writer import NODE_ONLY
 from discovery.traffic import holds, meta_keys
+from discovery.traffic.reach import CONTAINER_ID
 
 WEB = ("default", "web", "web-0")
 COLUMNS = {"drain": 1, "host_drain": 1, "maintenance": 2, "host_maintenance": 3, "weight": 4}
