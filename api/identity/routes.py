@@ -15,7 +15,7 @@ from aiohttp import hdrs, web
 from discovery import limits
 from discovery.access import mesh
 from discovery.access.acl import Access, AccessTarget, parse_rule
-from discovery.api.auth import Authorizer, log, request_token
+from discovery.api.auth import Authorizer, logger, request_token
 from discovery.api.caller import AGENT_TOKEN
 from discovery.api.http.request_guard import RateLimiter
 from discovery.api.identity.audit import IdentityAudit
@@ -100,7 +100,7 @@ async def post(call: Call) -> web.StreamResponse:
         raise
     validity = f"valid for {issued.expires_after / 3600:.3g}h"
     audit.add(call.actor, "issued", f"{namespace}/{service}", validity)
-    log.info("issued the identity %s to %s, %s", issued.id, call.actor, validity)
+    logger.info("issued the identity %s to %s, %s", issued.id, call.actor, validity)
     return call.json_response(issued, UNCACHED_WRITE)
 
 
