@@ -132,7 +132,7 @@ async def test_container_is_not_failed_without_resources(monkeypatch: pytest.Mon
     check, reconciler, tasks = Check("tcp", free_port(), target=HOST, interval_ms=10), Mock(), []
     claim = Mock(container="c1", started_at="now", checks=(check,), status="ready")
     fail_tcp_connections(monkeypatch, errno.ENOBUFS)
-    starter = Mock(start=lambda probing: tasks.append(asyncio.create_task(probing)))
+    starter = Mock(spawn=lambda name, probing: tasks.append(asyncio.create_task(probing)))
     ClaimChecker(reconciler, "n1", Mock(), starter).set_claims("c1", [claim], Mock())
     await until(lambda: tasks[0].done() or uvloop.Loop.create_connection.call_count > 2)
     assert tasks[0].cancel()

@@ -334,7 +334,7 @@ def test_expiry_after_election_does_not_scan_all_renewed_leases():
     assert 10.0 <= now <= 10.0 + 2 / SLOTS_PER_S + EPSILON_S
 
 
-@pytest.mark.parametrize("unsettled", ["held", "checkpointed", "braked"])
+@pytest.mark.parametrize("unsettled", ["evicting", "checkpointed", "braked"])
 def test_renew_all_declines_batch_with_pending_lease(unsettled):
     clocks = lessor(Lease(1, 10_000), Lease(2, 20_000), Lease(3, 30_000))
     getattr(clocks, unsettled).add(3)
@@ -397,13 +397,13 @@ def test_lessor_starts_no_clock_before_its_first_promotion():
     assert len(clocks) == 0
 
 
-@pytest.mark.parametrize("unsettled", ["held", "checkpointed", "braked"])
+@pytest.mark.parametrize("unsettled", ["evicting", "checkpointed", "braked"])
 def test_removal_and_election_end_what_was_pending(unsettled):
     clocks = lessor(Lease(1, 60_000), Lease(2, 60_000))
     getattr(clocks, unsettled).update({1, 2})
     clocks.forget(1)
     assert getattr(clocks, unsettled) == {2}
-    assert clocks.take_checkpoints(40.0, 10) == ([] if unsettled == "held" else [(2, 1, 20_000)])
+    assert clocks.take_checkpoints(40.0, 10) == ([] if unsettled == "evicting" else [(2, 1, 20_000)])
     clocks.promote(40.0, {})
     assert getattr(clocks, unsettled) == set()
     assert clocks.take_checkpoints(100.0, 10) == []

@@ -24,7 +24,7 @@ async def test_first_result_decides_and_later_ones_must_repeat(monkeypatch, resu
         return Mock(status="passing" if remaining.pop(0) == "+" else "critical")
 
     monkeypatch.setattr(Prober, "attempt", attempt)
-    checker = ClaimChecker(reconciler, "h1", Mock(), Mock(start=asyncio.create_task))
+    checker = ClaimChecker(reconciler, "h1", Mock(), Mock(spawn=lambda name, work: asyncio.create_task(work)))
     check = Check("tcp", 80, target="127.0.0.1", interval_ms=1, successes=2, failures=3)
     checker.set_claims("c", [Claim(("default", "web", "c"), "c", "web", "", {}, "ready", (check,))], Mock())
     await until(lambda: len(seen) == len(results))
@@ -45,7 +45,7 @@ async def test_failed_probe_is_a_doubt_until_one_passes_or_the_status_has_change
         return Mock(status="passing" if remaining.pop(0) == "+" else "critical")
 
     monkeypatch.setattr(Prober, "attempt", attempt)
-    checker = ClaimChecker(Mock(), "h1", Mock(), Mock(start=asyncio.create_task))
+    checker = ClaimChecker(Mock(), "h1", Mock(), Mock(spawn=lambda name, work: asyncio.create_task(work)))
     key = ("default", "web", "c")
     check = Check("tcp", 80, target="127.0.0.1", interval_ms=1, failures=3)
     checked = Claim(key, "c", "web", "", {}, "ready", (check,))
