@@ -78,7 +78,7 @@ class LiveNodes(LeaderLoop):
             if member.alive and member.last_contact_ms is not None and member.last_contact_ms < CONTACT_TIMEOUT_S * 1000
         ]
         nodes = frozenset((*reachable, status.node))
-        voters = {member.id for member in status.members if member.role == "voter"}
+        voters = {member.id for member in status.members if member.role != "learner"}
         if 2 * len(voters & nodes) <= len(voters):
             # The fault is then probably its own, so its probes of other hosts would fail, and be committed later.
             self._update(frozenset())

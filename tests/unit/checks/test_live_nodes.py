@@ -11,7 +11,7 @@ import pytest
 from discovery.checks.live_nodes import CONTACT_TIMEOUT_S, KIND, LIST_TTL_S, LiveNodes
 
 
-def member(id, alive=True, contact_ms=10, role="voter"):
+def member(id, alive=True, contact_ms=10, role="follower"):
     return SimpleNamespace(id=id, role=role, alive=alive, last_contact_ms=contact_ms)
 
 
@@ -73,6 +73,15 @@ async def test_dead_or_silent_member_is_omitted(registries):
     ]
     registries[0].live_nodes._broadcast()
     assert registries[0].live_nodes.nodes() == {"n1", "n2", "n3"}
+
+
+async def test_leader_and_one_follower_take_over_the_checks_of_the_third(registries):
+    leader = registries[0]
+    leader.members = [member("n1", role="leader"), member("n2"), member("n3", alive=False)]
+
+    leader.live_nodes._broadcast()
+
+    assert leader.live_nodes.nodes() == {"n1", "n2"}
 
 
 async def test_leader_without_a_majority_takes_over_no_checks(registries):
