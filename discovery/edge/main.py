@@ -301,11 +301,12 @@ class Edge:
         self._replica.conditions += [self._cluster.wall_clock.conditions, self._feed_client.conditions]
         self._frontend.addresses.is_copy = lambda: self._agent_loop.is_duplicate
         self._cluster.conditions = self._reported_conditions
-        self._xds: XdsServer | None = None
-        if settings.xds_fds:
-            from discovery.edge import xds  # only at start-up, and only if xDS is enabled
+        self._xds = self._xds_server(config) if settings.xds_fds else None
 
-            self._xds = xds.create(self._replica, config, self._frontend)
+    def _xds_server(self, config: Config) -> XdsServer:
+        from discovery.edge import xds  # only at start-up, and only if xDS is enabled
+
+        return xds.create(self._replica, config, self._frontend)
 
     def _reported_conditions(self) -> Sequence[Condition]:
         """Return the conditions for a heartbeat. Below their feature level, a node may reject them."""

@@ -202,8 +202,8 @@ async def test_cache_is_bounded_in_bytes(client: Any, registry: Any, monkeypatch
     for name, count in [*counts.items()] * 2:
         assert len(await get(client, f"health/service/{name}?tag=t1")) == 1
         assert len(await get(client, f"health/service/{name}")) == count
-        views = [view for service in cache.services.entries.values() for view in service.views.values()]
-        held = [item for view in views for item in view.values()]
+        variants = [variant for service in cache.services.entries.values() for variant in service.variants.values()]
+        held = [item for variant in variants for item in variant.values()]
         bodies = [
             response.body for service in cache.services.entries.values() for response in service.responses.values()
         ]
