@@ -28,8 +28,6 @@ from discovery.traffic.selection import Profile
 XML: Final = "application/xml"
 LARGE_BYTES: Final = 1024 * 1024  # about 1,000 instances
 LARGE_REUSE_S: Final = 5.0  # so that a stream of changes does not rebuild a large response for every client
-NAMESPACES_MAX: Final = 1_024  # whose instances are kept encoded for the fetches of Eureka clients
-RESPONSES_BYTES_MAX: Final = 32 * 1024 * 1024  # cached responses to those fetches
 
 Build = Callable[[Call, EurekaListing, bool], Awaitable[bytes]]
 """Returns the body of a read, in XML if the last argument is true. Raises NotFound."""
@@ -48,8 +46,8 @@ class _Caches:
     """The caches of a node or edge."""
 
     def __init__(self) -> None:
-        self._listings: Final = SizedCache[tuple[str, bool], EurekaListing](NAMESPACES_MAX)
-        self._responses: Final = SizedCache[object, _Cached](RESPONSES_BYTES_MAX, copies=4)
+        self._listings: Final = SizedCache[tuple[str, bool], EurekaListing](limits.EUREKA_NAMESPACES_MAX)
+        self._responses: Final = SizedCache[object, _Cached](limits.EUREKA_RESPONSES_BYTES_MAX, copies=4)
         self._compressor: Final = Compressor()
 
     async def respond(self, build: Build, call: Call) -> web.StreamResponse:

@@ -32,7 +32,6 @@ from discovery.traffic.reach import Viewpoint
 
 DELTA_S: Final = 180.0  # as in Eureka
 DELETED: Final = "DELETED"
-WITHHELD_BYTES_MAX: Final = 16 * 1024 * 1024  # cached counts of a namespace's instances that hosts cannot reach
 _WITHHELD_BYTES: Final = 300  # a counter, with its place in a dictionary
 _Withheld = tuple[float, dict[str, Counter[str]]]
 """The time of a refresh, and the result of :meth:`EurekaListing.withheld` at that time."""
@@ -95,7 +94,7 @@ class EurekaListing:
         self._source: tuple[weakref.ref[Store], str] | None = None
         self._seen = 0  # the store's revision at the last refresh
         self._refreshed_s = 0.0
-        self._withheld: Final = SizedCache[Viewpoint, _Withheld](WITHHELD_BYTES_MAX)
+        self._withheld: Final = SizedCache[Viewpoint, _Withheld](limits.EUREKA_WITHHELD_BYTES_MAX)
         self._viewpoints: Final[dict[str, Viewpoint | None]] = {}  # by host, at its last read
         self._services_by_id: Final[dict[str, list[str]]] = {}
         self._services_by_vip: Final[dict[str, dict[str, int]]] = {}  # with their numbers of entries that have it

@@ -71,7 +71,7 @@ class PeerManager:
         self.running: tuple[Engine, Driver] | None = None
         self.accepted: set[str] = set()
         """The connected nodes of this cluster. Only their messages reach the engine and the RPC handlers."""
-        self._on_copy = on_copy
+        self.on_copy = on_copy
         self._empty_peers: set[str] = set()  # connected nodes whose data directory belongs to no cluster yet
         self._last_configurations: tuple[Configuration, Configuration] | None = None
         self._stored_identity = members.identity
@@ -132,7 +132,7 @@ class PeerManager:
         """Report a copy whose original still runs. Ignore a recovered one for good, if this cluster has a leader."""
         responded = isinstance(ping.exception(), NotFound | None)  # NotFound: the peer runs, but knows no ping
         if responded and copy.cluster == self._members.identity.cluster:
-            self._on_copy(copy.node, host)
+            self.on_copy(copy.node, host)
         elif responded and self.running is not None and self.running[0].status().leader:
             self._members.ignore_copy(copy)
             self._reevaluate()
