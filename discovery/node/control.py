@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import importlib
 import json
+import math
 import os
 import signal
 import socket
@@ -45,6 +46,7 @@ class SupervisorMessage(msgspec.Struct, frozen=True):
     Args:
         workers: the index and pid of every running DNS worker.
         reload: reload the certificates, and apply these DNS and log settings if there are any.
+        read_at: when the supervisor began to read the configuration for this reload, by the monotonic clock.
         children: the name, start count and restart delay in seconds of each child process.
         reload_error: why the configuration could not be reloaded.
         upgrade_error: why an upgrade could not load the new processes.
@@ -53,6 +55,7 @@ class SupervisorMessage(msgspec.Struct, frozen=True):
 
     workers: WorkerList
     reload: dict[str, Any] | None = None
+    read_at: float = math.inf
     children: ChildList = []
     reload_error: str = ""
     upgrade_error: str = ""
@@ -76,6 +79,7 @@ class Control:
         self._on_records: Callable[[dict[str, Any]], None] = lambda settings: None
         self.children: ChildList = []
         self._supervisor = os.getppid()  # read now: the parent of an orphan is init
+        self._reload_requested_at = 0.0
         self._reloaded = asyncio.Event()
         self._reload_error = ""
         self._upgrade_error = ""
@@ -108,6 +112,7 @@ class Control:
         try:
             async with asyncio.timeout(RELOAD_TIMEOUT_S), self._reloading:
                 self._reloaded.clear()
+                self._reload_requested_at = time.monotonic()
                 os.kill(self._supervisor, signal.SIGHUP)
                 await self._reloaded.wait()
         except TimeoutError:
@@ -191,8 +196,10 @@ class Control:
                 self._reload_error = message.reload_error
             if message.reload is not None:
                 self._on_reload(message.reload)
-                self._reloaded.set()
                 self._may_have_files.set()
+                # A reload that was already under way may have missed the change that the caller wants applied.
+                if message.read_at >= self._reload_requested_at:
+                    self._reloaded.set()
             if message.records is not None:
                 self._on_records(message.records)
 

@@ -37,6 +37,7 @@ class Children:
         node_ready: whether the current node process is serving.
         serves_dns: whether it feeds the DNS workers, which it also does without a quorum.
         serving: the pids of the workers that are serving on the DNS port.
+        read_at: when the last reload began to read the configuration, by the monotonic clock.
         reload_error: why the last reload has failed; empty if it has not. A restarted node process learns it too.
         upgrade_error: why the successors have failed to load; empty if they have not.
         control: the channel to the node process, if it is open.
@@ -63,6 +64,7 @@ class Children:
         self.ready = self.node_ready = self.serves_dns = False
         self.serving: list[int] = []
         self.reload_error = ""
+        self.read_at = 0.0
         self.upgrade_error = ""
         self.control: Channel | None = None
         self.udp_keeper: Final = Keeper()
@@ -242,6 +244,7 @@ class Children:
         statuses = [child.status(time.monotonic()) for child in (self.node, *self.workers, *self.helpers)]
         news = {
             "reload": reload,
+            "read_at": None if reload is None else self.read_at,
             "reload_error": self.reload_error or None,
             "upgrade_error": self.upgrade_error or None,
             "records": records,

@@ -7,6 +7,7 @@ To the node:
 
 * ``{"workers": [[index, pid], …], "children": [[name, starts, restart delay], …]}`` whenever these change.
 * On SIGHUP, the same with ``"reload"``: the new DNS and log settings, or an empty object if they are unchanged.
+  ``"read_at"`` is the monotonic time at which the reading began.
   If the configuration is invalid, ``"reload_error"`` gives the reason, also in later messages until a reload succeeds.
 * After an upgrade has failed to load the new processes, every message has the reason in ``"upgrade_error"``.
 * After a hosts or zone file has changed, the same with ``"records"``: the DNS settings, which name the new snapshot.

@@ -349,6 +349,7 @@ class Supervisor:
     def _start_reading(self) -> None:
         if self._reload_requested:
             self._reload_requested = False
+            self._children.read_at = time.monotonic()
             reread = None
         elif self._reread is not None:  # another reader may have finished since it was requested
             reread = replace(self._reread, contents=self._contents)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import socket
+import time
 from collections.abc import Iterator
 
 import pytest
@@ -66,6 +67,22 @@ def test_fatal_can_be_sent_without_an_event_loop(pair: Pair) -> None:
     supervisor, control = pair
     control.fatal(2, "another node's directory")
     assert received(supervisor) == [{"fatal": {"exit": 2, "text": "another node's directory"}}]
+
+
+async def test_reload_ignores_the_result_of_a_reading_that_began_earlier(pair, monkeypatch):
+    supervisor, control = pair
+    earlier = {"workers": [], "reload": {}, "read_at": time.monotonic() - 1}
+    results = asyncio.Queue()
+    monkeypatch.setattr("os.kill", lambda pid, number: supervisor.sendall(json.dumps(earlier).encode() + b"\n"))
+    control.listen(lambda workers: None, results.put_nowait)
+    request = asyncio.create_task(control.request_reload())
+    await results.get()
+    own = {"workers": [], "reload": {}, "read_at": time.monotonic(), "reload_error": "bad TTL"}
+    await asyncio.sleep(0.01)
+    supervisor.sendall(json.dumps(own).encode() + b"\n")
+    with pytest.raises(ConfigError, match="bad TTL"):
+        await request
+    control.close()
 
 
 async def test_each_reload_waits_for_its_own_result(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
