@@ -479,7 +479,7 @@ class Change(msgspec.Struct, frozen=True, gc=False, array_like=True):
     reason: str = ""
 
 
-class Group(msgspec.Struct, frozen=True, gc=False):
+class ChangeSet(msgspec.Struct, frozen=True, gc=False):
     """All changes of one revision, in order. Watchers, DNS workers and edges receive changes in these units.
 
     ``serial`` is the DNS zone's serial after the changes, and ``time_ms`` is their log time.
@@ -490,6 +490,8 @@ class Group(msgspec.Struct, frozen=True, gc=False):
     time_ms: int
     changes: tuple[Change, ...]
 
+
+Group = ChangeSet  # the released name
 
 EventKind = Literal[
     "registered",

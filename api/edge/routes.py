@@ -12,7 +12,7 @@ from discovery.api.edge.forwarder import Forwarder, require_copy
 from discovery.api.request.context import Call, ServedRegistry
 from discovery.api.request.facts import Fact
 from discovery.api.request.router import Endpoint, Route
-from discovery.model import Group
+from discovery.model import ChangeSet
 from discovery.reserved_keys import edge_keys
 
 
@@ -88,5 +88,5 @@ class KeyReads:
                 if request.transport is not None:
                     request.transport.abort()
 
-    def applied(self, group: Group) -> None:
+    def applied(self, change_set: ChangeSet) -> None:
         """Do nothing: only a new state loses the keys."""

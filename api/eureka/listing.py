@@ -158,16 +158,16 @@ class EurekaListing:
         source = (weakref.ref(store), store.history)
         revision = store.revision
         is_continued = source == self._source and self._seen >= store.floor
-        groups = store.changes_since(self._seen if is_continued else store.floor)
+        change_sets = store.changes_since(self._seen if is_continued else store.floor)
         self._source = None  # until this has finished, in case it is cancelled
         if not is_continued:
             await self._rescan(store, now_s)
-        async for group in in_slices(groups):
-            for change in group.changes:
+        async for change_set in in_slices(change_sets):
+            for change in change_set.changes:
                 if change.resource == "instance" and change.namespace == self._namespace:
                     record = change.record if isinstance(change.record, InstanceRecord) else None
                     self._replace(change.service, change.name, record, now_s)
-                    self.revision = max(self.revision, group.revision)
+                    self.revision = max(self.revision, change_set.revision)
                 elif change.resource == "service" and self._may_hide():  # min_healthy may have changed
                     self.stamp = object()
         self._source = source

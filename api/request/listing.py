@@ -243,7 +243,7 @@ class Listing:
         changed += self._suspects ^ suspects
         former = self._failures
         is_new = not self.can_follow(store)
-        groups = [] if is_new else store.changes_since(self._revision)
+        change_sets = [] if is_new else store.changes_since(self._revision)
         self._failures = failures
         self._suspects = suspects
         self._in_view = in_view
@@ -256,8 +256,9 @@ class Listing:
             after = failures.get(names, {})
             changed += [(*names, id) for id in before | after if before.get(id) is not after.get(id)]
             yield
-        for group in groups:
-            changed += [(each.namespace, each.service, each.name) for each in group.changes if each.resource != "key"]
+        for change_set in change_sets:
+            changes = change_set.changes
+            changed += [(each.namespace, each.service, each.name) for each in changes if each.resource != "key"]
             yield
 
         for namespace, service, id in dict.fromkeys(changed):

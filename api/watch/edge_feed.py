@@ -17,7 +17,7 @@ from discovery.api.watch import compat, encoding
 from discovery.api.watch.encoding import Chunk, Format
 from discovery.errors import Compacted, Overloaded
 from discovery.feed import edge_frames, frames
-from discovery.model import Group, Token
+from discovery.model import ChangeSet, Token
 from discovery.registry.metrics import NodeStats
 from discovery.registry.sized_cache import SizedCache
 from discovery.reserved_keys import edge_keys
@@ -37,26 +37,26 @@ def _converter(store: Store, downgraded: bool) -> Converter:
     return _FOR_EDGES._replace(hides_keys=edge_keys.are_withheld(store.key))
 
 
-class GroupEncoder:
-    """Encoder of groups, each the changes of one revision, as frames. A group is never split across frames."""
+class ChangeSetEncoder:
+    """Encoder of change sets as frames. A change set is never split across frames."""
 
     def __init__(self) -> None:
-        self._oversized = ("", 0)  # the history and the revision of the latest group that fit in no frame
+        self._oversized = ("", 0)  # the history and the revision of the latest change set that fit in no frame
         self._shared: Final[SizedCache[Hashable, list[Chunk]]] = SizedCache(limits.FEED_SHARED_BYTES_MAX)
 
-    def encode(self, store: Store, groups: Sequence[Group], format: Format) -> Iterator[Chunk]:
-        """Yield the frames of the groups. A group that is too large ends the feed, see :meth:`check_resumable`."""
-        part: list[Group] = []
+    def encode(self, store: Store, change_sets: Sequence[ChangeSet], format: Format) -> Iterator[Chunk]:
+        """Yield the frames of the change sets. One that is too large ends the feed, see :meth:`check_resumable`."""
+        part: list[ChangeSet] = []
         size = 0
-        encode_part = self._shared_part if len(groups) > BLOCK else self._encode_part
-        for group in groups:
-            part.append(group)
-            size += len(group.changes)
-            if size >= STEP or group.revision % BLOCK == 0 or group is groups[-1]:
+        encode_part = self._shared_part if len(change_sets) > BLOCK else self._encode_part
+        for change_set in change_sets:
+            part.append(change_set)
+            size += len(change_set.changes)
+            if size >= STEP or change_set.revision % BLOCK == 0 or change_set is change_sets[-1]:
                 yield from encode_part(store, part, format)
                 part, size = [], 0
 
-    def _shared_part(self, store: Store, part: list[Group], format: Format) -> list[Chunk]:
+    def _shared_part(self, store: Store, part: list[ChangeSet], format: Format) -> list[Chunk]:
         """Encode a part once for all edges that catch up at about the same time, as after an outage."""
         shared = self._shared.of(store)
         key = (store.history, part[0].revision, part[-1].revision, format, edge_keys.are_withheld(store.key))
@@ -67,18 +67,18 @@ class GroupEncoder:
             shared.put(key, chunks, sum(len(chunk.data) for chunk in chunks))
         return chunks
 
-    def _encode_part(self, store: Store, part: list[Group], format: Format) -> Iterator[Chunk]:
+    def _encode_part(self, store: Store, part: list[ChangeSet], format: Format) -> Iterator[Chunk]:
         revision = part[-1].revision
         if format.needs_keys and edge_keys.are_withheld(store.key):
             yield Chunk(end_chunk("compacted", compat.OLD_EDGE, format), revision, revision)
             return
         try:
             convert = _converter(store, format.downgraded)
-            frame = edge_frames.groups_frame(store, part, convert, compress=format.compressed)
+            frame = edge_frames.change_sets_frame(store, part, convert, compress=format.compressed)
         except frames.FeedError:
             if len(part) > 1:
-                for group in part:
-                    yield from self._encode_part(store, [group], format)
+                for change_set in part:
+                    yield from self._encode_part(store, [change_set], format)
                 return
             self._oversized = (store.history, revision)
             yield Chunk(end_chunk("compacted", _OVERSIZED.format(revision), format), revision, revision)

@@ -15,7 +15,7 @@ import msgspec
 
 from discovery.api.schema import codec, views
 from discovery.checks.redaction import public_value
-from discovery.model import Change, Group, Instance, InstanceRecord, KeyRecord, Lease, ServiceRecord, lease_text
+from discovery.model import Change, ChangeSet, Instance, InstanceRecord, KeyRecord, Lease, ServiceRecord, lease_text
 from discovery.naming import sites
 from discovery.registry.topics import Topic
 from discovery.reserved_keys import own_keys
@@ -153,21 +153,21 @@ def _as_sent(topic: Topic, change: Change) -> Change | SiteChange:
     return change
 
 
-def changes_of_groups(topic: Topic, groups: Iterable[Group]) -> Iterator[_Item]:
-    """Yield (revision, change, more) for each change of the topic. A group holds the changes of one revision.
+def changes_of_topic(topic: Topic, change_sets: Iterable[ChangeSet]) -> Iterator[_Item]:
+    """Yield (revision, change, more) for each change of the topic.
 
     ``more`` is false on the last change of a revision. ``None`` marks a point to pause after many changes were skipped.
     """
     scanned = 0
-    for group in groups:
-        matching = [change for change in group.changes if matches(topic, change)]
-        scanned += len(group.changes)
+    for change_set in change_sets:
+        matching = [change for change in change_set.changes if matches(topic, change)]
+        scanned += len(change_set.changes)
         if not matching and scanned >= SCAN_STEP:
             scanned = 0
             yield None
         last = len(matching) - 1
         for position, change in enumerate(matching):
-            yield group.revision, _as_sent(topic, change), position < last
+            yield change_set.revision, _as_sent(topic, change), position < last
 
 
 def changes_of_state(topic: Topic, entries: Sequence[Entry]) -> Iterator[_Item]:

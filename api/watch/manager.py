@@ -1,6 +1,6 @@
-"""All watches of a node: routes each revision to the affected watch groups and runs them in short time slices.
+"""All watches of a node: routes each revision to the affected fanouts and runs them in short time slices.
 
-A watch group holds the watchers of one topic in one format. A ``Group`` holds the changes of one revision.
+A fanout serves the watchers of one topic in one format.
 
 However many clients watch, a slice blocks the event loop for at most ``SLICE_S``. Registrations, heartbeats and Raft
 messages run between slices.
@@ -22,10 +22,10 @@ from discovery import limits
 from discovery.api.http.server import Connection
 from discovery.api.watch import edge_feed, encoding
 from discovery.api.watch.encoding import ChangeEncoder, Chunk, ConsulNames, Format
-from discovery.api.watch.group import WatchGroup
+from discovery.api.watch.fanout import Fanout
 from discovery.api.watch.initial_state import InitialState
 from discovery.api.watch.watcher import SLOW, Watcher
-from discovery.model import Group
+from discovery.model import ChangeSet
 from discovery.registry.metrics import NodeStats
 from discovery.registry.topics import Topic, TopicIndex, index_of
 from discovery.registry.waiters import ChangeNotifier
@@ -66,14 +66,14 @@ class WatchManager:
         self.blocked: Final[dict[Watcher, None]] = {}
         self.ended: Final[Counter[str]] = Counter()
         self.files: Final = edge_feed.StateFiles(now)
-        self.feed_encoder: Final = edge_feed.GroupEncoder()
+        self.feed_encoder: Final = edge_feed.ChangeSetEncoder()
         self.count = 0
         self._backlog_bytes = 0
         self._node: Final = node
-        self._topics: TopicIndex[WatchGroup] = TopicIndex()
-        self._groups: Final[dict[tuple[Topic, Format], WatchGroup]] = {}
-        self._busy: Final[dict[WatchGroup, None]] = {}
-        self._paused: Final[dict[WatchGroup, asyncio.TimerHandle]] = {}
+        self._topics: TopicIndex[Fanout] = TopicIndex()
+        self._fanouts: Final[dict[tuple[Topic, Format], Fanout]] = {}
+        self._busy: Final[dict[Fanout, None]] = {}
+        self._paused: Final[dict[Fanout, asyncio.TimerHandle]] = {}
         self._feeds: Final[dict[str, dict[Watcher, None]]] = {}  # by the IP address of the edge
         self._feed_addresses: frozenset[str] | None = None
         self._large_states = 0
@@ -101,9 +101,9 @@ class WatchManager:
         self, topic: Topic, format: Format, connection: Connection, since: int | None, history: str, address: str = ""
     ) -> Iterator[Watcher]:
         """Register a watcher for the duration of the block. ``address`` is the client's, for :meth:`hurry`."""
-        group = self._group_for(topic, format)
-        watcher = Watcher(self, group, connection, since, history)
-        group.users[watcher] = None
+        fanout = self._fanout_for(topic, format)
+        watcher = Watcher(self, fanout, connection, since, history)
+        fanout.users[watcher] = None
         connection.long_poll = connection.stream = watcher
         self.count += 1
         if format.feed:
@@ -116,9 +116,9 @@ class WatchManager:
             connection.long_poll = connection.stream = None
             watcher.close()
             self.count -= 1
-            del group.users[watcher]
-            if not group.users:
-                self._remove_group(group)
+            del fanout.users[watcher]
+            if not fanout.users:
+                self._remove_fanout(fanout)
             if format.feed:
                 del self._feeds[address][watcher]
                 if not self._feeds[address]:
@@ -130,9 +130,9 @@ class WatchManager:
         feeds = self._feeds.get(address or "", ())
         if len(feeds) <= HURRIED_MAX:
             for watcher in feeds:
-                if not watcher.group.idle:
-                    watcher.group.hurry(watcher)
-                    self._schedule_work(watcher.group)
+                if not watcher.fanout.idle:
+                    watcher.fanout.hurry(watcher)
+                    self._schedule_work(watcher.fanout)
 
     def feed_addresses(self) -> frozenset[str]:
         """Return the IP addresses of the edges that follow this node, as the same object until they change."""
@@ -145,26 +145,26 @@ class WatchManager:
         transports = [watcher.transport for watcher in self._feeds.get(address, ())]
         return [transport for transport in transports if transport is not None]
 
-    def _group_for(self, topic: Topic, format: Format) -> WatchGroup:
-        group = self._groups.get((topic, format))
-        if group is None:
-            group = self._groups[topic, format] = WatchGroup(topic, format, self.encode, self.now)
-            self._topics.add(topic, group)
-        return group
+    def _fanout_for(self, topic: Topic, format: Format) -> Fanout:
+        fanout = self._fanouts.get((topic, format))
+        if fanout is None:
+            fanout = self._fanouts[topic, format] = Fanout(topic, format, self.encode, self.now)
+            self._topics.add(topic, fanout)
+        return fanout
 
-    def _remove_group(self, group: WatchGroup) -> None:
-        del self._groups[group.topic, group.format]
-        self._topics.discard(group.topic, group)
-        self._busy.pop(group, None)
-        self._cancel_pause(group)
-        self._backlog_bytes -= group.bytes
+    def _remove_fanout(self, fanout: Fanout) -> None:
+        del self._fanouts[fanout.topic, fanout.format]
+        self._topics.discard(fanout.topic, fanout)
+        self._busy.pop(fanout, None)
+        self._cancel_pause(fanout)
+        self._backlog_bytes -= fanout.bytes
 
     async def acquire_state(self, watcher: Watcher) -> InitialState | None:
         """Return the current state of the watcher's topic, or ``None`` if the watcher ended while it was queued.
 
         The caller must call :meth:`release_state`. Only a limited number of large states are sent at once.
         """
-        group = watcher.group
+        fanout = watcher.fanout
         while not watcher.end_reason:
             state = self._state_for(watcher)
             has_slot = self._large_states < limits.WATCH_STATES_MAX
@@ -173,7 +173,7 @@ class WatchManager:
                     self._large_states += 1
                 state.readers += 1
                 if state.shared and watcher.own_store is None:
-                    group.state = state
+                    fanout.state = state
                 if state.large:
                     self._large_readers[watcher] = None
                 return state
@@ -184,20 +184,20 @@ class WatchManager:
         return None
 
     def _state_for(self, watcher: Watcher) -> InitialState:
-        group = watcher.group
+        fanout = watcher.fanout
         if watcher.own_store is not None:
-            return InitialState(watcher.own_store(), group.topic, group.format, self.encoder)
-        return self._shared_state(group) or InitialState(self.store, group.topic, group.format, self.encoder)
+            return InitialState(watcher.own_store(), fanout.topic, fanout.format, self.encoder)
+        return self._shared_state(fanout) or InitialState(self.store, fanout.topic, fanout.format, self.encoder)
 
     def release_state(self, watcher: Watcher, state: InitialState) -> None:
         """Release a state after the watcher has read it or ended."""
         self._large_readers.pop(watcher, None)
-        group = watcher.group
+        fanout = watcher.fanout
         state.readers -= 1
         if state.readers:
             return
-        if group.state is state:
-            group.state = None
+        if fanout.state is state:
+            fanout.state = None
         self._large_states -= state.large
         self._wake_queued()
 
@@ -206,42 +206,43 @@ class WatchManager:
         if self._state_queue and self._large_states < limits.WATCH_STATES_MAX:
             next(iter(self._state_queue)).wake()
 
-    def _shared_state(self, group: WatchGroup) -> InitialState | None:
+    def _shared_state(self, fanout: Fanout) -> InitialState | None:
         """Return the state that other watchers are reading, if it is still current."""
-        state = group.state
+        state = fanout.state
         if state is None or state.history != self.store.history:
             return None
-        return state if index_of(self.store, group.topic) <= state.revision else None
+        return state if index_of(self.store, fanout.topic) <= state.revision else None
 
     # Notifications from the registry
 
-    def applied(self, group: Group) -> None:
-        """Queue an applied revision in the watch groups that it affects."""
-        for topic, changes in self._topics.touched(group.changes).items():
-            subset = group if len(changes) == len(group.changes) else structs.replace(group, changes=tuple(changes))
-            for watch_group in self._topics.members[topic]:
-                watch_group.add(subset)
-                self._schedule_work(watch_group)
+    def applied(self, change_set: ChangeSet) -> None:
+        """Queue an applied revision in the fanouts that it affects."""
+        for topic, changes in self._topics.touched(change_set.changes).items():
+            is_whole = len(changes) == len(change_set.changes)
+            subset = change_set if is_whole else structs.replace(change_set, changes=tuple(changes))
+            for fanout in self._topics.members[topic]:
+                fanout.add(subset)
+                self._schedule_work(fanout)
 
     def replaced(self) -> None:
         """Make all watchers resume from the change log of a new store, if they can."""
-        for group in self._groups.values():
-            self._backlog_bytes -= group.bytes
-            group.reset()
+        for fanout in self._fanouts.values():
+            self._backlog_bytes -= fanout.bytes
+            fanout.reset()
 
     def closed(self) -> None:
         """End all watches because the node is shutting down."""
-        for group in list(self._groups.values()):
-            for watcher in list(group.users):
+        for fanout in list(self._fanouts.values()):
+            for watcher in list(fanout.users):
                 watcher.terminate("shutdown", "this node is shutting down; resume on another node")
 
     # Encoding
 
-    def encode(self, topic: Topic, groups: list[Group], format: Format) -> Iterator[Chunk | None]:
+    def encode(self, topic: Topic, change_sets: list[ChangeSet], format: Format) -> Iterator[Chunk | None]:
         """Encode the changes of the topic. ``None`` stands for a step without output."""
         if format.feed:
-            return self.feed_encoder.encode(self.store, groups, format)
-        return encoding.encode_chunks(encoding.changes_of_groups(topic, groups), format, self.encoder)
+            return self.feed_encoder.encode(self.store, change_sets, format)
+        return encoding.encode_chunks(encoding.changes_of_topic(topic, change_sets), format, self.encoder)
 
     def synced(self, revision: int, format: Format) -> Chunk:
         """Encode the message that all changes up to ``revision`` have been sent."""
@@ -257,71 +258,71 @@ class WatchManager:
             else encoding.end_line(revision, reason, detail, format)
         )
 
-    def _progress(self, group: WatchGroup, now: float) -> Chunk | None:
+    def _progress(self, fanout: Fanout, now: float) -> Chunk | None:
         """Return the periodic message, if one is due: the node's status for edges, the revision for quiet watches."""
-        if group.format.feed:
-            last_tokens, group.tokens = group.tokens, self.store.token_table
+        if fanout.format.feed:
+            last_tokens, fanout.tokens = fanout.tokens, self.store.token_table
             return edge_feed.state_chunk(
-                self._node, None if last_tokens is group.tokens else self.store.token_table, group.format, now
+                self._node, None if last_tokens is fanout.tokens else self.store.token_table, fanout.format, now
             )
-        if group.idle and now - group.quiet_since >= limits.WATCH_PROGRESS_S:
-            return encoding.marker("progress", self.store.revision, group.format)
+        if fanout.idle and now - fanout.quiet_since >= limits.WATCH_PROGRESS_S:
+            return encoding.marker("progress", self.store.revision, fanout.format)
         return None
 
     # Work
 
-    def _schedule_work(self, group: WatchGroup) -> None:
-        self._busy[group] = None
+    def _schedule_work(self, fanout: Fanout) -> None:
+        self._busy[fanout] = None
         if not self._work_scheduled:
             self._work_scheduled = True
             asyncio.get_running_loop().call_soon(self._work_slice)
 
     def _work_slice(self) -> None:
-        """Step through the busy groups round-robin for one time slice."""
+        """Step through the busy fanouts round-robin for one time slice."""
         self._work_scheduled = False
         deadline = self.now() + SLICE_S
         for _ in range(STEPS_PER_SLICE):
             if not self._busy or self.now() >= deadline:
                 break
-            group = next(iter(self._busy))
-            del self._busy[group]
-            self._backlog_bytes -= group.bytes
-            if self._step(group):
-                self._busy[group] = None
-            elif not group.idle:
-                self._pause(group)
-            self._backlog_bytes += group.bytes
+            fanout = next(iter(self._busy))
+            del self._busy[fanout]
+            self._backlog_bytes -= fanout.bytes
+            if self._step(fanout):
+                self._busy[fanout] = None
+            elif not fanout.idle:
+                self._pause(fanout)
+            self._backlog_bytes += fanout.bytes
             if self._backlog_bytes > limits.WATCH_BACKLOGS_BYTES_MAX:
                 self._drop_largest_backlog()
         if self._busy:
             self._work_scheduled = True
             asyncio.get_running_loop().call_soon(self._work_slice)
 
-    def _pause(self, group: WatchGroup) -> None:
-        """Continue with a group when its next round may start."""
-        self._cancel_pause(group)
-        delay_s = max(group.wait_s(), TIMER_S_MIN)
-        self._paused[group] = asyncio.get_running_loop().call_later(delay_s, self._schedule_work, group)
+    def _pause(self, fanout: Fanout) -> None:
+        """Continue with a fanout when its next round may start."""
+        self._cancel_pause(fanout)
+        delay_s = max(fanout.wait_s(), TIMER_S_MIN)
+        self._paused[fanout] = asyncio.get_running_loop().call_later(delay_s, self._schedule_work, fanout)
 
-    def _cancel_pause(self, group: WatchGroup) -> None:
-        if (timer := self._paused.pop(group, None)) is not None:
+    def _cancel_pause(self, fanout: Fanout) -> None:
+        if (timer := self._paused.pop(fanout, None)) is not None:
             timer.cancel()
 
-    def _step(self, group: WatchGroup) -> bool:
+    def _step(self, fanout: Fanout) -> bool:
         try:
-            return group.step()
+            return fanout.step()
         except Exception:
             logger.exception(
                 "internal error while sending changes, watchers resume from the change log; please report it"
             )
-            group.reset()
+            fanout.reset()
             return False
 
     def _drop_largest_backlog(self) -> None:
         """Free memory when all backlogs together exceed their limit."""
-        group = max(self._groups.values(), key=lambda candidate: candidate.bytes)
-        self._backlog_bytes -= group.bytes
-        group.drop_backlog()
+        fanout = max(self._fanouts.values(), key=lambda candidate: candidate.bytes)
+        self._backlog_bytes -= fanout.bytes
+        fanout.drop_backlog()
 
     # Timer
 
@@ -333,16 +334,16 @@ class WatchManager:
         """Send progress messages and terminate watchers that do not read. Runs as long as there are watchers."""
         self._ticker = None
         now = self.now()
-        for group in list(self._groups.values()):
-            if group.watchers and (chunk := self._progress(group, now)) is not None:
-                self._backlog_bytes -= group.bytes
-                group.broadcast(chunk)
-                self._backlog_bytes += group.bytes
-                self._schedule_work(group)
+        for fanout in list(self._fanouts.values()):
+            if fanout.watchers and (chunk := self._progress(fanout, now)) is not None:
+                self._backlog_bytes -= fanout.bytes
+                fanout.broadcast(chunk)
+                self._backlog_bytes += fanout.bytes
+                self._schedule_work(fanout)
         for watcher in list(self.blocked):
             others_wait = self._state_queue and watcher in self._large_readers
             limit_s = limits.WATCH_STATE_STALL_S_MAX if others_wait else limits.WATCH_STALL_S_MAX
             if watcher.blocked_since is not None and now - watcher.blocked_since >= limit_s:
                 watcher.terminate(SLOW, f"the client has not read for {limit_s:.0f} s")
-        if self._groups:
+        if self._fanouts:
             self._schedule_tick()

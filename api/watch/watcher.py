@@ -1,7 +1,7 @@
 """One watch: sends the initial state or the missed changes at the client's pace, then every new change.
 
 Nothing is queued for a slow client. It is skipped while its send buffer is full. It then resumes from the backlog that
-it shares with other watchers of the topic (:mod:`.group`), or from the change log, which the node keeps anyway. A
+it shares with other watchers of the topic (:mod:`.fanout`), or from the change log, which the node keeps anyway. A
 client that does not read for too long, or whose changes were compacted, is terminated. The last line gives the reason
 and the revision to resume after.
 """
@@ -17,8 +17,8 @@ from discovery.agent.view import HostView
 from discovery.api.http import read_budget
 from discovery.api.http.server import Connection
 from discovery.api.watch.encoding import CHUNK_BYTES, Chunk
-from discovery.api.watch.group import WatchGroup
-from discovery.model import Change, Group
+from discovery.api.watch.fanout import Fanout
+from discovery.model import Change, ChangeSet
 from discovery.registry.topics import index_of
 from discovery.store import Store
 
@@ -40,7 +40,7 @@ class Watcher:
 
     Attributes:
         revision: all changes up to this one have been written.
-        position: the number of the group's next chunk to write.
+        position: the number of the fanout's next chunk to write.
         own_store: returns the source of the initial state, if that is the host's view.
         view: the view of the host, if a resumed watch gets it as changes.
         end_reason: why the watch ended, or an empty string.
@@ -57,7 +57,7 @@ class Watcher:
         "_wakeup",
         "blocked_since",
         "end_reason",
-        "group",
+        "fanout",
         "own_store",
         "position",
         "revision",
@@ -65,7 +65,7 @@ class Watcher:
     )
 
     def __init__(
-        self, manager: WatchManager, group: WatchGroup, connection: Connection, since: int | None, history: str
+        self, manager: WatchManager, fanout: Fanout, connection: Connection, since: int | None, history: str
     ) -> None:
         self._manager: Final = manager
         self._connection: Final = connection
@@ -75,7 +75,7 @@ class Watcher:
         self._mid_revision = False
         self._joined_at = 0
         self._slow = False
-        self.group: Final = group
+        self.fanout: Final = fanout
         self.own_store: Callable[[], Store] | None = None
         self.view: HostView | None = None
         self.position = 0
@@ -98,12 +98,12 @@ class Watcher:
             self._join()
             await self.sleep()
             await self._catch_up()
-            if self.group.format.feed:  # an edge may also have missed status and token updates
+            if self.fanout.format.feed:  # an edge may also have missed status and token updates
                 self._send_synced()
 
     def _send_synced(self) -> None:
         if not self.end_reason:
-            self._write(self._manager.synced(self.revision, self.group.format))
+            self._write(self._manager.synced(self.revision, self.fanout.format))
 
     # Waiting
 
@@ -143,7 +143,7 @@ class Watcher:
         """Continue writing after the send buffer has drained."""
         self._manager.blocked.pop(self, None)
         self.blocked_since = None
-        if self in self.group.watchers:
+        if self in self.fanout.watchers:
             self.push()
         else:
             self.wake()
@@ -158,10 +158,10 @@ class Watcher:
         """Send the reason as the last message and end the watch."""
         if self.end_reason:
             return
-        logger.info("terminating a watch (topic: %s, reason: %s): %s", " ".join(self.group.topic), reason, detail)
+        logger.info("terminating a watch (topic: %s, reason: %s): %s", " ".join(self.fanout.topic), reason, detail)
         transport = self._connection.transport
         if transport is not None and not transport.is_closing():
-            transport.write(self._manager.end_message(self.revision, reason, detail, self.group.format))
+            transport.write(self._manager.end_message(self.revision, reason, detail, self.fanout.format))
         self._finish(reason)
 
     def end_history(self) -> None:
@@ -172,7 +172,7 @@ class Watcher:
         if not self.end_reason:
             self.end_reason = reason
             self._manager.ended[reason] += 1
-        self.group.leave(self)
+        self.fanout.leave(self)
         self._manager.blocked.pop(self, None)
         self.wake()
 
@@ -203,7 +203,7 @@ class Watcher:
 
     async def _write_all(self, chunks: Iterator[Chunk | None]) -> None:
         """Write chunks at the client's pace and within the read budget, which has a lane for each topic."""
-        read_budget.take_ticket(" ".join(self.group.topic))
+        read_budget.take_ticket(" ".join(self.fanout.topic))
         unsent: list[Chunk] = []
         size = 0
         for chunk in chunks:
@@ -233,25 +233,25 @@ class Watcher:
                 self.terminate(
                     "interrupted", "the client fell behind within a revision; resume after the last complete one"
                 )
-            elif index_of(store, self.group.topic) <= self.revision:
+            elif index_of(store, self.fanout.topic) <= self.revision:
                 self.revision = store.revision
                 return
             else:
                 await self._send_missed(store.changes_since(self.revision)[:CATCH_UP_REVISIONS])
 
-    async def _send_missed(self, groups: list[Group]) -> None:
-        watch_group = self.group
+    async def _send_missed(self, change_sets: list[ChangeSet]) -> None:
+        fanout = self.fanout
         await read_budget.checkpoint()
         if not self.end_reason:
-            await self._write_all(self._manager.encode(watch_group.topic, groups, watch_group.format))
+            await self._write_all(self._manager.encode(fanout.topic, change_sets, fanout.format))
         if not self.end_reason:
-            self.revision = groups[-1].revision
+            self.revision = change_sets[-1].revision
 
     async def _send_corrections(self, changes: list[Change]) -> None:
         """Send changes of the host's view under the revision that the client has."""
         if not self.end_reason:
-            corrections = Group(revision=self.revision, serial=0, time_ms=0, changes=tuple(changes))
-            await self._write_all(self._manager.encode(self.group.topic, [corrections], self.group.format))
+            corrections = ChangeSet(revision=self.revision, serial=0, time_ms=0, changes=tuple(changes))
+            await self._write_all(self._manager.encode(self.fanout.topic, [corrections], self.fanout.format))
 
     def _compacted(self) -> None:
         detail = f"changes after revision {self.revision} were compacted; read the state again"
@@ -260,16 +260,16 @@ class Watcher:
     def _join(self) -> None:
         self._joined_at = self.revision
         self._slow = False
-        self.group.join(self)
+        self.fanout.join(self)
 
     def push(self) -> None:
-        """Write the group's pending chunks until the send buffer is full."""
-        group = self.group
-        while self.position < group.next_position:
+        """Write the fanout's pending chunks until the send buffer is full."""
+        fanout = self.fanout
+        while self.position < fanout.next_position:
             if self.blocked:
-                group.behind[self] = None
+                fanout.behind[self] = None
                 return
-            chunks = group.chunks_from(self.position)
+            chunks = fanout.chunks_from(self.position)
             if not chunks:
                 self._slow = True
                 self.fall_behind()
@@ -277,9 +277,9 @@ class Watcher:
             self.position += len(chunks)
             if new := [chunk for chunk in chunks if chunk.always or chunk.last_revision > self._joined_at]:
                 self._write(*new)
-        group.behind.pop(self, None)
+        fanout.behind.pop(self, None)
 
     def fall_behind(self) -> None:
-        """Leave the group and resume from the change log."""
-        self.group.leave(self)
+        """Leave the fanout and resume from the change log."""
+        self.fanout.leave(self)
         self.wake()

@@ -25,7 +25,7 @@ from discovery.checks.scripts import Scripts
 from discovery.checks.subjects import CheckedConsul, CheckedInstance, Declared, Key, consul_key
 from discovery.errors import RegistryError
 from discovery.feed.frames import Sample
-from discovery.model import CHECK_TYPES, Group, InstanceRecord
+from discovery.model import CHECK_TYPES, ChangeSet, InstanceRecord
 from discovery.registry.waiters import ChangeNotifier
 from discovery.store import Store
 from discovery.system import resources
@@ -208,10 +208,10 @@ class Runner:
 
     # Change notifications
 
-    def applied(self, group: Group) -> None:
-        """Update the scheduler with ``group``, the changes of one revision."""
+    def applied(self, change_set: ChangeSet) -> None:
+        """Update the scheduler with ``change_set``."""
         consul_keys = set()
-        for change in group.changes:
+        for change in change_set.changes:
             if change.resource == "key":
                 if key := self._backend.consul.affected_by(change.name):
                     consul_keys.add(key)

@@ -24,7 +24,7 @@ from discovery.client.service_state import (
     parse_position,
     parse_viewpoint,
 )
-from discovery.client.watch_cursor import Group, WatchCursor, is_progress
+from discovery.client.watch_cursor import Batch, WatchCursor, is_progress
 from discovery.client.watch_state import WatchState
 from discovery.naming import sites
 from discovery.traffic.reach import Viewpoint
@@ -73,7 +73,7 @@ class CacheState(WatchState):
         self._settings = ServiceSettings()
         self._may_lack_callers = False
         query = {**self._query, "sites": "true" if self._with_sites else None}
-        self._cursor = WatchCursor(query, None, self._on_group)
+        self._cursor = WatchCursor(query, None, self._on_batch)
 
     def _fall_back(self) -> bool:
         had_sites = self._with_sites
@@ -102,8 +102,8 @@ class CacheState(WatchState):
         has_own_agent = self._operations.clock() - self._own_agent_heard_at < _OWN_AGENT_S
         return state.as_stale(self._own_agent if has_own_agent else "")
 
-    def _on_group(self, group: Group) -> None:
-        for _, message in group:
+    def _on_batch(self, batch: Batch) -> None:
+        for _, message in batch:
             if message["kind"] == "synced":
                 self._synced = True
             elif message.get("resource") == "instance":
@@ -115,7 +115,7 @@ class CacheState(WatchState):
             elif message.get("resource") == "service" and not self._site_of(message):
                 self._settings = ServiceSettings.from_json(message.get("settings", {}))
                 self._may_lack_callers = not self._server_has_callers
-        if not self._synced or is_progress(group):
+        if not self._synced or is_progress(batch):
             return
 
         needs_sites = self._is_local and bool(self._settings.failover)

@@ -11,7 +11,7 @@ from typing import Final
 from discovery.client.http import FAILOVER_STATUSES, Client, Response, Unreachable
 from discovery.client.problem import format_problem
 from discovery.client.protocol import COMMITTED
-from discovery.client.watch_cursor import Group, GroupHandler, WatchCursor
+from discovery.client.watch_cursor import Batch, BatchHandler, WatchCursor
 from discovery.retry.backoff import retry_delay_s
 
 READ_TIMEOUT_S: Final = 40.0  # a node sends a progress message every 15 s
@@ -28,7 +28,7 @@ class WatchRejected(Exception):
 
 
 class _HandlerError(Exception):
-    """Wraps an OSError from ``on_group``, so that it is not mistaken for a connection error."""
+    """Wraps an OSError from ``on_batch``, so that it is not mistaken for a connection error."""
 
     def __init__(self, error: OSError) -> None:
         super().__init__(error)
@@ -36,12 +36,12 @@ class _HandlerError(Exception):
 
 
 class Watch:
-    """A resumable watch. It delivers changes in *groups*: all changes of one revision.
+    """A resumable watch. It delivers changes in *batches*: all changes of one revision.
 
     Args:
         query: the API query parameters that select what to watch.
         since: the revision to resume after, or ``None`` to start with the current state.
-        on_group: receives each complete group as pairs of raw line and parsed object. Messages of the kinds ``synced``
+        on_batch: receives each complete batch as pairs of raw line and parsed object. Messages of the kinds ``synced``
             and ``progress`` are included.
         sleep: waits for a number of seconds.
         follows_view: also deliver the changes that only the client's host knows. Each new stream repeats them.
@@ -52,7 +52,7 @@ class Watch:
         client: Client,
         query: Mapping[str, object],
         since: int | None,
-        on_group: GroupHandler,
+        on_batch: BatchHandler,
         sleep: Callable[[float], object] = time.sleep,
         *,
         follows_view: bool = False,
@@ -60,13 +60,13 @@ class Watch:
         self._headers = _WITH_VIEW if follows_view else COMMITTED
         self._cursor = WatchCursor(query, since, self._deliver)
         self._client = client
-        self._on_group = on_group
+        self._on_batch = on_batch
         self._sleep = sleep
         self._received = False
 
     @property
     def since(self) -> int | None:
-        """The revision of the last complete group."""
+        """The revision of the last complete batch."""
         return self._cursor.since
 
     def run(self) -> None:
@@ -75,7 +75,7 @@ class Watch:
         Raises:
             Unreachable: no server responded in the first round of attempts.
             WatchRejected: the request is invalid, or its revision has been compacted.
-            OSError: raised by ``on_group``, for example after a broken pipe or on a full disk.
+            OSError: raised by ``on_batch``, for example after a broken pipe or on a full disk.
         """
         ever_connected = False
         failures = 0
@@ -91,7 +91,7 @@ class Watch:
                 self._sleep(retry_delay_s(failures, RETRY_S_MAX))
 
     def _attempt(self) -> None:
-        """Read a stream from the first server that delivers a group. Raises like :meth:`run`."""
+        """Read a stream from the first server that delivers a batch. Raises like :meth:`run`."""
         self._received = False
         try:
             with self._client as client:
@@ -104,7 +104,7 @@ class Watch:
             raise WatchRejected(response)
 
     def _read_stream(self, response: http.client.HTTPResponse) -> bytes:
-        """Deliver each group once it is complete. Until there is one, the client may repeat the request elsewhere."""
+        """Deliver each batch once it is complete. Until there is one, the client may repeat the request elsewhere."""
         self._cursor.start(response.headers.get("X-Registry-History"))
         self._client.set_read_timeout(READ_TIMEOUT_S)
         opened_at = time.monotonic()
@@ -118,9 +118,9 @@ class Watch:
             raise OSError("the stream ended")
         return b""
 
-    def _deliver(self, group: Group) -> None:
+    def _deliver(self, batch: Batch) -> None:
         self._received = True
         try:
-            self._on_group(group)
+            self._on_batch(batch)
         except OSError as error:
             raise _HandlerError(error) from error

@@ -21,7 +21,7 @@ from discovery import limits
 from discovery.client import errors
 from discovery.client.operations import SERVER_TIMEOUT_S, KeyValue, Operations
 from discovery.client.protocol import Operation, Response, Sleep, Stream, Unreachable
-from discovery.client.watch_cursor import Group, WatchCursor, is_progress
+from discovery.client.watch_cursor import Batch, WatchCursor, is_progress
 from discovery.retry import server_list
 from discovery.retry.backoff import RETRY_S_MAX, retry_delay_s
 
@@ -248,16 +248,16 @@ class KeyState(WatchState):
 
     def _restart(self) -> None:
         self._items: dict[str, KeyValue] = {}
-        self._cursor = WatchCursor({"key_prefix": self._prefix}, None, self._on_group)
+        self._cursor = WatchCursor({"key_prefix": self._prefix}, None, self._on_batch)
 
-    def _on_group(self, group: Group) -> None:
-        for _, message in group:
+    def _on_batch(self, batch: Batch) -> None:
+        for _, message in batch:
             if message["kind"] == "synced":
                 self._synced = True
             elif message["kind"] == "put":
                 self._items[message["key"]] = KeyValue.from_json(message)
             elif message["kind"] == "delete":
                 self._items.pop(message["key"], None)
-        if self._synced and not is_progress(group):
+        if self._synced and not is_progress(batch):
             self.current = dict(sorted(self._items.items()))
             self._confirm()

@@ -24,7 +24,7 @@ from discovery.consul.reader import CatalogReader
 from discovery.consul.sessions import SessionReaper
 from discovery.consul.writer import CatalogWriter
 from discovery.errors import ClientError, Conflict, NotFound, RegistryError
-from discovery.model import Change, Group, InstanceRecord
+from discovery.model import Change, ChangeSet, InstanceRecord
 from discovery.registry import host_removal
 from discovery.registry.leader_loop import LeaderLoop, scan_keys
 from discovery.registry.service import Registry
@@ -37,7 +37,7 @@ BATCH_SIZE: Final = 32  # keys processed concurrently, about 2 ms per event loop
 ACTOR: Final = "consul"
 
 
-def _is_planned(group: Group, command: Command | None) -> bool:
+def _is_planned(change_set: ChangeSet, command: Command | None) -> bool:
     """Return whether a revision comes from a catalog plan, which leaves instances in agreement with their checks.
 
     The reaper then need not derive their status again. Only a plan writes a Consul record together with an instance. A
@@ -45,9 +45,9 @@ def _is_planned(group: Group, command: Command | None) -> bool:
     """
     if isinstance(command, Batch) and any(isinstance(change, Register) for change in command.instances):
         return True
-    if len(group.changes) == 1:
+    if len(change_set.changes) == 1:
         return False
-    written = [change for change in group.changes if change.kind == "put"]
+    written = [change for change in change_set.changes if change.kind == "put"]
     has_record = any(
         c.resource == "key" and c.name.startswith((consul_names.SERVICES, consul_names.CHECKS)) for c in written
     )
@@ -87,17 +87,17 @@ class CheckReaper(LeaderLoop):
 
     # Change notifications
 
-    def applied(self, group: Group) -> None:
-        """Queue the checks, instances and sessions affected by ``group``, the changes of one revision."""
-        for change in group.changes:
+    def applied(self, change_set: ChangeSet) -> None:
+        """Queue the checks, instances and sessions affected by ``change_set``."""
+        for change in change_set.changes:
             if change.resource == "key" and change.name.startswith(consul_names.CHECKS):
                 self._agents.key_changed(self._registry.store, change.name, self._clock())
         if not self._registry.lead.ready:
             return
-        if self._sessions.applied(group):
+        if self._sessions.applied(change_set):
             self.wake()
-        is_planned = _is_planned(group, self._registry.store.last_command)
-        for change in group.changes:
+        is_planned = _is_planned(change_set, self._registry.store.last_command)
+        for change in change_set.changes:
             if change.resource == "key" and change.name.startswith((core_keys.ALIVE, consul_names.CHECKS)):
                 self._queue_check(change.name, change.kind == "delete", is_planned)
             elif change.resource == "instance" and change.namespace == consul_names.NAMESPACE:

@@ -21,7 +21,7 @@ from typing import Final
 from discovery import limits
 from discovery.consul.cache import CatalogCache, cache_key
 from discovery.consul.scans import NODE, Scans, Subject
-from discovery.model import Change, Group, Instance, InstanceRecord, KeyRecord
+from discovery.model import Change, ChangeSet, Instance, InstanceRecord, KeyRecord
 from discovery.naming import sites
 from discovery.registry import topics
 from discovery.registry.topics import Topic, index_of
@@ -264,9 +264,9 @@ class CatalogIndex:
         if pointer is None or pointer.value != service_pointer(record):
             self._unindexed.setdefault(record.node, set()).add((record.label, instance_of(record)))
 
-    def applied(self, group: Group) -> None:
+    def applied(self, change_set: ChangeSet) -> None:
         """Note what a revision affects, and wake the queries that wait for it."""
-        if group.revision == self._revision + 1 and not affects_catalog(group):
+        if change_set.revision == self._revision + 1 and not affects_catalog(change_set):
             self._revision += 1
         else:
             self._catch_up()
@@ -285,11 +285,11 @@ class CatalogIndex:
         was_reset = self._revision < store.floor
         if was_reset:
             self._reset(store)
-        for group in store.changes_since(self._revision):
-            if _edits_service_ids(group):  # a lost key does not show which service it belonged to
-                self._reset(store, group.revision)
+        for change_set in store.changes_since(self._revision):
+            if _edits_service_ids(change_set):  # a lost key does not show which service it belonged to
+                self._reset(store, change_set.revision)
                 was_reset = True
-            self._read(store, group)
+            self._read(store, change_set)
         self._revision = store.revision
         while self._nodes_due:  # once for each node, however often the log mentions it
             self._mark_services_on(store, *self._nodes_due.popitem())
@@ -316,10 +316,10 @@ class CatalogIndex:
     # What a change affects. The store may be ahead of the change. A service that has moved or vanished since then
     # has a later change, so the resulting indexes are the same.
 
-    def _read(self, store: Store, group: Group) -> None:
-        revision = group.revision
+    def _read(self, store: Store, change_set: ChangeSet) -> None:
+        revision = change_set.revision
         instances: set[tuple[str, str]] = set()
-        for change in group.changes:
+        for change in change_set.changes:
             if change.resource == "key":
                 self._key_changed(store, change, revision, instances)
             elif change.namespace == consul_names.NAMESPACE:
@@ -472,14 +472,14 @@ def _stored_node(store: Store, name: str) -> KeyRecord | None:
     return store.key(core_keys.key(core_keys.NODES, name))
 
 
-def _edits_service_ids(group: Group) -> bool:
+def _edits_service_ids(change_set: ChangeSet) -> bool:
     """Return whether a revision deletes or overwrites service ID keys without changing as many service records."""
     excess = 0
-    for change in group.changes:
+    for change in change_set.changes:
         if change.name.startswith(consul_names.SERVICES):
             excess -= 1
         elif change.name.startswith(consul_names.SERVICE_IDS):
-            excess += not isinstance(change.record, KeyRecord) or change.record.create_revision != group.revision
+            excess += not isinstance(change.record, KeyRecord) or change.record.create_revision != change_set.revision
     return excess > 0
 
 

@@ -25,7 +25,7 @@ from discovery.consul import agent_membership
 from discovery.consul.plan import Plan, Write, commit_keys
 from discovery.errors import ClientError, Overloaded, PreconditionFailed, RegistryError, TooLarge
 from discovery.lease.ids import new_lease_id
-from discovery.model import Change, Group, KeyRecord
+from discovery.model import Change, ChangeSet, KeyRecord
 from discovery.registry.leader_loop import scan_keys
 from discovery.reserved_keys import consul_names, core_keys, kv_entry
 from discovery.reserved_keys.agents import LIVENESS_CHECK, TTL_MS
@@ -210,9 +210,9 @@ class SessionReaper:
         for table in (self._watchers, self._watched, self._nodes, self._unreachable_at, self.due):
             table.clear()
 
-    def applied(self, group: Group) -> bool:
-        """Queue the sessions affected by ``group``, the changes of one revision. Return whether any session is due."""
-        for change in group.changes:
+    def applied(self, change_set: ChangeSet) -> bool:
+        """Queue the sessions affected by ``change_set``. Return whether any session is due."""
+        for change in change_set.changes:
             if change.resource == "key":
                 self._on_key_change(change)
         return bool(self.due)

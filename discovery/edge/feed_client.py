@@ -323,7 +323,7 @@ class FeedClient:
 
     def _handle_frame(self, frame: edge_frames.Frame, transit: Transit) -> None:
         match frame:
-            case edge_frames.Groups():
+            case edge_frames.ChangeSets():
                 self._apply(frame)
             case edge_frames.State():
                 delay_s = transit.delay_s(frame.clock_ms, asyncio.get_running_loop().time())
@@ -334,7 +334,7 @@ class FeedClient:
             case edge_frames.End():
                 raise FollowError(frame.detail)
 
-    def _apply(self, frame: edge_frames.Groups) -> None:
+    def _apply(self, frame: edge_frames.ChangeSets) -> None:
         self._replica.note_receiving()
         try:
             self._replica.apply(frame)

@@ -31,7 +31,7 @@ from discovery.registry.readiness import ALL, Problem
 from discovery.registry.waiters import ChangeNotifier
 from discovery.reserved_keys import edge_keys
 from discovery.store import Store
-from discovery.store.replica import groups
+from discovery.store.replica import change_sets
 from discovery.store.snapshot.writer import without_keys
 
 CATCH_UP_S_MAX: Final = 4.0  # long enough to switch to another node, or to load the state after a restore
@@ -100,16 +100,16 @@ class Replica:
         self.hub.set_store(store, view_format=view_format)
         self.publish_freshness()
 
-    def apply(self, frame: edge_frames.Groups) -> None:
+    def apply(self, frame: edge_frames.ChangeSets) -> None:
         """Apply the next revisions. After CorruptData, the caller must install a new state."""
-        received = list(groups(frame.rows))
+        received = list(change_sets(frame.rows))
         if edge_keys.are_missing(self.store.key):
             received = list(map(without_keys, received))  # the setting may have been changed and changed back
-        elif any(change.name == edge_keys.MARKER for group in received for change in group.changes):
+        elif any(change.name == edge_keys.MARKER for change_set in received for change in change_set.changes):
             raise CorruptData(_KEYS_CHANGED)
-        for group in self.store.follow(received, frame.side_data):
-            self.hub.publish(group)
-            self.waiting.applied(group)
+        for change_set in self.store.follow(received, frame.side_data):
+            self.hub.publish(change_set)
+            self.waiting.applied(change_set)
         if not self.has_right_keys:
             raise CorruptData(_KEYS_CHANGED)
 

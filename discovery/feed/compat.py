@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from discovery import feature_levels
 from discovery.feed import consul_keys, frames
-from discovery.model import Checks, Group, Instance, InstanceRecord, host_name
+from discovery.model import ChangeSet, Checks, Instance, InstanceRecord, host_name
 from discovery.naming import sites
 from discovery.reserved_keys import consul_names
 
@@ -25,12 +25,12 @@ _PLACEHOLDER_LABEL: Final = "unsupported"
 _PLACEHOLDER_ADDRESSES: Final = ("192.0.2.1",)  # reserved by RFC 5737; a real one could match a local host
 
 
-def changes_frame(group: Group, format: int) -> bytes | None:
+def changes_frame(change_set: ChangeSet, format: int) -> bytes | None:
     """Encode a revision like :func:`frames.changes_frame`, for a worker of any view format."""
     if format >= _FORMAT_WITH_MIRRORS:
-        return frames.changes_frame(group)
-    changes = tuple([_change_to_format(change, format) for change in frames.view_changes(group.changes)])
-    return frames.encode(frames.Changes(group.revision, group.serial, changes)) if changes else None
+        return frames.changes_frame(change_set)
+    changes = tuple([_change_to_format(change, format) for change in frames.view_changes(change_set.changes)])
+    return frames.encode(frames.Changes(change_set.revision, change_set.serial, changes)) if changes else None
 
 
 def servable(records: Iterable[InstanceRecord], format: int) -> Iterable[InstanceRecord]:

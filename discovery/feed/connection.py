@@ -47,9 +47,9 @@ def kernel_pid(sock: socket.socket) -> int:
 
 def last_dns_revision(store: Store) -> int:
     """Return the last revision that changed the DNS view."""
-    for group in reversed(store.changes_since(store.floor)):
-        if frames.view_changes(group.changes):
-            return group.revision
+    for change_set in reversed(store.changes_since(store.floor)):
+        if frames.view_changes(change_set.changes):
+            return change_set.revision
     return store.floor
 
 
@@ -292,8 +292,8 @@ class WorkerConnection(asyncio.Protocol):
 
     def _resume(self, store: Store) -> bool:
         try:
-            groups = store.changes_since(self.revision)
-            changes = [(group.revision, compat.changes_frame(group, self.format)) for group in groups]
+            change_sets = store.changes_since(self.revision)
+            changes = [(each.revision, compat.changes_frame(each, self.format)) for each in change_sets]
         except (Compacted, Unavailable, frames.FeedError):  # FeedError: one revision does not fit in a frame
             return False
         self._send(frames.encode(frames.Resume(store.history, self.revision, self.format)))

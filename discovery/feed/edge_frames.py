@@ -4,8 +4,8 @@ An edge keeps a copy of the registry outside the Raft cluster. A full state is a
 (:mod:`discovery.store.snapshot`) without the sections that only nodes need. An edge stores its state on disk in the
 same format. Frames are length-prefixed msgpack arrays, as in :mod:`discovery.feed.frames`:
 
-* :class:`Groups`: the next revisions, complete and without gaps (a *group* is all changes of one revision);
-* :class:`Compressed`: a large :class:`Groups` frame, for an edge of at least feature level 13;
+* :class:`ChangeSets`: the next revisions, complete and without gaps;
+* :class:`Compressed`: a large :class:`ChangeSets` frame, for an edge of at least feature level 13;
 * :class:`State`: sent when the edge has caught up, and then once a second;
 * :class:`End`: the last frame, if the node has time to give a reason.
 
@@ -24,7 +24,7 @@ import msgspec
 from discovery import limits
 from discovery.errors import CorruptData
 from discovery.feed import frames
-from discovery.model import Group, Token
+from discovery.model import ChangeSet, Token
 from discovery.raft.protocol.status import MemberStatus
 from discovery.store import Snapshot, Store
 from discovery.store.replica import SideData
@@ -44,7 +44,7 @@ _COMPRESSION_LEVEL: Final = 1  # compresses to a fifth; higher levels save only 
 _CHUNK_BYTES: Final = 256 * 1024
 
 
-class Groups(msgspec.Struct, frozen=True, array_like=True, tag="groups"):
+class ChangeSets(msgspec.Struct, frozen=True, array_like=True, tag="change_sets"):
     """The changes of one or more revisions, in order, with the related events and lease data (``side_data``)."""
 
     rows: tuple[ChangeRow, ...]
@@ -82,16 +82,16 @@ class End(msgspec.Struct, frozen=True, array_like=True, tag="end"):
     detail: str
 
 
-Frame = Groups | State | End
+Frame = ChangeSets | State | End
 _decoder: Final[msgspec.msgpack.Decoder[Frame | Compressed]] = msgspec.msgpack.Decoder(Frame | Compressed)
 _inner_decoder: Final[msgspec.msgpack.Decoder[Frame]] = msgspec.msgpack.Decoder(Frame)
 
 
-def groups_frame(
-    store: Store, groups: Sequence[Group], convert: Converter | None = None, *, compress: bool = False
+def change_sets_frame(
+    store: Store, change_sets: Sequence[ChangeSet], convert: Converter | None = None, *, compress: bool = False
 ) -> bytes:
-    """Encode a :class:`Groups` frame. Raises FeedError if it is too large."""
-    frame = frames.encode(Groups(tuple(change_rows(groups, convert)), store.beside(groups)))
+    """Encode a :class:`ChangeSets` frame. Raises FeedError if it is too large."""
+    frame = frames.encode(ChangeSets(tuple(change_rows(change_sets, convert)), store.beside(change_sets)))
     if compress and _UNCOMPRESSED_BYTES_MAX < len(frame) <= _COMPRESSED_BYTES_MAX:
         return frames.encode(Compressed(zlib.compress(frame[frames.LENGTH_BYTES :], _COMPRESSION_LEVEL)))
     return frame

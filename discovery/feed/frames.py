@@ -50,7 +50,7 @@ import msgspec
 
 from discovery import limits
 from discovery.feed import consul_keys
-from discovery.model import Change, Group, Instance, InstanceRecord, KeyRecord, ServiceRecord
+from discovery.model import Change, ChangeSet, Instance, InstanceRecord, KeyRecord, ServiceRecord
 
 PROTOCOL: Final = 1
 FORMAT: Final = 5
@@ -351,10 +351,10 @@ def key_record(spec: Instance) -> InstanceRecord:
     return InstanceRecord(spec, 0, 1, 1, 1)
 
 
-def changes_frame(group: Group) -> bytes | None:
+def changes_frame(change_set: ChangeSet) -> bytes | None:
     """Encode the :class:`Changes` frame of one revision. Return ``None`` if the revision does not affect DNS."""
-    changes = view_changes(group.changes)
-    return encode(Changes(group.revision, group.serial, changes)) if changes else None
+    changes = view_changes(change_set.changes)
+    return encode(Changes(change_set.revision, change_set.serial, changes)) if changes else None
 
 
 def full_view(begin: Begin, instances: Iterable[InstanceRecord], services: Sequence[ServiceRecord]) -> Iterator[bytes]:

@@ -29,7 +29,7 @@ from discovery.conditions import SILENT_WORKER, Condition
 from discovery.feed import compat, consul_keys, frames, silence
 from discovery.feed.connection import WorkerConnection, kernel_pid, last_dns_revision, reject_update, resolve_waiter
 from discovery.mappings import changed_keys
-from discovery.model import Group, Instance, InstanceRecord
+from discovery.model import ChangeSet, Instance, InstanceRecord
 from discovery.store import Store
 from discovery.traffic.hosts import Host
 
@@ -191,28 +191,28 @@ class FeedHub:
             self._sync(connection)
         self._wake_waiters()
 
-    def publish(self, group: Group) -> None:
+    def publish(self, change_set: ChangeSet) -> None:
         """Send the changes of a newly applied revision to all workers."""
         store = self._store
         if store is None:
             return
         try:
-            frame = frames.changes_frame(group)
+            frame = frames.changes_frame(change_set)
         except frames.FeedError:
             self._sync_all(store)  # too large for one frame: send every worker a full view
             return
         if frame is None:
             return
 
-        self._dns_revision = group.revision
+        self._dns_revision = change_set.revision
         for connection in self._connections:
             if connection.phase == "waiting":  # the node had no state for it, or an older one than its view
                 self._sync(connection)
             elif connection.format == frames.FORMAT:
-                connection.publish(group.revision, frame)
+                connection.publish(change_set.revision, frame)
             else:
-                converted = compat.changes_frame(group, connection.format)
-                connection.publish(group.revision, converted or frame)
+                converted = compat.changes_frame(change_set, connection.format)
+                connection.publish(change_set.revision, converted or frame)
 
         # A check that is already scheduled before this revision's deadline is enough.
         if self._timer is None or self._timer_at > self.clock() + limits.VISIBLE_TIMEOUT_S:

@@ -20,7 +20,7 @@ from discovery import feature_levels, limits
 from discovery.command import Batch, Guards, Put
 from discovery.conditions import Condition
 from discovery.errors import PreconditionFailed, RegistryError
-from discovery.model import Group, KeyRecord
+from discovery.model import ChangeSet, KeyRecord
 from discovery.naming import sites
 from discovery.node.address_plan import Service, candidates, service_of
 from discovery.registry import address_release
@@ -255,11 +255,11 @@ class AddressAllocator(LeaderLoop):
 
     # Change notifications
 
-    def applied(self, group: Group) -> None:
-        """Queue the services in ``group``, the changes of one revision."""
+    def applied(self, change_set: ChangeSet) -> None:
+        """Queue the services in ``change_set``."""
         if not self._lead.ready:
             return
-        for change in group.changes:
+        for change in change_set.changes:
             if change.resource == "key" and change.name in (core_keys.SETTINGS, overlay_blocks.KEY):
                 self.wake()
             elif self._range and (service := service_of(change)) is not None and self._may_have_address(service):

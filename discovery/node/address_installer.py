@@ -19,7 +19,7 @@ from discovery.conditions import Condition
 from discovery.config.schema import Config
 from discovery.containers.model import overlay_files
 from discovery.containers.model.overlay_files import Report, Services, is_recent
-from discovery.model import Group
+from discovery.model import ChangeSet
 from discovery.node.address_plan import AddressPlan, Surroundings
 from discovery.registry.agent_directory import AgentDirectory
 from discovery.reserved_keys import core_keys, service_addresses
@@ -101,13 +101,13 @@ class AddressInstaller:
 
     # Change notifications
 
-    def applied(self, group: Group) -> None:
+    def applied(self, change_set: ChangeSet) -> None:
         """Note the changes of one revision."""
         must_wake = False
-        for change in group.changes:  # every write pays for this loop, so it calls no function of ours
+        for change in change_set.changes:  # every write pays for this loop, so it calls no function of ours
             must_wake |= change.resource == "key" and change.name.startswith(_FOLLOWED_KEYS)
         if self._is_planning and (must_wake or self._plan.by_address):
-            self._plan.applied(group.changes, time.time())
+            self._plan.applied(change_set.changes, time.time())
             must_wake |= self._plan.has_work
         if must_wake:
             self._woken.set()

@@ -9,7 +9,7 @@ from discovery.agent.loop import AgentLoop
 from discovery.agent.reconciler import Reconciler
 from discovery.consul import agent_membership
 from discovery.errors import Conflict, NotApplied
-from discovery.model import Group
+from discovery.model import ChangeSet
 from discovery.node.client_files import ClientFiles
 from discovery.raft.protocol.types import RaftStatus
 from discovery.registry.readiness import Problem
@@ -94,7 +94,7 @@ class NodeAgent:
 
     # Change notifications
 
-    def applied(self, group: Group) -> None:
+    def applied(self, change_set: ChangeSet) -> None:
         """Do nothing: the next heartbeat finds a lost registration."""
 
     def replaced(self) -> None:

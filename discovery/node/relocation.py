@@ -14,7 +14,7 @@ from typing import Final
 
 from discovery import feature_levels, limits
 from discovery.command import Relocate, Relocation
-from discovery.model import Group, InstanceRecord
+from discovery.model import ChangeSet, InstanceRecord
 from discovery.naming import sites
 from discovery.registry.agent_directory import AgentDirectory
 from discovery.registry.leader_loop import LeaderLoop
@@ -100,11 +100,11 @@ class Relocator(LeaderLoop):
 
     # Change notifications
 
-    def applied(self, group: Group) -> None:
-        """Queue the outdated instances in ``group``, the changes of one revision."""
+    def applied(self, change_set: ChangeSet) -> None:
+        """Queue the outdated instances in ``change_set``."""
         if not self._is_active():
             return
-        for change in group.changes:
+        for change in change_set.changes:
             if isinstance(change.record, InstanceRecord) and self._move(change.record):
                 self._due.add((change.namespace, change.service, change.name))
 

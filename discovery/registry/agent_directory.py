@@ -9,7 +9,7 @@ from typing import Final, NamedTuple, Protocol
 
 import msgspec
 
-from discovery.model import Group, Instance, KeyRecord, is_label
+from discovery.model import ChangeSet, Instance, KeyRecord, is_label
 from discovery.registry.waiters import ChangeNotifier
 from discovery.reserved_keys.agents import LIVENESS_CHECK, is_loopback, liveness_key
 from discovery.reserved_keys.core_keys import ALIVE, NODES
@@ -172,9 +172,9 @@ class AgentDirectory:
 
     # Change notifications
 
-    def applied(self, group: Group) -> None:
-        """Index the nodes in ``group``, the changes of one revision."""
-        for change in group.changes:
+    def applied(self, change_set: ChangeSet) -> None:
+        """Index the nodes in ``change_set``."""
+        for change in change_set.changes:
             if change.resource != "key":
                 continue
             if change.name.startswith(NODES):

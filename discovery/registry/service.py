@@ -4,7 +4,7 @@
 clocks and to the *feed*, the stream of changes to the DNS workers. It has no persistent state of its own.
 
 A *history* is the ID of one sequence of revisions. ``store.history`` is empty until the cluster is bootstrapped, and a
-restore replaces it. A *group* is all changes of one revision.
+restore replaces it.
 """
 
 from __future__ import annotations

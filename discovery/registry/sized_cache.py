@@ -90,10 +90,10 @@ def changed_instances(store: Store, service: tuple[str, str], since: int, change
     if store.index_of_service(*service) <= since:
         return set()
     try:
-        groups = store.changes_since(since)
+        change_sets = store.changes_since(since)
     except Compacted:
         return None
-    changes = list(islice((change for group in groups for change in group.changes), changes_max + 1))
+    changes = list(islice((change for change_set in change_sets for change in change_set.changes), changes_max + 1))
     if len(changes) > changes_max:
         return None
     return {each.name for each in changes if each.resource == "instance" and (each.namespace, each.service) == service}

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Protocol
 
 from discovery import limits
-from discovery.model import Group, KeyRecord
+from discovery.model import ChangeSet, KeyRecord
 from discovery.registry.topics import Topic, TopicIndex, index_of
 from discovery.store import Store
 from discovery.store.tables.keyspace import key_scope
@@ -26,8 +26,8 @@ from discovery.store.tables.ledger import KEYS
 class ChangeListener(Protocol):
     """A component that is notified of every revision."""
 
-    def applied(self, group: Group) -> None:
-        """Handle a newly applied revision. ``group`` holds all its changes."""
+    def applied(self, change_set: ChangeSet) -> None:
+        """Handle a newly applied revision. ``change_set`` holds all its changes."""
 
     def replaced(self) -> None:
         """Handle a replacement of the state by a snapshot, a bootstrap or a restore."""
@@ -61,7 +61,7 @@ class Waiter:
             self.future.set_result(False)
 
 
-class WaiterGroup:
+class WaiterSet:
     """The waiters of one client that waits on several topics."""
 
     def __init__(self, waiters: Sequence[Waiter]) -> None:
@@ -73,9 +73,9 @@ class WaiterGroup:
             waiter.close()
 
 
-def affects_catalog(group: Group) -> bool:
+def affects_catalog(change_set: ChangeSet) -> bool:
     """Return false if a revision only changes clients' keys that have no lease."""
-    for change in group.changes:
+    for change in change_set.changes:
         if change.resource != "key" or key_scope(change.name) is not KEYS:
             return True
         if isinstance(change.record, KeyRecord) and change.record.lease:  # it may share that with an instance
@@ -159,11 +159,11 @@ class ChangeNotifier:
 
     # Notifications
 
-    def applied(self, group: Group) -> None:
+    def applied(self, change_set: ChangeSet) -> None:
         """Wake the waiters that a newly applied revision affects, and notify the listeners."""
         if self._topics.members:
-            for topic in self._topics.touched(group.changes):
-                self._collect_due(topic, group.revision)
+            for topic in self._topics.touched(change_set.changes):
+                self._collect_due(topic, change_set.revision)
         if self._floor != (floor := self._store().floor):
             self._floor = floor
             self.recheck()
@@ -171,11 +171,11 @@ class ChangeNotifier:
             self._wake_soon()
         if self._revision_waiters:
             self._wake_revision_waiters()
-        if affects_catalog(group):
+        if affects_catalog(change_set):
             for listener in self.catalog_listeners:
-                listener.applied(group)
+                listener.applied(change_set)
         for listener in self.listeners:
-            listener.applied(group)
+            listener.applied(change_set)
 
     def replaced(self) -> None:
         """Recheck every waiter and notify the listeners after the state was replaced."""

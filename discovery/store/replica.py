@@ -1,6 +1,6 @@
 """Replication to an edge, which applies changes directly instead of commands. No I/O.
 
-A *group* is all changes of one revision. Other effects of a command that readers can see travel as *side data*: events,
+A change set holds only records. Other effects of a command that readers can see travel as *side data*: events,
 the TTLs of referenced leases, and each service's *braked* leases (expired, but kept to preserve ``min_healthy``).
 """
 
@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 
 from discovery.errors import CorruptData
-from discovery.model import Change, Event, Group, Instance, InstanceRecord, KeyRecord, ServiceRecord
+from discovery.model import Change, ChangeSet, Event, Instance, InstanceRecord, KeyRecord, ServiceRecord
 from discovery.store.snapshot.writer import ChangeRow
 from discovery.store.tables.state import Tables
 from discovery.traffic import marks
@@ -29,7 +29,7 @@ BrakeState = tuple[str, str, list[tuple[int, int]]]
 
 
 class SideData(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """The leases, brakes and events that belong to a sequence of change groups.
+    """The leases, brakes and events that belong to a sequence of change sets.
 
     Args:
         events_floor: events up to this revision have been dropped.
@@ -45,11 +45,11 @@ class SideData(msgspec.Struct, frozen=True, gc=False, array_like=True):
     mark_events: tuple[Event, ...] = ()
 
 
-def side_data(tables: Tables, groups: Sequence[Group]) -> SideData:
-    """Collect the side data for ``groups`` from the current state."""
+def side_data(tables: Tables, change_sets: Sequence[ChangeSet]) -> SideData:
+    """Collect the side data for ``change_sets`` from the current state."""
     leases, brakes = {}, {}
-    for group in groups:
-        for change in group.changes:
+    for change_set in change_sets:
+        for change in change_set.changes:
             record = change.record
             key = (change.namespace, change.service)
             brake = tables.brakes.services.get(key)
@@ -59,39 +59,41 @@ def side_data(tables: Tables, groups: Sequence[Group]) -> SideData:
                 leases[record.lease] = tables.leases.records[record.lease].ttl_ms
     held = tuple((*key, held) for key, held in brakes.items())
     granted = tuple(lease for lease in leases if not tables.leases.records[lease].implicit)
-    events = _events(tables, groups)
-    return SideData(tuple(leases.items()), held, events, tables.events.floor, granted, _mark_events(tables, groups))
+    events = _events(tables, change_sets)
+    return SideData(
+        tuple(leases.items()), held, events, tables.events.floor, granted, _mark_events(tables, change_sets)
+    )
 
 
-def _mark_events(tables: Tables, groups: Sequence[Group]) -> tuple[Event, ...]:
-    if not groups:
+def _mark_events(tables: Tables, change_sets: Sequence[ChangeSet]) -> tuple[Event, ...]:
+    if not change_sets:
         return ()
-    later = tables.mark_log.since(groups[0].revision - 1)
-    return tuple(event for event in later if event.revision <= groups[-1].revision)
+    later = tables.mark_log.since(change_sets[0].revision - 1)
+    return tuple(event for event in later if event.revision <= change_sets[-1].revision)
 
 
-def _events(tables: Tables, groups: Sequence[Group]) -> tuple[Event, ...]:
+def _events(tables: Tables, change_sets: Sequence[ChangeSet]) -> tuple[Event, ...]:
     """Return the events of these revisions."""
-    if not groups:
+    if not change_sets:
         return ()
     events = tables.events.events
-    start = bisect_left(events, groups[0].revision, key=_REVISION)
-    end = bisect_right(events, groups[-1].revision, start, key=_REVISION)
+    start = bisect_left(events, change_sets[0].revision, key=_REVISION)
+    end = bisect_right(events, change_sets[-1].revision, start, key=_REVISION)
     return tuple(events[position] for position in range(start, end))
 
 
-def groups(rows: Iterable[ChangeRow]) -> Iterator[Group]:
-    """Rebuild the groups from the output of :func:`discovery.store.snapshot.writer.change_rows`."""
-    for (revision, serial, time_ms), group_rows in groupby(rows, key=lambda row: row[:3]):
-        changes = tuple(Change(*row[3:8], row[8] or row[9] or row[10], row[11]) for row in group_rows)
-        yield Group(revision, serial, time_ms, changes)
+def change_sets(rows: Iterable[ChangeRow]) -> Iterator[ChangeSet]:
+    """Rebuild the change sets from the output of :func:`discovery.store.snapshot.writer.change_rows`."""
+    for (revision, serial, time_ms), revision_rows in groupby(rows, key=lambda row: row[:3]):
+        changes = tuple(Change(*row[3:8], row[8] or row[9] or row[10], row[11]) for row in revision_rows)
+        yield ChangeSet(revision, serial, time_ms, changes)
 
 
-def follow(tables: Tables, groups: Iterable[Group], side: SideData) -> list[Group]:
-    """Apply the next groups, and return them with their records interned.
+def follow(tables: Tables, change_sets: Iterable[ChangeSet], side: SideData) -> list[ChangeSet]:
+    """Apply the next change sets, and return them with their records interned.
 
     Raises:
-        CorruptData: a group is missing or deletes a record that does not exist. The state must then be discarded.
+        CorruptData: a change set is missing or deletes a record that does not exist. The state must then be discarded.
     """
     granted = set(side.granted)
     for lease, ttl_ms in side.leases:
@@ -102,7 +104,7 @@ def follow(tables: Tables, groups: Iterable[Group], side: SideData) -> list[Grou
     tables.events.extend(list(side.events))
     tables.mark_log.extend(side.mark_events)
     applier = _Applier(tables, {lease: None for lease, _ in side.leases})
-    applied = [applier.apply_group(group) for group in groups]
+    applied = [applier.apply_change_set(change_set) for change_set in change_sets]
     for lease in applier.detached:
         if lease in tables.leases.records and not tables.leases.count(lease):
             del tables.leases.records[lease]  # an edge needs only leases with attachments
@@ -124,7 +126,7 @@ def _set_brake(tables: Tables, key: tuple[str, str], held: list[tuple[int, int]]
 
 
 class _Applier:
-    """Applier of change groups. ``detached`` collects the leases that may have lost an attachment."""
+    """Applier of change sets. ``detached`` collects the leases that may have lost an attachment."""
 
     __slots__ = ("detached", "tables")
 
@@ -132,20 +134,22 @@ class _Applier:
         self.tables = tables
         self.detached = detached
 
-    def apply_group(self, group: Group) -> Group:
+    def apply_change_set(self, change_set: ChangeSet) -> ChangeSet:
         tables = self.tables
-        if group.revision != tables.revision + 1:
+        if change_set.revision != tables.revision + 1:
             raise CorruptData(
-                f"revision {group.revision} does not follow revision {tables.revision}: changes are missing"
+                f"revision {change_set.revision} does not follow revision {tables.revision}: changes are missing"
             )
         try:
-            changes = tuple([self._apply(group.revision, change) for change in group.changes])
+            changes = tuple([self._apply(change_set.revision, change) for change in change_set.changes])
         except KeyError as error:
-            raise CorruptData(f"revision {group.revision} deletes a record that does not exist: {error}") from error
-        group = msgspec.structs.replace(group, changes=changes)
-        tables.time_ms = max(tables.time_ms, group.time_ms)
-        tables.commit(group)
-        return group
+            raise CorruptData(
+                f"revision {change_set.revision} deletes a record that does not exist: {error}"
+            ) from error
+        change_set = msgspec.structs.replace(change_set, changes=changes)
+        tables.time_ms = max(tables.time_ms, change_set.time_ms)
+        tables.commit(change_set)
+        return change_set
 
     def _apply(self, revision: int, change: Change) -> Change:
         record, catalog = change.record, self.tables.catalog

@@ -3,8 +3,8 @@
 ``apply`` is deterministic: the same log gives the same state, results and changes on every node. It is also total: it
 returns a result for any input. It uses no clock or randomness; commands carry both.
 
-A *group* is all changes of one revision. An *edge* is a host outside Raft, whose store follows a node's groups instead
-of applying commands. The eviction *brake* keeps expired leases while their service would fall below ``min_healthy``.
+An *edge* is a host outside Raft, whose store follows a node's change sets instead of applying commands.
+The eviction *brake* keeps expired leases while their service would fall below ``min_healthy``.
 Failure texts are replicated state and must not change; :mod:`.failure_text` rewords them for users.
 """
 
@@ -22,7 +22,7 @@ import msgspec
 from discovery import command as commands
 from discovery import feature_levels, limits
 from discovery.command import Command, Failure, Idempotency, LeaseEffect, Meta, Result
-from discovery.model import Change, Event, Group, Instance, InstanceRecord, KeyRecord, Lease, ServiceRecord, Token
+from discovery.model import Change, ChangeSet, Event, Instance, InstanceRecord, KeyRecord, Lease, ServiceRecord, Token
 from discovery.naming.sites import is_mirror
 from discovery.naming.zones import AliasIndex
 from discovery.reserved_keys import own_keys
@@ -119,7 +119,7 @@ class Outcome(msgspec.Struct, frozen=True, gc=False):
     """
 
     result: Result
-    group: Group | None = None
+    group: ChangeSet | None = None
     leases: tuple[LeaseEffect, ...] = ()
 
 
@@ -141,7 +141,7 @@ class Totals(msgspec.Struct, frozen=True, gc=False):
 class Store:
     """The registry's state. Not thread-safe; only what :meth:`snapshot` returns may go to another thread.
 
-    Records, groups and events are immutable; mappings are live views, valid until the next ``apply``.
+    Records, change sets and events are immutable; mappings are live views, valid until the next ``apply``.
 
     Attributes:
         last_command: the latest command that succeeded, for the listeners of its changes. It is not part of the state.
@@ -272,21 +272,21 @@ class Store:
 
     # Replication to an edge
 
-    def follow(self, groups: Iterable[Group], told: replica.SideData) -> list[Group]:
-        """Apply the next groups from a node with the same history, and return them as stored here.
+    def follow(self, groups: Iterable[ChangeSet], told: replica.SideData) -> list[ChangeSet]:
+        """Apply the next change sets from a node with the same history, and return them as stored here.
 
         Args:
-            told: the side data that :meth:`beside` returned for these groups.
+            told: the side data that :meth:`beside` returned for these change sets.
 
         Raises:
-            CorruptData: a group is missing or does not match this state. The state must then be discarded.
+            CorruptData: a change set is missing or does not match this state. The state must then be discarded.
         """
         return replica.follow(self._tables, groups, told)
 
-    def beside(self, groups: Sequence[Group]) -> replica.SideData:
-        """Return the *side data* of these groups: their events, the TTLs of their leases, and the braked leases.
+    def beside(self, groups: Sequence[ChangeSet]) -> replica.SideData:
+        """Return the *side data* of ``groups``: their events, the TTLs of their leases, and the braked leases.
 
-        A group holds only the changed records, so a node sends this beside it to an edge (see :meth:`follow`).
+        A change set holds only the changed records, so a node sends this beside it to an edge (see :meth:`follow`).
         """
         return replica.side_data(self._tables, groups)
 
@@ -609,8 +609,8 @@ class Store:
 
     # Changes, events and indexes
 
-    def changes_since(self, revision: int) -> list[Group]:
-        """Return the groups of all revisions after ``revision``, oldest first.
+    def changes_since(self, revision: int) -> list[ChangeSet]:
+        """Return the change sets of all revisions after ``revision``, oldest first.
 
         Raises:
             Compacted: some of them are no longer in the change log.

@@ -23,7 +23,7 @@ from typing import NamedTuple
 from discovery import limits
 from discovery.client.http import Client
 from discovery.client.watch import Watch
-from discovery.client.watch_cursor import Group
+from discovery.client.watch_cursor import Batch
 from harness.bench.cpu import cpu_s, pss_mib
 from harness.bench.dataset import PER_SERVICE, address_of, populate, service_of
 from harness.bench.dns_load import on_cpu_s, quantile
@@ -162,9 +162,9 @@ class Sites:
         """Record when the mirror reports each changed instance, and wait for ``count`` of them after the block."""
         arrived: dict[tuple[str, str], float] = {}
 
-        def record(group: Group) -> None:
+        def record(batch: Batch) -> None:
             now = time.monotonic()
-            arrived.update({(change["service"], change["id"]): now for _, change in group if change["kind"] == "put"})
+            arrived.update({(change["service"], change["id"]): now for _, change in batch if change["kind"] == "put"})
             if len(arrived) >= count:
                 raise EOFError
 

@@ -43,7 +43,7 @@ from harness.sim.mutants import (
     ObeysStaleResets,
     ReadsLocally,
     ScansTooRarely,
-    SkipsGroups,
+    SkipsChangeSets,
     StartsChangeBeforeCommit,
     TrustsThePageCache,
     UsesRawWallClock,
@@ -83,7 +83,7 @@ CAUGHT_BY_RANDOM_FAULTS = {
     ),
     "serves strong reads locally": (mutant_simulation(registry=ReadsLocally), 1, "read started", {}),
     "applies commands with its local time": (mutant_simulation(registry=AppliesLocalTime), 1, "", {}),
-    "omits a revision from the feed": (mutant_simulation(registry=SkipsGroups), 1, "published revision", {}),
+    "omits a revision from the feed": (mutant_simulation(registry=SkipsChangeSets), 1, "published revision", {}),
     "ignores failed syncs": (
         mutant_simulation(node=IgnoresFailedSyncs),
         1,

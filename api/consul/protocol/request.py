@@ -47,7 +47,7 @@ from discovery.consul.fields import (
 from discovery.errors import RegistryError, Unavailable
 from discovery.naming import sites
 from discovery.registry.topics import Topic
-from discovery.registry.waiters import Waiter, WaiterGroup
+from discovery.registry.waiters import Waiter, WaiterSet
 from discovery.reserved_keys import consul_names, sync_keys
 from discovery.reserved_keys.consul_records import Status
 from discovery.syntax import inputs
@@ -580,9 +580,9 @@ async def wait_for_change(
             if waiter is None:
                 return False
             waiters.append(waiter)
-        group = WaiterGroup(waiters)
-        with app.long_polls.track(call, group.close), app.coalescer.subscribe(key, connection, index):
-            connection.long_poll = group
+        waiter_set = WaiterSet(waiters)
+        with app.long_polls.track(call, waiter_set.close), app.coalescer.subscribe(key, connection, index):
+            connection.long_poll = waiter_set
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(wait_s):
                     woken = await future

@@ -28,7 +28,7 @@ from discovery.api.http import read_budget
 from discovery.api.request.context import ServedRegistry
 from discovery.api.request.pagination import in_slices
 from discovery.errors import Overloaded
-from discovery.model import DEFAULTS_SERVICE, OWN_SERVICE, Group, InstanceRecord
+from discovery.model import DEFAULTS_SERVICE, OWN_SERVICE, ChangeSet, InstanceRecord
 from discovery.naming import sites
 from discovery.reserved_keys.sync_keys import stale_site
 from discovery.store import Store
@@ -167,9 +167,9 @@ class RouteCache:
         async for id in in_slices(list(self._store.instances(*service))):
             self._track(service, id, self._store.instance(*service, id))
 
-    def applied(self, group: Group) -> None:
+    def applied(self, change_set: ChangeSet) -> None:
         """Note which of the changed instances have a port for gRPC."""
-        for change in group.changes:
+        for change in change_set.changes:
             if change.resource == "instance":
                 record = change.record if isinstance(change.record, InstanceRecord) else None
                 self._track((change.namespace, change.service), change.name, record)
@@ -362,20 +362,20 @@ class ResourceCache:
 
     # Change notifications
 
-    def applied(self, group: Group) -> None:
-        """Queue the services changed by ``group``, the changes of one revision."""
+    def applied(self, change_set: ChangeSet) -> None:
+        """Queue the services changed by ``change_set``."""
         if self._routes is not None:
-            self._routes.applied(group)
-        if self.alias_subscribers and any(change.resource == "service" for change in group.changes):
+            self._routes.applied(change_set)
+        if self.alias_subscribers and any(change.resource == "service" for change in change_set.changes):
             self._settings_changed = True
         if self._resources or self._clusters or self._routes is not None or self._settings_changed:
-            self._queue_changes(self._affected_services(group))
+            self._queue_changes(self._affected_services(change_set))
 
-    def _affected_services(self, group: Group) -> dict[Service, None]:
+    def _affected_services(self, change_set: ChangeSet) -> dict[Service, None]:
         """Return the local services that have changed, and those whose failover sites may have."""
         changed: dict[Service, None] = {}
         indirect: dict[Service, None] = {}
-        for change in group.changes:
+        for change in change_set.changes:
             if change.resource == "key":
                 if stale_site(change.name):
                     indirect.update(dict.fromkeys(self._by_service))
@@ -404,7 +404,7 @@ class ResourceCache:
     def _on_new_edition(self, view: HostView) -> None:
         """Follow what an edition of the view has changed, in the same way as a revision."""
         changes = tuple(map(view.change_at, view.changed))
-        self.applied(Group(revision=0, serial=0, time_ms=0, changes=changes))
+        self.applied(ChangeSet(revision=0, serial=0, time_ms=0, changes=changes))
 
     def replaced(self) -> None:
         """Invalidate everything after the store was replaced."""

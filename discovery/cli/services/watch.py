@@ -16,7 +16,7 @@ from discovery.cli.services import kv_space
 from discovery.client.http import Client
 from discovery.client.servers import to_list
 from discovery.client.watch import Watch, WatchRejected
-from discovery.client.watch_cursor import Group, GroupHandler
+from discovery.client.watch_cursor import Batch, BatchHandler
 
 
 @click.command(
@@ -68,8 +68,8 @@ def watch(
     query = {"namespace": namespace, "service": service, "key_prefix": stored}
     show = _print_json if as_json else _print_text
 
-    def show_consul(group: Sequence[tuple[bytes, Mapping[str, Any]]]) -> None:
-        changes = (kv_space.as_consul(change) for _, change in group)
+    def show_consul(batch: Sequence[tuple[bytes, Mapping[str, Any]]]) -> None:
+        changes = (kv_space.as_consul(change) for _, change in batch)
         show([(f"{json.dumps(change)}\n".encode(), change) for change in changes])
 
     client = Client(to_list(servers, learns=True), options.credentials(), token_file=token_file)
@@ -85,7 +85,7 @@ def watch(
         return
 
 
-def _without_repeats(show: GroupHandler) -> GroupHandler:
+def _without_repeats(show: BatchHandler) -> BatchHandler:
     """Return a handler that omits the changes of the host's view that ``show`` already has."""
     digests: dict[str, int] = {}
 
@@ -98,11 +98,11 @@ def _without_repeats(show: GroupHandler) -> GroupHandler:
             digests[name] = hash(repr(change["instance"]))
         return change.get("reason") != "view" or digests.get(name) != before
 
-    def handle(group: Group) -> None:
-        news = [(line, change) for line, change in group if is_news(change)]
+    def handle(batch: Batch) -> None:
+        news = [(line, change) for line, change in batch if is_news(change)]
         if news:
             _, last = news[-1]
-            if last.get("more"):  # the changes that followed it were omitted, so it now ends the group
+            if last.get("more"):  # the changes that followed it were omitted, so it now ends the batch
                 last = {field: value for field, value in last.items() if field != "more"}
                 news[-1] = (f"{json.dumps(last)}\n".encode(), last)
         show(news)
@@ -110,13 +110,13 @@ def _without_repeats(show: GroupHandler) -> GroupHandler:
     return handle
 
 
-def _print_json(group: Sequence[tuple[bytes, Mapping[str, Any]]]) -> None:
-    for line, _ in group:
+def _print_json(batch: Sequence[tuple[bytes, Mapping[str, Any]]]) -> None:
+    for line, _ in batch:
         click.echo(line, nl=False)
 
 
-def _print_text(group: Sequence[tuple[bytes, Mapping[str, Any]]]) -> None:
-    for _, change in group:
+def _print_text(batch: Sequence[tuple[bytes, Mapping[str, Any]]]) -> None:
+    for _, change in batch:
         if change["kind"] in ("put", "delete"):
             click.echo(
                 output.row((f"{change['revision']:>8}", f"{change['kind']:<6}", _name(change), *_details(change)))

@@ -8,7 +8,7 @@ Terms:
 - The eviction *brake* keeps an expired lease while its service would fall below ``min_healthy``. To *unbrake* a lease
   is to make it a normal lease again. In the brake methods, ``key`` is (namespace, service).
 - The *ledger* records which token each record is charged to, for quotas.
-- A :class:`Group` is all changes of one revision.
+- A :class:`ChangeSet` is all changes of one revision.
 - ``level >= feature_levels.X`` enables a rule only when all members run a version that has it.
 
 Failure texts are replicated state and must not change; :mod:`discovery.store.failure_text` rewords them for users.
@@ -27,9 +27,9 @@ from discovery.errors import FieldError
 from discovery.model import (
     OWN_SERVICE,
     Change,
+    ChangeSet,
     Event,
     EventKind,
-    Group,
     Instance,
     InstanceRecord,
     KeyRecord,
@@ -617,7 +617,7 @@ class ApplyContext:
             dns = revision if self._touches_dns or self._touches_answers else 0
         return Written(revision, changed, created, dns, deleted, **fields)  # type: ignore[arg-type]
 
-    def finish(self) -> Group | None:
+    def finish(self) -> ChangeSet | None:
         """Advance the revision if anything changed, and append to the change log, the event log and the audit trail."""
         if self._hold_keys and self.level >= feature_levels.HOLDS:
             intents.prune(self, self.time_ms)
@@ -633,13 +633,13 @@ class ApplyContext:
         if not self._changes:
             return None
         tables = self.tables
-        group = Group(self.revision, tables.serial + self._touches_dns, self.time_ms, tuple(self._changes))
+        change_set = ChangeSet(self.revision, tables.serial + self._touches_dns, self.time_ms, tuple(self._changes))
         if self._events:
             tables.events.extend(self._events)
         if self._mark_events:
             tables.mark_log.extend(self._mark_events)
-        tables.commit(group)
-        return group
+        tables.commit(change_set)
+        return change_set
 
     def brief_lease(self, lease_id: int) -> Lease | None:
         """Return a lease without its attachments for use in a result, or ``None`` for ID 0."""

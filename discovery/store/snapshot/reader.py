@@ -15,7 +15,7 @@ from typing import Any, Final
 import msgspec
 
 from discovery.errors import CorruptData
-from discovery.model import Change, Event, Group, InstanceRecord, Token
+from discovery.model import Change, ChangeSet, Event, InstanceRecord, Token
 from discovery.store.failure_text import SNAPSHOT_REMEDY, reword
 from discovery.store.snapshot.writer import (
     FORMAT,
@@ -293,13 +293,13 @@ class Loader:
         tables.log = ChangeLog(head.floor)
         for (revision, serial, time_ms), rows in groupby(self._changelog, key=itemgetter(0)):
             changes = tuple([change for _, change in rows])
-            if revision != head.floor + len(tables.log.groups) + 1:
+            if revision != head.floor + len(tables.log.change_sets) + 1:
                 raise CorruptData(f"the snapshot lacks the changes before revision {revision}; {SNAPSHOT_REMEDY}")
-            tables.log.restore(Group(revision, serial, time_ms, changes))
+            tables.log.restore(ChangeSet(revision, serial, time_ms, changes))
             tables.catalog.restore_tombstones(changes, revision)
             tables.keys.restore_tombstones(changes, revision)
         tables.keys.rebuild_index()
-        if head.floor + len(tables.log.groups) != head.revision:
+        if head.floor + len(tables.log.change_sets) != head.revision:
             raise CorruptData(f"the snapshot lacks the changes before revision {head.revision}; {SNAPSHOT_REMEDY}")
 
     def _change(self, row: ChangeRow) -> Change:

@@ -20,7 +20,7 @@ import msgspec
 
 from discovery import feature_levels, limits, service_settings, validation
 from discovery.compat import canonical_record, canonical_settings, canonical_token
-from discovery.model import Change, Event, Group, Instance, InstanceRecord, KeyRecord, ServiceRecord, Token
+from discovery.model import Change, ChangeSet, Event, Instance, InstanceRecord, KeyRecord, ServiceRecord, Token
 from discovery.naming import sites
 from discovery.reserved_keys import core_keys, edge_keys
 from discovery.reserved_keys.issuer_record import issuer_level
@@ -177,7 +177,7 @@ class Snapshot:
         ]
         self._leases: dict[int, LeaseRecord] = tables.leases.records.copy()
         self._keys: dict[str, KeyRecord] = tables.keys.records.copy()
-        self._groups: list[Group] = tables.log.groups.copy()
+        self._change_sets: list[ChangeSet] = tables.log.change_sets.copy()
         self._events = tables.events.events.copy()
         self._idempotency: dict[str, StoredResult] = tables.idempotency.results.copy()
         self._owners = tables.ledger.copy_owners()
@@ -320,7 +320,7 @@ class Snapshot:
             ),
             "instances": instances if convert is None else map(convert.instance, instances),
             "keys": keys if convert is None else ((key, convert.key(key, record)) for key, record in keys),
-            "changes": change_rows(self._groups, convert),
+            "changes": change_rows(self._change_sets, convert),
             "events": map(Event.row, self._events),
             "dedup": self._idempotency.items(),
             "staged": self._staged,
@@ -376,22 +376,23 @@ def _instances(services: Iterable[tuple[Any, ...]], ordered: bool) -> Iterator[I
             yield from instances.values()
 
 
-def without_keys(group: Group) -> Group:
-    """Return a group in which one write of the marker stands for all changes to the keys of users."""
+def without_keys(change_set: ChangeSet) -> ChangeSet:
+    """Return a change set in which one write of the marker stands for all changes to the keys of users."""
     shown = tuple(
-        change for change in group.changes if change.resource != "key" or not edge_keys.is_of_users(change.name)
+        change for change in change_set.changes if change.resource != "key" or not edge_keys.is_of_users(change.name)
     )
-    if len(shown) == len(group.changes):
-        return group
-    marker = Change("put", "key", "", "", edge_keys.MARKER, edge_keys.marker(group.revision))
-    return msgspec.structs.replace(group, changes=(*shown, marker))
+    if len(shown) == len(change_set.changes):
+        return change_set
+    marker = Change("put", "key", "", "", edge_keys.MARKER, edge_keys.marker(change_set.revision))
+    return msgspec.structs.replace(change_set, changes=(*shown, marker))
 
 
-def change_rows(groups: Iterable[Group], convert: Converter | None = None) -> Iterator[ChangeRow]:
-    """Yield one row for each change in the groups (one group per revision)."""
+def change_rows(change_sets: Iterable[ChangeSet], convert: Converter | None = None) -> Iterator[ChangeRow]:
+    """Yield one row for each change in the change sets."""
     columns = {"instance": 0, "service": 1, "key": 2}
-    for group in groups:
-        for change in group.changes if convert is None or not convert.hides_keys else without_keys(group).changes:
+    for change_set in change_sets:
+        shown = without_keys(change_set) if convert is not None and convert.hides_keys else change_set
+        for change in shown.changes:
             records: list[Any] = [None, None, None]
             records[columns[change.resource]] = change.record
             if convert is not None and records[0] is not None:
@@ -401,9 +402,9 @@ def change_rows(groups: Iterable[Group], convert: Converter | None = None) -> It
             elif convert is not None and records[2] is not None:
                 records[2] = convert.key(change.name, records[2])
             yield (
-                group.revision,
-                group.serial,
-                group.time_ms,
+                change_set.revision,
+                change_set.serial,
+                change_set.time_ms,
                 change.kind,
                 change.resource,
                 change.namespace,

@@ -1,6 +1,6 @@
 """The bounded change log, from which watches, DNS workers and edges resume, and the bounded event log.
 
-A *group* is all changes of one revision. The *floor* is the last revision that was compacted away.
+The *floor* is the last revision that was compacted away.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from collections import deque
 
 from discovery import limits
 from discovery.errors import Compacted, Unavailable
-from discovery.model import Change, Event, Group, InstanceRecord, KeyRecord
+from discovery.model import Change, ChangeSet, Event, InstanceRecord, KeyRecord
 from discovery.store.tables.catalog import mirror_size, routing_size
 
 _CHANGE_BYTES = 256
@@ -35,63 +35,63 @@ def _estimated_size(change: Change) -> int:
 
 
 class ChangeLog:
-    """The most recent change groups, one for each revision after ``floor``.
+    """The most recent change sets, one for each revision after ``floor``.
 
     It holds at most ``limits.CHANGE_LOG_CHANGES_MAX`` changes and ``limits.CHANGE_LOG_BYTES_MAX`` bytes, but always at
-    least the newest group.
+    least the newest change set.
     """
 
-    __slots__ = ("bytes", "changes", "floor", "groups")
+    __slots__ = ("bytes", "change_sets", "changes", "floor")
 
     def __init__(self, floor: int = 0) -> None:
-        self.groups: list[Group] = []
+        self.change_sets: list[ChangeSet] = []
         self.floor = floor
         self.changes = 0
         self.bytes = 0
 
-    def append(self, group: Group) -> list[Group]:
-        """Add the next revision's group, and return the groups that were compacted, oldest first."""
-        self.restore(group)
+    def append(self, change_set: ChangeSet) -> list[ChangeSet]:
+        """Add the next revision's change set, and return the change sets that were compacted, oldest first."""
+        self.restore(change_set)
         if self.changes <= limits.CHANGE_LOG_CHANGES_MAX and self.bytes <= limits.CHANGE_LOG_BYTES_MAX:
             return []
         return self._compact()
 
-    def restore(self, group: Group) -> None:
-        """Add a group without compacting. Groups from a snapshot were within the limits when it was saved."""
-        self.groups.append(group)
-        for change in group.changes:
+    def restore(self, change_set: ChangeSet) -> None:
+        """Add a change set without compacting. Change sets from a snapshot were within the limits when it was saved."""
+        self.change_sets.append(change_set)
+        for change in change_set.changes:
             self.changes += 1
             self.bytes += _estimated_size(change)
 
-    def _compact(self) -> list[Group]:
+    def _compact(self) -> list[ChangeSet]:
         changes_max = limits.CHANGE_LOG_CHANGES_MAX * _RETAINED_FRACTION
         bytes_max = limits.CHANGE_LOG_BYTES_MAX * _RETAINED_FRACTION
         count = 0
-        while count < len(self.groups) - 1 and (self.changes > changes_max or self.bytes > bytes_max):
-            for change in self.groups[count].changes:
+        while count < len(self.change_sets) - 1 and (self.changes > changes_max or self.bytes > bytes_max):
+            for change in self.change_sets[count].changes:
                 self.changes -= 1
                 self.bytes -= _estimated_size(change)
             count += 1
-        compacted = self.groups[:count]
-        del self.groups[:count]
+        compacted = self.change_sets[:count]
+        del self.change_sets[:count]
         self.floor = compacted[-1].revision if compacted else self.floor
         return compacted
 
-    def since(self, revision: int) -> list[Group]:
-        """Return the groups after ``revision``, oldest first.
+    def since(self, revision: int) -> list[ChangeSet]:
+        """Return the change sets after ``revision``, oldest first.
 
         Raises:
             Compacted: some of them are no longer in the log.
             Unavailable: this node has not reached ``revision``.
         """
-        last = self.floor + len(self.groups)
+        last = self.floor + len(self.change_sets)
         if revision < self.floor:
             raise Compacted(
                 f"revision {revision} was compacted, the log begins after {self.floor}: read the current state again"
             )
         if revision > last:
             raise Unavailable(f"revision {revision} is ahead of this node, which is at revision {last}")
-        return self.groups[revision - self.floor :]
+        return self.change_sets[revision - self.floor :]
 
 
 class EventLog:

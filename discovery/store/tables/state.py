@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 
 from discovery import limits
-from discovery.model import Group, Token
+from discovery.model import ChangeSet, Token
 from discovery.store.tables.arrivals import Arrivals
 from discovery.store.tables.audit import AuditTrail
 from discovery.store.tables.brakes import Brakes
@@ -123,9 +123,9 @@ class Tables:
         self.tokens: dict[str, Token] = {}
         self.revocations: deque[Revocation] = deque(maxlen=limits.REVOCATIONS_MAX)
 
-    def commit(self, group: Group) -> None:
-        """Advance to the revision of ``group``, whose changes have been made, and append it to the change log."""
-        self.revision, self.serial = group.revision, group.serial
-        for old in self.log.append(group):
+    def commit(self, change_set: ChangeSet) -> None:
+        """Advance to the revision of ``change_set``, whose changes have been made, and append it to the change log."""
+        self.revision, self.serial = change_set.revision, change_set.serial
+        for old in self.log.append(change_set):
             self.catalog.prune_tombstones(old.changes, self.log.floor)
             self.keys.prune_tombstones(old.changes, self.log.floor)

@@ -7,7 +7,7 @@ from typing import Any, Generic, Protocol, TypeVar
 
 import msgspec
 
-from discovery.client.watch_cursor import Group, WatchCursor
+from discovery.client.watch_cursor import Batch, WatchCursor
 
 T = TypeVar("T")
 T_contra = TypeVar("T_contra", contravariant=True)
@@ -60,7 +60,7 @@ class Changes(Generic[T]):
 
     def restart(self) -> None:
         """Forget the position, so that the next stream starts with the complete state."""
-        self.cursor = WatchCursor({"namespace": self._namespace}, None, self._on_group, msgspec.json.decode)
+        self.cursor = WatchCursor({"namespace": self._namespace}, None, self._on_batch, msgspec.json.decode)
         self.synced = False
         self._loaded = False
         self._due = False
@@ -71,8 +71,8 @@ class Changes(Generic[T]):
         self.synced = False
         self.cursor.start(history)
 
-    def _on_group(self, group: Group) -> None:
-        for _, message in group:
+    def _on_batch(self, batch: Batch) -> None:
+        for _, message in batch:
             if message["kind"] == "synced":
                 self.synced = self._due = True
             elif message.get("resource") == "instance":

@@ -16,7 +16,7 @@ def _revisions_in(chunk: bytes) -> tuple[int, ...]:
     (frame,) = map(edge_frames.decode, frames.Splitter().push(chunk))
     if isinstance(frame, edge_frames.End):
         raise ConnectionError(f"a node ended the feed: {frame.detail}")
-    return tuple(dict.fromkeys(row[0] for row in frame.rows)) if isinstance(frame, edge_frames.Groups) else ()
+    return tuple(dict.fromkeys(row[0] for row in frame.rows)) if isinstance(frame, edge_frames.ChangeSets) else ()
 
 
 @functools.lru_cache(256)

@@ -21,7 +21,7 @@ import uvloop
 from discovery.edge.feed_client import FeedClient
 from discovery.edge.replica import Replica
 from discovery.feed.server import FeedHub
-from discovery.model import Group
+from discovery.model import ChangeSet
 
 DELIVERY_TIMEOUT_S: Final = 60.0
 
@@ -36,7 +36,7 @@ class ObservedEdge:
         self.follower = FeedClient(self._replica, [url])
         self.received_at = 0.0
 
-    def applied(self, group: Group) -> None:
+    def applied(self, change_set: ChangeSet) -> None:
         """Look for the key after a revision was applied."""
         self.replaced()
 

@@ -29,9 +29,9 @@ from discovery.command import Checkpoint, Evict, Meta, Written
 from discovery.errors import NotApplied
 from discovery.raft.protocol.messages import AppendEntries, NextIndex, ReadIndexReply
 from harness.sim.store_invariants import (
+    ChangeSetEquality,
     ExactlyOnce,
     FeedSubscriber,
-    GroupEquality,
     LeaseExpiry,
     LogTime,
     ReplicaEquality,
@@ -61,7 +61,7 @@ class Invariants:
         self.world = world
         self.majority = majority
         self.leaders: dict[int, tuple[str, float]] = {}
-        self.replicas, self.exactly_once, self.groups = ReplicaEquality(), ExactlyOnce(), GroupEquality()
+        self.replicas, self.exactly_once, self.change_sets = ReplicaEquality(), ExactlyOnce(), ChangeSetEquality()
         self.strong_reads, self.lease_expiry = StrongReads(), LeaseExpiry(majority)
         self.log_time = LogTime()
         self.acknowledged: dict[str, float] = {}
@@ -166,7 +166,7 @@ class Invariants:
     def installed(self, subscriber: FeedSubscriber, store: Store) -> None:
         """Record that a node installed a snapshot."""
         self.installs += 1
-        subscriber.snapshot_installed(store, self.groups)
+        subscriber.snapshot_installed(store, self.change_sets)
 
     # Leases
 

@@ -21,7 +21,7 @@ from discovery.lease.checkpoints import Checkpointer
 from discovery.lease.evictions import Evictor
 from discovery.lease.heartbeats import Beat, HeartbeatService
 from discovery.lease.lessor import ExpiredLease, LeaseClock, Lessor
-from discovery.model import Group
+from discovery.model import ChangeSet
 from discovery.raft.core import engine
 from discovery.raft.core.conf_change import ConfChanges
 from discovery.raft.core.engine import Engine
@@ -316,12 +316,12 @@ class AppliesLocalTime(Registry):
         return self.store.apply(command, msgspec.structs.replace(meta, time_ms=self._wall_ms()))
 
 
-class SkipsGroups(ProbedRegistry):
+class SkipsChangeSets(ProbedRegistry):
     """Does not publish every revision."""
 
-    def _report_group(self, group: Group) -> None:
-        if group.revision % 50:
-            self.node.subscriber.published(group, self.node.invariants.groups)
+    def _report_change_set(self, change_set: ChangeSet) -> None:
+        if change_set.revision % 50:
+            self.node.subscriber.published(change_set, self.node.invariants.change_sets)
 
 
 class TrustsThePageCache(SimNode):

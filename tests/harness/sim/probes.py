@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from discovery.command import Envelope, Meta, decode
 from discovery.feed.server import FeedHub
 from discovery.lease.lessor import Lessor
-from discovery.model import Group
+from discovery.model import ChangeSet
 from discovery.raft.protocol.types import Role
 from discovery.registry.service import Registry
 from discovery.store import Outcome, Store
@@ -52,11 +52,11 @@ class ProbedRegistry(Registry):
         assert isinstance(envelope, Envelope)
         invariants.applied(name, envelope, outcome, meta, position)
         if outcome.group is not None:
-            self._report_group(outcome.group)
+            self._report_change_set(outcome.group)
         return outcome
 
-    def _report_group(self, group: Group) -> None:
-        self.node.subscriber.published(group, self.node.invariants.groups)
+    def _report_change_set(self, change_set: ChangeSet) -> None:
+        self.node.subscriber.published(change_set, self.node.invariants.change_sets)
 
     def install(self, state: Store) -> None:
         """Report an installed snapshot."""

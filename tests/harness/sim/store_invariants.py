@@ -17,7 +17,7 @@ from discovery.errors import Compacted, Unavailable
 
 if TYPE_CHECKING:
     from discovery.command import Meta
-    from discovery.model import Group
+    from discovery.model import ChangeSet
     from discovery.store import Outcome, Store
     from harness.sim.network import Network
     from harness.sim.node import SimNode
@@ -137,17 +137,17 @@ class ExactlyOnce:
             raise Violation(f"{name} was acknowledged but never took effect")
 
 
-class GroupEquality:
+class ChangeSetEquality:
     """Checks that all nodes publish the same changes for each revision."""
 
     def __init__(self) -> None:
         self._known: dict[int, int] = {}
 
-    def check(self, node: str, group: Group) -> None:
-        """Check a group that a node published."""
-        checksum = fingerprint(group)
-        if self._known.setdefault(group.revision, checksum) != checksum:
-            raise Violation(f"{node} published different changes for revision {group.revision} than another node")
+    def check(self, node: str, change_set: ChangeSet) -> None:
+        """Check a change set that a node published."""
+        checksum = fingerprint(change_set)
+        if self._known.setdefault(change_set.revision, checksum) != checksum:
+            raise Violation(f"{node} published different changes for revision {change_set.revision} than another node")
 
 
 class FeedSubscriber:
@@ -163,7 +163,7 @@ class FeedSubscriber:
         """Record that a new node process started at ``revision``. The subscriber is usually further ahead."""
         self._published = revision
 
-    def snapshot_installed(self, store: Store, groups: GroupEquality) -> None:
+    def snapshot_installed(self, store: Store, change_sets: ChangeSetEquality) -> None:
         """Resume from the snapshot's change log, or do a full sync if that log is too short."""
         self._published = store.revision
         try:
@@ -174,25 +174,27 @@ class FeedSubscriber:
             self.revision = store.revision
             self.full_syncs += 1
             return
-        for group in missed:
-            groups.check(self.node, group)
-            self._accept(group)
+        for change_set in missed:
+            change_sets.check(self.node, change_set)
+            self._accept(change_set)
         if self.revision != store.revision:
             raise Violation(f"{self.node}: the change log ends at {self.revision}, the state is at {store.revision}")
 
-    def published(self, group: Group, groups: GroupEquality) -> None:
-        """Check a group that the node published, and apply it if it is new."""
-        groups.check(self.node, group)
-        if group.revision != self._published + 1:
-            raise Violation(f"{self.node} published revision {group.revision} after {self._published}")
-        self._published = group.revision
-        if group.revision > self.revision:
-            self._accept(group)
+    def published(self, change_set: ChangeSet, change_sets: ChangeSetEquality) -> None:
+        """Check a change set that the node published, and apply it if it is new."""
+        change_sets.check(self.node, change_set)
+        if change_set.revision != self._published + 1:
+            raise Violation(f"{self.node} published revision {change_set.revision} after {self._published}")
+        self._published = change_set.revision
+        if change_set.revision > self.revision:
+            self._accept(change_set)
 
-    def _accept(self, group: Group) -> None:
-        if group.revision != self.revision + 1:
-            raise Violation(f"the feed subscriber of {self.node} got revision {group.revision} after {self.revision}")
-        self.revision = group.revision
+    def _accept(self, change_set: ChangeSet) -> None:
+        if change_set.revision != self.revision + 1:
+            raise Violation(
+                f"the feed subscriber of {self.node} got revision {change_set.revision} after {self.revision}"
+            )
+        self.revision = change_set.revision
 
 
 class StrongReads:

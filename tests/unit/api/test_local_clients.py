@@ -265,10 +265,12 @@ async def test_no_revision_of_a_return_revives_a_service_with_an_old_result(
     await agent.expire(store.key(liveness_key("n1")).lease)
     failed_at = store.revision
     await agent.register()
-    groups = store.changes_since(failed_at)
-    changed = [change.record for group in groups for change in group.changes if change.resource == "instance"]
+    change_sets = store.changes_since(failed_at)
+    changed = [
+        change.record for change_set in change_sets for change in change_set.changes if change.resource == "instance"
+    ]
     assert all(record.spec.status == "not_ready" for record in changed)
-    assert len(groups) == (4 if per_plan == 1 else 1)
+    assert len(change_sets) == (4 if per_plan == 1 else 1)
 
 
 async def test_restore_does_not_revive_a_service_in_the_dns_of_a_cut_host(agent: Agent) -> None:

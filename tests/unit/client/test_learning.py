@@ -116,14 +116,14 @@ async def test_client_that_only_watches(nodes, kind, monkeypatch):
 
 
 async def test_watch_command_misses_no_change(nodes):
-    def on_group(group):
+    def on_batch(group):
         keys.extend(message["key"] for _, message in group if "key" in message)
         if "last" in keys:
             raise SystemExit
 
     def watch():
         with contextlib.suppress(SystemExit):
-            Watch(http.Client(servers, nodes.reader), {"key_prefix": ""}, None, on_group).run()
+            Watch(http.Client(servers, nodes.reader), {"key_prefix": ""}, None, on_batch).run()
 
     keys, servers = [], to_list([nodes.first], learns=True)
     nodes.registry.apply(Put("first", b""))

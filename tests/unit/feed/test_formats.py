@@ -11,7 +11,7 @@ from discovery.command import Meta, SetService, StartHistory, encode
 from discovery.edge.compat import INCOMPLETE_FORMAT, OUTDATED_FORMAT
 from discovery.feed import compat, consul_keys, frames
 from discovery.feed.server import FeedHub
-from discovery.model import Change, Check, Checks, Group, Instance, Policy, Service
+from discovery.model import Change, ChangeSet, Check, Checks, Instance, Policy, Service
 from discovery.store import Store
 from harness.fakes.dns_case import instance, instance_record
 
@@ -21,7 +21,7 @@ CHECKED = instance("web", "a", "10.0.0.1", checks=Checks("n1", (Check("https", p
 
 def sent(spec: Instance, format: int) -> frames.ViewChange:
     change = Change("put", "instance", spec.namespace, spec.service, spec.id, instance_record(spec))
-    [result] = frames.decode_from_node(compat.changes_frame(Group(1, 1, 0, (change,)), format)[4:]).changes
+    [result] = frames.decode_from_node(compat.changes_frame(ChangeSet(1, 1, 0, (change,)), format)[4:]).changes
     return result
 
 
@@ -92,7 +92,7 @@ async def test_only_view_of_same_format_is_resumed(format: int, view_format: int
         frame = await receive()
     assert (type(frame), frame.format) == (first, min(format, frames.FORMAT))
     hub.publish(
-        Group(store.revision + 1, 1, 0, (Change("put", "instance", "default", "db", "a", instance_record(NAMED)),))
+        ChangeSet(store.revision + 1, 1, 0, (Change("put", "instance", "default", "db", "a", instance_record(NAMED)),))
     )
     while not isinstance(frame, frames.Changes):
         frame = await receive()

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from discovery import limits
 from discovery.feed import frames
-from discovery.model import Change, Group, Instance, InstanceRecord, KeyRecord, Port, Service, ServiceRecord
+from discovery.model import Change, ChangeSet, Instance, InstanceRecord, KeyRecord, Port, Service, ServiceRecord
 
 
 def instance(number: int = 0) -> InstanceRecord:
@@ -102,7 +102,7 @@ def test_decoder_rejects_frames_of_other_direction():
 
 
 def test_changes_frame_has_instance_and_service_changes_in_order():
-    group = Group(
+    change_set = ChangeSet(
         9,
         4,
         0,
@@ -114,7 +114,7 @@ def test_changes_frame_has_instance_and_service_changes_in_order():
             Change("delete", "service", "default", "db", "", None),
         ),
     )
-    frame = frames.changes_frame(group)
+    frame = frames.changes_frame(change_set)
     assert frame is not None
     (part,) = frames.Splitter().push(frame)
     assert frames.decode_from_node(part) == frames.Changes(
@@ -130,14 +130,14 @@ def test_changes_frame_has_instance_and_service_changes_in_order():
 
 
 def test_changes_frame_is_none_for_key_changes():
-    assert frames.changes_frame(Group(9, 4, 0, (Change("delete", "key", "", "", "a", None),))) is None
+    assert frames.changes_frame(ChangeSet(9, 4, 0, (Change("delete", "key", "", "", "a", None),))) is None
 
 
 def test_consul_keys_are_sent_as_pseudo_instances():
     def changes(name: str, value: bytes | None) -> list[object]:
         record = None if value is None else KeyRecord(value, 0, 1, 1, 1)
-        group = Group(9, 4, 0, (Change("delete" if value is None else "put", "key", "", "", name, record),))
-        frame = frames.changes_frame(group)
+        change_set = ChangeSet(9, 4, 0, (Change("delete" if value is None else "put", "key", "", "", name, record),))
+        frame = frames.changes_frame(change_set)
         return [] if frame is None else list(frames.decode_from_node(frame[4:]).changes)
 
     [put] = changes("consul/node/a", b'{"name":"A","address":"192.0.2.1","meta":{}}')

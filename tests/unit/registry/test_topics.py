@@ -87,10 +87,10 @@ def test_index_advances_with_its_topic_and_never_decreases(commands: list[Comman
     store.apply(encode(StartHistory("h")), Meta(1, 1, 1_000))
     indexes = [index_of(store, topic)]
     for number, command in enumerate(commands, 2):
-        group = store.apply(encode(command), Meta(number, 1, 1_000)).group
+        change_set = store.apply(encode(command), Meta(number, 1, 1_000)).group
         indexes.append(index_of(store, topic))
-        if group is not None and any(concerns(topic, change) for change in group.changes):
-            assert indexes[-1] == group.revision
+        if change_set is not None and any(concerns(topic, change) for change in change_set.changes):
+            assert indexes[-1] == change_set.revision
         else:
             assert indexes[-1] == (store.revision if topic == topics.ANYTHING else indexes[-2])
     assert all(before <= after for before, after in pairwise(indexes))

@@ -10,7 +10,7 @@ import pytest
 
 from discovery import limits
 from discovery.command import Delete, Grant, Put
-from discovery.model import Group
+from discovery.model import ChangeSet
 from discovery.registry import topics
 from discovery.registry.topics import Topic
 from harness.api.registry import MemoryRegistry
@@ -166,8 +166,8 @@ async def test_listeners_get_revisions_in_order_and_replacements(registry: Memor
         def __init__(self) -> None:
             self.calls: list[Any] = []
 
-        def applied(self, group: Group) -> None:
-            self.calls.append(group.revision)
+        def applied(self, change_set: ChangeSet) -> None:
+            self.calls.append(change_set.revision)
 
         def replaced(self) -> None:
             self.calls.append("replaced")
@@ -182,7 +182,7 @@ async def test_listeners_get_revisions_in_order_and_replacements(registry: Memor
 async def test_catalog_listeners_miss_only_clients_keys_without_a_lease(registry: MemoryRegistry) -> None:
     calls: list[Any] = []
     listener: Any = SimpleNamespace(
-        applied=lambda group: calls.append(group.changes[0].name),
+        applied=lambda change_set: calls.append(change_set.changes[0].name),
         replaced=lambda: calls.append("replaced"),
     )
     registry.waiting.on_close.append(lambda: calls.append("closed"))

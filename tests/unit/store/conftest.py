@@ -12,7 +12,7 @@ import pytest
 
 from discovery import feature_levels
 from discovery.command import Command, Deregister, Failure, Idempotency, Meta, Register, Result, Written, encode
-from discovery.model import Group
+from discovery.model import ChangeSet
 from discovery.store import Outcome, Store
 from harness.commands import leased
 
@@ -27,7 +27,7 @@ class Log:
         self.store = Store() if store is None else store
         self.term = 1
         self.time_ms = START_MS
-        self.groups: list[Group] = []
+        self.change_sets: list[ChangeSet] = []
         self._index = 0
         self._leases = 0
 
@@ -37,7 +37,7 @@ class Log:
         self._index += 1
         outcome = self.store.apply(data, Meta(self._index, self.term, self.time_ms, self.level))
         if outcome.group is not None:
-            self.groups.append(outcome.group)
+            self.change_sets.append(outcome.group)
         return outcome
 
     def __call__(self, command: Command | bytes, key: str | None = None, digest: bytes = b"body") -> Result:

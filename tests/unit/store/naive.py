@@ -483,14 +483,14 @@ def assert_equal_listings(store, naive):
         )
 
 
-def replayed(groups):
-    """Return the state that results from replaying the groups."""
+def replayed(change_sets):
+    """Return the state that results from replaying the change sets."""
     state = {}
-    for group in groups:
-        for change in group.changes:
+    for change_set in change_sets:
+        for change in change_set.changes:
             topic = (change.resource, change.namespace, change.service, change.name)
             if change.kind == "put":
-                assert change.record.mod_revision == group.revision
+                assert change.record.mod_revision == change_set.revision
                 state[topic] = change.record
             else:
                 del state[topic]

@@ -96,7 +96,7 @@ def test_brake_holds_only_the_instances_that_their_service_needs(hosts, reloaded
     hosts.register("db", service="db", ttl_ms=None, node="e4", local=True)
     edge = Store.load(hosts.store.snapshot().chunks())
     assert expire(hosts, 101, 102, 103, 104).deleted == 4
-    edge.follow(hosts.groups[-1:], hosts.store.beside(hosts.groups[-1:]))
+    edge.follow(hosts.change_sets[-1:], hosts.store.beside(hosts.change_sets[-1:]))
     if reloaded:
         hosts.store = Store.load(hosts.store.snapshot().chunks())
     for store in (hosts.store, edge):
@@ -134,11 +134,11 @@ def test_index_of_local_instances_equals_a_scan_on_nodes_and_edges(log, seed):
     for _ in range(200):
         id = choose("abcde")
         if choose((True, False, False)):
-            group = log.deregister(id).changed
+            change_set = log.deregister(id).changed
         else:
-            group = log.register(id, ttl_ms=None, node=choose(("e1", "e2")), local=choose((True, False))).changed
-        if group:
-            edge.follow(log.groups[-1:], log.store.beside(log.groups[-1:]))
+            change_set = log.register(id, ttl_ms=None, node=choose(("e1", "e2")), local=choose((True, False))).changed
+        if change_set:
+            edge.follow(log.change_sets[-1:], log.store.beside(log.change_sets[-1:]))
         for name in ("e1", "e2"):
             scan = [item for item in log.store.all_instances() if item.spec.local and item.spec.node == name]
             scan.sort(key=lambda item: item.spec.id)

@@ -66,11 +66,11 @@ def test_hold_and_release_reach_readers_and_edges_without_changing_dns(log):
     log(Evict(1, expire_all(log).leases[:3]))
     edge, serial = Store.load(log.store.snapshot().chunks()), log.store.serial
     for command, held in ((expire_all(log), 3), (Unbrake(1, (4,)), 2), (Unbrake(1, (5, 6)), 0)):
-        group = log.outcome(command).group
-        edge.follow([group], log.store.beside([group]))
+        change_set = log.outcome(command).group
+        edge.follow([change_set], log.store.beside([change_set]))
         for store in (log.store, edge):
             assert store.braked("default", "web") == held
-            assert (store.index_of_service("default", "web"), store.serial) == (group.revision, serial)
+            assert (store.index_of_service("default", "web"), store.serial) == (change_set.revision, serial)
     assert [event.id for event in edge.events() if event.kind == "braked"] == ["web-3", "web-4", "web-5"]
 
 

@@ -76,7 +76,7 @@ def test_instance_takes_at_most_685_bytes(commands):
         total = tracemalloc.get_traced_memory()[0] - before
         tables = store._tables
         tables.arrivals = Arrivals()
-        tables.log.groups.clear()
+        tables.log.change_sets.clear()
         tables.events.events.clear()
         gc.collect()
         bare = tracemalloc.get_traced_memory()[0] - before

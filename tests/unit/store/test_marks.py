@@ -170,9 +170,9 @@ def test_check_result_keeps_marks_and_a_move_ends_them(log):
 def test_edge_follows_marks(log):
     edge = Store.load(log.store.snapshot().chunks())
     mark(log)
-    groups = log.store.changes_since(edge.revision)
+    change_sets = log.store.changes_since(edge.revision)
 
-    edge.follow(groups, log.store.beside(groups))
+    edge.follow(change_sets, log.store.beside(change_sets))
 
     assert edge.instance(*NAMES) == stored(log)
     assert edge.suspects == {NAMES}

@@ -142,8 +142,8 @@ def test_store_matches_naive_model(new_log, naive, commands, level):
         if isinstance(outcome.result, c.Failure):
             assert (log.store.digest(), outcome.group, outcome.leases) == (before, None, ())
         naive.assert_equal_state(log.store, model)
-    assert [group.revision for group in log.groups] == list(range(1, log.store.revision + 1))
-    assert naive.replayed(log.groups) == naive.contents(log.store)
+    assert [change_set.revision for change_set in log.change_sets] == list(range(1, log.store.revision + 1))
+    assert naive.replayed(log.change_sets) == naive.contents(log.store)
 
 
 @MANY
@@ -178,7 +178,7 @@ def test_replay_agrees_with_snapshot_reload(new_log, naive, steps):
             assert now == naive.indexes(reloaded.store)
             assert all(now[topic] >= last[topic] for topic in now)
             last = now
-        assert original.store.changes_since(original.store.floor) == original.groups[original.store.floor :]
+        assert original.store.changes_since(original.store.floor) == original.change_sets[original.store.floor :]
 
 
 @MANY

@@ -329,7 +329,7 @@ def test_indexes_never_decrease_under_constant_compaction(new_log, naive, seed):
             assert now == naive.indexes(reloaded.store), (seed, command)
             assert all(now[topic] >= last[topic] for topic in now), (seed, command)
             last = now
-        assert original.store.changes_since(original.store.floor) == original.groups[original.store.floor :]
+        assert original.store.changes_since(original.store.floor) == original.change_sets[original.store.floor :]
         assert original.store.digest() == reloaded.store.digest()
 
 
@@ -370,9 +370,9 @@ def test_edge_replica_matches_node(new_log, naive, seed):
             middle = walker.random.randint(0, len(missed))
             for part in (missed[:middle], missed[middle:]):
                 frame = edge_frames.decode(
-                    edge_frames.groups_frame(node.store, part)[4:]
+                    edge_frames.change_sets_frame(node.store, part)[4:]
                 )  # side data describes the current state, not the state at these revisions
-                assert edge.follow(replica.groups(frame.rows), frame.side_data) == part
+                assert edge.follow(replica.change_sets(frame.rows), frame.side_data) == part
                 reloaded = edge_frames.unpack(edge_frames.pack(edge.snapshot()))
                 assert readable_state(reloaded) == readable_state(edge), "an edge's saved state must always be loadable"
             assert readable_state(edge) == readable_state(node.store), seed
@@ -385,4 +385,4 @@ def test_edge_rejects_revision_gap(new_log):
     log.register("web-0")
     log.register("web-1")
     with pytest.raises(CorruptData, match="revision 2 does not follow revision 0"):
-        Store().follow(log.groups[1:], replica.SideData())
+        Store().follow(log.change_sets[1:], replica.SideData())

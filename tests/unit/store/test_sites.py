@@ -220,9 +220,9 @@ def test_sites_topic_advances_and_wakes_with_its_content(log, monkeypatch, seed,
     subscribers.add(topic, "client")
     for _ in range(300):
         before, index = content(store, namespace), topics.index_of(store, topic)
-        group = log.outcome(random_command(rng)).group
+        change_set = log.outcome(random_command(rng)).group
         has_changed = content(store, namespace) != before
-        assert has_changed == (group is not None and topic in subscribers.touched(group.changes))
+        assert has_changed == (change_set is not None and topic in subscribers.touched(change_set.changes))
         expected = store.revision if has_changed else max(index, store.floor)
         mirrors = [name for name in store.namespaces() if name.startswith("shop@")]
         for copy in (store, Store.load(store.snapshot().chunks())):

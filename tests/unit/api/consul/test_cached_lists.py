@@ -251,9 +251,9 @@ async def test_client_that_moves_between_nodes_misses_no_change_and_does_not_spi
             if follower.store.revision < registry.store.floor or not follower.store.revision:
                 follower.store = Store.load(registry.store.snapshot().chunks())
                 follower.waiting.replaced()
-            groups = registry.store.changes_since(follower.store.revision)
-            for group in follower.store.follow(groups, registry.store.beside(groups)):
-                follower.waiting.applied(group)
+            change_sets = registry.store.changes_since(follower.store.revision)
+            for change_set in follower.store.follow(change_sets, registry.store.beside(change_sets)):
+                follower.waiting.applied(change_set)
             for path in rng.sample(PATHS, 4):
                 differences += (await query(client, path))[0] != (await query(other, path))[0]
                 blocked.clear()

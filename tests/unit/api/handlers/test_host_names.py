@@ -77,7 +77,7 @@ async def test_feed_is_downgraded_for_an_older_edge(client, registry, headers):
     async with client.session.get(f"http://127.0.0.1:{client.port}/api/v1/feed?since=0", headers=headers) as response:
         while len(rows) < 2:
             frames = map(edge_frames.decode, splitter.push(await response.content.readany()))
-            rows += [row for frame in frames if isinstance(frame, edge_frames.Groups) for row in frame.rows]
+            rows += [row for frame in frames if isinstance(frame, edge_frames.ChangeSets) for row in frame.rows]
     named, checked = specs = [row[8].spec for row in rows]
     assert specs == [record.spec for record in state.all_instances()]
     assert specs == [group.changes[0].record.spec for group in state.changes_since(0)]

@@ -254,7 +254,7 @@ async def test_edge_of_release_0_1_gets_a_placeholder_for_another_site(client: A
     async with client.session.get(f"http://127.0.0.1:{client.port}/api/v1/feed?since=0", headers=headers) as response:
         while len(rows) < 2:
             frames = map(edge_frames.decode, splitter.push(await response.content.readany()))
-            rows += [row for frame in frames if isinstance(frame, edge_frames.Groups) for row in frame.rows]
+            rows += [row for frame in frames if isinstance(frame, edge_frames.ChangeSets) for row in frame.rows]
     local, remote = specs = [row[8].spec for row in rows]
     assert specs == [record.spec for record in state.all_instances()]
     assert (local.status, len(local.ports)) == ("ready", 1)

@@ -10,7 +10,7 @@ import pytest
 
 from discovery import limits
 from discovery.api.watch.encoding import ChangeEncoder
-from discovery.api.watch.group import WatchGroup
+from discovery.api.watch.fanout import Fanout
 from discovery.command import Delete, Meta, Put, StartHistory, Txn, TxnOp, encode
 from discovery.store import Store
 from harness.waiting import until
@@ -305,8 +305,8 @@ async def test_watch_group_receives_only_its_own_changes(
     client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """When thousands of instances expire at once, each watched service must not scan all of their deletions."""
-    sizes, add = [], WatchGroup.add
-    monkeypatch.setattr(WatchGroup, "add", lambda self, group: (sizes.append(len(group.changes)), add(self, group)))
+    sizes, add = [], Fanout.add
+    monkeypatch.setattr(Fanout, "add", lambda self, group: (sizes.append(len(group.changes)), add(self, group)))
     async with client.watch("?key_prefix=a/") as watch:
         await watch.next()
         await registry.write(Txn((), tuple(Put(f"{name}/{n}", b"") for name in "abc" for n in range(9)), ()))
@@ -320,7 +320,7 @@ async def test_disconnected_watcher_is_removed(client: Any) -> None:
         await watch.next()
         assert (app.watches.count, app.long_polls.count) == (1, 1)
     await until(lambda: not app.watches.count and not app.long_polls.count)
-    assert not app.watches._groups
+    assert not app.watches._fanouts
     assert not app.watches._topics
 
 

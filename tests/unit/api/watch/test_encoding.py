@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from discovery.api.watch import encoding
 from discovery.api.watch.encoding import ChangeEncoder, Chunk, Format
-from discovery.model import Change, Group, Instance, InstanceRecord, KeyRecord, Lease, Service, ServiceRecord
+from discovery.model import Change, ChangeSet, Instance, InstanceRecord, KeyRecord, Lease, Service, ServiceRecord
 from discovery.registry.topics import Topic
 
 NAMES = st.sampled_from(["a", "b"])
@@ -33,12 +33,12 @@ def instance(namespace: str, service: str, id: str, revision: int, lease: int = 
 
 
 @st.composite
-def groups(draw: st.DrawFn, max_groups: int = 6) -> list[Group]:
-    """Generate groups with consecutive revisions."""
+def change_sets(draw: st.DrawFn, max_revisions: int = 6) -> list[ChangeSet]:
+    """Generate change sets with consecutive revisions."""
     log = []
-    for revision in range(1, draw(st.integers(0, max_groups)) + 1):
+    for revision in range(1, draw(st.integers(0, max_revisions)) + 1):
         changes = draw(st.lists(one_change(revision), min_size=1, max_size=5))
-        log.append(Group(revision, 0, 0, tuple(changes)))
+        log.append(ChangeSet(revision, 0, 0, tuple(changes)))
     return log
 
 
@@ -81,16 +81,18 @@ def unchunked(data: bytes, format: Format) -> bytes:
     return rest[:-2]
 
 
-@given(groups(), TOPICS, FORMATS, st.integers(1, 3), st.integers(1, 400))
+@given(change_sets(), TOPICS, FORMATS, st.integers(1, 3), st.integers(1, 400))
 def test_every_change_is_encoded_once_and_in_order(
-    log: list[Group], topic: Topic, format: Format, step: int, size: int
+    log: list[ChangeSet], topic: Topic, format: Format, step: int, size: int
 ) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(encoding, "STEP", step)
         patch.setattr(encoding, "CHUNK_BYTES", size)
         patch.setattr(encoding, "SCAN_STEP", step)
-        chunks = list(encoding.encode_chunks(encoding.changes_of_groups(topic, log), format, ENCODER))
-    expected = [(group.revision, change) for group in log for change in group.changes if belongs(topic, change)]
+        chunks = list(encoding.encode_chunks(encoding.changes_of_topic(topic, log), format, ENCODER))
+    expected = [
+        (change_set.revision, change) for change_set in log for change in change_set.changes if belongs(topic, change)
+    ]
     read = unwrapped(chunks, format)
     assert [(line["revision"], line["kind"], line["resource"]) for line, _ in read] == [
         (revision, change.kind, change.resource) for revision, change in expected
@@ -101,13 +103,15 @@ def test_every_change_is_encoded_once_and_in_order(
         assert id == (line["revision"] if last and format.sse else None)
 
 
-@given(groups(), TOPICS, FORMATS, st.integers(1, 3))
-def test_chunk_reports_its_last_complete_revision(log: list[Group], topic: Topic, format: Format, step: int) -> None:
+@given(change_sets(), TOPICS, FORMATS, st.integers(1, 3))
+def test_chunk_reports_its_last_complete_revision(
+    log: list[ChangeSet], topic: Topic, format: Format, step: int
+) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(encoding, "STEP", step)
         chunks = [
             item
-            for item in encoding.encode_chunks(encoding.changes_of_groups(topic, log), format, ENCODER)
+            for item in encoding.encode_chunks(encoding.changes_of_topic(topic, log), format, ENCODER)
             if item is not None
         ]
     for count in range(1, len(chunks) + 1):
@@ -117,11 +121,11 @@ def test_chunk_reports_its_last_complete_revision(log: list[Group], topic: Topic
         assert chunks[count - 1].last_revision == read[-1]["revision"]
 
 
-@given(groups(), TOPICS)
-def test_state_is_encoded_in_revision_order(log: list[Group], topic: Topic) -> None:
+@given(change_sets(), TOPICS)
+def test_state_is_encoded_in_revision_order(log: list[ChangeSet], topic: Topic) -> None:
     entries: dict[tuple[str, ...], Any] = {}
-    for group in log:
-        for change in group.changes:
+    for change_set in log:
+        for change in change_set.changes:
             name = (change.resource, change.namespace, change.service, change.name)
             entries.pop(name, None)
             if change.record is not None:
@@ -146,8 +150,8 @@ def test_ended_lease_has_no_ttl_and_remaining_is_always_null() -> None:
 
 
 def test_skipping_many_changes_yields_pause_points() -> None:
-    other = [Group(n, 0, 0, (Change("delete", "key", "", "", "z", None, "deleted"),)) for n in range(1, 3_001)]
-    chunks = list(encoding.encode_chunks(encoding.changes_of_groups(("catalog",), other), Format(False, True), ENCODER))
+    other = [ChangeSet(n, 0, 0, (Change("delete", "key", "", "", "z", None, "deleted"),)) for n in range(1, 3_001)]
+    chunks = list(encoding.encode_chunks(encoding.changes_of_topic(("catalog",), other), Format(False, True), ENCODER))
     assert chunks == [None] * 3
 
 

@@ -183,10 +183,10 @@ async def test_hurried_changes_do_not_pile_up_in_the_backlog(site) -> None:
 
 async def test_edges_that_catch_up_together_share_the_frames(registry, monkeypatch) -> None:
     monkeypatch.setattr(edge_feed, "REUSE_S", 0)
-    store, encoder, start = registry.store, edge_feed.GroupEncoder(), registry.store.revision
+    store, encoder, start = registry.store, edge_feed.ChangeSetEncoder(), registry.store.revision
     for number in range(600):
         await registry.write(Put(f"key{number}", b""))
-    with mock.patch.object(edge_frames, "groups_frame", wraps=edge_frames.groups_frame) as encode:
+    with mock.patch.object(edge_frames, "change_sets_frame", wraps=edge_frames.change_sets_frame) as encode:
         for since in range(start, start + 10):
             edge = Arrivals(since)
             for chunk in encoder.encode(store, store.changes_since(since), FEED):
@@ -197,11 +197,13 @@ async def test_edges_that_catch_up_together_share_the_frames(registry, monkeypat
 
 
 async def test_shared_frames_are_not_sent_to_an_edge_of_another_release(registry) -> None:
-    store, encoder, start = registry.store, edge_feed.GroupEncoder(), registry.store.revision
+    store, encoder, start = registry.store, edge_feed.ChangeSetEncoder(), registry.store.revision
     for number in range(100):
         await registry.write(Register(Instance("n", "s", f"i{number}", ("db.example",)), True, None, True, 0, 0, 0))
-    groups, old = store.changes_since(start), Format(sse=False, chunked=True, feed=True, downgraded=True)
-    current = list(encoder.encode(store, groups, FEED))
+    change_sets, old = store.changes_since(start), Format(sse=False, chunked=True, feed=True, downgraded=True)
+    current = list(encoder.encode(store, change_sets, FEED))
     assert (
-        current != list(encoder.encode(store, groups, old)) == list(edge_feed.GroupEncoder().encode(store, groups, old))
+        current
+        != list(encoder.encode(store, change_sets, old))
+        == list(edge_feed.ChangeSetEncoder().encode(store, change_sets, old))
     )

@@ -251,7 +251,7 @@ async def test_every_client_converges_despite_resumptions_restarts_and_terminati
             client.checker.assert_matches(present(nodes[0].store, client.topic))
             await client.leave()
         for node in nodes:
-            assert not node.watches._groups
+            assert not node.watches._fanouts
             assert not node.watches.blocked
             assert node.watches._backlog_bytes == 0
             ends.update(node.watches.ended)

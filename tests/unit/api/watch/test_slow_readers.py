@@ -99,7 +99,7 @@ async def test_backlogs_share_one_memory_limit(
     reader = await slow()
     count = await fill(registry, watches)
     await until(lambda: not watches._busy)
-    assert watches._backlog_bytes == sum(group.bytes for group in watches._groups.values()) <= 300_000
+    assert watches._backlog_bytes == sum(fanout.bytes for fanout in watches._fanouts.values()) <= 300_000
     assert [line["revision"] for line in await read_objects(reader, count + 1)] == list(range(count + 1))
 
 
@@ -180,6 +180,8 @@ async def test_many_slow_readers_use_bounded_memory(registry: Any, watches: Any,
     for _ in range(20):
         await slow()
     await fill(registry, watches, 20)
-    (group,) = watches._groups.values()
-    await until(lambda: not (group._groups or group._batches or group._delivery), what="the end of the delivery")
-    assert group.bytes <= limits.WATCH_BACKLOG_BYTES_MAX
+    (fanout,) = watches._fanouts.values()
+    await until(
+        lambda: not (fanout._change_sets or fanout._batches or fanout._delivery), what="the end of the delivery"
+    )
+    assert fanout.bytes <= limits.WATCH_BACKLOG_BYTES_MAX

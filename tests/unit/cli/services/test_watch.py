@@ -1,4 +1,4 @@
-"""``discovery watch``: each complete group is delivered once, across failovers."""
+"""``discovery watch``: each complete batch is delivered once, across failovers."""
 
 from __future__ import annotations
 
@@ -40,19 +40,19 @@ def stream(*messages: Mapping[str, Any], rest: bytes = b"") -> tuple[int, bytes,
 
 
 class Reader:
-    """A group handler that stops the watch after ``enough`` groups."""
+    """A batch handler that stops the watch after ``enough`` batches."""
 
     def __init__(self, enough: int) -> None:
         self.enough = enough
-        self.groups: list[list[tuple[int, Any]]] = []
+        self.batches: list[list[tuple[int, Any]]] = []
 
-    def __call__(self, group: Sequence[tuple[bytes, Mapping[str, Any]]]) -> None:
-        self.groups.append([(message["revision"], message.get("key", message["kind"])) for _, message in group])
-        if len(self.groups) == self.enough:
+    def __call__(self, batch: Sequence[tuple[bytes, Mapping[str, Any]]]) -> None:
+        self.batches.append([(message["revision"], message.get("key", message["kind"])) for _, message in batch])
+        if len(self.batches) == self.enough:
             raise Enough
 
     def run(self, servers: list[str], since: int | None = None) -> list[float]:
-        """Watch until enough groups have arrived, and return the retry delays."""
+        """Watch until enough batches have arrived, and return the retry delays."""
         pauses: list[float] = []
         with pytest.raises(Enough):
             Watch(Client(servers), {"key_prefix": ""}, since, self, pauses.append).run()
@@ -63,14 +63,14 @@ def queries(server: Any) -> list[str]:
     return [request.path.partition("?")[2] for request in server.requests]
 
 
-def test_watch_resumes_after_the_last_complete_group(server: Any) -> None:
+def test_watch_resumes_after_the_last_complete_batch(server: Any) -> None:
     server.respond_with(
         stream(put(1, "a"), put(2, "b", more=True), put(2, "c"), put(3, "d", more=True)),
         stream(put(3, "d", more=True), put(3, "e"), marker("synced", 3)),
     )
     reader = Reader(4)
     reader.run([server.url])
-    assert reader.groups == [[(1, "a")], [(2, "b"), (2, "c")], [(3, "d"), (3, "e")], [(3, "synced")]]
+    assert reader.batches == [[(1, "a")], [(2, "b"), (2, "c")], [(3, "d"), (3, "e")], [(3, "synced")]]
     assert queries(server) == ["key_prefix=", "key_prefix=&since=2&history=h1"]
 
 
@@ -78,7 +78,7 @@ def test_watch_discards_a_partial_line(server: Any) -> None:
     server.respond_with(stream(put(1, "a"), rest=b'{"kind": "put", "revi'), stream(put(2, "b")))
     reader = Reader(2)
     reader.run([server.url])
-    assert reader.groups == [[(1, "a")], [(2, "b")]]
+    assert reader.batches == [[(1, "a")], [(2, "b")]]
 
 
 def test_watch_resumes_on_the_next_server(server: Any, second_server: Any) -> None:
@@ -86,7 +86,7 @@ def test_watch_resumes_on_the_next_server(server: Any, second_server: Any) -> No
     second_server.respond_with(stream(put(12, "b")))
     reader = Reader(3)
     assert reader.run([server.url, second_server.url]) == []
-    assert [group[0][0] for group in reader.groups] == [1, 9, 12]
+    assert [batch[0][0] for batch in reader.batches] == [1, 9, 12]
     assert queries(second_server) == ["key_prefix=&since=9&history=h1"]
 
 
@@ -109,7 +109,7 @@ def test_watch_stops_when_its_revision_is_compacted(server: Any) -> None:
 def test_watch_stops_on_an_output_error_without_reconnecting(server: Any) -> None:
     """With ``discovery watch | head -1``, treating the broken pipe as a server error would reconnect forever."""
 
-    def gone(group: object) -> None:
+    def gone(batch: object) -> None:
         raise BrokenPipeError
 
     server.respond_with(stream(put(3, "a")), COMPACTED)

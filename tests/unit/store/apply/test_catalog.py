@@ -333,7 +333,7 @@ def test_only_catalog_changes_advance_serial(log):
     log(Put("k", b""))
     assert (log.store.revision, log.store.serial) == (2, 1)
     log(SetService(Service("default", "web")))
-    assert (log.store.revision, log.store.serial, log.groups[-1].serial) == (3, 2, 2)
+    assert (log.store.revision, log.store.serial, log.change_sets[-1].serial) == (3, 2, 2)
 
 
 def move(id, revision, locality="eu/a", host="h1"):

@@ -279,8 +279,8 @@ def test_node_and_edge_always_serve_what_the_holds_imply(log, seed):
     for _ in range(40):
         change(log, choose(list(COLUMNS)), choose(["start", "end"]))
         choose([event for event in EVENTS.values() if event is not restore])(log)
-        groups = [group for group in log.groups if group.revision > edge.revision]
-        edge.follow(groups, log.store.beside(groups))
+        change_sets = [change_set for change_set in log.change_sets if change_set.revision > edge.revision]
+        edge.follow(change_sets, log.store.beside(change_sets))
         log.store = Store.load(log.store.snapshot().chunks())
         for stored in log.store.all_instances():
             assert log.store.served(stored.spec) == stored.spec

@@ -161,7 +161,7 @@ def test_writes_continue_after_restore(saved, empty):
     revision = empty.store.revision
     assert empty.register("new").revision == revision + 1
     assert empty(Put("k/1", b"2")).revision == revision + 2
-    assert [group.revision for group in empty.store.changes_since(revision)] == [revision + 1, revision + 2]
+    assert [change_set.revision for change_set in empty.store.changes_since(revision)] == [revision + 1, revision + 2]
 
 
 def test_restored_leases_have_full_ttl_and_attachments(saved, empty):

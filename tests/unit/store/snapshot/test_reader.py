@@ -24,7 +24,7 @@ def test_loaded_instances_and_changes_share_equal_values():
     for changes in ({"id": "a"}, {"id": "b"}, {"id": "b", "weight": 2}):
         apply_registration(store, **changes)
     loaded = Store.load(store.snapshot().chunks())
-    first, replaced, current = (group.changes[0].record for group in loaded._tables.log.groups)
+    first, replaced, current = (change_set.changes[0].record for change_set in loaded._tables.log.change_sets)
     assert first is loaded.instance("default", "web", "a")
     assert current is loaded.instance("default", "web", "b")
     for field in ("namespace", "service", "addresses", "ports", "tags", "meta"):

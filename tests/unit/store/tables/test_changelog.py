@@ -14,8 +14,8 @@ def test_changes_since_resumes_from_any_logged_revision(log):
     log.register("web-0")
     log(Put("a", b""))
     log(Delete("a"))
-    assert log.store.changes_since(0) == log.groups
-    assert log.store.changes_since(1) == log.groups[1:]
+    assert log.store.changes_since(0) == log.change_sets
+    assert log.store.changes_since(1) == log.change_sets[1:]
     assert log.store.changes_since(3) == []
     with pytest.raises(Unavailable, match="ahead of this node, which is at revision 3"):
         log.store.changes_since(4)
@@ -27,7 +27,7 @@ def test_change_log_is_bounded_and_compacts_in_steps(log, monkeypatch):
     for number in range(200):
         log(Put(f"k{number}", b""))
         floors.add(log.store.floor)
-        assert log.store.changes_since(log.store.floor) == log.groups[log.store.floor :]
+        assert log.store.changes_since(log.store.floor) == log.change_sets[log.store.floor :]
         assert log.store.revision - log.store.floor <= 80
     assert len(floors) < 20
     with pytest.raises(Compacted, match="read the current state again"):
@@ -39,16 +39,16 @@ def test_change_log_is_bounded_in_bytes(log, monkeypatch):
     for number in range(100):
         log(Put(f"k{number}", bytes(10_000)))
         log.register("web-0", meta=tuple((f"{pair:02}", "x" * 1000) for pair in range(20)), weight=number)
-    groups = log.store.changes_since(log.store.floor)
-    assert 4 <= len(groups) <= 10
+    change_sets = log.store.changes_since(log.store.floor)
+    assert 4 <= len(change_sets) <= 10
 
 
-def test_oversized_group_is_kept_alone(log, monkeypatch):
+def test_oversized_change_set_is_kept_alone(log, monkeypatch):
     monkeypatch.setattr(limits, "CHANGE_LOG_CHANGES_MAX", 10)
     for number in range(20):
         log(Put(f"k{number}", b""))
     log(Delete("", prefix=True))
-    assert [len(group.changes) for group in log.store.changes_since(20)] == [20]
+    assert [len(change_set.changes) for change_set in log.store.changes_since(20)] == [20]
     assert log.store.floor == 20
 
 

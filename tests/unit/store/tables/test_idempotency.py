@@ -67,7 +67,7 @@ def test_log_time_never_decreases(log):
     log(Put("a", b""))
     log.time_ms -= 1_000
     log(Put("a", b""))
-    assert log.groups[1].time_ms == log.store.time_ms == log.time_ms + 1_000
+    assert log.change_sets[1].time_ms == log.store.time_ms == log.time_ms + 1_000
 
 
 def test_full_table_rejects_new_keys_without_storing_them(log, monkeypatch):

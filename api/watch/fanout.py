@@ -1,13 +1,11 @@
 """The watchers of one topic in one format. Each change is encoded once and written to all of them.
 
-:meth:`WatchGroup.step` does the work in small steps: it encodes the next chunk or writes to the next watcher. A watcher
-with a full send buffer is skipped and catches up from the group's backlog later. The backlog is bounded. A watcher that
-falls behind it resumes from the change log, or is terminated.
+:meth:`Fanout.step` does the work in small steps: it encodes the next chunk or writes to the next watcher. A watcher
+with a full send buffer is skipped and catches up from the fanout's backlog later. The backlog is bounded. A watcher
+that falls behind it resumes from the change log, or is terminated.
 
 A *round* writes the new chunks to every watcher. The rounds of edges are paced (:mod:`.pacing`).
 Changes then wait unencoded, so that they share a frame.
-
-A watch group is not a :class:`discovery.model.Group`, which holds the changes of one revision.
 """
 
 from __future__ import annotations
@@ -20,17 +18,17 @@ from discovery import limits
 from discovery.api.watch import encoding
 from discovery.api.watch.encoding import Chunk, Format
 from discovery.api.watch.pacing import Pacer
-from discovery.model import Group
+from discovery.model import ChangeSet
 from discovery.registry.topics import Topic
 
-Encoder = Callable[[Topic, list[Group], Format], Iterator[Chunk | None]]
+Encoder = Callable[[Topic, list[ChangeSet], Format], Iterator[Chunk | None]]
 
 if TYPE_CHECKING:
     from discovery.api.watch.initial_state import InitialState
     from discovery.api.watch.watcher import Watcher
 
 
-class WatchGroup:
+class Fanout:
     """The watchers of one topic in one format, and their backlog of encoded chunks.
 
     Attributes:
@@ -56,8 +54,8 @@ class WatchGroup:
         self.tokens: object = None
         self._now: Final = now
         self._encode: Final = encode
-        self._groups: list[Group] = []
-        self._batches: list[list[Group]] = []
+        self._change_sets: list[ChangeSet] = []
+        self._batches: list[list[ChangeSet]] = []
         self._chunks: deque[Chunk] = deque()
         self._delivery: Iterator[bool] | None = None
         self._unsent_bytes = 0  # added since the last round started
@@ -67,9 +65,9 @@ class WatchGroup:
 
     # Input
 
-    def add(self, group: Group) -> None:
+    def add(self, change_set: ChangeSet) -> None:
         """Queue an applied revision that affects the topic."""
-        self._groups.append(group)
+        self._change_sets.append(change_set)
 
     def broadcast(self, chunk: Chunk) -> None:
         """Send a chunk to all watchers at once, and with it all waiting changes."""
@@ -85,9 +83,9 @@ class WatchGroup:
 
         It already has the revisions that are queued but not encoded, so those are batched separately from later ones.
         """
-        if self._groups:
-            self._batches.append(self._groups)
-            self._groups = []
+        if self._change_sets:
+            self._batches.append(self._change_sets)
+            self._change_sets = []
         watcher.position = self.next_position
         self.watchers[watcher] = None
 
@@ -100,7 +98,7 @@ class WatchGroup:
     @property
     def idle(self) -> bool:
         """Whether every applied change has been written to all watchers that can take it."""
-        return not (self._groups or self._batches or self._delivery or self._unsent_bytes)
+        return not (self._change_sets or self._batches or self._delivery or self._unsent_bytes)
 
     def wait_s(self) -> float:
         """Return how long the next round must wait, or 0."""
@@ -121,8 +119,8 @@ class WatchGroup:
 
     def _deliver(self, is_round: bool) -> Iterator[bool]:
         """Encode the waiting changes, and write them to all watchers or to the hurried ones. Yield after each step."""
-        batches, hurried = filter(None, [*self._batches, self._groups]), list(self._hurried)
-        self._batches, self._groups, self._is_due = [], [], False
+        batches, hurried = filter(None, [*self._batches, self._change_sets]), list(self._hurried)
+        self._batches, self._change_sets, self._is_due = [], [], False
         self._hurried.clear()
         for batch in batches:
             for chunk in self._encode(self.topic, batch, self.format):
@@ -183,7 +181,7 @@ class WatchGroup:
     def reset(self) -> None:
         """Discard all pending work, as after the store was replaced. Every watcher resumes from the change log."""
         self.drop_backlog()
-        self._groups.clear()
+        self._change_sets.clear()
         self._batches.clear()
         self._delivery, self._unsent_bytes = None, 0
         for watcher in list(self.watchers):
