@@ -310,7 +310,7 @@ IDENTITY_GRANTS_PENDING_MAX: Final = 5_000  # audit records that a node has not 
 IDENTITY_REFUSALS_PENDING_MAX: Final = 50  # the same for refusals; the rest are counted in one record
 
 # Feed and DNS
-FEED_FRAME_BYTES_MAX: Final = 16 * 1024 * 1024  # workers get a full view instead of a larger frame
+FEED_FRAME_BYTES_MAX: Final = 16 * 1024 * 1024  # workers get a full copy instead of a larger frame
 FEED_BACKLOG_BYTES_MAX: Final = 64 * 1024 * 1024  # unsent data per worker; then it is disconnected
 FEED_WORKER_FRAME_BYTES_MAX: Final = 1024 * 1024  # what a worker may send in one frame
 FEED_CONNECTIONS_MAX: Final = 128  # to a node's feed socket
@@ -319,7 +319,7 @@ FEED_STATES_MAX: Final = 4  # full states being sent to edges at once; requests 
 EDGE_HISTORIES_MAX: Final = 64  # previous history IDs that an edge remembers and does not return to
 EDGE_NODES_MAX: Final = 32  # nodes that an edge may follow
 FEED_HELLO_S_MAX: Final = 5.0  # for a worker to send its first frame
-FEED_SYNC_S_MAX: Final = 30.0  # without progress on a full view; incremental changes have VISIBLE_TIMEOUT_S
+FEED_SYNC_S_MAX: Final = 30.0  # without progress on a full copy; incremental changes have VISIBLE_TIMEOUT_S
 WORKER_CONNECT_S_MAX: Final = 15.0  # a serving worker that does not connect to the feed is replaced
 CHILD_SILENT_S_MAX: Final = 30.0  # a node process or worker whose event loop hangs is killed
 DNS_WORKERS_MAX: Final = 64

@@ -16,9 +16,9 @@ from discovery.reserved_keys.agents import AgentInfo
 LEGACY_STATE_FILE: Final = "edge.state"
 """Written by release 0.1.0, which cannot read newer records and receives substitutes for them."""
 INCOMPLETE_FORMAT: Final = 1
-"""The format of a view from the state that an edge of release 0.1.0 saved. It has no mirrors and may lack policies."""
+"""The format of a copy from the state that an edge of release 0.1.0 saved. It has no mirrors and may lack policies."""
 OUTDATED_FORMAT: Final = 3
-"""The format of a view from the state that an edge of 0.7.0 to 0.10.0 saved. It may lack settings of services."""
+"""The format of a copy from the state that an edge of 0.7.0 to 0.10.0 saved. It may lack settings of services."""
 
 
 def newest_state(path: Path) -> Path:
@@ -32,8 +32,8 @@ def remove_replaced_state(path: Path) -> None:
     path.with_name(LEGACY_STATE_FILE).unlink(missing_ok=True)
 
 
-def view_format(path: Path, level: int) -> int:
-    """Return the view format that a file can provide, if a version of this feature level saved it."""
+def copy_format(path: Path, level: int) -> int:
+    """Return the copy format that a file can provide, if a version of this feature level saved it."""
     if path.name == LEGACY_STATE_FILE or level < RECORDS_LEVEL:
         return INCOMPLETE_FORMAT
     if level < min(service_settings.LEVEL, feature_levels.supported()):

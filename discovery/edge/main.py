@@ -107,7 +107,7 @@ class StateFile:
         self._members_path = self._directory.path / MEMBERS_FILE
         self._saved_members = Known()
         self._outdated_store: Store | None = None
-        self.view_format = frames.FORMAT  # of the loaded state, for the DNS workers
+        self.copy_format = frames.FORMAT  # of the loaded state, for the DNS workers
         self._has_token = bool(config.edge.token_file)
         self._error: OSError | None = None
 
@@ -138,13 +138,13 @@ class StateFile:
         except (OSError, CorruptData) as problem:
             logger.warning("cannot load the saved state from %s, waiting for a node: %s", path, problem)
             return
-        self.view_format = compat.view_format(path, metadata.level)
-        if self.view_format < frames.FORMAT:
+        self.copy_format = compat.copy_format(path, metadata.level)
+        if self.copy_format < frames.FORMAT:
             self._outdated_store = store
         else:
             self._saved, self._saved_level = _version(store), metadata.level
         # Only a node can confirm that the state is current: the clock may have been set back, or the file copied.
-        replica.install(store, max(age_s, limits.STALE_AFTER_S), view_format=self.view_format)
+        replica.install(store, max(age_s, limits.STALE_AFTER_S), copy_format=self.copy_format)
         logger.info("loaded the saved state at revision %d, last synced %.0f s ago", store.revision, age_s)
 
     def _load_metadata(self) -> Metadata:

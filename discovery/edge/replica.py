@@ -85,11 +85,11 @@ class Replica:
 
     # Input from the followed node
 
-    def install(self, store: Store, age_s: float | None = None, *, view_format: int = frames.FORMAT) -> None:
+    def install(self, store: Store, age_s: float | None = None, *, copy_format: int = frames.FORMAT) -> None:
         """Replace the state.
 
         Workers resume or resynchronize. ``age_s`` is the age of a state that was loaded from disk. Its
-        ``view_format`` is lower for a saved state that lacks some fields.
+        ``copy_format`` is lower for a saved state that lacks some fields.
         """
         if self.store.history not in ("", store.history):
             self.previous_histories.append(self.store.history)
@@ -97,7 +97,7 @@ class Replica:
         if age_s is not None:
             self._fresh_at = self._clock() - age_s
         self.waiting.replaced()
-        self.hub.set_store(store, view_format=view_format)
+        self.hub.set_store(store, copy_format=copy_format)
         self.publish_freshness()
 
     def apply(self, frame: edge_frames.ChangeSets) -> None:

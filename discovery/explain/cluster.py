@@ -83,7 +83,7 @@ class NodeReport(msgspec.Struct, frozen=True):
         url: the URL that was queried; empty if unknown.
         error: why the node did not respond; empty if it did.
         readiness_failures: the name and description of each failed readiness check.
-        cluster: the node's view of the cluster (``/api/v1/cluster``).
+        cluster: what the node knows about the cluster (``/api/v1/cluster``).
         metrics: samples with their labels, by metric name.
         error_status: the HTTP status if the request for ``cluster`` or ``metrics`` failed, otherwise 0.
         now: the local Unix time.
@@ -134,7 +134,7 @@ class Finding(msgspec.Struct, frozen=True):
     remedy: str
 
 
-class ClusterView(msgspec.Struct, frozen=True):
+class ClusterFacts(msgspec.Struct, frozen=True):
     """The cluster status from one node, every node's report on itself, and the lists that the client may read.
 
     ``outages`` is the body of ``/api/v1/outages``, or ``None`` if that is not available. ``instances`` has ready
@@ -151,7 +151,7 @@ class ClusterView(msgspec.Struct, frozen=True):
     holds: Mapping[str, Any] | None = None  # the body of /api/v1/holds
     dns_failures: Mapping[NameServer, str] = {}  # why each name server did not answer this host
     settings: Mapping[str, Any] | None = None  # those of the cluster, if any host has private projects
-    refusing_edge: NodeReport | None = None  # the client's edge, if it does not follow the node that gave this view
+    refusing_edge: NodeReport | None = None  # the client's edge, if it does not follow the node that gave these facts
 
     @property
     def failed_hosts(self) -> list[str]:
@@ -172,8 +172,8 @@ class ClusterView(msgspec.Struct, frozen=True):
     @property
     def empty_members(self) -> list[Mapping[str, Any]]:
         """The members that run with an empty data directory, according to any node."""
-        views = (self.cluster, *(node.cluster for node in self.reachable))
-        ids = {member["id"] for view in views for member in view.get("members", ()) if member.get("empty")}
+        reports = (self.cluster, *(node.cluster for node in self.reachable))
+        ids = {member["id"] for report in reports for member in report.get("members", ()) if member.get("empty")}
         if self.cluster.get("history"):  # then a member is alive only with its data, whoever else uses its id
             ids -= {member["id"] for member in self.members if member["alive"]}
         return [member for member in self.members if member["id"] in ids]
@@ -190,7 +190,7 @@ class ClusterView(msgspec.Struct, frozen=True):
 
     @property
     def cut_off_edge(self) -> NodeReport | None:
-        """The edge that gave this view, if it has no contact with the cluster. It cannot know the cluster's health.
+        """The edge that gave these facts, if it has no contact with the cluster. It cannot know the cluster's health.
 
         A lagging edge also counts if no node reports a leader, because its backlog may be blocking their responses.
         """
@@ -218,39 +218,39 @@ class ClusterView(msgspec.Struct, frozen=True):
         return len(self.reachable) * 2 >= len(self.nodes)
 
 
-def diagnose(view: ClusterView) -> list[Finding]:
+def diagnose(facts: ClusterFacts) -> list[Finding]:
     """Return all findings, problems first."""
-    if not view.reachable:
-        return [_no_reports(view.nodes[0])]
-    if edge := view.cut_off_edge:
-        return _diagnose_edge(edge, view)
-    if not view.bootstrapped:
-        return [_not_bootstrapped(view)]
+    if not facts.reachable:
+        return [_no_reports(facts.nodes[0])]
+    if edge := facts.cut_off_edge:
+        return _diagnose_edge(edge, facts)
+    if not facts.bootstrapped:
+        return [_not_bootstrapped(facts)]
     # An empty node fails most checks, all for the same reason.
-    empty = {member["id"]: _empty_member(member, view) for member in view.empty_members}
-    findings = [finding for rule in RULES for finding in rule(view) if finding.node not in empty]
+    empty = {member["id"]: _empty_member(member, facts) for member in facts.empty_members}
+    findings = [finding for rule in RULES for finding in rule(facts) if finding.node not in empty]
     findings += empty.values()
-    if view.refusing_edge:
-        findings = [*_diagnose_edge(view.refusing_edge, view), *findings]
+    if facts.refusing_edge:
+        findings = [*_diagnose_edge(facts.refusing_edge, facts), *findings]
     return sorted(dict.fromkeys(findings), key=lambda finding: finding.kind != "problem")
 
 
-def _diagnose_edge(edge: NodeReport, view: ClusterView) -> list[Finding]:
+def _diagnose_edge(edge: NodeReport, facts: ClusterFacts) -> list[Finding]:
     """Return the findings of an edge that follows no node."""
     raised = _conditions_of(edge)
     own = [_finding(edge.id, condition) for condition in raised]
     is_explained = any(condition.name in ("token", lost_data.OTHER_CLUSTER, "lag") for condition in raised)
-    return own if is_explained else [_cut_off(edge, view), *own]
+    return own if is_explained else [_cut_off(edge, facts), *own]
 
 
-def summarize(view: ClusterView, findings: Sequence[Finding]) -> str:
+def summarize(facts: ClusterFacts, findings: Sequence[Finding]) -> str:
     """Summarize the cluster and its services in one line. It lacks the word "healthy" while one is down or away."""
-    counts = _count_outages(view.outages)
+    counts = _count_outages(facts.outages)
     services = ", ".join(_describe_services(count, state) for state, count in counts.items() if count)
     problems = [finding for finding in findings if finding.kind == "problem"]
     advice = f", with {counted(len(findings), 'piece')} of advice" if findings else ""
     if problems:
-        parts = [_summarize_problems(view, problems), services]
+        parts = [_summarize_problems(facts, problems), services]
     elif counts["down"] or counts[_AWAY]:
         parts = [services, f"the cluster itself works{advice}"]
     else:
@@ -271,17 +271,17 @@ def _describe_services(count: int, state: str) -> str:
     return f"1 service is {state}" if count == 1 else f"{count:,} services are {state}"
 
 
-def _summarize_problems(view: ClusterView, problems: Sequence[Finding]) -> str:
-    if _awaited_backup(view):
+def _summarize_problems(facts: ClusterFacts, problems: Sequence[Finding]) -> str:
+    if _awaited_backup(facts):
         return SUMMARY_AWAITS_BACKUP
-    if view.reachable and not view.bootstrapped:
-        return "this node is not a member yet" if _peers_with_data(view) else "not bootstrapped yet"
-    if view.has_leader:
+    if facts.reachable and not facts.bootstrapped:
+        return "this node is not a member yet" if _peers_with_data(facts) else "not bootstrapped yet"
+    if facts.has_leader:
         state = "running, but needs attention"
-    elif view.cut_off_edge:
-        state = SUMMARY_LEADERLESS_NODES if view.leaderless_members else SUMMARY_CUT_OFF
+    elif facts.cut_off_edge:
+        state = SUMMARY_LEADERLESS_NODES if facts.leaderless_members else SUMMARY_CUT_OFF
     else:
-        state = SUMMARY_NO_LEADER if view.half_reachable else SUMMARY_PARTITIONED
+        state = SUMMARY_NO_LEADER if facts.half_reachable else SUMMARY_PARTITIONED
     return f"{state}: {counted(len(problems), 'problem')}"
 
 
@@ -304,37 +304,37 @@ def _rejoin_remedy(member: Mapping[str, Any]) -> str:
     return f"{commands}. If its host was set up by `init` or `join`, run `discovery join` there as the second step"
 
 
-def _empty_member(member: Mapping[str, Any], view: ClusterView) -> Finding:
-    remedy = _rejoin_remedy(member) if view.has_leader else "it can be added again only when the cluster has a leader"
+def _empty_member(member: Mapping[str, Any], facts: ClusterFacts) -> Finding:
+    remedy = _rejoin_remedy(member) if facts.has_leader else "it can be added again only when the cluster has a leader"
     return Finding("problem", member["id"], _EMPTY, remedy)
 
 
-def _peers_with_data(view: ClusterView) -> list[str]:
-    """Return the connected peers that belong to a cluster, if the node that gave this view does not."""
-    empty = {member["id"] for member in view.empty_members}
-    if view.cluster["node"] not in empty:
+def _peers_with_data(facts: ClusterFacts) -> list[str]:
+    """Return the connected peers that belong to a cluster, if the node that gave these facts does not."""
+    empty = {member["id"] for member in facts.empty_members}
+    if facts.cluster["node"] not in empty:
         return []
-    return [member["id"] for member in view.members if member["alive"] and member["id"] not in empty]
+    return [member["id"] for member in facts.members if member["alive"] and member["id"] not in empty]
 
 
-def _awaited_backup(view: ClusterView) -> Condition | None:
-    raised = (condition for node in view.reachable for condition in _conditions_of(node))
+def _awaited_backup(facts: ClusterFacts) -> Condition | None:
+    raised = (condition for node in facts.reachable for condition in _conditions_of(node))
     return next((condition for condition in raised if condition.name == lost_data.AWAITS_BACKUP), None)
 
 
-def _not_bootstrapped(view: ClusterView) -> Finding:
+def _not_bootstrapped(facts: ClusterFacts) -> Finding:
     """Explain why no node that this client may read belongs to a cluster."""
-    if awaited := _awaited_backup(view):
+    if awaited := _awaited_backup(facts):
         return _finding("", awaited)
-    if peers := _peers_with_data(view):
-        [own] = [member for member in view.members if member["id"] == view.cluster["node"]]
+    if peers := _peers_with_data(facts):
+        [own] = [member for member in facts.members if member["id"] == facts.cluster["node"]]
         remedy = f"{_rejoin_remedy(own)}. That needs a leader, so check `discovery status` on {peers[0]}"
         return Finding("problem", own["id"], _EMPTY, remedy)
-    reasons = (text for node in view.reachable for name, text in node.readiness_failures if name == "bootstrap")
+    reasons = (text for node in facts.reachable for name, text in node.readiness_failures if name == "bootstrap")
     if reason := next(reasons, ""):
         remedy = "start all nodes; those that have --restore must name the same, intact backup file"
         return Finding("problem", "", f"has not formed yet: {reason}", remedy)
-    missing = ", ".join(str(member["id"]) for member in view.members if not member["alive"])
+    missing = ", ".join(str(member["id"]) for member in facts.members if not member["alive"])
     remedy = (
         "start all nodes with the same --peer list. "
         "If the cluster already exists, add this node to it with `discovery members add`"
@@ -342,18 +342,18 @@ def _not_bootstrapped(view: ClusterView) -> Finding:
     return Finding("problem", "", f"has not formed yet: waiting for {missing or 'its members to agree'}", remedy)
 
 
-def _cut_off(edge: NodeReport, view: ClusterView) -> Finding:
+def _cut_off(edge: NodeReport, facts: ClusterFacts) -> Finding:
     what = f"has had {dict(edge.readiness_failures).get('leader', 'a slow link')}, and serves its last known state"
-    if leaderless := view.leaderless_members:
+    if leaderless := facts.leaderless_members:
         remedy = (
             f"run `discovery status` on {leaderless[0]}, which responds but has no leader. "
             "The edge reconnects by itself when the nodes have one"
         )
         return Finding("problem", edge.id, what, remedy)
-    if refusing := [node.id for node in view.reachable if node.error_status == 401]:
+    if refusing := [node.id for node in facts.reachable if node.error_status == 401]:
         verb = "refuses" if len(refusing) == 1 else "refuse"
         what += f"; {', '.join(refusing)} {verb} this host's token"
-    rebuild = lost_data.rebuild_remedy(member.get("raft", "") for member in view.members)
+    rebuild = lost_data.rebuild_remedy(member.get("raft", "") for member in facts.members)
     remedy = (
         "check its network, see its log, and run `discovery status` on a node. "
         f"If all nodes have lost their data, {rebuild}. If the nodes refuse its token, or have new addresses, "
@@ -362,24 +362,26 @@ def _cut_off(edge: NodeReport, view: ClusterView) -> Finding:
     return Finding("problem", edge.id, what, remedy)
 
 
-def _check_leader(view: ClusterView) -> Iterator[Finding]:
-    if not view.has_leader:
-        down = ", ".join(node.id for node in view.nodes if node.error)
+def _check_leader(facts: ClusterFacts) -> Iterator[Finding]:
+    if not facts.has_leader:
+        down = ", ".join(node.id for node in facts.nodes if node.error)
         action = f"start {down}" if down else "check that the nodes reach each other on their Raft ports"
-        empty = [member["id"] for member in view.empty_members if member["role"] != "learner"]
-        voters = [member for member in view.members if member["role"] != "learner"]
-        if any(node.removed for node in view.reachable):  # a recovery on this side could bring back an old state
+        empty = [member["id"] for member in facts.empty_members if member["role"] != "learner"]
+        voters = [member for member in facts.members if member["role"] != "learner"]
+        if any(node.removed for node in facts.reachable):  # a recovery on this side could bring back an old state
             remedy = "see the removed or fenced nodes below; the cluster may be running on other nodes"
             yield Finding("problem", "", "has no leader as seen from this host", remedy)
         elif empty and 2 * len(empty) >= len(voters):
             what = f"has no leader, because the data of {', '.join(empty)} is lost"
             yield Finding("problem", "", what, RECOVER_REMEDY)
-        elif not down and (reverted := _reverted_majority(view)):
-            intact = ", ".join(node.id for node in view.nodes if node.id not in reverted)
+        elif not down and (reverted := _reverted_majority(facts)):
+            intact = ", ".join(node.id for node in facts.nodes if node.id not in reverted)
             what = f"has no leader, because the disks of {', '.join(reverted)} were reverted"
             yield Finding("problem", "", what, f"recover from a node that was not ({intact}). {RECOVER_REMEDY}")
-        elif view.half_reachable:
-            may_be_lost = down or any(dict(node.readiness_failures).keys() & {"history", "disk"} for node in view.nodes)
+        elif facts.half_reachable:
+            may_be_lost = down or any(
+                dict(node.readiness_failures).keys() & {"history", "disk"} for node in facts.nodes
+            )
             yield Finding("problem", "", "has no leader", f"{action}. {RECOVER_REMEDY}" if may_be_lost else action)
         else:
             remedy = (
@@ -389,23 +391,23 @@ def _check_leader(view: ClusterView) -> Iterator[Finding]:
             yield Finding("problem", "", "has no leader as seen from this host", remedy)
 
 
-def _reverted_majority(view: ClusterView) -> list[str]:
+def _reverted_majority(facts: ClusterFacts) -> list[str]:
     """Return the nodes with a reverted disk, if the others are too few to elect a leader."""
-    reverted = [node.id for node in view.reachable if any(each.name == "reverted" for each in _conditions_of(node))]
-    return reverted if 2 * len(reverted) >= len(view.nodes) else []
+    reverted = [node.id for node in facts.reachable if any(each.name == "reverted" for each in _conditions_of(node))]
+    return reverted if 2 * len(reverted) >= len(facts.nodes) else []
 
 
-def _silent_members(view: ClusterView) -> set[str]:
+def _silent_members(facts: ClusterFacts) -> set[str]:
     """Return the members that do not answer the leader. A frozen one stays connected to the other followers."""
-    leaders = (node.cluster for node in view.reachable if node.cluster.get("leader") == node.id)
+    leaders = (node.cluster for node in facts.reachable if node.cluster.get("leader") == node.id)
     members = (member for cluster in leaders for member in cluster.get("members", ()))
     return {member["id"] for member in members if (member.get("last_contact_ms") or 0) > SILENCE_MS_MAX}
 
 
-def _check_reachability(view: ClusterView) -> Iterator[Finding]:
-    alive = {member["id"] for member in view.members if member["alive"]} - _silent_members(view)
-    pods = {member["id"] for member in view.members if _is_pod(member)}
-    for node in view.nodes:
+def _check_reachability(facts: ClusterFacts) -> Iterator[Finding]:
+    alive = {member["id"] for member in facts.members if member["alive"]} - _silent_members(facts)
+    pods = {member["id"] for member in facts.members if _is_pod(member)}
+    for node in facts.nodes:
         is_only_missed_by_balancer = node.is_missed and node.id in alive
         if not node.error or is_only_missed_by_balancer:
             continue
@@ -438,8 +440,8 @@ def _check_reachability(view: ClusterView) -> Iterator[Finding]:
             yield Finding("problem", node.id, f"is down: {node.error}", remedy)
 
 
-def _check_readiness(view: ClusterView) -> Iterator[Finding]:
-    for node in view.reachable:
+def _check_readiness(facts: ClusterFacts) -> Iterator[Finding]:
+    for node in facts.reachable:
         for name, detail in node.readiness_failures:
             if name == "member":
                 yield Finding("problem", node.id, "was removed from the cluster, or fenced off", REMEDIES[name])
@@ -447,7 +449,7 @@ def _check_readiness(view: ClusterView) -> Iterator[Finding]:
                 continue  # the condition names the cause
             elif name == "dns_workers" and conditions.SILENT_WORKER in _conditions_of(node):
                 continue
-            elif name != "leader" or view.has_leader:  # without a leader, one finding covers the entire cluster
+            elif name != "leader" or facts.has_leader:  # without a leader, one finding covers the entire cluster
                 what = f"cannot write: {detail}" if name == "disk" else f"is not ready ({name}): {detail}"
                 yield Finding("problem", node.id, what, REMEDIES.get(name, REMEDIES[""]))
 
@@ -469,9 +471,9 @@ REMEDIES: Final = {
 }
 
 
-def _check_identities(view: ClusterView) -> Iterator[Finding]:
-    history = view.cluster.get("history", "")  # an empty node has none to compare with
-    for node in view.reachable:
+def _check_identities(facts: ClusterFacts) -> Iterator[Finding]:
+    history = facts.cluster.get("history", "")  # an empty node has none to compare with
+    for node in facts.reachable:
         responder = node.cluster.get("node", node.id)
         if responder != node.id:
             remedy = f"correct --http-advertise on {node.id}"
@@ -484,9 +486,9 @@ def _check_identities(view: ClusterView) -> Iterator[Finding]:
             yield Finding("problem", node.id, "has a different history from the other nodes", remedy)
 
 
-def _check_addresses(view: ClusterView) -> Iterator[Finding]:
+def _check_addresses(facts: ClusterFacts) -> Iterator[Finding]:
     """Report mismatches as advice: the member is connected, and NAT or a host alias looks the same as a move."""
-    for member in view.members:
+    for member in facts.members:
         if advertised := member.get("raft_mismatch"):
             what = f"advertises the Raft address {advertised}, but the cluster has stored {member['raft']}"
             remedy = (
@@ -497,21 +499,21 @@ def _check_addresses(view: ClusterView) -> Iterator[Finding]:
             yield Finding("advice", str(member["id"]), what, remedy)
 
 
-def _check_external_urls(view: ClusterView) -> Iterator[Finding]:
+def _check_external_urls(facts: ClusterFacts) -> Iterator[Finding]:
     """Report differences as advice, because they are normal while the nodes restart with a new URL."""
-    urls = {member["id"]: member.get("external_url") or "none" for member in view.members if member["alive"]}
+    urls = {member["id"]: member.get("external_url") or "none" for member in facts.members if member["alive"]}
     if len(set(urls.values())) > 1:
         listed = ", ".join(f"{id} {url}" for id, url in urls.items())
         what = f"has nodes with different external URLs, so some connections to those may fail: {listed}"
         yield Finding("advice", "", what, "set the same http.external_url on all nodes, and restart them one at a time")
 
 
-def _check_disks(view: ClusterView) -> Iterator[Finding]:
-    reported = {detail for node in view.reachable for _, detail in node.readiness_failures}
-    for member in view.members:
+def _check_disks(facts: ClusterFacts) -> Iterator[Finding]:
+    reported = {detail for node in facts.reachable for _, detail in node.readiness_failures}
+    for member in facts.members:
         if (disk_error := member.get("problem")) and disk_error not in reported:
             yield Finding("problem", str(member["id"]), f"cannot write: {disk_error}", REMEDIES["disk"])
-    for node in view.reachable:
+    for node in facts.reachable:
         syncs = sum(node.values("disk_syncs_total"))
         seconds = sum(node.values("disk_sync_seconds_total"))
         if syncs and seconds / max(syncs, SYNCS_MIN) > SYNC_S_MAX:
@@ -519,28 +521,28 @@ def _check_disks(view: ClusterView) -> Iterator[Finding]:
             yield Finding("advice", node.id, what, "use a faster disk; every write waits for a majority of the disks")
 
 
-def _check_replication_lag(view: ClusterView) -> Iterator[Finding]:
-    newest = max((member.get("applied") or 0 for member in view.members), default=0)
-    for member in view.members:
+def _check_replication_lag(facts: ClusterFacts) -> Iterator[Finding]:
+    newest = max((member.get("applied") or 0 for member in facts.members), default=0)
+    for member in facts.members:
         lag = newest - (member.get("applied") or newest)
         if member["alive"] and lag > LAG_ENTRIES_MAX:
             remedy = "it should catch up automatically; if it does not, check its CPU, disk and network"
             yield Finding("advice", str(member["id"]), f"is {lag:,} entries behind", remedy)
 
 
-def _check_stale_dns(view: ClusterView) -> Iterator[Finding]:
-    for node in view.reachable:
+def _check_stale_dns(facts: ClusterFacts) -> Iterator[Finding]:
+    for node in facts.reachable:
         if any(node.values("dns_stale")) and _STALE.isdisjoint(dict(node.readiness_failures)):
             yield Finding(
                 "problem", node.id, "marks its DNS answers as stale", "check its log and its connection to the leader"
             )
 
 
-def _check_name_servers(view: ClusterView) -> Iterator[Finding]:
+def _check_name_servers(facts: ClusterFacts) -> Iterator[Finding]:
     """Report the name servers that did not answer. On the way to another host, a firewall may be intended."""
-    held = {agent["name"] for agent in view.agents if agent.get("in_maintenance")}  # may just have been stopped
+    held = {agent["name"] for agent in facts.agents if agent.get("in_maintenance")}  # may just have been stopped
     by_reason: dict[str, list[NameServer]] = {}
-    for server, reason in view.dns_failures.items():
+    for server, reason in facts.dns_failures.items():
         if server.is_local:
             what = f"does not answer DNS queries at {server.address}: {reason}"
             remedy = f"check that its daemon runs, its log, and this host's firewall rules for UDP port {server.port}"
@@ -557,8 +559,8 @@ def _check_name_servers(view: ClusterView) -> Iterator[Finding]:
         yield Finding("advice", "", f"does not answer this host's DNS queries at {names}: {reason}", remedy)
 
 
-def _check_certificates(view: ClusterView) -> Iterator[Finding]:
-    for node in view.reachable:
+def _check_certificates(facts: ClusterFacts) -> Iterator[Finding]:
+    for node in facts.reachable:
         for expires, uses in _expiries(node):
             remaining_s = expires - node.now
             if remaining_s < CERTIFICATE_S_SOON:
@@ -566,9 +568,9 @@ def _check_certificates(view: ClusterView) -> Iterator[Finding]:
                 yield Finding(_urgency(remaining_s, CERTIFICATE_S_URGENT), node.id, what, RENEW_REMEDY)
 
 
-def _check_rotations(view: ClusterView) -> Iterator[Finding]:
+def _check_rotations(facts: ClusterFacts) -> Iterator[Finding]:
     for credential, name in rotation_plan.NAMES.items():
-        samples = (sample for node in view.reachable for sample in node.metrics.get("discovery_rotation_phase", ()))
+        samples = (sample for node in facts.reachable for sample in node.metrics.get("discovery_rotation_phase", ()))
         if phase := max((value for labels, value in samples if labels.get("credential") == credential), default=0):
             what = f"is rotating its {name} (phase {phase:.0f} of 3), and nodes cannot join until that ends"
             yield Finding(
@@ -592,9 +594,9 @@ def _expiry_text(remaining_s: float) -> str:
     return f"expires in {counted(days, 'day') if days else 'less than a day'}"
 
 
-def _check_access(view: ClusterView) -> Iterator[Finding]:
-    pods = {member["id"] for member in view.members if _is_pod(member)}
-    for node in view.reachable:
+def _check_access(facts: ClusterFacts) -> Iterator[Finding]:
+    pods = {member["id"] for member in facts.members if _is_pod(member)}
+    for node in facts.reachable:
         if node.error_status:
             what = f"denied access (HTTP {node.error_status}), so its certificates, disk and DNS were not checked"
             remedy = "pass --token-file with a cluster token that may read; operator-token works only on its own node"
@@ -603,15 +605,15 @@ def _check_access(view: ClusterView) -> Iterator[Finding]:
             yield Finding("advice", node.id, what, remedy)
 
 
-def _check_conditions(view: ClusterView) -> Iterator[Finding]:
+def _check_conditions(facts: ClusterFacts) -> Iterator[Finding]:
     """Yield the conditions of all hosts. A node's own report is newer than the list of agents, and needs no quorum."""
-    by_host = {agent["name"]: _conditions_of_agent(agent) for agent in view.agents if agent["status"] == "alive"}
-    for node in view.reachable:
+    by_host = {agent["name"]: _conditions_of_agent(agent) for agent in facts.agents if agent["status"] == "alive"}
+    for node in facts.reachable:
         known = by_host.get(node.id, [])
         if "conditions" in node.cluster:  # only the nodes know that a host has a duplicate
             known = [condition for condition in known if condition.name == "duplicate_id"]
         by_host[node.id] = known + _conditions_of(node)
-    is_silence_explained = bool(view.empty_members) and not view.has_leader  # the lost hosts are the silent ones
+    is_silence_explained = bool(facts.empty_members) and not facts.has_leader  # the lost hosts are the silent ones
     for host, raised in by_host.items():
         for condition in raised:
             if not (condition.name == "silent_hosts" and is_silence_explained):
@@ -633,29 +635,29 @@ def _finding(host: str, condition: Condition) -> Finding:
     return Finding(condition.kind, host, condition.what, condition.remedy)
 
 
-def _check_versions(view: ClusterView) -> Iterator[Finding]:
-    versions = {str(member["id"]): str(member.get("version") or "") for member in view.members}
+def _check_versions(facts: ClusterFacts) -> Iterator[Finding]:
+    versions = {str(member["id"]): str(member.get("version") or "") for member in facts.members}
     if len(set(filter(None, versions.values()))) > 1:
         what = "runs several versions: " + ", ".join(f"{id} {version}" for id, version in versions.items() if version)
         remedy = "install the same version everywhere and run `discovery upgrade` on one node at a time"
         yield Finding("advice", "", what, remedy)
-    levels = {str(member["id"]): int(member.get("level") or 0) for member in view.members}
+    levels = {str(member["id"]): int(member.get("level") or 0) for member in facts.members}
     highest = max(levels.values(), default=0)
-    if view.cluster.get("level") is not None and view.cluster["level"] < highest:
+    if facts.cluster.get("level") is not None and facts.cluster["level"] < highest:
         lagging = ", ".join(id for id, level in levels.items() if level < highest)
         if lagging:
             what = (
-                f"stays at feature level {view.cluster['level']} because of {lagging}; others support level {highest}"
+                f"stays at feature level {facts.cluster['level']} because of {lagging}; others support level {highest}"
             )
             yield Finding("advice", "", what, "upgrade, start or remove these members")
 
 
-def _check_cluster_size(view: ClusterView) -> Iterator[Finding]:
-    voters = [member for member in view.members if member["role"] != "learner"]
+def _check_cluster_size(facts: ClusterFacts) -> Iterator[Finding]:
+    voters = [member for member in facts.members if member["role"] != "learner"]
     alive = sum(bool(member["alive"]) for member in voters)
     majority = len(voters) // 2 + 1
-    is_any_down = any(not member["alive"] and member not in view.empty_members for member in voters)
-    if is_any_down and alive == majority and view.has_leader:
+    is_any_down = any(not member["alive"] and member not in facts.empty_members for member in voters)
+    if is_any_down and alive == majority and facts.has_leader:
         yield Finding(
             "problem", "", "will lose its quorum if one more node fails", "start or replace the members that are down"
         )
@@ -671,15 +673,15 @@ def _check_cluster_size(view: ClusterView) -> Iterator[Finding]:
         yield Finding(
             "advice", "", what, f"consider reducing them to {VOTERS_RECOMMENDED_MAX}, which tolerate two failures"
         )
-    for member in view.members:
+    for member in facts.members:
         if member["role"] == "learner":
             what = "is a learner and does not vote yet"
             yield Finding("advice", str(member["id"]), what, "start it; it becomes a voter once it has caught up")
 
 
-def _check_quotas(view: ClusterView) -> Iterator[Finding]:
+def _check_quotas(facts: ClusterFacts) -> Iterator[Finding]:
     """Report each quota once, from the node with the newest state."""
-    nodes = [node for node in view.reachable if node.quotas]
+    nodes = [node for node in facts.reachable if node.quotas]
     newest = max(nodes, key=lambda node: node.cluster.get("revision", 0), default=None)
     for quota in newest.quotas if newest else ():
         resource = quota["resource"]
@@ -700,13 +702,13 @@ def _check_quotas(view: ClusterView) -> Iterator[Finding]:
             yield Finding("advice", "", what, remedy)
 
 
-def _check_tokens(view: ClusterView) -> Iterator[Finding]:
+def _check_tokens(facts: ClusterFacts) -> Iterator[Finding]:
     """Yield the findings about tokens and old secrets that are about to expire.
 
     Each node's list of tokens is read, because a node knows only which secrets its own clients use. Only operators may
     list tokens, so for others the metrics supply the number.
     """
-    nodes = sorted(view.reachable, key=lambda node: -node.cluster.get("revision", 0))
+    nodes = sorted(facts.reachable, key=lambda node: -node.cluster.get("revision", 0))
     expiring = int(max((count for node in nodes for count in node.values("tokens_expiring")), default=0))
     lists = [node.tokens for node in nodes if node.tokens]
     now = max((node.now for node in nodes), default=0.0)
@@ -758,24 +760,24 @@ def _time_left(seconds: float) -> str:
     return "less than 2 minutes"
 
 
-def _check_token_dates(view: ClusterView) -> Iterator[Finding]:
-    now = max((node.now for node in view.nodes), default=0.0)
-    tokens = (token for token in view.tokens if token["expires"] and token["expires"] > token["created"])
+def _check_token_dates(facts: ClusterFacts) -> Iterator[Finding]:
+    now = max((node.now for node in facts.nodes), default=0.0)
+    tokens = (token for token in facts.tokens if token["expires"] and token["expires"] > token["created"])
     if names := [token["name"] for token in tokens if _left_s(token["created"], now) > TOKEN_EARLY_S_MAX]:
         what = f"has {counted(len(names), 'token')} dated in the future, which may last too long: {', '.join(names)}"
         yield Finding("advice", "", what, "a clock was or is wrong; run `discovery tokens revoke NAME` for each")
 
 
-def _check_host_tokens(view: ClusterView) -> Iterator[Finding]:
-    tokens = {token["name"]: token["allow"] for token in view.tokens if not token["expires"]}
-    edges = [agent["name"] for agent in view.agents if agent["role"] == "edge"]
-    if names := host_tokens.orphans(tokens, [member["id"] for member in view.members], edges):
+def _check_host_tokens(facts: ClusterFacts) -> Iterator[Finding]:
+    tokens = {token["name"]: token["allow"] for token in facts.tokens if not token["expires"]}
+    edges = [agent["name"] for agent in facts.agents if agent["role"] == "edge"]
+    if names := host_tokens.orphans(tokens, [member["id"] for member in facts.members], edges):
         what = f"has {counted(len(names), 'valid token')} of hosts that are gone: {', '.join(names)}"
         yield Finding("advice", "", what, "run `discovery tokens revoke NAME` for each that is no longer in use")
 
 
-def _check_brakes(view: ClusterView) -> Iterator[Finding]:
-    if braked := view.cluster.get("braked"):
+def _check_brakes(facts: ClusterFacts) -> Iterator[Finding]:
+    if braked := facts.cluster.get("braked"):
         what = f"is holding back {counted(braked, 'expired lease')} because of eviction brakes (min_healthy)"
         yield Finding(
             "advice",
@@ -785,15 +787,15 @@ def _check_brakes(view: ClusterView) -> Iterator[Finding]:
         )
 
 
-def _check_calls(view: ClusterView) -> Iterator[Finding]:
+def _check_calls(facts: ClusterFacts) -> Iterator[Finding]:
     """Report where calls cannot arrive. That is advice, because nobody may need to call from there."""
-    fleet = obstacles.Fleet(view.agents)
+    fleet = obstacles.Fleet(facts.agents)
     if lacking := fleet.lacking_overlay():
         what = f"has the overlay, but not on {brief(lacking)}, so calls between containers there and elsewhere may fail"
         yield Finding("advice", "", what, obstacles.REMEDIES["no_overlay"])
 
     blocked: dict[obstacles.Obstacle, dict[str, str]] = {}  # for each service, a host that cannot call it
-    for instance in map(Instance.from_json, view.instances):
+    for instance in map(Instance.from_json, facts.instances):
         for obstacle, host in fleet.obstacles(instance).items():
             if obstacle == "no_cluster_ports" and not instance.ports:  # a worker, which nobody calls
                 continue
@@ -808,9 +810,9 @@ def _check_calls(view: ClusterView) -> Iterator[Finding]:
         yield Finding("advice", "", f"{what}: {obstacles.CAUSES[obstacle]}", remedy)
 
 
-def _check_projects(view: ClusterView) -> Iterator[Finding]:
+def _check_projects(facts: ClusterFacts) -> Iterator[Finding]:
     """Report what keeps private projects from working across hosts. Each of these may be deliberate."""
-    fleet = obstacles.Fleet(view.agents)
+    fleet = obstacles.Fleet(facts.agents)
     if not fleet.has_private_projects:
         return
     with_overlay = (host for host in fleet.callers if host.network.has_overlay)
@@ -820,18 +822,18 @@ def _check_projects(view: ClusterView) -> Iterator[Finding]:
             "Callers there reach no private port, and the projects there are open to all containers"
         )
         yield Finding("advice", "", what, f"run `{obstacles.ADOPT}` on each of these hosts")
-    if view.settings is not None and not view.settings.get("service_addresses"):
+    if facts.settings is not None and not facts.settings.get("service_addresses"):
         what = "has private projects without service addresses, so a caller can keep the address of a removed container"
         yield Finding("advice", "", what, "run `discovery settings --service-addresses`")
-    if scattered := fleet.scattered_volumes(map(Instance.from_json, view.instances)):
+    if scattered := fleet.scattered_volumes(map(Instance.from_json, facts.instances)):
         names = brief(f"{name} ({brief(hosts)})" for name, hosts in scattered.items())
         what = f"has containers with volumes on several hosts, {obstacles.SCATTERED_CAUSE}: {names}"
         yield Finding("advice", "", what, obstacles.SCATTERED_REMEDY)
 
 
-def _check_syncs(view: ClusterView) -> Iterator[Finding]:
+def _check_syncs(facts: ClusterFacts) -> Iterator[Finding]:
     """Report failing syncs as advice, because the cluster itself works."""
-    for sync in view.syncs:
+    for sync in facts.syncs:
         if sync["stale"] or sync["reason"]:
             what = f"has a failing sync, {sync['sync']}: {sync['reason'] or 'it does not reach its source'}"
             yield Finding("advice", "", what, "run `discovery sync status`")
@@ -841,11 +843,11 @@ def _check_syncs(view: ClusterView) -> Iterator[Finding]:
             yield Finding("advice", "", what, remedy)
 
 
-def _check_sync_tokens(view: ClusterView) -> Iterator[Finding]:
+def _check_sync_tokens(facts: ClusterFacts) -> Iterator[Finding]:
     """Report the Kubernetes syncs that have stopped. Once their leases have ended, only their tokens remain."""
-    listed = {sync["sync"] for sync in view.syncs}
+    listed = {sync["sync"] for sync in facts.syncs}
     kinds = {name.partition("/")[0] for name in listed}
-    for token in view.tokens:
+    for token in facts.tokens:
         if token["name"] == sync_tokens.CHART_NAME and kinds.isdisjoint((sync_keys.KUBERNETES, sync_keys.EXPORT)):
             what = "has a token for the Helm chart's sync, which is not running or cannot connect"
             yield Finding("advice", "", what, "read the log of its pods; to remove it, upgrade with sync.enabled=false")
@@ -863,8 +865,8 @@ def _check_sync_tokens(view: ClusterView) -> Iterator[Finding]:
                 yield Finding("advice", "", what, remedy)
 
 
-def _check_edges(view: ClusterView) -> Iterator[Finding]:
-    for agent in view.agents:
+def _check_edges(facts: ClusterFacts) -> Iterator[Finding]:
+    for agent in facts.agents:
         name = agent["name"]
         lag = agent["lag_revisions"] or 0
         if agent.get("in_maintenance") and agent["status"] != "alive":
@@ -888,9 +890,9 @@ def _check_edges(view: ClusterView) -> Iterator[Finding]:
             yield Finding("advice", name, f"is {lag} revisions behind", "check the load and the network of its host")
 
 
-def _check_suspect_hosts(view: ClusterView) -> Iterator[Finding]:
+def _check_suspect_hosts(facts: ClusterFacts) -> Iterator[Finding]:
     """Report suspect hosts as advice. One that stays away fails within seconds, which is a problem."""
-    for agent in view.agents:
+    for agent in facts.agents:
         if agent.get("suspect") and agent["status"] == "alive" and not agent.get("in_maintenance"):
             what = "is suspect: its host does not respond, so its instances get no traffic where enough others remain"
             yield Finding("advice", agent["name"], what, "check its power and network; this ends once it responds")
@@ -912,7 +914,7 @@ def _edge_failure(edge: Mapping[str, Any]) -> tuple[str, str]:
     return f"follows only nodes that are gone (release {edge['version']} does not learn new ones)", UPGRADE_EDGE
 
 
-RULES: Final[tuple[Callable[[ClusterView], Iterator[Finding]], ...]] = (
+RULES: Final[tuple[Callable[[ClusterFacts], Iterator[Finding]], ...]] = (
     _check_addresses,
     _check_external_urls,
     _check_leader,

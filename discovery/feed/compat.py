@@ -1,6 +1,6 @@
 """Convert the feed for the DNS workers and edges of earlier releases. No I/O.
 
-A worker of release 0.1.0 has view format 0. Format 3 adds host names, policies, mirrors, more query criteria and the
+A worker of release 0.1.0 has copy format 0. Format 3 adds host names, policies, mirrors, more query criteria and the
 settings. Format 4 adds the hosts of agents, and format 5 the service addresses.
 """
 
@@ -26,15 +26,15 @@ _PLACEHOLDER_ADDRESSES: Final = ("192.0.2.1",)  # reserved by RFC 5737; a real o
 
 
 def changes_frame(change_set: ChangeSet, format: int) -> bytes | None:
-    """Encode a revision like :func:`frames.changes_frame`, for a worker of any view format."""
+    """Encode a revision like :func:`frames.changes_frame`, for a worker of any copy format."""
     if format >= _FORMAT_WITH_MIRRORS:
         return frames.changes_frame(change_set)
-    changes = tuple([_change_to_format(change, format) for change in frames.view_changes(change_set.changes)])
+    changes = tuple([_change_to_format(change, format) for change in frames.dns_changes(change_set.changes)])
     return frames.encode(frames.Changes(change_set.revision, change_set.serial, changes)) if changes else None
 
 
 def servable(records: Iterable[InstanceRecord], format: int) -> Iterable[InstanceRecord]:
-    """Return the instances that a worker of a view format can serve. They are converted lazily."""
+    """Return the instances that a worker of a copy format can serve. They are converted lazily."""
     if format >= _FORMAT_WITH_MIRRORS:
         return records
     return filter(None, (_to_format(record, format) for record in records))
@@ -64,7 +64,7 @@ def _to_format(record: InstanceRecord, format: int) -> InstanceRecord | None:
     return record if format else _to_format_0(record)
 
 
-def _change_to_format(change: frames.ViewChange, format: int) -> frames.ViewChange:
+def _change_to_format(change: frames.DnsChange, format: int) -> frames.DnsChange:
     if not isinstance(change, frames.PutInstance):
         return change
     spec = change.record.spec

@@ -1,12 +1,12 @@
 """The node's end of one DNS worker's feed connection. :mod:`discovery.feed.server` owns these connections.
 
-The feed streams registry changes to the worker, whose copy of the DNS data is its *view*. Revisions are comparable only
+The feed streams registry changes to the worker, which keeps a *copy* of the DNS data. Revisions are comparable only
 within one *history*; a bootstrap, restore or recovery starts a new one.
 
 After the Hello, a connection is in one of three phases:
 
 - *waiting*: the node has no state yet, or an older state than the worker;
-- *copying*: a full view is being sent, and changes are queued behind it;
+- *copying*: a full copy is being sent, and changes are queued behind it;
 - *following*: each revision is sent as it is applied.
 """
 
@@ -46,9 +46,9 @@ def kernel_pid(sock: socket.socket) -> int:
 
 
 def last_dns_revision(store: Store) -> int:
-    """Return the last revision that changed the DNS view."""
+    """Return the last revision that changed the DNS data."""
     for change_set in reversed(store.changes_since(store.floor)):
-        if frames.view_changes(change_set.changes):
+        if frames.dns_changes(change_set.changes):
             return change_set.revision
     return store.floor
 
@@ -72,7 +72,7 @@ class WorkerConnection(asyncio.Protocol):
         revision: the last revision sent to the worker, or the one in its Hello.
         acked: the last revision that the worker has acknowledged, or -1.
         samples: the worker's latest metrics.
-        format: the view format that the worker is sent.
+        format: the copy format that the worker is sent.
     """
 
     def __init__(self, hub: FeedHub) -> None:
@@ -93,12 +93,12 @@ class WorkerConnection(asyncio.Protocol):
         self.pid = 0
         self.history = ""
         self.revision = 0
-        # True if everything up to `revision` was sent; False during a full view, or after one was interrupted.
-        self._view_complete = True
+        # True if everything up to `revision` was sent; False during a full copy, or after one was interrupted.
+        self._copy_complete = True
         self.acked = -1
         self.format = frames.FORMAT
         self._worker_format = frames.FORMAT  # the highest that it understands
-        self._view_format = frames.FORMAT
+        self._copy_format = frames.FORMAT
         self._takes_overrides = False
         self._overrides: dict[frames.InstanceKey, Instance | None] = {}  # those that were put on this connection
         self._may_have_inherited = True  # overrides from an earlier connection
@@ -130,15 +130,15 @@ class WorkerConnection(asyncio.Protocol):
             self.abort()
 
     def pause_writing(self) -> None:
-        """Pause a full view while the socket buffer is full."""
+        """Pause a full copy while the socket buffer is full."""
         self._writable.clear()
 
     def resume_writing(self) -> None:
-        """Continue a full view after the socket buffer has drained."""
+        """Continue a full copy after the socket buffer has drained."""
         self._writable.set()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Cancel any full view and unregister from the hub."""
+        """Cancel any full copy and unregister from the hub."""
         self._cancel_full_sync()
         self._transport = None
         self._hub.on_disconnect(self)
@@ -177,7 +177,7 @@ class WorkerConnection(asyncio.Protocol):
         self.phase = "waiting"
         self.worker, self.pid = hello.worker, self.pid or hello.pid
         self.history, self.revision, self.bound = hello.history, hello.revision, hello.bound
-        self._worker_format, self._view_format = hello.format, hello.view_format
+        self._worker_format, self._copy_format = hello.format, hello.view_format
         self._takes_overrides = hello.takes_overrides
         self._hub.on_hello(self)
 
@@ -194,29 +194,29 @@ class WorkerConnection(asyncio.Protocol):
     # To the worker
 
     def sync(self, store: Store, min_revision: int, store_format: int) -> None:
-        """Synchronize the worker with ``store``, by resuming if possible and with a full view otherwise.
+        """Synchronize the worker with ``store``, by resuming if possible and with a full copy otherwise.
 
         Args:
             min_revision: the highest revision of this history that any serving worker is known to have had. No worker
                 may serve an older one, or clients would see the state go backward.
-            store_format: the highest view format that the store can provide.
+            store_format: the highest copy format that the store can provide.
         """
         self._cancel_full_sync()
         if self._takes_overrides and self._may_have_inherited:
             self.send(frames.Overrides())  # or the worker would take this node for an older one
             self._put_overrides(self._hub.overrides or ())
         self.format = min(self._worker_format, store_format)
-        can_resume = self._view_complete and self.history == store.history
+        can_resume = self._copy_complete and self.history == store.history
         if not store.history or store.revision < max(min_revision, self.revision if can_resume else 0):
             self.phase = "waiting"
-        elif not (can_resume and self._view_format == self.format and self._resume(store)):
+        elif not (can_resume and self._copy_format == self.format and self._resume(store)):
             self._start_full_sync(store)
         self.send_overrides()
 
     def send_overrides(self, changed: Sequence[frames.InstanceKey] | None = None) -> None:
         """Write the differences between the hub's overrides and the worker's to the socket.
 
-        None ends while a full view is being sent, because that would uncover the worker's outdated view.
+        None ends while a full copy is being sent, because that would uncover the worker's outdated copy.
 
         Args:
             changed: the only keys that can differ, if the caller knows them.
@@ -244,7 +244,7 @@ class WorkerConnection(asyncio.Protocol):
         sent.update(put)
 
     def publish(self, revision: int, frame: bytes) -> None:
-        """Send the changes of a revision, or queue them behind the full view that is being sent."""
+        """Send the changes of a revision, or queue them behind the full copy that is being sent."""
         if self.phase == "copying":
             self._backlog.append((revision, frame))
             self._backlog_bytes += len(frame)
@@ -314,24 +314,24 @@ class WorkerConnection(asyncio.Protocol):
         if self.history != store.history:
             self.acked = -1
         self.phase, self.history, self.revision = "copying", store.history, store.revision
-        self._view_complete, self._view_format = False, self.format
-        self._expect_view_ack()
-        self._sync_task = asyncio.get_running_loop().create_task(self._send_full_view(begin, instances, services))
+        self._copy_complete, self._copy_format = False, self.format
+        self._expect_copy_ack()
+        self._sync_task = asyncio.get_running_loop().create_task(self._send_full_copy(begin, instances, services))
         self._sync_task.add_done_callback(self._on_full_sync_done)
 
-    async def _send_full_view(
+    async def _send_full_copy(
         self, begin: frames.Begin, instances: Sequence[InstanceRecord], services: Sequence[ServiceRecord]
     ) -> None:
-        for frame in frames.full_view(begin, compat.servable(instances, begin.format), services):
-            self._expect_view_ack()  # the worker has read the previous frames, so restart its timeout
+        for frame in frames.full_copy(begin, compat.servable(instances, begin.format), services):
+            self._expect_copy_ack()  # the worker has read the previous frames, so restart its timeout
             self._send(frame)
             await self._writable.wait()
-            await asyncio.sleep(0)  # let other work run between the frames of a large view
+            await asyncio.sleep(0)  # let other work run between the frames of a large copy
         for revision, frame in self._backlog:
             self._send(frame)
             self._expect_ack(revision, limits.VISIBLE_TIMEOUT_S)
         self._clear_backlog()
-        self.phase, self._view_complete = "following", True
+        self.phase, self._copy_complete = "following", True
         self.send_overrides()
 
     def _on_full_sync_done(self, task: asyncio.Task[None]) -> None:
@@ -353,8 +353,8 @@ class WorkerConnection(asyncio.Protocol):
         self._backlog.clear()
         self._backlog_bytes = 0
 
-    def _expect_view_ack(self) -> None:
-        """Replace all pending acknowledgments with that of the full view being sent."""
+    def _expect_copy_ack(self) -> None:
+        """Replace all pending acknowledgments with that of the full copy being sent."""
         self._unacked.clear()
         self._expect_ack(self.revision, limits.FEED_SYNC_S_MAX)
 

@@ -58,7 +58,7 @@ class Compressed(msgspec.Struct, frozen=True, array_like=True, tag="zlib"):
 
 
 class State(msgspec.Struct, frozen=True, array_like=True, tag="state"):
-    """The node's view of itself and the cluster.
+    """What the node knows about itself and the cluster.
 
     Args:
         stale_ms: how far the node's state may be out of date.

@@ -3,14 +3,14 @@
 A frame is a big-endian 32-bit body length followed by a msgpack array ``[tag, …fields]``. The node's side is
 :mod:`discovery.feed.server`, and the worker's side is ``dns/server/feed_client.py``.
 
-A worker's *view* is its copy of the DNS data. A *history* is the ID of one sequence of revisions; a bootstrap, restore
+Each worker keeps a *copy* of the DNS data. A *history* is the ID of one sequence of revisions; a bootstrap, restore
 or recovery starts a new one.
 
 Message flow::
 
     worker                                   node
     Hello(worker, pid, history, revision)  →
-                                           ←  Begin, Items…, End     a full view; the worker switches to it at End
+                                           ←  Begin, Items…, End     a full copy; the worker switches to it at End
                                               or Resume              same history: the changes after `revision` follow
                                            ←  Changes                one per revision, in order, as it is applied
     Ack(revision)                          →                         after End, Resume and every Changes
@@ -24,19 +24,19 @@ Message flow::
 Within one history, a worker never goes back to an older revision. A node that is behind a worker (because it is
 replaying its log after a restart) sends only ``State`` until it has caught up. Revisions that change no instance or
 service are not sent. Instead, ``State.revision`` advances the worker's revision, without an acknowledgment. A new
-``Begin`` may arrive at any time, for example after the node installs a snapshot. The worker keeps serving its old view
+``Begin`` may arrive at any time, for example after the node installs a snapshot. The worker keeps serving its old copy
 until the matching ``End``.
 
 Binding the DNS port: after a worker's first ``Ack``, the node waits for that worker before acknowledging any write. The
-node confirms this with ``State.counted`` once every worker on the port has a view. A worker that starts unbound waits
+node confirms this with ``State.counted`` once every worker on the port has a copy. A worker that starts unbound waits
 for that frame before it binds, because every write acknowledged without it comes earlier in the stream.
 
 An *override* replaces one instance in the responses of this host, without a revision. The worker keeps the instance's
 state in the registry up to date behind it.
 
-During an upgrade, node and worker can differ in version. Both ignore trailing fields that they do not know. The *view
+During an upgrade, node and worker can differ in version. Both ignore trailing fields that they do not know. The *copy
 format* (:data:`FORMAT`) says which data a worker understands. A node sends an older worker only what that can
-serve, and never resumes a view of another format than the one it sends.
+serve, and never resumes a copy of another format than the one it sends.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ from discovery.model import Change, ChangeSet, Instance, InstanceRecord, KeyReco
 
 PROTOCOL: Final = 1
 FORMAT: Final = 5
-"""The view format. :mod:`discovery.feed.compat` lists the others, and converts to them."""
+"""The copy format. :mod:`discovery.feed.compat` lists the others, and converts to them."""
 ITEMS_PER_FRAME: Final = 256
 _LENGTH: Final = struct.Struct("!I")
 LENGTH_BYTES: Final = _LENGTH.size
@@ -73,16 +73,16 @@ class FeedError(Exception):
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
-    """The worker's first frame: its identity and the view that it already has.
+    """The worker's first frame: its identity and the copy that it already has.
 
     Args:
         worker: zero-based index of the worker.
         pid: process ID. The node prefers the one reported by the kernel (SO_PEERCRED).
-        history: history of the worker's view, or ``""`` before its first sync.
-        revision: revision of that view.
+        history: history of the worker's copy, or ``""`` before its first sync.
+        revision: revision of that copy.
         bound: whether the worker has bound the DNS port. If so, it counts for ``X-Registry-Visible``.
-        format: the highest view format that the worker understands.
-        view_format: the format of the view that it has.
+        format: the highest copy format that the worker understands.
+        view_format: the format of the copy that it has.
         takes_overrides: whether the worker understands :class:`Overrides`.
     """
 
@@ -144,7 +144,7 @@ FromWorker = Hello | Ack | Bound | Stats | Update
 
 
 class Begin(msgspec.Struct, frozen=True, array_like=True, tag="begin"):
-    """Start of a full view, which replaces the current one at :class:`End`."""
+    """Start of a full copy, which replaces the current one at :class:`End`."""
 
     history: str
     revision: int
@@ -153,20 +153,20 @@ class Begin(msgspec.Struct, frozen=True, array_like=True, tag="begin"):
 
 
 class Items(msgspec.Struct, frozen=True, array_like=True, tag="items"):
-    """Part of a full view: instances of every status and service settings, in no particular order."""
+    """Part of a full copy: instances of every status and service settings, in no particular order."""
 
     instances: tuple[InstanceRecord, ...] = ()
     services: tuple[ServiceRecord, ...] = ()
 
 
 class End(msgspec.Struct, frozen=True, array_like=True, tag="end"):
-    """End of a full view. The worker switches to it and acknowledges its revision."""
+    """End of a full copy. The worker switches to it and acknowledges its revision."""
 
     revision: int
 
 
 class Resume(msgspec.Struct, frozen=True, array_like=True, tag="resume"):
-    """Notice that the worker's view is still valid. The changes after its revision follow."""
+    """Notice that the worker's copy is still valid. The changes after its revision follow."""
 
     history: str
     revision: int
@@ -200,7 +200,7 @@ class DropService(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="d
     service: str
 
 
-ViewChange = PutInstance | DropInstance | PutService | DropService
+DnsChange = PutInstance | DropInstance | PutService | DropService
 
 
 class Changes(msgspec.Struct, frozen=True, array_like=True, tag="changes"):
@@ -212,11 +212,11 @@ class Changes(msgspec.Struct, frozen=True, array_like=True, tag="changes"):
 
     revision: int
     serial: int
-    changes: tuple[ViewChange, ...]
+    changes: tuple[DnsChange, ...]
 
 
 class Overrides(msgspec.Struct, frozen=True, array_like=True, tag="overrides"):
-    """A change of the overrides. It applies in every phase, to the current view and to later ones.
+    """A change of the overrides. It applies in every phase, to the current copy and to later ones.
 
     If a node sends none, the overrides of its predecessor end with its :class:`Resume` or :class:`End`.
 
@@ -241,7 +241,7 @@ class State(msgspec.Struct, frozen=True, array_like=True, tag="state"):
         revision: the registry's revision; all DNS changes up to it have been sent. It is 0 while the node is behind the
             worker, which then keeps its own revision.
         counted: the node now waits for this worker before acknowledging writes, and all earlier writes have been sent.
-        removed: the host was removed from the cluster, so the worker must not serve its view.
+        removed: the host was removed from the cluster, so the worker must not serve its copy.
     """
 
     leader: bool
@@ -320,12 +320,12 @@ class Splitter:
         return bodies
 
 
-def view_changes(changes: Iterable[Change]) -> tuple[ViewChange, ...]:
-    """Return the changes that affect a DNS view. These include the keys of :data:`consul_keys.DNS_LOCATIONS`."""
-    return tuple(filter(None, map(_view_change, changes)))
+def dns_changes(changes: Iterable[Change]) -> tuple[DnsChange, ...]:
+    """Return the changes that affect DNS. These include the keys of :data:`consul_keys.DNS_LOCATIONS`."""
+    return tuple(filter(None, map(_dns_change, changes)))
 
 
-def _view_change(change: Change) -> ViewChange | None:
+def _dns_change(change: Change) -> DnsChange | None:
     if change.resource == "key":
         location = consul_keys.dns_location(change.name)
         return _key_change(change, location) if location is not None else None
@@ -340,7 +340,7 @@ def _view_change(change: Change) -> ViewChange | None:
     return None
 
 
-def _key_change(change: Change, location: tuple[str, str]) -> ViewChange:
+def _key_change(change: Change, location: tuple[str, str]) -> DnsChange:
     record = change.record
     spec = consul_keys.dns_instance(change.name, record.value) if isinstance(record, KeyRecord) else None
     return DropInstance(*location, change.name) if spec is None else PutInstance(key_record(spec))
@@ -353,11 +353,11 @@ def key_record(spec: Instance) -> InstanceRecord:
 
 def changes_frame(change_set: ChangeSet) -> bytes | None:
     """Encode the :class:`Changes` frame of one revision. Return ``None`` if the revision does not affect DNS."""
-    changes = view_changes(change_set.changes)
+    changes = dns_changes(change_set.changes)
     return encode(Changes(change_set.revision, change_set.serial, changes)) if changes else None
 
 
-def full_view(begin: Begin, instances: Iterable[InstanceRecord], services: Sequence[ServiceRecord]) -> Iterator[bytes]:
+def full_copy(begin: Begin, instances: Iterable[InstanceRecord], services: Sequence[ServiceRecord]) -> Iterator[bytes]:
     """Yield encoded Begin, Items… and End frames lazily, so that the caller can pause between them."""
     yield encode(begin)
     for part in _batches(services):

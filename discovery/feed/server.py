@@ -1,6 +1,6 @@
 """The node's side of the feed: a Unix socket server that streams registry changes to the DNS workers.
 
-It tracks the revision of each worker's *view* (its copy of the DNS data). :meth:`FeedHub.visible` waits until every
+It tracks the revision of each worker's copy of the DNS data. :meth:`FeedHub.visible` waits until every
 worker on the DNS port serves a revision (docs/guarantees.md, guarantee 3). A worker counts as on the port from the
 moment it might be: when the supervisor lists it at node startup, when its Hello says so, or with its first
 acknowledgment. A counted worker that falls behind or freezes is killed, and the supervisor replaces it. A write and a
@@ -86,7 +86,7 @@ class FeedHub:
         self._sequence = itertools.count()
         self._dns_revision = 0  # the last revision that affected DNS
         # By PID: the history ID and revision in the Hello of a worker that was already bound.
-        self._initial_views: dict[int, tuple[str, int]] = {}
+        self._initial_copies: dict[int, tuple[str, int]] = {}
         self._state = (False, 0)  # whether a leader is known, and the ms without one
         self._is_removed = False
 
@@ -119,7 +119,7 @@ class FeedHub:
         self._check_silence()
 
     async def stop(self) -> None:
-        """Close the socket and all connections. Workers keep serving their current views."""
+        """Close the socket and all connections. Workers keep serving their current copies."""
         if self._server is not None:
             self._server.close()
         if self._timer is not None:
@@ -141,15 +141,15 @@ class FeedHub:
 
     # From the node
 
-    def set_store(self, store: Store, *, view_format: int = frames.FORMAT) -> None:
+    def set_store(self, store: Store, *, copy_format: int = frames.FORMAT) -> None:
         """Feed workers from this store. Called at startup, after bootstrap, and after installing a snapshot.
 
         Args:
-            view_format: lower for an edge's saved state that lacks some fields. A worker that got its view from such a
+            copy_format: lower for an edge's saved state that lacks some fields. A worker that got its copy from such a
                 state needs a full copy once the edge has a complete one.
         """
         self._store = store
-        self._store_format = view_format
+        self._store_format = copy_format
         if not self.overrides:
             self.overrides = self._own_host
         self._sync_all(store)
@@ -199,14 +199,14 @@ class FeedHub:
         try:
             frame = frames.changes_frame(change_set)
         except frames.FeedError:
-            self._sync_all(store)  # too large for one frame: send every worker a full view
+            self._sync_all(store)  # too large for one frame: send every worker a full copy
             return
         if frame is None:
             return
 
         self._dns_revision = change_set.revision
         for connection in self._connections:
-            if connection.phase == "waiting":  # the node had no state for it, or an older one than its view
+            if connection.phase == "waiting":  # the node had no state for it, or an older one than its copy
                 self._sync(connection)
             elif connection.format == frames.FORMAT:
                 connection.publish(change_set.revision, frame)
@@ -322,7 +322,7 @@ class FeedHub:
             yield SILENT_WORKER
 
     def workers(self) -> list[tuple[int, int | None, bool]]:
-        """Return each worker's index, the revision that it serves (``None`` without a view) and whether it is in sync.
+        """Return each worker's index, the revision that it serves (``None`` without a copy) and whether it is in sync.
 
         A worker is in sync if it is on the port and serves the last revision that affected DNS.
         """
@@ -338,8 +338,8 @@ class FeedHub:
         return sorted(workers, key=lambda worker: worker[0])
 
     def _served_revision(self, connection: WorkerConnection) -> int:
-        """Return the revision that a worker serves, or -1. A worker that is ahead of this node serves its own view."""
-        history, revision = self._initial_views.get(connection.pid, ("", 0))
+        """Return the revision that a worker serves, or -1. A worker that is ahead of this node serves its own copy."""
+        history, revision = self._initial_copies.get(connection.pid, ("", 0))
         has_same_history = self._store is not None and history != "" and history == self._store.history
         is_ahead = connection.phase == "waiting" and has_same_history
         return revision if is_ahead else connection.acked
@@ -369,11 +369,11 @@ class FeedHub:
                 other.abort()
 
         if connection.bound:
-            self._initial_views[connection.pid] = (connection.history, connection.revision)
+            self._initial_copies[connection.pid] = (connection.history, connection.revision)
             self._on_port.setdefault(connection.pid, self.clock())
             self.update_serving()
 
-        if self._is_removed:  # before the view, which a new worker would serve at once
+        if self._is_removed:  # before the copy, which a new worker would serve at once
             self._send_state(connection)
         if self._store is None:
             connection.send_overrides()
@@ -387,7 +387,7 @@ class FeedHub:
         if first:
             self._on_port.setdefault(connection.pid, self.clock())
             for other in list(self._connections):
-                if other is connection or not other.bound:  # it may have been waiting to bind; see `_all_have_view`
+                if other is connection or not other.bound:  # it may have been waiting to bind; see `_all_have_copies`
                     self._send_state(other)
         if self._waiters:
             self._wake_waiters()
@@ -417,19 +417,19 @@ class FeedHub:
         if store is None or connection.phase == "new":
             return
         # Clients may have seen these revisions, so no worker may go back behind them.
-        served = [revision for history, revision in self._initial_views.values() if history == store.history]
+        served = [revision for history, revision in self._initial_copies.values() if history == store.history]
         connection.sync(store, max(served, default=0), self._store_format)
 
     def _send_state(self, connection: WorkerConnection) -> None:
         revision = self._store.revision if self._store is not None else 0
-        counted = connection.pid in self._on_port and (connection.bound or self._all_have_view())
+        counted = connection.pid in self._on_port and (connection.bound or self._all_have_copies())
         has_leader, stale_ms = self._state
         connection.send_state(has_leader, stale_ms, revision, counted, self._is_removed)
 
-    def _all_have_view(self) -> bool:
-        """Return whether every worker on the port has a view.
+    def _all_have_copies(self) -> bool:
+        """Return whether every worker on the port has a copy.
 
-        Binding another socket redistributes queries, which must not reach a worker without a view.
+        Binding another socket redistributes queries, which must not reach a worker without a copy.
         """
         connections = self._by_pid()
         return all(pid in connections and connections[pid].acked >= 0 for pid in self._on_port)
@@ -465,7 +465,7 @@ class FeedHub:
     def _forget(self, pid: int) -> None:
         """Stop waiting for a worker that no longer serves clients, and for the revision that it had."""
         self._on_port.pop(pid, None)
-        self._initial_views.pop(pid, None)
+        self._initial_copies.pop(pid, None)
         self._suspects.discard(pid)
 
     # Lagging workers

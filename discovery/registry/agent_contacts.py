@@ -45,7 +45,7 @@ class Lag(msgspec.Struct, frozen=True, array_like=True):
     conditions: tuple[Condition, ...] = ()
 
 
-class View(msgspec.Struct, frozen=True, array_like=True):
+class NodeContacts(msgspec.Struct, frozen=True, array_like=True):
     """One node's revision and conditions, the lag of the edges that sent it heartbeats, and their duplicates."""
 
     revision: int
@@ -54,23 +54,26 @@ class View(msgspec.Struct, frozen=True, array_like=True):
     duplicates: dict[str, Condition] = {}
 
 
-def merge(views: Mapping[str, View], unreachable: Iterable[tuple[str, int | None]]) -> dict[str, Lag]:
+def merge(by_node: Mapping[str, NodeContacts], unreachable: Iterable[tuple[str, int | None]]) -> dict[str, Lag]:
     """Return the lag of each agent. An edge's most recent report counts.
 
     Args:
-        views: by ID of the node that responded.
+        by_node: the contacts of each node that responded, by its ID.
         unreachable: the other members, each with the milliseconds since its last contact.
     """
     lags: dict[str, Lag] = {}
-    for node, view in views.items():
-        for name, lag in view.edges.items():
+    for node, contacts in by_node.items():
+        for name, lag in contacts.edges.items():
             other = lags.get(name, lag)
             latest = min(other, lag, key=lambda report: report.contact_ms or 0)
             lags[name] = Lag(latest.revisions, latest.contact_ms, (*other.nodes, node), latest.conditions)
-    newest = max(view.revision for view in views.values())
-    lags.update({node: Lag(newest - view.revision, 0, (), view.conditions) for node, view in views.items()})
+    newest = max(contacts.revision for contacts in by_node.values())
+    lags.update(
+        {node: Lag(newest - contacts.revision, 0, (), contacts.conditions) for node, contacts in by_node.items()}
+    )
     lags.update({node: Lag(None, contact_ms) for node, contact_ms in unreachable})
-    for name, duplicate in {name: each for view in views.values() for name, each in view.duplicates.items()}.items():
+    duplicates = {name: each for contacts in by_node.values() for name, each in contacts.duplicates.items()}
+    for name, duplicate in duplicates.items():
         lag = lags.get(name, Lag())
         lags[name] = msgspec.structs.replace(lag, conditions=(duplicate, *lag.conditions))
     return lags
@@ -114,7 +117,7 @@ class AgentContacts:
         self._prune_above = 0
         self._waiting: list[tuple[int, asyncio.Future[bool]]] = []  # bounded by the number of HTTP connections
         self._next_batch_at = float("-inf")
-        raft.on_request(KIND, lambda peer, payload: msgspec.msgpack.encode(self._view()))
+        raft.on_request(KIND, lambda peer, payload: msgspec.msgpack.encode(self._own_contacts()))
 
     def report(self, name: str, revision: int, conditions: tuple[Condition, ...] = ()) -> None:
         """Record the revision that an edge has reached. Drop the removed edges whenever the table has doubled."""
@@ -169,22 +172,22 @@ class AgentContacts:
         """Return the lag of every agent that some reachable node knows about."""
         status = self._raft.status()
         peers = [member for member in status.members if member.id != status.node]
-        own = self._view()
-        responses = await asyncio.gather(*(self._request_view(peer.id) for peer in peers if peer.alive))
-        views = {status.node: own} | {node: view for node, view in responses if view is not None}
-        return merge(views, ((peer.id, peer.last_contact_ms) for peer in peers if peer.id not in views))
+        own = self._own_contacts()
+        responses = await asyncio.gather(*(self._request_contacts(peer.id) for peer in peers if peer.alive))
+        by_node = {status.node: own} | {node: contacts for node, contacts in responses if contacts is not None}
+        return merge(by_node, ((peer.id, peer.last_contact_ms) for peer in peers if peer.id not in by_node))
 
-    def _view(self) -> View:
+    def _own_contacts(self) -> NodeContacts:
         now = self._clock()
         edges = {
             name: Lag(behind, round((now - at) * 1000), (), conditions)
             for name, (behind, at, conditions) in self._reports.items()
         }
-        return View(self._revision(), edges, self.own_conditions(), self.claims.conditions())
+        return NodeContacts(self._revision(), edges, self.own_conditions(), self.claims.conditions())
 
-    async def _request_view(self, node: str) -> tuple[str, View | None]:
+    async def _request_contacts(self, node: str) -> tuple[str, NodeContacts | None]:
         try:
             response = await self._raft.request(node, KIND, b"", EXCHANGE_TIMEOUT_S)
-            return node, msgspec.msgpack.decode(response, type=View)
+            return node, msgspec.msgpack.decode(response, type=NodeContacts)
         except (RegistryError, msgspec.MsgspecError):
             return node, None

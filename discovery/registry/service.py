@@ -233,7 +233,7 @@ class Registry:
         return Store.load(chunks)
 
     def install(self, state: Store) -> None:
-        """Replace the state with one from :meth:`load`. Workers resume or get a full view."""
+        """Replace the state with one from :meth:`load`. Workers resume or get a full copy."""
         self.store = state
         self._on_state_replaced()
 

@@ -400,7 +400,7 @@ class FeedClient:
         if zone is None or self._building is not None:
             raise frames.FeedError("received Changes before the full sync was complete")
         if frame.revision > self.revision:
-            changes: Sequence[frames.ViewChange] = frame.changes
+            changes: Sequence[frames.DnsChange] = frame.changes
             if len(changes) >= _DROPS_TOGETHER_MIN:
                 changes = yield from _drop_by_service(zone, changes)
             for number, change in enumerate(changes, 1):
@@ -442,15 +442,15 @@ class FeedClient:
 
 
 def _drop_by_service(
-    zone: Zone, changes: Sequence[frames.ViewChange]
-) -> Generator[None, None, Sequence[frames.ViewChange]]:
+    zone: Zone, changes: Sequence[frames.DnsChange]
+) -> Generator[None, None, Sequence[frames.DnsChange]]:
     """Apply a revision that only removes instances, one service in each step. Return the changes that remain."""
     drops: dict[tuple[str, str], dict[str, frames.DropInstance]] = defaultdict(dict)
     for change in changes:
         if not isinstance(change, frames.DropInstance) or not change.namespace:  # a pseudo-service can change the zones
             return changes
         drops[change.namespace, change.service][change.id] = change
-    remaining: list[frames.ViewChange] = []
+    remaining: list[frames.DnsChange] = []
     for service, by_id in drops.items():
         if len(by_id) < _DROPS_TOGETHER_MIN or zone.drop_together(*service, by_id.keys()) is None:
             remaining += by_id.values()
@@ -458,7 +458,7 @@ def _drop_by_service(
     return remaining
 
 
-def _apply_change(zone: Zone, change: frames.ViewChange) -> None:
+def _apply_change(zone: Zone, change: frames.DnsChange) -> None:
     if isinstance(change, frames.PutInstance):
         zone.put_instance(change.record.spec)
     elif isinstance(change, frames.DropInstance):

@@ -210,7 +210,7 @@ def test_large_full_sync_does_not_block_queries(feed: FeedNode, worker: DnsWorke
                 probe.receive()
             waits.append(min(probe.times[0], on_cpu_s([worker.process.pid]) - used))
 
-    for frame in frames.full_view(frames.Begin("h1", 50, 50), records(30_000 if measured else 5_000), ()):
+    for frame in frames.full_copy(frames.Begin("h1", 50, 50), records(30_000 if measured else 5_000), ()):
         feed.send_bytes(frame)
         measure()
     while not feed.has_acknowledged(50):

@@ -30,7 +30,7 @@ from discovery.client.http import API, Client, Response, Unreachable
 from discovery.client.protocol import CONNECT_TIMEOUT_S
 from discovery.errors import ConfigError
 from discovery.explain import holds, suspects
-from discovery.explain.cluster import ClusterView, Finding, NodeReport, Samples, diagnose, summarize
+from discovery.explain.cluster import ClusterFacts, Finding, NodeReport, Samples, diagnose, summarize
 from discovery.explain.obstacles import Fleet
 from discovery.retry import server_list
 from discovery.system import dns_probe, threads
@@ -76,14 +76,14 @@ LABEL: Final = re.compile(r'(\w+)="((?:[^"\\]|\\.)*)"')
 @options.client
 def status(as_json: bool, client: Client) -> None:
     """Check the cluster's health, and list services that are down."""
-    view = _best_view(client)
-    host, blocked = _check_firewall(view)
-    findings = [*diagnose(view), *_advice_for_this_host(view, client), *_advice_about_resolver()]
+    facts = _best_facts(client)
+    host, blocked = _check_firewall(facts)
+    findings = [*diagnose(facts), *_advice_for_this_host(facts, client), *_advice_about_resolver()]
     commands: list[str] = []
     for each in blocked:
         findings.append(Finding("advice", host, f"lacks {each.firewall} rules for {each.summary}", FIREWALL_REMEDY))
         commands += each.commands
-    output.show(_to_json(view, findings, commands), _format_status(view, findings, commands), as_json)
+    output.show(_to_json(facts, findings, commands), _format_status(facts, findings, commands), as_json)
     has_problem = any(finding.kind == "problem" for finding in findings)
     sys.exit(1 if has_problem else 0)
 
@@ -91,8 +91,8 @@ def status(as_json: bool, client: Client) -> None:
 # Collecting reports
 
 
-def _best_view(client: Client) -> ClusterView:
-    """Build the view from a server that knows a leader, or else from the first that responds."""
+def _best_facts(client: Client) -> ClusterFacts:
+    """Collect the facts from a server that knows a leader, or else from the first that responds."""
     timeout_s = min(client.timeout_s, NODE_TIMEOUT_S)
     token = cast(str, client.token)
     configured = client.server_list.configured
@@ -102,21 +102,21 @@ def _best_view(client: Client) -> ClusterView:
         if _is_isolated_edge(cluster, response.server, configured):
             nodes = [NodeReport(each["id"], each.get("http") or "", "timed out") for each in cluster["members"]]
             nodes.append(_probe_node(cluster["node"], response.server, token, timeout_s))
-            if (view := ClusterView(cluster, nodes)).cut_off_edge:
-                return _with_holds(view, response.server, token, timeout_s)
+            if (facts := ClusterFacts(cluster, nodes)).cut_off_edge:
+                return _with_holds(facts, response.server, token, timeout_s)
         balancer = _balancer(cluster, response.server, configured)
-        view = _collect_view(cluster, response.server, token, timeout_s, balancer)
-        if view.cluster["leader"]:
+        facts = _collect_facts(cluster, response.server, token, timeout_s, balancer)
+        if facts.cluster["leader"]:
             break
-    return _with_refusing_edge(view, configured[0], token, timeout_s)
+    return _with_refusing_edge(facts, configured[0], token, timeout_s)
 
 
-def _with_refusing_edge(view: ClusterView, server: str, token: str, timeout_s: float) -> ClusterView:
+def _with_refusing_edge(facts: ClusterFacts, server: str, token: str, timeout_s: float) -> ClusterFacts:
     """Add the client's first server if it is an edge that does not follow the nodes. They cannot report that."""
-    if any(node.url == server for node in view.nodes):
-        return view
+    if any(node.url == server for node in facts.nodes):
+        return facts
     report = _probe_node("", server, token, timeout_s)
-    return msgspec.structs.replace(view, refusing_edge=report) if report.is_refusing_edge else view
+    return msgspec.structs.replace(facts, refusing_edge=report) if report.is_refusing_edge else facts
 
 
 def _has_condition(cluster: Mapping[str, Any], name: str) -> bool:
@@ -145,11 +145,11 @@ def _is_isolated_edge(cluster: Mapping[str, Any], server: str, configured: Seque
     return not responsive
 
 
-def _advice_for_this_host(view: ClusterView, client: Client) -> list[Finding]:
+def _advice_for_this_host(facts: ClusterFacts, client: Client) -> list[Finding]:
     """Return what only a command on a host of containers can see, such as the engines' settings."""
     layout = default_layout(is_root=True, environ=os.environ)
     has_engine = shutil.which("docker") or shutil.which("podman")
-    if view.cut_off_edge or not (has_engine and os.access(layout.config, os.R_OK)):
+    if facts.cut_off_edge or not (has_engine and os.access(layout.config, os.R_OK)):
         return []
     from discovery.cli.setup import containers  # imported late, because it is slow to load
 
@@ -157,7 +157,7 @@ def _advice_for_this_host(view: ClusterView, client: Client) -> list[Finding]:
         page = options.read_optional(client, f"{API}instances", meta=f"{CONTAINER_ID}={container}", limit=1)
         return page is None or bool(page["instances"])  # a failed request is no evidence
 
-    addresses = {agent["name"]: agent["address"] for agent in view.agents}
+    addresses = {agent["name"]: agent["address"] for agent in facts.agents}
     advice = containers.advice(layout, addresses, is_registered)
     return [Finding(each.kind, host, each.what, each.remedy) for host, each in advice]
 
@@ -171,7 +171,7 @@ def _advice_about_resolver() -> list[Finding]:
     return [Finding(each.kind, os.uname().nodename, each.what, each.remedy) for each in setting.advice()]
 
 
-def _check_firewall(view: ClusterView) -> tuple[str, list[Blocked]]:
+def _check_firewall(facts: ClusterFacts) -> tuple[str, list[Blocked]]:
     """Return the name of this host and what its firewalls block, if it is a node or an edge of the cluster."""
     file = default_layout(is_root=True, environ=os.environ).config
     if os.geteuid() != 0 or not file.exists():
@@ -183,10 +183,14 @@ def _check_firewall(view: ClusterView) -> tuple[str, list[Blocked]]:
         config = load(file, {}, {})
     except ConfigError:  # the daemon reports it at its next start or reload
         return "", []
-    hosts = {view.cluster["node"], *(member["id"] for member in view.members), *(each["name"] for each in view.agents)}
+    hosts = {
+        facts.cluster["node"],
+        *(member["id"] for member in facts.members),
+        *(each["name"] for each in facts.agents),
+    }
     if config.id not in hosts:
         return "", []
-    return config.id, check.of_host(config, view.members, view.agents)
+    return config.id, check.of_host(config, facts.members, facts.agents)
 
 
 def _balancer(cluster: Mapping[str, Any], server: str, configured: Sequence[str]) -> str:
@@ -200,18 +204,18 @@ def _balancer(cluster: Mapping[str, Any], server: str, configured: Sequence[str]
     return next((url for url in configured if url in external), "")
 
 
-def _collect_view(
+def _collect_facts(
     cluster: Mapping[str, Any], server: str, token: str, timeout_s: float, balancer: str = ""
-) -> ClusterView:
-    """Build the view from the node at ``server``. If that node has no leader but another does, use the other node."""
+) -> ClusterFacts:
+    """Collect the facts from the node at ``server``. If that node has no leader but another does, use the other."""
     nodes = _probe_members(cluster, server, token, timeout_s, balancer)
     if not cluster["leader"]:
         for report in nodes:
             if report.cluster.get("leader"):
-                return _collect_view(report.cluster, report.url, token, timeout_s, balancer)
+                return _collect_facts(report.cluster, report.url, token, timeout_s, balancer)
 
     level = cluster.get("level") or 0
-    probed = ClusterView(cluster, nodes)
+    probed = ClusterFacts(cluster, nodes)
     if probed.cut_off_edge:  # it would forward most of the reads below, and each would time out
         members = [report.url for report in nodes if report.id in probed.leaderless_members]
         if not members:
@@ -229,7 +233,7 @@ def _collect_view(
         settings = options.read_optional(node, f"{API}settings") if fleet.has_private_projects else None
 
     name_servers = dns_probe.name_servers(_agents_to_query(cluster, all_agents, balancer))
-    view = ClusterView(
+    facts = ClusterFacts(
         cluster=cluster,
         nodes=nodes,
         agents=all_agents,
@@ -240,15 +244,15 @@ def _collect_view(
         settings=settings,
         dns_failures=dns_probe.failures(name_servers, timeout_s),
     )
-    return _with_holds(view, server, token, timeout_s)
+    return _with_holds(facts, server, token, timeout_s)
 
 
-def _with_holds(view: ClusterView, server: str, token: str, timeout_s: float) -> ClusterView:
+def _with_holds(facts: ClusterFacts, server: str, token: str, timeout_s: float) -> ClusterFacts:
     """Add the holds, which even a cut-off edge can list."""
-    if (view.cluster.get("level") or 0) < feature_levels.HOLDS:
-        return view
+    if (facts.cluster.get("level") or 0) < feature_levels.HOLDS:
+        return facts
     with Client([server], token, timeout_s) as node:
-        return msgspec.structs.replace(view, holds=options.read_optional(node, f"{API}holds"))
+        return msgspec.structs.replace(facts, holds=options.read_optional(node, f"{API}holds"))
 
 
 def _agents_to_query(
@@ -375,60 +379,60 @@ def _parse_metrics(text: str) -> Samples:
 # Output
 
 
-def _to_json(view: ClusterView, findings: Sequence[Finding], firewall_commands: Sequence[str]) -> dict[str, Any]:
+def _to_json(facts: ClusterFacts, findings: Sequence[Finding], firewall_commands: Sequence[str]) -> dict[str, Any]:
     """Build the ``--json`` document. ``ready``, ``missing`` and the cluster fields describe the node that responded."""
-    responder = next(node for node in view.nodes if node.id == view.cluster["node"])
+    responder = next(node for node in facts.nodes if node.id == facts.cluster["node"])
     return {
-        "verdict": summarize(view, findings),
+        "verdict": summarize(facts, findings),
         "healthy": not any(finding.kind == "problem" for finding in findings),
         "findings": [msgspec.structs.asdict(finding) for finding in findings],
         "firewall_commands": firewall_commands,
         "ready": not (responder.readiness_failures or responder.error),
         "missing": [{"field": name, "rule": detail} for name, detail in responder.readiness_failures],
-        "backup_age_seconds": _backup_ages(view),
-        "agents": view.agents,
-        "failed_hosts": view.failed_hosts,
+        "backup_age_seconds": _backup_ages(facts),
+        "agents": facts.agents,
+        "failed_hosts": facts.failed_hosts,
         "failed_name_servers": [
             {"host": server.host, "address": server.address, "reason": reason}
-            for server, reason in view.dns_failures.items()
+            for server, reason in facts.dns_failures.items()
         ],
-        "outages": view.outages,
-        "holds": view.holds,
-        **view.cluster,
+        "outages": facts.outages,
+        "holds": facts.holds,
+        **facts.cluster,
     }
 
 
-def _format_status(view: ClusterView, findings: Sequence[Finding], firewall_commands: Sequence[str]) -> str:
+def _format_status(facts: ClusterFacts, findings: Sequence[Finding], firewall_commands: Sequence[str]) -> str:
     """Format the report with the most urgent first: the verdict, the affected services, the findings, the hosts."""
-    parts = [summarize(view, findings), *_format_outages(view), *_format_suspects(view)]
+    parts = [summarize(facts, findings), *_format_outages(facts), *_format_suspects(facts)]
     if findings:
         parts.append("\n".join(map(_format_finding, findings)))
     if firewall_commands:
         parts.append("\n  ".join(["For this host's firewall, run:", *firewall_commands]))
-    parts += [*_format_failed_hosts(view), *_format_holds(view), _node_table(view), *edge_table(view.agents)]
+    parts += [*_format_failed_hosts(facts), *_format_holds(facts), _node_table(facts), *edge_table(facts.agents)]
 
-    cluster = view.cluster
+    cluster = facts.cluster
     pairs = [(name, cluster[name]) for name in ("node", "leader", "term", "revision", "history")]
-    pairs += [("level", cluster.get("level")), ("backup", _newest_backup(view))]
+    pairs += [("level", cluster.get("level")), ("backup", _newest_backup(facts))]
     return "\n\n".join([*parts, output.fields(pairs)])
 
 
-def _format_outages(view: ClusterView) -> list[str]:
+def _format_outages(facts: ClusterFacts) -> list[str]:
     """Format the worst services and the next commands, and say what cannot be checked."""
-    level = view.cluster.get("level") or 0
-    if view.outages is None and view.cut_off_edge:
+    level = facts.cluster.get("level") or 0
+    if facts.outages is None and facts.cut_off_edge:
         return ["services: not checked, because this edge is cut off"]
-    if view.outages is None:
+    if facts.outages is None:
         remedy = f"check its link to the leader, or use --server with another node ({compat.OUTAGES_RELEASE} or later)"
         failure = f"services: not checked, because this server did not list them\n-> {remedy}"
         return [failure] if level >= feature_levels.SITES else []
     notes = [] if level >= feature_levels.LOSSES else [compat.NO_LOSSES]
-    if view.outages.get("is_partial"):
+    if facts.outages.get("is_partial"):
         notes.append("services: only those that this token may read are checked")
-    if not view.cluster["leader"]:
+    if not facts.cluster["leader"]:
         notes.append("services: their states may be out of date, because this node has no leader")
-    totals = {state: view.outages[state] for state in OUTAGE_STATES}
-    shown = view.outages["services"][:ROWS_MAX]
+    totals = {state: facts.outages[state] for state in OUTAGE_STATES}
+    shown = facts.outages["services"][:ROWS_MAX]
     if not shown:
         return notes
     names = [f"{each['namespace']}/{each['service']}" for each in shown]
@@ -452,8 +456,8 @@ def _format_outages(view: ClusterView) -> list[str]:
     return ["\n".join(lines), *notes]
 
 
-def _format_suspects(view: ClusterView) -> list[str]:
-    summary = view.cluster.get("suspects")
+def _format_suspects(facts: ClusterFacts) -> list[str]:
+    summary = facts.cluster.get("suspects")
     if not (summary and summary["instances"]):
         return []
     shown = summary["instances"]
@@ -469,12 +473,12 @@ def _format_suspects(view: ClusterView) -> list[str]:
     return ["\n".join(lines)]
 
 
-def _format_holds(view: ClusterView) -> list[str]:
+def _format_holds(facts: ClusterFacts) -> list[str]:
     """Format the holds: first those of hosts, and then those without an instance, which no other list shows."""
-    if not view.holds:
+    if not facts.holds:
         return []
-    hosts = view.holds["hosts"]
-    instances = sorted(view.holds["instances"], key=lambda each: each["is_registered"])
+    hosts = facts.holds["hosts"]
+    instances = sorted(facts.holds["instances"], key=lambda each: each["is_registered"])
     rows = [(f"host {host['name']}", "maintenance", host["since"]) for host in hosts]
     for each in instances:
         absence = "" if each["is_registered"] else " (not registered)"
@@ -492,20 +496,20 @@ def _format_holds(view: ClusterView) -> list[str]:
     return ["\n".join([*lines, output.row([f"-> `{command}` ends the first"])])]
 
 
-def _format_failed_hosts(view: ClusterView) -> list[str]:
-    if not (hosts := view.failed_hosts):
+def _format_failed_hosts(facts: ClusterFacts) -> list[str]:
+    if not (hosts := facts.failed_hosts):
         return []
     more = f" and {len(hosts) - ROWS_MAX:,} more" if len(hosts) > ROWS_MAX else ""
     names = output.row([f"failed hosts: {', '.join(hosts[:ROWS_MAX])}{more}"])
     return [names + "\n" + output.row([f"-> run `discovery instances --host {hosts[0]}` to see what ran there"])]
 
 
-def _backup_ages(view: ClusterView) -> dict[str, int]:
-    return {node.id: round(age_s) for node in view.nodes for age_s in node.values("backup_age_seconds")}
+def _backup_ages(facts: ClusterFacts) -> dict[str, int]:
+    return {node.id: round(age_s) for node in facts.nodes for age_s in node.values("backup_age_seconds")}
 
 
-def _newest_backup(view: ClusterView) -> str | None:
-    ages = _backup_ages(view)
+def _newest_backup(facts: ClusterFacts) -> str | None:
+    ages = _backup_ages(facts)
     node = min(ages, key=ages.__getitem__, default=None)
     return None if node is None else f"{timedelta(seconds=ages[node])} ago on {node}"
 
@@ -514,10 +518,10 @@ HEADINGS: Final = ("NODE", "ROLE", "READY", "REVISION", "VERSION", "API")
 SERVICE_HEADINGS: Final = ("SERVICE", "STATE", "READY", "SUSPECT", "NOT READY", "LOST")
 
 
-def _node_table(view: ClusterView) -> str:
+def _node_table(facts: ClusterFacts) -> str:
     """Format a row for each member. The server that responded may not be one, for example if it is an edge."""
-    reports = {node.id: node for node in view.nodes}
-    return output.table(HEADINGS, [_row(member, reports[member["id"]]) for member in view.members])
+    reports = {node.id: node for node in facts.nodes}
+    return output.table(HEADINGS, [_row(member, reports[member["id"]]) for member in facts.members])
 
 
 def _row(member: Mapping[str, Any], node: NodeReport) -> tuple[object, ...]:

@@ -46,7 +46,7 @@ _UNSET_NAMES: Final = {
     **{singular: name for name, singular in _SINGULARS.items()},
     **{name: name for name in service_settings.BY_NAME},
 }
-View = dict[str, Any]
+Json = dict[str, Any]
 """A service as the API returns it."""
 
 
@@ -228,13 +228,13 @@ def set_(
         )
 
 
-def _clearing(view: View) -> View:
+def _clearing(view: Json) -> Json:
     """Return the values that clear those settings of a service that a write would otherwise keep."""
     kept = service_settings.KEPT_IF_OMITTED
     return {setting.name: setting.default for setting in kept if not setting.is_default(view.get(setting.name))}
 
 
-def _await_address(client: http.Client, target: Service, view: View) -> View:
+def _await_address(client: http.Client, target: Service, view: Json) -> Json:
     """Wait briefly for the leader to allocate a service's address, because the next command may resolve the name."""
     for _ in range(ADDRESS_POLLS_MAX):
         if view.get("address") and view.get("address_obstacle") != "off":
@@ -246,7 +246,7 @@ def _await_address(client: http.Client, target: Service, view: View) -> View:
     return view
 
 
-def _warn_without_mesh(client: http.Client, target: Service, view: View) -> None:
+def _warn_without_mesh(client: http.Client, target: Service, view: Json) -> None:
     """Warn if nothing enforces allow_from, because its name suggests a firewall."""
     page = options.read_optional(client, f"{target.path()}/instances") if view.get("instances") else {}
     if page is None or "next" in page:
@@ -330,7 +330,7 @@ def _update(
     removed: Collection[str],
     if_revision: int | None,
     visible: str | None,
-) -> tuple[View, View]:
+) -> tuple[Json, Json]:
     """Change and remove settings with compare-and-swap. Return the service before (empty if absent) and after."""
     path = target.path()
     for _ in range(ATTEMPTS_MAX if if_revision is None else 1):
@@ -378,7 +378,7 @@ def _instances(client: http.Client, target: Service, failure: str) -> Iterator[I
         query["after"] = page["next"]
 
 
-def _print_split(target: Service, view: View, report: split.Report, as_json: bool) -> None:
+def _print_split(target: Service, view: Json, report: split.Report, as_json: bool) -> None:
     if as_json:
         tags = [row._asdict() for row in report.rows]
         output.print_json(

@@ -16,7 +16,7 @@ from typing import Final, Generic, TypeVar
 
 from discovery.client.protocol import LINE_BYTES_MAX
 from discovery.sync.cluster.changes import Changes, Receiver
-from discovery.sync.cluster.remote import HISTORY, TIMEOUT_S, Remote, Server, View, parsing, rejection, require_history
+from discovery.sync.cluster.remote import HISTORY, TIMEOUT_S, Json, Remote, Server, parsing, rejection, require_history
 from discovery.sync.engine.model import SourceUnavailable
 
 logger: Final = logging.getLogger(__name__)
@@ -45,8 +45,8 @@ class Follower(Generic[T]):
         self,
         remote: Remote,
         namespace: str,
-        convert: Callable[[View], T],
-        convert_settings: Callable[[str, View], T] | None = None,
+        convert: Callable[[Json], T],
+        convert_settings: Callable[[str, Json], T] | None = None,
     ) -> None:
         self.url = ""
         self._remote = remote

@@ -35,7 +35,7 @@ _SOURCE_REMEDIES: Final = {
 }
 
 T = TypeVar("T")
-View = Mapping[str, Any]
+Json = Mapping[str, Any]
 """An instance as the API returns it."""
 
 
@@ -181,7 +181,7 @@ class Remote:
         require_history(server, response.headers.get(HISTORY))
         return response
 
-    def instances(self, namespace: str, service: str, timeout_s: float) -> list[View]:
+    def instances(self, namespace: str, service: str, timeout_s: float) -> list[Json]:
         """Return the instances of a service as of this call or later. Raises SourceUnavailable."""
         with self._read_lock:
             if self._reader is not None:
@@ -193,10 +193,10 @@ class Remote:
             self._reader = self.client(server.url), server
             return self._list(*self._reader, namespace, service, timeout_s)
 
-    def _list(self, client: Client, server: Server, namespace: str, service: str, timeout_s: float) -> list[View]:
+    def _list(self, client: Client, server: Server, namespace: str, service: str, timeout_s: float) -> list[Json]:
         client.timeout_s = timeout_s
         target = path("namespaces", namespace, "services", service, "instances")
-        views: list[View] = []
+        views: list[Json] = []
         after = None
         while True:
             query = {"limit": PAGE_SIZE, "after": after, "consul": server.consul}

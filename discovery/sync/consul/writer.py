@@ -19,7 +19,7 @@ from discovery.client.protocol import Unreachable
 from discovery.reserved_keys import consul_names
 from discovery.sync.cluster.changes import instance_path
 from discovery.sync.cluster.follower import Follower
-from discovery.sync.cluster.remote import Remote, View, parsing, rejection
+from discovery.sync.cluster.remote import Json, Remote, parsing, rejection
 from discovery.sync.consul import copies, objects
 from discovery.sync.consul.client import ConsulClient
 from discovery.sync.consul.convert import Selection
@@ -68,7 +68,7 @@ class _Changes:
         self._services: set[str] = set()
 
     @staticmethod
-    def convert(view: View) -> tuple[str, bool]:
+    def convert(view: Json) -> tuple[str, bool]:
         """Return the path of an instance, and whether it came from anywhere but Consul."""
         return instance_path(view), not view.get("mirror", {}).get("sync", "").startswith("consul/")
 

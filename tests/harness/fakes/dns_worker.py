@@ -93,11 +93,11 @@ class FeedNode:
     ) -> None:
         """Report a leader and send a full sync, then wait for the acknowledgment."""
         self.send(frames.State(leader=True, stale_ms=0))
-        for frame in frames.full_view(frames.Begin(history, revision, serial, frames.FORMAT), instances, services):
+        for frame in frames.full_copy(frames.Begin(history, revision, serial, frames.FORMAT), instances, services):
             self.send_bytes(frame)
         assert self.receive(frames.Ack).revision == revision
 
-    def change(self, revision: int, *changes: frames.ViewChange, serial: int | None = None) -> None:
+    def change(self, revision: int, *changes: frames.DnsChange, serial: int | None = None) -> None:
         """Send one revision and wait for the acknowledgment."""
         self.send(frames.Changes(revision, revision if serial is None else serial, changes))
         while self.receive(frames.Ack).revision < revision:

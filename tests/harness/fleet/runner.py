@@ -169,7 +169,7 @@ class Fleet:
             return [f"{first} has not loaded the restored state"]
         if found := views.differences(self.model, {first.name: quick}, leases, expired=expired):
             return found  # one read is enough while the fleet is still converging
-        shown = {host.name: views.full_view(host, self.services) for host in self.site}
+        shown = {host.name: views.full_copy(host, self.services) for host in self.site}
         history, revision = quick.position
         behind = [name for name, view in shown.items() if view.position[0] != history or view.position[1] < revision]
         lagging = [f"{name} has not reached revision {revision} of history {history}" for name in behind]

@@ -80,7 +80,7 @@ def native_view(host: Host, *, strong: bool = False) -> View:
     )
 
 
-def full_view(host: Host, services: Collection[str]) -> View:
+def full_copy(host: Host, services: Collection[str]) -> View:
     """Return what a host shows through all interfaces."""
     view = native_view(host)
     view.alive |= resolve_all(host, services)

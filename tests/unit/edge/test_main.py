@@ -99,7 +99,7 @@ async def test_state_of_release_0_1_is_served_but_kept_only_until_a_snapshot_rep
     state_file = StateFile(config)
     await state_file.load(edge)
     await state_file.save(edge)
-    assert state_file.view_format == INCOMPLETE_FORMAT
+    assert state_file.copy_format == INCOMPLETE_FORMAT
     assert (edge.store.history, state_file.needs_snapshot, file.exists(), legacy.exists()) == ("h1", True, False, True)
     edge.install(before.store)
     await state_file.save(edge)
@@ -110,7 +110,7 @@ async def loads_as_legacy(config: Config) -> bool:
     state_file = StateFile(config)
     await state_file.load(replica())
     state_file.close()
-    return state_file.view_format == INCOMPLETE_FORMAT
+    return state_file.copy_format == INCOMPLETE_FORMAT
 
 
 async def test_state_of_release_0_7_is_complete(config: Config) -> None:
@@ -126,7 +126,7 @@ async def test_state_of_older_release_needs_a_snapshot_for_the_settings_it_dropp
         state_file, edge = StateFile(config), replica()
         await state_file.load(edge)
         needed = state_file.needs_snapshot
-        assert state_file.view_format == (OUTDATED_FORMAT if needed else frames.FORMAT)
+        assert state_file.copy_format == (OUTDATED_FORMAT if needed else frames.FORMAT)
         if replacement is not None:
             edge.install(replacement)
         await state_file.save(edge)

@@ -11,7 +11,7 @@ import pytest
 from discovery.explain.cluster import (
     RECOVER_REMEDY,
     REMEDIES,
-    ClusterView,
+    ClusterFacts,
     Finding,
     NodeReport,
     diagnose,
@@ -40,13 +40,13 @@ def node(id: str, cluster: dict[str, Any] | None = None, **more: Any) -> NodeRep
     return msgspec.structs.replace(NodeReport(id, f"http://{id}:8500", cluster=status, now=NOW), **more)
 
 
-def view_with(*members: dict[str, Any], cluster: dict[str, Any] | None = None, **others: NodeReport) -> ClusterView:
-    """Return a view of three healthy nodes, except for the given overrides."""
+def facts_with(*members: dict[str, Any], cluster: dict[str, Any] | None = None, **others: NodeReport) -> ClusterFacts:
+    """Return the facts of three healthy nodes, except for the given overrides."""
     by_id = {entry["id"]: entry for entry in (member("n1"), member("n2"), member("n3"))} | {
         entry["id"]: entry for entry in members
     }
     defaults = {"node": "n1", "leader": "n1", "history": "abc", "level": 3, "members": list(by_id.values())}
-    return ClusterView(defaults | (cluster or {}), [others.get(id, node(id)) for id in by_id])
+    return ClusterFacts(defaults | (cluster or {}), [others.get(id, node(id)) for id in by_id])
 
 
 def metric(name: str, value: float, **labels: str) -> dict[str, Any]:
@@ -58,14 +58,14 @@ def synced(times: int, seconds: float) -> NodeReport:
     return node("n2", metrics=metrics)
 
 
-def with_quota(used: int, token_used: int = 0) -> ClusterView:
+def with_quota(used: int, token_used: int = 0) -> ClusterFacts:
     quota = {"resource": "keys", "used": used, "limit": 100, "token": "a", "token_used": token_used, "token_limit": 50}
-    return view_with(n1=node("n1", quotas=[quota]), n2=node("n2", quotas=[quota]))
+    return facts_with(n1=node("n1", quotas=[quota]), n2=node("n2", quotas=[quota]))
 
 
 def test_stopped_sync_of_the_chart_is_reported():
     token = {"name": "chart-sync", "allow": ["operate:*", "register:key:sync/kubernetes/*"], "expires": None}
-    stopped = msgspec.structs.replace(view_with(), tokens=[token])
+    stopped = msgspec.structs.replace(facts_with(), tokens=[token])
     [finding] = diagnose(stopped)
     assert "sync.enabled=false" in finding.remedy
 
@@ -75,7 +75,7 @@ def test_stopped_sync_of_the_chart_is_reported():
 
 def test_stopped_export_is_reported_while_its_token_exists():
     token = {"name": "export", "allow": ["read:shop", "register:key:sync/kubernetes-export/*"], "expires": None}
-    stopped = msgspec.structs.replace(view_with(), tokens=[token])
+    stopped = msgspec.structs.replace(facts_with(), tokens=[token])
     [finding] = diagnose(stopped)
     assert "discovery tokens revoke export" in finding.remedy
 
@@ -85,29 +85,29 @@ def test_stopped_export_is_reported_while_its_token_exists():
 
 def test_disconnected_sync_is_not_blamed_on_its_source():
     sync = {"sync": "kubernetes/blue", "stale": False, "reason": "", "connected": 0}
-    [finding] = diagnose(msgspec.structs.replace(view_with(), syncs=[sync]))
+    [finding] = diagnose(msgspec.structs.replace(facts_with(), syncs=[sync]))
     assert "source" not in finding.what
     assert "token" in finding.remedy
 
-    [finding] = diagnose(msgspec.structs.replace(view_with(), syncs=[sync | {"stale": True}]))
+    [finding] = diagnose(msgspec.structs.replace(facts_with(), syncs=[sync | {"stale": True}]))
     assert "does not reach its source" in finding.what
 
 
 def test_different_external_urls_are_reported():
-    [finding] = diagnose(view_with(member("n2", external_url="https://lb.example.com:443")))
+    [finding] = diagnose(facts_with(member("n2", external_url="https://lb.example.com:443")))
     assert "n1 none, n2 https://lb.example.com:443, n3 none" in finding.what
 
 
 def test_node_that_a_load_balancer_skips_is_reported_only_if_it_is_down():
     missed = NodeReport("n2", error="no connection", is_missed=True)
-    assert diagnose(view_with(n2=missed)) == []
-    assert diagnose(view_with(member("n2", alive=False), n2=missed))[0].what.startswith("is down")
+    assert diagnose(facts_with(n2=missed)) == []
+    assert diagnose(facts_with(member("n2", alive=False), n2=missed))[0].what.startswith("is down")
 
 
 def test_reverted_majority_names_the_node_to_recover_from():
     reverted = {"leader": None, "conditions": [{"name": "reverted", "what": "has an older copy", "remedy": "wait"}]}
     nodes = {"n1": node("n1", reverted), "n2": node("n2", {"leader": None}), "n3": node("n3", reverted)}
-    finding = diagnose(view_with(cluster={"leader": None}, **nodes))[0]
+    finding = diagnose(facts_with(cluster={"leader": None}, **nodes))[0]
     assert finding.what == "has no leader, because the disks of n1, n3 were reverted"
     assert finding.remedy.startswith("recover from a node that was not (n2)")
 
@@ -118,78 +118,82 @@ EXPIRY = "tls_certificate_expiry_timestamp_seconds"
 CRASH_LOOP = {"processes": [{"name": "dns-0", "starts": 9, "held": 1.6}]}
 STARTED = {"processes": [{"name": "node", "starts": 5, "held": 0}]}
 
-# view | expected problems as {node: text} | expected advice
-CASES: list[tuple[ClusterView, dict[str, str], dict[str, str]]] = [
-    (view_with(), {}, {}),
-    (view_with(member("n2", raft="203.0.113.2:8300", raft_mismatch="10.0.0.2:8300")), {}, {"n2": "advertises"}),  # NAT
+# facts | expected problems as {node: text} | expected advice
+CASES: list[tuple[ClusterFacts, dict[str, str], dict[str, str]]] = [
+    (facts_with(), {}, {}),
+    (facts_with(member("n2", raft="203.0.113.2:8300", raft_mismatch="10.0.0.2:8300")), {}, {"n2": "advertises"}),  # NAT
     (
-        view_with(member("n3", alive=False), n3=GONE),
+        facts_with(member("n3", alive=False), n3=GONE),
         {"n3": "is down: Connection refused", "": "if one more node fails"},
         {},
     ),
-    (view_with(n3=GONE), {}, {"n3": "its HTTP API is not reachable from this host"}),
+    (facts_with(n3=GONE), {}, {"n3": "its HTTP API is not reachable from this host"}),
     (  # frozen: the kernel keeps its connections open
-        view_with(n3=GONE, n1=node("n1", {"members": [member("n3", last_contact_ms=60_000)]})),
+        facts_with(n3=GONE, n1=node("n1", {"members": [member("n3", last_contact_ms=60_000)]})),
         {"n3": "is down"},
         {},
     ),
     (
-        view_with(n2=node("n2", readiness_failures=(("dns_workers", "worker 1 is behind"),))),
+        facts_with(n2=node("n2", readiness_failures=(("dns_workers", "worker 1 is behind"),))),
         {"n2": "worker 1 is behind"},
         {},
     ),
     (
-        view_with(n2=node("n2", readiness_failures=(("disk", "the disk is full"),))),
+        facts_with(n2=node("n2", readiness_failures=(("disk", "the disk is full"),))),
         {"n2": "cannot write: the disk is full"},
         {},
     ),
-    (view_with(member("n2", problem="the disk hangs")), {"n2": "cannot write: the disk hangs"}, {}),
-    (view_with(n2=node("n2", {"node": "n9"})), {"n2": "but n9 responds there"}, {}),
-    (view_with(n2=node("n2", {"history": "other"})), {"n2": "a different history"}, {}),
-    (view_with(n2=node("n2", **metric("dns_stale", 1, worker="0"))), {"n2": "stale"}, {}),
-    (view_with(n2=node("n2", **metric("tls_certificate_unfit", 1))), {"n2": "cannot load its new certificate"}, {}),
-    (view_with(n2=node("n2", **metric("tls_certificate_renewal_failing", 1))), {"n2": "cannot renew its"}, {}),
+    (facts_with(member("n2", problem="the disk hangs")), {"n2": "cannot write: the disk hangs"}, {}),
+    (facts_with(n2=node("n2", {"node": "n9"})), {"n2": "but n9 responds there"}, {}),
+    (facts_with(n2=node("n2", {"history": "other"})), {"n2": "a different history"}, {}),
+    (facts_with(n2=node("n2", **metric("dns_stale", 1, worker="0"))), {"n2": "stale"}, {}),
+    (facts_with(n2=node("n2", **metric("tls_certificate_unfit", 1))), {"n2": "cannot load its new certificate"}, {}),
+    (facts_with(n2=node("n2", **metric("tls_certificate_renewal_failing", 1))), {"n2": "cannot renew its"}, {}),
     (
-        view_with(n2=node("n2", metrics={"discovery_rotation_phase": [({"credential": "ca"}, 2)]})),
+        facts_with(n2=node("n2", metrics={"discovery_rotation_phase": [({"credential": "ca"}, 2)]})),
         {},
         {"": "rotating its CA"},
     ),
-    (view_with(n2=node("n2", **metric("lease_expiry_paused", 1))), {"n2": "has paused lease expiry"}, {}),
-    (view_with(n2=node("n2", **metric(EXPIRY, NOW - 1))), {"n2": "has expired"}, {}),
-    (view_with(n2=node("n2", **metric(EXPIRY, NOW + 9.5 * DAY_S))), {}, {"n2": "expires in 9 days"}),
-    (view_with(n2=node("n2", **metric(EXPIRY, NOW + 7 * DAY_S + 1))), {}, {"n2": "expires in 7 days"}),
-    (view_with(n2=node("n2", **metric(EXPIRY, NOW + 7 * DAY_S))), {"n2": "expires in 7 days"}, {}),
-    (view_with(n2=node("n2", **metric(EXPIRY, NOW + 20))), {"n2": "expires in less than a day"}, {}),
-    (view_with(n2=node("n2", error="certificate verify failed: certificate has expired")), {"n2": "has expired"}, {}),
-    (view_with(n2=node("n2", **metric(EXPIRY, NOW + 90 * DAY_S))), {}, {}),
-    (view_with(n2=node("n2", error_status=403)), {}, {"n2": "denied access (HTTP 403)"}),
-    (view_with(n2=node("n2", CRASH_LOOP)), {"n2": "dns-0 process that keeps exiting; next restart in 1.6 s"}, {}),
-    (view_with(n2=node("n2", STARTED)), {}, {"n2": "has started its node process 5 times"}),
-    (view_with(n2=synced(3, 0.9)), {}, {}),
-    (view_with(n2=synced(30, 9.0)), {}, {"n2": "fsync takes 0.30 s"}),
-    (view_with(member("n2", applied=200)), {}, {"n2": "4,800 entries behind"}),
+    (facts_with(n2=node("n2", **metric("lease_expiry_paused", 1))), {"n2": "has paused lease expiry"}, {}),
+    (facts_with(n2=node("n2", **metric(EXPIRY, NOW - 1))), {"n2": "has expired"}, {}),
+    (facts_with(n2=node("n2", **metric(EXPIRY, NOW + 9.5 * DAY_S))), {}, {"n2": "expires in 9 days"}),
+    (facts_with(n2=node("n2", **metric(EXPIRY, NOW + 7 * DAY_S + 1))), {}, {"n2": "expires in 7 days"}),
+    (facts_with(n2=node("n2", **metric(EXPIRY, NOW + 7 * DAY_S))), {"n2": "expires in 7 days"}, {}),
+    (facts_with(n2=node("n2", **metric(EXPIRY, NOW + 20))), {"n2": "expires in less than a day"}, {}),
+    (facts_with(n2=node("n2", error="certificate verify failed: certificate has expired")), {"n2": "has expired"}, {}),
+    (facts_with(n2=node("n2", **metric(EXPIRY, NOW + 90 * DAY_S))), {}, {}),
+    (facts_with(n2=node("n2", error_status=403)), {}, {"n2": "denied access (HTTP 403)"}),
+    (facts_with(n2=node("n2", CRASH_LOOP)), {"n2": "dns-0 process that keeps exiting; next restart in 1.6 s"}, {}),
+    (facts_with(n2=node("n2", STARTED)), {}, {"n2": "has started its node process 5 times"}),
+    (facts_with(n2=synced(3, 0.9)), {}, {}),
+    (facts_with(n2=synced(30, 9.0)), {}, {"n2": "fsync takes 0.30 s"}),
+    (facts_with(member("n2", applied=200)), {}, {"n2": "4,800 entries behind"}),
     (with_quota(79, 39), {}, {}),
     (with_quota(80), {}, {"": "uses 80% of its keys quota"}),
     (with_quota(95), {"": "uses 95% of its keys quota"}, {}),
     (with_quota(40, 40), {}, {"": "token (a) that uses 40 of its share of 50 keys"}),
-    (view_with(cluster={"braked": 3}), {}, {"": "is holding back 3 expired leases"}),
+    (facts_with(cluster={"braked": 3}), {}, {"": "is holding back 3 expired leases"}),
     (
-        view_with(n2=node("n2", **metric("dns_upstream_up", 0, upstream="10.0.0.53:53"))),
+        facts_with(n2=node("n2", **metric("dns_upstream_up", 0, upstream="10.0.0.53:53"))),
         {},
         {"n2": "upstream 10.0.0.53:53"},
     ),
-    (view_with(member("n2", version="2")), {}, {"": "n1 1, n2 2, n3 1"}),
-    (view_with(member("n2", level=2), cluster={"level": 2}), {}, {"": "level 2 because of n2; others support level 3"}),
-    (view_with(member("n4")), {}, {"": "4 voters, which tolerate no more failures than 3"}),
-    (view_with(member("n4", role="learner")), {}, {"n4": "does not vote yet"}),
-    (view_with(*(member(f"n{number}") for number in range(4, 8))), {}, {"": "has 7 voters"}),
-    (ClusterView(view_with().cluster | ONE, [node("n1")]), {}, {"": "has a single node"}),
+    (facts_with(member("n2", version="2")), {}, {"": "n1 1, n2 2, n3 1"}),
+    (
+        facts_with(member("n2", level=2), cluster={"level": 2}),
+        {},
+        {"": "level 2 because of n2; others support level 3"},
+    ),
+    (facts_with(member("n4")), {}, {"": "4 voters, which tolerate no more failures than 3"}),
+    (facts_with(member("n4", role="learner")), {}, {"n4": "does not vote yet"}),
+    (facts_with(*(member(f"n{number}") for number in range(4, 8))), {}, {"": "has 7 voters"}),
+    (ClusterFacts(facts_with().cluster | ONE, [node("n1")]), {}, {"": "has a single node"}),
 ]
 
 
-@pytest.mark.parametrize(("view", "problems", "advice"), CASES)
-def test_each_cause_is_reported_once(view: ClusterView, problems: dict[str, str], advice: dict[str, str]) -> None:
-    findings = diagnose(view)
+@pytest.mark.parametrize(("facts", "problems", "advice"), CASES)
+def test_each_cause_is_reported_once(facts: ClusterFacts, problems: dict[str, str], advice: dict[str, str]) -> None:
+    findings = diagnose(facts)
     for kind, expected in (("problem", problems), ("advice", advice)):
         texts = {finding.node: finding.what for finding in findings if finding.kind == kind}
         assert texts.keys() == expected.keys()
@@ -202,37 +206,37 @@ def test_missing_leader_is_reported_once_and_first() -> None:
     lost = [member(id, alive=False) for id in ("n2", "n3")]
     alone = node("n1", {"leader": None}, readiness_failures=(("leader", "no leader is known"),))
     gone = {id: node(id, error="timed out") for id in ("n2", "n3")}
-    view = view_with(*lost, cluster={"leader": None}, n1=alone, **gone)
-    findings = diagnose(view)
+    facts = facts_with(*lost, cluster={"leader": None}, n1=alone, **gone)
+    findings = diagnose(facts)
     assert (findings[0].what, [finding.node for finding in findings]) == (
         "has no leader as seen from this host",
         ["", "n2", "n3"],
     )
     assert "first run `discovery status` on the hosts of n2, n3" in findings[0].remedy
-    assert summarize(view, findings) == "BROKEN as seen from this host, which cannot reach most nodes: 3 problems"
-    view = view_with(*lost, cluster={"leader": None}, n1=alone, n2=alone, n3=gone["n3"])
-    findings = diagnose(view)
+    assert summarize(facts, findings) == "BROKEN as seen from this host, which cannot reach most nodes: 3 problems"
+    facts = facts_with(*lost, cluster={"leader": None}, n1=alone, n2=alone, n3=gone["n3"])
+    findings = diagnose(facts)
     assert (findings[0].what, findings[0].remedy.partition(".")[0]) == ("has no leader", "start n3")
-    assert summarize(view, findings).startswith("BROKEN: writes fail, leases do not expire, and DNS serves the last")
+    assert summarize(facts, findings).startswith("BROKEN: writes fail, leases do not expire, and DNS serves the last")
     assert "discovery recover --data-dir DIR" in findings[0].remedy
 
 
 def test_running_nodes_without_a_leader_get_no_advice_to_recover() -> None:
     missing = (("leader", "no leader is known"),)
     nodes = {id: node(id, {"leader": None}, readiness_failures=missing) for id in ("n1", "n2", "n3")}
-    finding = diagnose(view_with(cluster={"leader": None}, **nodes))[0]
+    finding = diagnose(facts_with(cluster={"leader": None}, **nodes))[0]
     assert finding.what == "has no leader"
     assert "Raft ports" in finding.remedy
     assert "discovery recover" not in finding.remedy
     emptied = {id: node(id, {"leader": None}, readiness_failures=(*missing, ("history", ""))) for id in ("n2", "n3")}
-    assert "discovery recover" in diagnose(view_with(cluster={"leader": None}, **nodes | emptied))[0].remedy
+    assert "discovery recover" in diagnose(facts_with(cluster={"leader": None}, **nodes | emptied))[0].remedy
 
 
 def test_fenced_nodes_get_no_advice_to_recover_or_delete_data() -> None:
     """They hold an outdated state after a real recovery, and the only current one after a mistaken recovery."""
     missing = (("member", "this node was removed: empty its data directory"), ("leader", "no leader is known"))
     fenced = {id: node(id, {"leader": None}, readiness_failures=missing) for id in ("n1", "n2")}
-    findings = diagnose(view_with(member("n3", alive=False), cluster={"leader": None}, n3=GONE, **fenced))
+    findings = diagnose(facts_with(member("n3", alive=False), cluster={"leader": None}, n3=GONE, **fenced))
     text = " ".join(f"{finding.what} {finding.remedy}" for finding in findings)
     assert "A majority is lost" not in text
     assert "empty its data directory" not in text
@@ -244,19 +248,19 @@ def test_fenced_nodes_get_no_advice_to_recover_or_delete_data() -> None:
 )
 def test_each_certificate_is_reported_once(https_days: int, expected: list[str]) -> None:
     samples = [({"shown_to": "peers"}, NOW + 3 * DAY_S), ({"shown_to": "clients"}, NOW + https_days * DAY_S)]
-    findings = diagnose(view_with(n2=node("n2", metrics={f"discovery_{EXPIRY}": samples})))
+    findings = diagnose(facts_with(n2=node("n2", metrics={f"discovery_{EXPIRY}": samples})))
     assert [finding.what for finding in findings] == [f"has a certificate that expires in {text}" for text in expected]
 
 
 def test_certificate_that_is_not_yet_valid_is_a_problem_of_a_clock() -> None:
     error = "cannot verify the server's certificate: certificate is not yet valid"
-    [finding] = diagnose(view_with(n3=node("n3", error=error)))
+    [finding] = diagnose(facts_with(n3=node("n3", error=error)))
     assert (finding.kind, "its clock is ahead" in finding.what, "NTP" in finding.remedy) == ("problem", True, True)
 
 
 def test_address_mismatch_suggests_renewing_the_certificate() -> None:
     error = "certificate verify failed: IP address mismatch, certificate is not valid for '10.0.0.5'. (_ssl.c:1016)"
-    [finding] = diagnose(view_with(n3=node("n3", error=error)))
+    [finding] = diagnose(facts_with(n3=node("n3", error=error)))
     assert "discovery certs renew n3 --address IP" in finding.remedy
 
 
@@ -265,22 +269,22 @@ def test_unformed_cluster_reports_only_the_missing_members() -> None:
     waiting = node("n1", {"history": "", "leader": None}, readiness_failures=missing)
     others = {id: node(id, error="its API address is unknown") for id in ("n2", "n3")}
     members = [member(id, alive=False) for id in others]
-    view = view_with(*members, cluster={"history": "", "leader": None}, n1=waiting, **others)
-    [finding] = diagnose(view)
+    facts = facts_with(*members, cluster={"history": "", "leader": None}, n1=waiting, **others)
+    [finding] = diagnose(facts)
     assert finding.what == "has not formed yet: waiting for n2, n3"
-    assert summarize(view, [finding]) == "not bootstrapped yet"
+    assert summarize(facts, [finding]) == "not bootstrapped yet"
 
 
 def test_summary_is_one_line() -> None:
     problem, advice = Finding("problem", "", "", ""), Finding("advice", "", "", "")
-    assert summarize(view_with(), []) == "healthy"
-    assert summarize(view_with(), [advice]) == "healthy, with 1 piece of advice"
-    assert summarize(view_with(), [problem, problem, advice]) == "running, but needs attention: 2 problems"
+    assert summarize(facts_with(), []) == "healthy"
+    assert summarize(facts_with(), [advice]) == "healthy, with 1 piece of advice"
+    assert summarize(facts_with(), [problem, problem, advice]) == "running, but needs attention: 2 problems"
 
 
 def test_no_remedy_depends_on_the_manual() -> None:
     """The pages under docs/ are not installed, so a remedy may cite one only in parentheses, after the instructions."""
-    remedies = {finding.remedy for view, _, _ in CASES for finding in diagnose(view)}
+    remedies = {finding.remedy for facts, _, _ in CASES for finding in diagnose(facts)}
     remedies |= {*REMEDIES.values(), RECOVER_REMEDY}
     assert [remedy for remedy in remedies if "docs/" in re.sub(r" \(docs/[^)]*\)$", "", remedy)] == []
 
@@ -293,14 +297,14 @@ def test_no_remedy_depends_on_the_manual() -> None:
 def test_cut_off_edge_gets_no_advice_to_recover_the_cluster(members, report, cause) -> None:
     edge = node("w1", {"leader": None}, readiness_failures=(("leader", "no contact with a node for 9 s"),))
     nodes = [msgspec.structs.replace(node(each["id"]), **report) for each in members[:2]]
-    view = ClusterView({**edge.cluster, "members": members}, [*nodes, edge])
-    [finding] = diagnose(view)
+    facts = ClusterFacts({**edge.cluster, "members": members}, [*nodes, edge])
+    [finding] = diagnose(facts)
     assert (finding.kind, finding.node) == ("problem", "w1")
     assert (cause if members else "no contact") in finding.what
     assert "refuse its token" in finding.remedy
     assert "discovery tokens join --edge" in finding.remedy
     assert "discovery recover" not in finding.remedy
-    assert summarize(view, [finding]) == "BROKEN as seen from this host, whose edge is cut off: 1 problem"
+    assert summarize(facts, [finding]) == "BROKEN as seen from this host, whose edge is cut off: 1 problem"
 
 
 @pytest.mark.parametrize("size", [1, 3])
@@ -309,24 +313,24 @@ def test_lagging_edge_that_reaches_no_node_gets_no_advice_to_recover_the_cluster
     edge = node("w1", {"leader": None, "conditions": raised}, readiness_failures=(("lag", "this edge is 21 s behind"),))
     names = ["n1", "n2", "n3"][:size]
     nodes = [msgspec.structs.replace(node(name), error="timed out") for name in names]
-    view = ClusterView({**edge.cluster, "members": [member(name) for name in names]}, [*nodes, edge])
+    facts = ClusterFacts({**edge.cluster, "members": [member(name) for name in names]}, [*nodes, edge])
 
-    [finding] = diagnose(view)
+    [finding] = diagnose(facts)
 
     assert finding.node == "w1"
     assert "discovery recover" not in finding.remedy
-    assert summarize(view, [finding]).startswith("BROKEN as seen from this host")
+    assert summarize(facts, [finding]).startswith("BROKEN as seen from this host")
 
 
 def test_cluster_whose_nodes_all_time_out_after_the_first_response_is_not_diagnosed() -> None:
     nodes = [NodeReport(name, error="timed out") for name in ("n1", "n2", "n3")]
-    view = ClusterView(view_with().cluster, nodes)
+    facts = ClusterFacts(facts_with().cluster, nodes)
 
-    [finding] = diagnose(view)
+    [finding] = diagnose(facts)
 
     assert finding.what == "cannot be checked from this host, because no node sent its report (n1: timed out)"
     assert "`discovery status` on a node" in finding.remedy
-    assert summarize(view, [finding]) == "BROKEN as seen from this host, which cannot reach most nodes: 1 problem"
+    assert summarize(facts, [finding]) == "BROKEN as seen from this host, which cannot reach most nodes: 1 problem"
 
 
 def test_conditions_of_nodes_and_edges_are_findings_once() -> None:
@@ -336,9 +340,9 @@ def test_conditions_of_nodes_and_edges_are_findings_once() -> None:
         {"name": "n2", "role": "node", "status": "alive", "lag_revisions": 0, "conditions": [full]},
         {"name": "e1", "role": "edge", "status": "alive", "lag_revisions": 0, "conditions": [engine]},
     ]
-    view = view_with(n2=node("n2", {"conditions": [full]}, readiness_failures=(("disk", "full"),)))
+    facts = facts_with(n2=node("n2", {"conditions": [full]}, readiness_failures=(("disk", "full"),)))
 
-    findings = diagnose(msgspec.structs.replace(view, agents=agents))
+    findings = diagnose(msgspec.structs.replace(facts, agents=agents))
 
     assert findings == [
         Finding("problem", "n2", "cannot write: full", REMEDIES["disk"]),
@@ -351,7 +355,7 @@ def edge(name, **more):
 
 
 def diagnose_with(**fields):
-    return diagnose(msgspec.structs.replace(view_with(), **fields))
+    return diagnose(msgspec.structs.replace(facts_with(), **fields))
 
 
 def test_running_edge_in_maintenance_gets_the_lag_advice():
@@ -398,7 +402,7 @@ NOT_JOINED = (("leader", "no leader is known"), ("history", "this node has not j
 )
 def test_empty_node_that_refuses_the_token_is_one_problem(raft, remedy):
     report = NodeReport("n3", readiness_failures=NOT_JOINED, error_status=401)
-    [finding] = diagnose(view_with(member("n3", alive=False, empty=True, raft=raft), n3=report))
+    [finding] = diagnose(facts_with(member("n3", alive=False, empty=True, raft=raft), n3=report))
     assert finding.node == "n3"
     assert remedy in finding.remedy
 
@@ -406,18 +410,18 @@ def test_empty_node_that_refuses_the_token_is_one_problem(raft, remedy):
 def test_empty_node_that_cannot_read_its_peers_knows_that_the_cluster_exists():
     own = {"node": "n3", "leader": None, "history": ""}
     peers = {id: NodeReport(id, error_status=401) for id in ("n1", "n2")}
-    view = view_with(member("n3", empty=True, raft="10.0.0.3:8300"), cluster=own, n3=node("n3", own), **peers)
-    [finding] = diagnose(view)
+    facts = facts_with(member("n3", empty=True, raft="10.0.0.3:8300"), cluster=own, n3=node("n3", own), **peers)
+    [finding] = diagnose(facts)
     assert "members add n3 --raft 10.0.0.3:8300" in finding.remedy
-    assert summarize(view, [finding]) == "this node is not a member yet"
+    assert summarize(facts, [finding]) == "this node is not a member yet"
 
 
 def test_working_member_is_not_reported_because_of_an_empty_node_with_its_id():
-    assert diagnose(view_with(n2=node("n2", {"members": [member("n3", empty=True)]}))) == []
+    assert diagnose(facts_with(n2=node("n2", {"members": [member("n3", empty=True)]}))) == []
 
 
 def test_pod_that_is_down_gets_the_remedy_for_kubernetes():
-    findings = diagnose(view_with(member("n3", alive=False, raft=POD_RAFT), n3=GONE))
+    findings = diagnose(facts_with(member("n3", alive=False, raft=POD_RAFT), n3=GONE))
     [remedy] = [finding.remedy for finding in findings if finding.node == "n3"]
     assert "nodes=5" in remedy
     assert "discovery join" not in remedy
@@ -427,15 +431,15 @@ def test_edge_that_reaches_a_node_without_a_leader_is_not_told_to_join_again():
     edge = node("w1", {"leader": None}, readiness_failures=(("leader", "no contact with a node for 9 s"),))
     members = [member("n1"), member("n2", alive=False), member("n3", alive=False)]
     nodes = [node("n1", {"leader": None}), NodeReport("n2", error="timed out"), GONE, edge]
-    view = ClusterView({**edge.cluster, "members": members}, nodes)
-    [finding] = diagnose(view)
+    facts = ClusterFacts({**edge.cluster, "members": members}, nodes)
+    [finding] = diagnose(facts)
     assert "`discovery status` on n1" in finding.remedy
     assert "tokens join" not in finding.remedy
-    assert "cut off" not in summarize(view, [finding])
+    assert "cut off" not in summarize(facts, [finding])
 
 
 def test_pod_that_denies_access_names_the_secret_with_a_token():
-    [finding] = diagnose(view_with(member("n3", raft=POD_RAFT), n3=NodeReport("n3", error_status=401)))
+    [finding] = diagnose(facts_with(member("n3", raft=POD_RAFT), n3=NodeReport("n3", error_status=401)))
     assert "Secret" in finding.remedy
 
 
@@ -444,7 +448,7 @@ def test_network_is_not_blamed_for_a_majority_that_has_lost_its_data():
     survivor = node("n1", {"leader": None, "conditions": [silent]})
     lost = [member(id, alive=False, empty=True) for id in ("n2", "n3")]
     reports = {id: NodeReport(id, error_status=401) for id in ("n2", "n3")}
-    findings = diagnose(view_with(*lost, cluster={"leader": None}, n1=survivor, **reports))
+    findings = diagnose(facts_with(*lost, cluster={"leader": None}, n1=survivor, **reports))
     assert [finding.node for finding in findings] == ["", "n2", "n3"]
 
 
@@ -455,18 +459,20 @@ NO_CONTACT = (("leader", "no contact with a node for 9 s"),)
 
 def test_nodes_that_wait_for_a_backup_name_the_restore():
     empty = {"history": "", "conditions": [msgspec.to_builtins(lost_data.awaits_backup(POD))]}
-    view = view_with(cluster=empty, **{id: node(id, empty) for id in ("n1", "n2", "n3")})
-    [finding] = diagnose(view)
+    facts = facts_with(cluster=empty, **{id: node(id, empty) for id in ("n1", "n2", "n3")})
+    [finding] = diagnose(facts)
     assert UPLOAD in finding.remedy
     assert "--start-empty" in finding.remedy
-    assert summarize(view, [finding]).startswith("BROKEN")
+    assert summarize(facts, [finding]).startswith("BROKEN")
 
 
 @pytest.mark.parametrize(("raft", "command"), [(POD, UPLOAD), ("10.0.0.1:8300", "discovery init --restore")])
 def test_edge_that_reaches_no_node_names_the_restore(raft, command):
     report = node("w1", {"leader": None}, readiness_failures=NO_CONTACT)
-    view = ClusterView({**report.cluster, "members": [member("n1", raft=raft)]}, [NodeReport("n1", error="no"), report])
-    [finding] = diagnose(view)
+    facts = ClusterFacts(
+        {**report.cluster, "members": [member("n1", raft=raft)]}, [NodeReport("n1", error="no"), report]
+    )
+    [finding] = diagnose(facts)
     assert command in finding.remedy
 
 

@@ -19,7 +19,7 @@ NAMED = instance("db", "a", "db.example.com")
 CHECKED = instance("web", "a", "10.0.0.1", checks=Checks("n1", (Check("https", port=443, place=0, path="/"),)))
 
 
-def sent(spec: Instance, format: int) -> frames.ViewChange:
+def sent(spec: Instance, format: int) -> frames.DnsChange:
     change = Change("put", "instance", spec.namespace, spec.service, spec.id, instance_record(spec))
     [result] = frames.decode_from_node(compat.changes_frame(ChangeSet(1, 1, 0, (change,)), format)[4:]).changes
     return result
@@ -30,8 +30,8 @@ def test_format_0_gets_no_host_names_or_checks() -> None:
     assert sent(NAMED, 0) == frames.DropInstance("default", "db", "a")
     assert sent(CHECKED, 0).record.spec.checks is None
     records = [instance_record(NAMED), instance_record(CHECKED)]
-    view = frames.full_view(frames.Begin("h", 1, 1), compat.servable(records, 0), [])
-    assert frames.decode_from_node(list(view)[1][4:]).instances == (sent(CHECKED, 0).record,)
+    encoded = frames.full_copy(frames.Begin("h", 1, 1), compat.servable(records, 0), [])
+    assert frames.decode_from_node(list(encoded)[1][4:]).instances == (sent(CHECKED, 0).record,)
 
 
 @pytest.mark.parametrize("format", [0, INCOMPLETE_FORMAT])
@@ -39,8 +39,8 @@ def test_older_formats_get_no_mirrors_or_query_failover(format: int) -> None:
     remote = instance("web", "a", "10.0.1.1", namespace="default@east")
     assert sent(remote, frames.FORMAT).record.spec == remote
     assert sent(remote, format) == frames.DropInstance("default@east", "web", "a")
-    view = frames.full_view(frames.Begin("h", 1, 1, format), compat.servable([instance_record(remote)], format), [])
-    assert [type(frames.decode_from_node(frame[4:])) for frame in view] == [frames.Begin, frames.End]
+    encoded = frames.full_copy(frames.Begin("h", 1, 1, format), compat.servable([instance_record(remote)], format), [])
+    assert [type(frames.decode_from_node(frame[4:])) for frame in encoded] == [frames.Begin, frames.End]
     query = consul_keys.dns_instance(
         "consul/query/1", b'{"name":"q","service":"web","nearest_n":1,"datacenters":["e"]}'
     )
@@ -52,7 +52,7 @@ def test_only_replica_keys_and_stale_marks_of_sites_reach_workers() -> None:
     keys = ["sync/cluster/east/stale", "sync/cluster/east/replica/7", "sync/cluster/east/lease/stale"]
     keys += ["sync/cluster/stale", "sync/etcd/east/stale", "sync/etcd/east/replica/7"]
     changes = [Change("delete", "key", "", "", key, None) for key in keys]
-    assert frames.view_changes(changes) == tuple(frames.DropInstance("", "sync", key) for key in keys[:2])
+    assert frames.dns_changes(changes) == tuple(frames.DropInstance("", "sync", key) for key in keys[:2])
 
 
 @pytest.mark.parametrize(
@@ -66,7 +66,7 @@ def test_format_0_refuses_queries_with_criteria_that_it_lacks(fields: bytes, ref
 
 
 @pytest.mark.parametrize(
-    ("format", "view_format", "first"),
+    ("format", "copy_format", "first"),
     [
         (0, 0, frames.Resume),
         (frames.FORMAT, frames.FORMAT, frames.Resume),
@@ -76,7 +76,7 @@ def test_format_0_refuses_queries_with_criteria_that_it_lacks(fields: bytes, ref
         (frames.FORMAT + 1, frames.FORMAT, frames.Resume),
     ],
 )
-async def test_only_view_of_same_format_is_resumed(format: int, view_format: int, first: type, tmp_path: Path) -> None:
+async def test_only_copy_of_same_format_is_resumed(format: int, copy_format: int, first: type, tmp_path: Path) -> None:
     store, hub = Store(), FeedHub(lambda pid: None)
     store.apply(encode(StartHistory("h")), Meta(1, 1, 1_000))
     hub.set_store(store)
@@ -86,7 +86,7 @@ async def test_only_view_of_same_format_is_resumed(format: int, view_format: int
     async def receive() -> frames.FromNode:
         return frames.decode_from_node(await reader.readexactly(int.from_bytes(await reader.readexactly(4))))
 
-    writer.write(frames.encode(frames.Hello(0, 0, "h", store.revision, format=format, view_format=view_format)))
+    writer.write(frames.encode(frames.Hello(0, 0, "h", store.revision, format=format, view_format=copy_format)))
     frame = await receive()
     while isinstance(frame, frames.State):
         frame = await receive()
@@ -102,13 +102,13 @@ async def test_only_view_of_same_format_is_resumed(format: int, view_format: int
 
 
 @pytest.mark.parametrize("format", [INCOMPLETE_FORMAT, OUTDATED_FORMAT])
-async def test_view_of_an_incomplete_state_is_replaced_at_the_same_revision(format: int, tmp_path: Path) -> None:
+async def test_copy_of_an_incomplete_state_is_replaced_at_the_same_revision(format: int, tmp_path: Path) -> None:
     """An upgraded edge first serves the state that it saved without the policies, and then a node's snapshot."""
     saved, complete, hub = Store(), Store(), FeedHub(lambda pid: None)
     for store, policy in ((saved, None), (complete, Policy(use_weight=True))):
         store.apply(encode(StartHistory("h")), Meta(1, 1, 1_000))
         store.apply(encode(SetService(Service("default", "web", policy=policy))), Meta(2, 1, 1_000))
-    hub.set_store(saved, view_format=format)
+    hub.set_store(saved, copy_format=format)
     await hub.start(str(tmp_path / "feed"))
     reader, writer = await asyncio.open_unix_connection(tmp_path / "feed")
 
@@ -130,8 +130,8 @@ async def test_view_of_an_incomplete_state_is_replaced_at_the_same_revision(form
     await hub.stop()
 
 
-def test_full_view_is_split_into_frames_that_fit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_copy_is_split_into_frames_that_fit(monkeypatch: pytest.MonkeyPatch) -> None:
     records = [instance_record(instance("web", f"i{number}", "10.0.0.1")) for number in range(11)]
     monkeypatch.setattr("discovery.limits.FEED_FRAME_BYTES_MAX", len(frames.encode(frames.Items(tuple(records[:2])))))
-    _, *items, _ = frames.full_view(frames.Begin("h", 1, 1, frames.FORMAT), records, [])
+    _, *items, _ = frames.full_copy(frames.Begin("h", 1, 1, frames.FORMAT), records, [])
     assert [record for frame in items for record in frames.decode_from_node(frame[4:]).instances] == records

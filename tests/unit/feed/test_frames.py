@@ -160,11 +160,11 @@ def test_consul_keys_are_sent_as_pseudo_instances():
         assert changes(key, b"{}") == [], "health checks must not reach the workers"
 
 
-def test_full_view_contains_each_record_once_in_small_frames():
+def test_full_copy_contains_each_record_once_in_small_frames():
     records = [instance(number) for number in range(2 * frames.ITEMS_PER_FRAME + 1)]
     decoded = [
         frames.decode_from_node(part)
-        for encoded in frames.full_view(frames.Begin("h", 5, 2), records, [service()])
+        for encoded in frames.full_copy(frames.Begin("h", 5, 2), records, [service()])
         for part in frames.Splitter().push(encoded)
     ]
     assert decoded[0] == frames.Begin("h", 5, 2)

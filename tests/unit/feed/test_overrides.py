@@ -128,7 +128,7 @@ async def test_override_is_written_at_once_and_only_if_it_differs(host, monkeypa
     assert received == [frames.Overrides(((KEY, None),)), frames.Overrides(((other, None),))]
 
 
-async def test_override_that_ends_during_a_full_sync_does_not_uncover_the_old_view(host):
+async def test_override_that_ends_during_a_full_sync_does_not_uncover_the_old_copy(host):
     host.hub.override(OVERRIDE)
     host.set_store("h1", FAILED)
     await host.run()

@@ -63,7 +63,7 @@ def copy(store):
 
 def counted(feed, *workers):
     """Return a condition that holds once the hub waits for these workers."""
-    return lambda: all(first.has_view() and first.pid in feed.hub._on_port for first in workers)
+    return lambda: all(first.has_copy() and first.pid in feed.hub._on_port for first in workers)
 
 
 async def test_changes_of_one_iteration_are_sent_in_one_write(feed, worker, monkeypatch):
@@ -81,7 +81,7 @@ async def test_changes_of_one_iteration_are_sent_in_one_write(feed, worker, monk
     assert len(batch) == 50
 
 
-async def test_new_worker_gets_full_view_then_changes(feed, worker):
+async def test_new_worker_gets_full_copy_then_changes(feed, worker):
     for number in range(600):
         feed.write(leased(f"i{number}"))
     first = await worker(feed.path)
@@ -95,7 +95,7 @@ async def test_new_worker_gets_full_view_then_changes(feed, worker):
     assert first.kinds() == ["Begin", "Items", "Items", "Items", "End", "Changes", "Changes"]
 
 
-async def test_changes_during_full_view_are_sent_after_it(feed, worker):
+async def test_changes_during_full_copy_are_sent_after_it(feed, worker):
     for number in range(3_000):
         feed.write(leased(f"i{number}"))
     first = await worker(feed.path)
@@ -119,7 +119,7 @@ async def test_reconnecting_worker_resumes(feed, worker):
     assert first.ids == {"a", "b"}
 
 
-async def test_worker_with_compacted_revision_gets_full_view(feed, worker, monkeypatch):
+async def test_worker_with_compacted_revision_gets_full_copy(feed, worker, monkeypatch):
     monkeypatch.setattr(limits, "CHANGE_LOG_CHANGES_MAX", 2_000)
     feed.write(leased("a"))
     first = await worker(feed.path)
@@ -193,8 +193,8 @@ async def test_worker_ahead_of_node_keeps_serving_and_replacement_gets_older_sta
     await until(lambda: second.ids == {"a"} and second.frames[-1] == frames.State(False, 60_000, 1, counted=True))
 
 
-async def test_interrupted_full_view_restarts(feed, worker):
-    """A worker cannot resume from a partial view."""
+async def test_interrupted_full_copy_restarts(feed, worker):
+    """A worker cannot resume from a partial copy."""
     for number in range(3_000):
         feed.write(leased(f"i{number}"))
     first = await worker(feed.path)
@@ -209,7 +209,7 @@ async def test_interrupted_full_view_restarts(feed, worker):
     await until(lambda: first.kinds()[-1] == "Resume")
 
 
-async def test_no_view_is_sent_before_bootstrap(tmp_path, worker):
+async def test_no_copy_is_sent_before_bootstrap(tmp_path, worker):
     hub = FeedHub(lambda pid: None, time.monotonic, lambda sock: 0)
     await hub.start(str(tmp_path / "feed"))
     store = Store()
@@ -223,7 +223,7 @@ async def test_no_view_is_sent_before_bootstrap(tmp_path, worker):
     await hub.stop()
 
 
-async def test_new_history_sends_full_view(feed, worker):
+async def test_new_history_sends_full_copy(feed, worker):
     feed.write(leased("a"))
     first = await worker(feed.path)
     await until(lambda: first.revision == 1)
@@ -248,20 +248,20 @@ async def test_snapshot_install_resumes_when_change_log_allows(feed, worker):
     assert first.kinds() == ["Resume", "Changes"]
 
 
-async def test_oversized_revision_is_sent_as_full_view(feed, worker, monkeypatch):
+async def test_oversized_revision_is_sent_as_full_copy(feed, worker, monkeypatch):
     """Everything attached to one lease is removed in one revision, however large."""
     feed.write(Grant(7, 60_000))
     for number in range(200):
         feed.write(leased(f"i{number}", None, join=7))
     feed.write(leased("stays"))
     first = await worker(feed.path)
-    await until(lambda: first.has_view() and len(first.ids) == 201 and first.pid in feed.hub._on_port)
+    await until(lambda: first.has_copy() and len(first.ids) == 201 and first.pid in feed.hub._on_port)
     monkeypatch.setattr(limits, "FEED_FRAME_BYTES_MAX", 2_000)
     revision = feed.write(Revoke(7)).revision
     assert await feed.hub.visible(revision)
     assert first.ids == {"stays"}
     late = await worker(feed.path)
-    await until(late.has_view)
+    await until(late.has_copy)
     assert late.ids == {"stays"}
     feed.write(leased("new"))
     await until(lambda: first.ids == late.ids == {"stays", "new"})
@@ -334,7 +334,7 @@ async def test_slow_worker_that_makes_progress_is_not_killed(feed, worker, monke
     """A node that is catching up outruns all its workers. Killing them would stop DNS entirely."""
     monkeypatch.setattr(limits, "VISIBLE_TIMEOUT_S", 0.3)
     first = await worker(feed.path)
-    await until(lambda: first.has_view() and not feed.hub.lagging_workers())
+    await until(lambda: first.has_copy() and not feed.hub.lagging_workers())
     first.silent = True
     for number in range(10):
         feed.write(leased(f"i{number}"))
@@ -360,7 +360,7 @@ async def test_repeated_acknowledgment_extends_the_deadline(feed, worker):
     assert not await feed.hub.visible(feed.store.revision, 0)
 
 
-async def test_full_view_has_no_deadline_while_worker_reads(feed, monkeypatch):
+async def test_full_copy_has_no_deadline_while_worker_reads(feed, monkeypatch):
     """Sending a million instances takes more than half a minute."""
     monkeypatch.setattr(frames, "ITEMS_PER_FRAME", 16)
     command, meta = leased("i0"), tuple((key, 1_000 * "x") for key in "abcd")

@@ -1,4 +1,4 @@
-"""On a cold start, a worker binds the DNS port only after every worker already on it has a view."""
+"""On a cold start, a worker binds the DNS port only after every worker already on it has a copy."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ def counted(worker):
     return any(isinstance(frame, frames.State) and frame.counted for frame in worker.frames)
 
 
-async def test_worker_may_not_bind_while_another_has_no_view(hub, worker, tmp_path):
+async def test_worker_may_not_bind_while_another_has_no_copy(hub, worker, tmp_path):
     """Otherwise some queries would get SERVFAIL although another worker could answer them."""
     second = await worker(str(tmp_path / "feed"), 4799)
-    await until(second.has_view)
+    await until(second.has_copy)
     hub.publish_state(True, 0)
     await until(lambda: isinstance(second.frames[-1], frames.State))
     assert not counted(second), "the first worker is on the port but has not connected"
@@ -43,7 +43,7 @@ async def test_worker_may_not_bind_while_another_has_no_view(hub, worker, tmp_pa
 
 async def test_worker_may_bind_after_viewless_worker_is_replaced(hub, worker, tmp_path):
     second = await worker(str(tmp_path / "feed"), 4799)
-    await until(second.has_view)
+    await until(second.has_copy)
     hub.set_workers([(0, 4712), (1, 4799)])
     hub.publish_state(True, 0)
     await until(lambda: counted(second))

@@ -122,13 +122,13 @@ class Worker:
             self.revision = max(self.revision, frame.revision)
 
     def _acknowledge(self, revision: int) -> None:
-        assert revision >= self.revision, "the view went backward"
+        assert revision >= self.revision, "the copy went backward"
         self.revision = revision
         if not self.silent:
             self.send(frames.Ack(revision))
 
-    def has_view(self) -> bool:
-        """Return whether it has received its first full view."""
+    def has_copy(self) -> bool:
+        """Return whether it has received its first full copy."""
         return "End" in self.kinds()
 
     def kinds(self) -> list[str]:

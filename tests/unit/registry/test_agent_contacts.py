@@ -14,7 +14,7 @@ from discovery.conditions import Condition
 from discovery.errors import NotApplied
 from discovery.lease.heartbeats import MISSING, Beat
 from discovery.lease.leadership import log_task_failure
-from discovery.registry.agent_contacts import AgentContacts, Lag, View, merge
+from discovery.registry.agent_contacts import AgentContacts, Lag, NodeContacts, merge
 from discovery.system.tasks import BackgroundTasks
 
 
@@ -68,8 +68,11 @@ async def test_reports_of_removed_edges_are_dropped() -> None:
 
 
 def test_most_recent_report_of_an_edge_counts() -> None:
-    views = {"n1": View(8, {"a": Lag(5, 9000), "b": Lag(1, 10)}), "n2": View(10, {"a": Lag(0, 20), "b": Lag(4, 7000)})}
-    assert merge(views, [("n3", 4000)]) == {
+    reports = {
+        "n1": NodeContacts(8, {"a": Lag(5, 9000), "b": Lag(1, 10)}),
+        "n2": NodeContacts(10, {"a": Lag(0, 20), "b": Lag(4, 7000)}),
+    }
+    assert merge(reports, [("n3", 4000)]) == {
         "a": Lag(0, 20, ("n1", "n2")),
         "b": Lag(1, 10, ("n1", "n2")),
         "n1": Lag(2, 0),
@@ -86,6 +89,6 @@ async def test_conditions_of_an_edge_are_those_of_its_latest_heartbeat() -> None
     assert [dict(sample.labels)["host"] for sample in node.contacts.samples()] == ["e1"]
 
     node.now += 60  # the edge uses another node now
-    elsewhere = View(10, {"e1": Lag(0, 5)})
-    assert merge({"n1": node.contacts._view(), "n2": elsewhere}, ())["e1"].conditions == ()
+    elsewhere = NodeContacts(10, {"e1": Lag(0, 5)})
+    assert merge({"n1": node.contacts._own_contacts(), "n2": elsewhere}, ())["e1"].conditions == ()
     assert list(node.contacts.samples()) == []

@@ -13,7 +13,7 @@ from discovery.command import Put
 from discovery.config import loader
 from discovery.config.schema import Backup
 from discovery.errors import ConfigError, Unavailable
-from discovery.explain.cluster import ClusterView, NodeReport, diagnose
+from discovery.explain.cluster import ClusterFacts, NodeReport, diagnose
 from discovery.node.backups import BackupScheduler, file_name, own_backups
 from discovery.node.bootstrap import verify
 
@@ -43,8 +43,8 @@ class Schedule:
 
     def problems(self):
         metrics = {f"discovery_{name}": [({}, value)] for name, value in self.metrics().items()}
-        view = ClusterView({"history": "h", "leader": "n1", "members": []}, [NodeReport("n1", metrics=metrics)])
-        return [finding.what for finding in diagnose(view) if finding.kind == "problem"]
+        facts = ClusterFacts({"history": "h", "leader": "n1", "members": []}, [NodeReport("n1", metrics=metrics)])
+        return [finding.what for finding in diagnose(facts) if finding.kind == "problem"]
 
 
 @pytest.fixture

@@ -47,7 +47,7 @@ async def test_leader_that_removes_itself_loses_its_token_and_stops_serving(star
     await until(lambda: removed.registry.removal)
     assert removed.registry.waiting.closed
     late = await worker(removed)
-    await until(late.has_view)
+    await until(late.has_copy)
     assert isinstance(late.frames[0], frames.State)
     assert late.frames[0].removed
     assert not any(node.registry.removal for node in others)

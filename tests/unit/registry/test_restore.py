@@ -67,7 +67,7 @@ async def test_restored_leases_start_with_full_ttl(member, saved):
     assert member.registry.store.lease(9) is None
 
 
-async def test_restore_sends_workers_full_view_and_waits_for_them(member, saved, worker):
+async def test_restore_sends_workers_full_copy_and_waits_for_them(member, saved, worker):
     dns_worker = await worker(member)
     await until(lambda: dns_worker.history == member.registry.store.history)
     result = await restore(member, saved)

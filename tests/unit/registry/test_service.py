@@ -119,7 +119,7 @@ async def test_readiness_reports_lagging_workers(member, worker):
 
 async def test_registration_is_visible_when_all_workers_serve_it(member, worker):
     workers = [await worker(member) for _ in range(2)]
-    await until(lambda: all(dns_worker.has_view() and dns_worker.pid in member.hub._on_port for dns_worker in workers))
+    await until(lambda: all(dns_worker.has_copy() and dns_worker.pid in member.hub._on_port for dns_worker in workers))
     for number in range(50):
         result = await member.registry.write(leased(f"i{number}"))
         assert await member.registry.visible(result) == (True, [])
@@ -129,7 +129,7 @@ async def test_registration_is_visible_when_all_workers_serve_it(member, worker)
 async def test_key_write_does_not_wait_for_workers(member, worker):
     silent = await worker(member)
     silent.silent = True
-    await until(silent.has_view)
+    await until(silent.has_copy)
     result = await member.registry.write(Put("k", b"1"))
     async with asyncio.timeout(limits.VISIBLE_TIMEOUT_S / 2):
         assert await member.registry.visible(result) == (True, [])
@@ -233,7 +233,7 @@ async def test_workers_do_not_see_old_states_during_log_replay(restarted, worker
     await asyncio.sleep(0.02)
     assert dns_worker.kinds() == [], "the log is not fully applied yet"
     await replay(registry, raft, 4, 5)
-    await until(dns_worker.has_view)
+    await until(dns_worker.has_copy)
     assert dns_worker.ids == {"i2", "i3", "i4", "i5"}
     assert [frame.revision for frame in dns_worker.frames if isinstance(frame, frames.Begin)] == [4]
 
@@ -258,7 +258,7 @@ async def test_local_state_is_served_after_timeout_without_leader(restarted, wor
     assert not registry.current.is_set()
     assert dns_worker.kinds() == [], "a leader might still have newer entries"
     clock.now += limits.STALE_AFTER_S
-    await until(dns_worker.has_view)
+    await until(dns_worker.has_copy)
     assert len(dns_worker.ids) == 4
 
 

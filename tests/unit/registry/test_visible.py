@@ -22,7 +22,7 @@ WRITES = {
 async def test_non_dns_write_waits_for_nodes_but_not_workers(start_members, worker, name):
     nodes = await start_members(3)
     silent = await worker(nodes[1])
-    await until(silent.has_view)
+    await until(silent.has_copy)
     silent.silent = True
     result = await nodes[0].registry.write(WRITES[name])
     assert await nodes[0].registry.visible(result, cluster=True) == (True, [])

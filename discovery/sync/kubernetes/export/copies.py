@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple, Protocol
 
 from discovery.sync.cluster.changes import instance_path, settings_path
-from discovery.sync.cluster.remote import Remote, View
+from discovery.sync.cluster.remote import Json, Remote
 from discovery.sync.engine.model import Body, Outage
 from discovery.sync.kubernetes.client import Item
 from discovery.sync.kubernetes.export.instances import ExportedSettings, Instance, read_instance, read_settings
@@ -40,12 +40,12 @@ class Services:
         self._lock = threading.RLock()
 
     @staticmethod
-    def instance(view: View) -> Entry:
+    def instance(view: Json) -> Entry:
         """Convert an instance from the API."""
         return instance_path(view), read_instance(view)
 
     @staticmethod
-    def settings(name: str, view: View) -> Entry:
+    def settings(name: str, view: Json) -> Entry:
         """Convert the settings of a service."""
         return settings_path(name), read_settings(view)
 

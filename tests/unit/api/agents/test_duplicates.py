@@ -10,7 +10,7 @@ import pytest
 from discovery.api.edge.upstream import Reply
 from discovery.command import Revoke
 from discovery.consul import agent_membership
-from discovery.registry.agent_contacts import Lag, View, merge
+from discovery.registry.agent_contacts import Lag, NodeContacts, merge
 from discovery.registry.name_claims import SILENCE_S, NameClaims
 from discovery.reserved_keys.agents import COPIED_ID, TAKEN_NAME, TTL_MS, liveness_key
 
@@ -153,5 +153,5 @@ def test_new_leader_does_not_make_a_rebooted_edge_a_copy() -> None:
 def test_duplicate_at_one_node_is_merged_with_the_heartbeat_at_another() -> None:
     claims = NameClaims(float)
     claims.refused("h4", "10.0.0.5")
-    views = {"n1": View(1, {"h4": Lag(0, 5)}), "n2": View(1, {}, (), claims.conditions())}
+    views = {"n1": NodeContacts(1, {"h4": Lag(0, 5)}), "n2": NodeContacts(1, {}, (), claims.conditions())}
     assert [condition.name for condition in merge(views, ())["h4"].conditions] == ["duplicate_id"]

@@ -6,7 +6,7 @@ import pytest
 
 from discovery.access import host_tokens
 from discovery.cli.admin.compat import stranding_warning
-from discovery.explain.cluster import ClusterView, NodeReport, diagnose
+from discovery.explain.cluster import ClusterFacts, NodeReport, diagnose
 
 MEMBER = {"id": "n1", "role": "leader", "alive": True, "raft": "127.0.0.1:8300", "http": "", "applied": 9, "level": 11}
 CLUSTER = {"node": "n1", "leader": "n1", "term": 1, "revision": 9, "history": "h", "level": 11, "members": [MEMBER]}
@@ -76,7 +76,7 @@ def test_status_lists_the_tokens_of_hosts_that_are_gone(cli, server, monkeypatch
 
 
 def test_failed_edge_is_a_problem_and_a_lagging_one_is_advice():
-    view = ClusterView(CLUSTER, [NodeReport("n1", cluster=CLUSTER)], [*AGENTS, agent("web-3", lag=5_000)])
+    view = ClusterFacts(CLUSTER, [NodeReport("n1", cluster=CLUSTER)], [*AGENTS, agent("web-3", lag=5_000)])
     findings = [(finding.kind, finding.node) for finding in diagnose(view) if finding.node.startswith("web")]
     assert findings == [("problem", "web-2"), ("advice", "web-3")]
 
@@ -92,7 +92,7 @@ def test_failed_edge_is_a_problem_and_a_lagging_one_is_advice():
 )
 def test_cause_of_a_failed_edge(version, contacted, earlier, cause):
     edge = agent("e", status="failed") | {"version": version, "contacted_nodes": contacted, "earlier_nodes": earlier}
-    view = ClusterView(CLUSTER, [NodeReport("n1", cluster=CLUSTER)], [edge])
+    view = ClusterFacts(CLUSTER, [NodeReport("n1", cluster=CLUSTER)], [edge])
     assert [finding.what[: len(cause)] for finding in diagnose(view) if finding.node == "e"] == [cause]
 
 

@@ -269,7 +269,7 @@ def test_responses_are_never_older_than_acknowledged_changes(rig: Rig) -> None:
         number = rng.randrange(4)
         if rng.random() < 0.3:
             registry.specs.pop(("default", "web", f"w{number}"), None)
-            change: frames.ViewChange = frames.DropInstance("default", "web", f"w{number}")
+            change: frames.DnsChange = frames.DropInstance("default", "web", f"w{number}")
         else:
             addresses = rng.sample(["10.0.0.1", "10.0.0.2", "10.0.0.3", "fd00::1", "fd00::2"], rng.randint(1, 2))
             hostname, ports = rng.choice([None, None, "same"]), rng.choice([{}, {"http": 80}, {"http": 81}])
