@@ -44,7 +44,7 @@ _COMPRESSION_LEVEL: Final = 1  # compresses to a fifth; higher levels save only 
 _CHUNK_BYTES: Final = 256 * 1024
 
 
-class ChangeSets(msgspec.Struct, frozen=True, array_like=True, tag="change_sets"):
+class ChangeSets(msgspec.Struct, frozen=True, array_like=True, tag="groups"):
     """The changes of one or more revisions, in order, with the related events and lease data (``side_data``)."""
 
     rows: tuple[ChangeRow, ...]
