@@ -288,7 +288,8 @@ def _expires(token: Token) -> str | None:
     return views.timestamp(token.expires_ms) if token.expires_ms else None
 
 
-def _post(handler: Callable[[Call], object], body: Body, response: type, *facts: Fact) -> Endpoint:
+def _post(handler: Callable[[Call], object], body: Body, response: type) -> Endpoint:
+    facts = [Fact.CHANGES_TOKENS]
     return Endpoint(
         handler, "write", body=body, responses={200: response}, permission="operate", scope="all", facts=facts
     )
@@ -296,7 +297,7 @@ def _post(handler: Callable[[Call], object], body: Body, response: type, *facts:
 
 def _action(handler: Callable[[Call], object], body: Body, response: type) -> Route:
     action = handler.__name__
-    endpoint = _post(handler, body, response, Fact.CHANGES_TOKENS)
+    endpoint = _post(handler, body, response)
     return Route.of(f"token_{action}", f"/api/v1/tokens/{{name}}/{action}", POST=endpoint)
 
 

@@ -214,9 +214,15 @@ async def test_shutdown_of_the_edge_fails_a_blocking_query_if_no_node_responds(r
         assert (await query).status == 503
 
 
+@pytest.mark.parametrize(("method", "path"), [("DELETE", "/api/v1/tokens/ci"), ("POST", "/api/v1/revocations")])
+async def test_revocation_waits_until_the_edge_knows_it(registry, edge, method, path) -> None:
+    registry.wait_for_tokens = AsyncMock()
+    async with scripted_node(OK) as node, edge(url(node)) as client:
+        assert (await client.request(method, path)).status == 200
+    registry.wait_for_tokens.assert_awaited_once()
+
+
 # Failures
-
-
 @pytest.mark.parametrize(("path", "status"), [("/api/v1/kv/a", 503), ("/v1/kv/a", 500)])
 async def test_unreachable_cluster_is_reported_as_not_applied(registry, edge, dead, path, status) -> None:
     registry.stale_ms = forwarder.OUTAGE_MS
