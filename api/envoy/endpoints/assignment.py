@@ -14,7 +14,7 @@ import asyncio
 from collections.abc import Collection, Iterable, Mapping
 from itertools import chain, islice
 from types import MappingProxyType
-from typing import Any, Final, Protocol, TypeVar, cast
+from typing import Any, Final, cast
 from weakref import WeakKeyDictionary
 
 import msgspec
@@ -27,6 +27,7 @@ from discovery.api.envoy.endpoints.priority_layout import PriorityLayout
 from discovery.api.envoy.endpoints.resources import Endpoint, ResourceName, Selector
 from discovery.api.http import read_budget
 from discovery.api.request import suspects
+from discovery.api.request.counts import add_counts
 from discovery.api.request.pagination import in_slices
 from discovery.model import InstanceRecord, Service
 from discovery.naming import sites
@@ -56,39 +57,6 @@ class EncodedAssignment(msgspec.Struct, frozen=True, gc=False):
     is_empty: bool = False
 
 
-class _Member(Protocol):
-    """The data that a layout needs to remove the endpoints of an instance."""
-
-    @property
-    def sockets(self) -> tuple[str, ...]:
-        """Each address of the instance with the selected port, even if another instance represents it."""
-
-
-_M = TypeVar("_M", bound=_Member)
-
-
-class _Layout(Protocol[_M]):
-    """An arrangement of encoded endpoints in groups, which can be changed one instance at a time."""
-
-    @property
-    def size(self) -> int:
-        """The estimated memory in bytes, besides the encodings."""
-
-    def claim(self, record: InstanceRecord) -> None:
-        """Note an instance of an update in which some instances share a socket."""
-
-    def add(
-        self, id: str, record: InstanceRecord | None, sockets: tuple[str, ...], endpoints: Iterable[Endpoint]
-    ) -> _M:
-        """Add the endpoints of an instance after all claims, or the virtual IPs if there is no record."""
-
-    def remove(self, id: str, member: _M) -> None:
-        """Undo :meth:`add`."""
-
-    async def encode(self) -> tuple[Chunks, list[int]]:
-        """Return the encoded groups and their digests."""
-
-
 class _Assignment:
     """The encoded endpoints of one resource, for one history and one version of the service's settings.
 
@@ -114,14 +82,14 @@ class _Assignment:
         self._settings = _settings(store, query)
         self._selector: Final = Selector(query, self._settings, is_mirror=sites.is_mirror(namespace))
         self._min_healthy_ppm: Final = min_healthy_ppm
-        self._layout: Final[_Layout[Any]] = (
+        self._layout: Final[PolicyLayout | PriorityLayout] = (
             PolicyLayout(self._selector, encoding, position, self._min_healthy_ppm)
             if self._needs_plan(store)
             else PriorityLayout(encoding)
         )
         self._revision = 0  # of the store at the last update
         self._revisions: Final[dict[str, int]] = {}  # of each instance
-        self._members: Final[dict[str, _Member]] = {}
+        self._members: Final[dict[str, Any]] = {}  # the Member that the layout has returned for each
         self._claims: Final[dict[str, int]] = {}  # the number of instances that have each socket
         self._id_bytes = 0
         self._encoded: EncodedAssignment | None = None
@@ -217,8 +185,7 @@ class _Assignment:
     ) -> None:
         self._members[id] = self._layout.add(id, record, sockets, endpoints)
         self._id_bytes += len(id)
-        for socket in sockets:
-            self._claims[socket] = self._claims.get(socket, 0) + 1
+        add_counts(self._claims, sockets, 1)
 
     def _remove(self, id: str) -> tuple[str, ...]:
         """Remove a member if it exists, and return its sockets."""
@@ -228,11 +195,9 @@ class _Assignment:
         del self._revisions[id]
         self._id_bytes -= len(id)
         self._layout.remove(id, member)
-        for socket in member.sockets:
-            self._claims[socket] -= 1
-            if not self._claims[socket]:
-                del self._claims[socket]
-        return member.sockets
+        sockets: tuple[str, ...] = member.sockets
+        add_counts(self._claims, sockets, -1)
+        return sockets
 
     async def _encode(self) -> EncodedAssignment:
         groups, digests = await self._layout.encode()
