@@ -61,6 +61,7 @@ class GrpcCall:
 
     Attributes:
         headers: the request headers.
+        address, peer: those of its connection.
         finished: whether the client has closed its side, or the call has ended.
         is_authenticated: until then, it may not use the second half of the server's buffer space.
         on_input: called when the client sends data or closes its side.
@@ -69,6 +70,8 @@ class GrpcCall:
 
     def __init__(self, connection: Connection, id: int, headers: dict[str, str]) -> None:
         self.headers: Final = headers
+        self.address: Final = connection.address
+        self.peer: Final = connection.peer
         self.finished = self.is_authenticated = False
         self.task: asyncio.Task[None] | None = None
         self.on_input: Callable[[], None] = lambda: None
@@ -77,16 +80,6 @@ class GrpcCall:
         self._inbox: Final = grpc.MessageBuffer()
         self._writable: asyncio.Future[None] | None = None
         self._accepted = self._closed = False
-
-    @property
-    def peer(self) -> str:
-        """The client's address."""
-        return self._connection.peer
-
-    @property
-    def address(self) -> str:
-        """The IP address of the client."""
-        return self._connection.address
 
     # Receiving
 
@@ -152,7 +145,8 @@ class GrpcCall:
         If the socket is full, abort the connection and its other calls.
         """
         self.end(status)
-        self._connection.abort_if_full()
+        if self._connection.is_full:
+            self._connection.abort()
 
     def close(self, reason: str = "gone") -> None:
         """Release the call and cancel its task. The default reason means that the client left."""
@@ -176,6 +170,7 @@ class Connection(asyncio.Protocol):
         address: the IP address of the client.
         peer: the client address that per-client limits apply to.
         calls: the open calls by HTTP/2 stream ID.
+        is_full: whether the socket takes no more output.
         last_received: monotonic time of the last received bytes.
         last_used: monotonic time when the last call ended, or when the connection was opened.
     """
@@ -188,7 +183,7 @@ class Connection(asyncio.Protocol):
         self.last_received = self.last_used = server.now()
         self._h2: Final = H2Connection(H2Configuration(client_side=False, header_encoding="utf-8"))
         self._transport: asyncio.Transport | None = None
-        self._paused = False
+        self.is_full = False
         self._input: Final = bytearray()  # received but not yet processed
         self._eventless = 0  # bytes processed since the last h2 event
         self._counted = 0  # this connection's part of the server's input_bytes
@@ -218,12 +213,12 @@ class Connection(asyncio.Protocol):
 
     def pause_writing(self) -> None:
         """Stop reading while the socket is full, because further requests would only produce more output."""
-        self._paused = True
+        self.is_full = True
         self._update_reading()
 
     def resume_writing(self) -> None:
         """Resume reading and wake the senders."""
-        self._paused = False
+        self.is_full = False
         self._update_reading()
         self._notify_writable()
 
@@ -250,7 +245,7 @@ class Connection(asyncio.Protocol):
         transport = self._transport
         if transport is None or transport.is_closing():
             return
-        if self._paused or len(self._input) > INPUT_BYTES_PER_TURN:
+        if self.is_full or len(self._input) > INPUT_BYTES_PER_TURN:
             transport.pause_reading()
         else:
             transport.resume_reading()
@@ -273,17 +268,13 @@ class Connection(asyncio.Protocol):
                 self._on_event(event)
             if any(isinstance(event, WindowUpdated | RemoteSettingsChanged) for event in events):
                 self._notify_writable()
-            self._limit_eventless(0 if events else self._eventless + len(data))
+            self._eventless = 0 if events else self._eventless + len(data)
+            if self._eventless > EVENTLESS_BYTES_MAX:  # h2 would buffer all of an oversized frame before rejecting it
+                raise ProtocolError(f"{self._eventless} bytes without a complete frame")
         except (H2Error, UnicodeDecodeError) as error:
             logger.info("closing xDS connection from %s after a protocol error: %s", self.peer, error)
             self.close()
         self.flush()
-
-    def _limit_eventless(self, eventless: int) -> None:
-        """Reject an oversized frame before it is complete. h2 would buffer all of it first."""
-        self._eventless = eventless
-        if eventless > EVENTLESS_BYTES_MAX:
-            raise ProtocolError(f"{eventless} bytes without a complete frame")
 
     def _read_preface(self, data: bytes) -> bytes:
         """Return the buffered bytes once they include the HTTP/2 preface. Send other clients an HTTP/1.1 error."""
@@ -310,11 +301,6 @@ class Connection(asyncio.Protocol):
         self._input.clear()
         if self._transport is not None:
             self._transport.abort()
-
-    def abort_if_full(self) -> None:
-        """Abort the connection if its socket is full."""
-        if self._paused:
-            self.abort()
 
     # Incoming frames
 
@@ -363,7 +349,7 @@ class Connection(asyncio.Protocol):
 
     def send_window(self, id: int) -> int:
         """Return how many bytes can be sent on a call now."""
-        return 0 if self._paused else self._h2.local_flow_control_window(id)
+        return 0 if self.is_full else self._h2.local_flow_control_window(id)
 
     def write(self, id: int, data: memoryview) -> None:
         """Send data that fits into the send window."""

@@ -17,6 +17,7 @@ from google.protobuf.wrappers_pb2 import UInt64Value
 from discovery import limits
 from discovery.api.envoy.bootstrap import IDENTITY_KEY, ROUTES_KEY, TOKEN_KEY
 from discovery.api.envoy.endpoints.groups import Chunks, Encoding, digest
+from discovery.api.envoy.xds.grpc import Code, GrpcError
 from discovery.api.envoy.xds.protos import (
     ClusterLoadAssignment,
     DiscoveryRequest,
@@ -46,10 +47,6 @@ NAMES_MAX: Final = 2 * limits.ENVOY_RESOURCES_MAX  # per request; a service with
 
 _LENGTH_DELIMITED: Final = 2  # the wire type
 _HEADERS_CACHED: Final = 1_024
-
-
-class Malformed(ValueError):
-    """The data is not a valid request."""
 
 
 class EncodedResource(msgspec.Struct, frozen=True, gc=False):
@@ -174,13 +171,15 @@ class Request(msgspec.Struct, gc=False):
 
 
 def decode_request(data: bytes) -> Request:
-    """Decode a DiscoveryRequest. Raises Malformed."""
+    """Decode a DiscoveryRequest. Raises GrpcError."""
     try:
         request = DiscoveryRequest.FromString(data)
     except (DecodeError, UnicodeDecodeError) as error:
-        raise Malformed(str(error)) from None
+        raise GrpcError(Code.INVALID_ARGUMENT, f"invalid DiscoveryRequest: {error}") from None
     if len(request.resource_names) > NAMES_MAX:
-        raise Malformed(f"resource_names has more than {NAMES_MAX} items")
+        raise GrpcError(
+            Code.INVALID_ARGUMENT, f"invalid DiscoveryRequest: resource_names has more than {NAMES_MAX} items"
+        )
     metadata = request.node.metadata.fields
     return Request(
         version=request.version_info,

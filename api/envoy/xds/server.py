@@ -28,6 +28,7 @@ from discovery.api.envoy.xds.resource_cache import ResourceCache
 from discovery.api.envoy.xds.stream import Stream
 from discovery.api.http import listeners
 from discovery.api.request.context import ServedRegistry
+from discovery.api.request.counts import add_counts
 from discovery.errors import Forbidden, Overloaded, RegistryError, Unauthorized
 from discovery.registry.agent_directory import AgentDirectory
 from discovery.system import resources
@@ -232,12 +233,10 @@ class Server:
 
     def watch_token(self, access: Access, call: GrpcCall) -> AbstractContextManager[None]:
         """Return a context in which the call ends as soon as its token expires or is revoked."""
+        if self._authorizer is None:
+            return contextlib.nullcontext()
         error = GrpcError(Code.UNAUTHENTICATED, "the token has expired or was revoked")
-        return (
-            contextlib.nullcontext()
-            if self._authorizer is None
-            else self._authorizer.on_token_invalid(access, lambda: call.end(error))
-        )
+        return self._authorizer.on_token_invalid(access, lambda: call.end(error))
 
     async def _run(self, call: GrpcCall, stream: Stream) -> None:
         try:
@@ -256,9 +255,7 @@ class Server:
     def stream_ended(self, call: GrpcCall, reason: str) -> None:
         """Forget an ended stream and count it. ``reason`` is a metric label; ``gone`` means that the client left."""
         del self._streams[call]
-        self._stream_counts[call.peer] -= 1
-        if not self._stream_counts[call.peer]:
-            del self._stream_counts[call.peer]
+        add_counts(self._stream_counts, [call.peer], -1)
         self.ends[reason] += 1
         if reason != "gone":
             logger.info("xDS stream to %s ended: %s", call.peer, reason)

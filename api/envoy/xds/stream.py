@@ -17,7 +17,7 @@ from discovery.api.auth import bearer_token
 from discovery.api.envoy.xds import messages
 from discovery.api.envoy.xds.clusters import ClusterOptions
 from discovery.api.envoy.xds.grpc import Code, GrpcError
-from discovery.api.envoy.xds.messages import CLUSTER, EMPTY_TYPES, ENDPOINTS, LISTENER, ROUTES, Malformed, Request
+from discovery.api.envoy.xds.messages import CLUSTER, EMPTY_TYPES, ENDPOINTS, LISTENER, ROUTES, Request
 from discovery.api.envoy.xds.subscription import (
     WILDCARD,
     ClusterSubscription,
@@ -140,7 +140,7 @@ class Stream:
                     self._first = self._call.next_message()
         if self._first is None or len(self._first) > TOKEN_REQUEST_BYTES_MAX:
             return ""
-        return _decode_request(self._first).token
+        return messages.decode_request(self._first).token
 
     def _next_message(self) -> bytes | None:
         first, self._first = self._first, None
@@ -154,7 +154,7 @@ class Stream:
                 self._wakeup.clear()
                 await self.cache.yield_turn()
                 while (data := self._next_message()) is not None:
-                    await self._on_request(_decode_request(data))
+                    await self._on_request(messages.decode_request(data))
                     await self.cache.yield_turn()
                 for type_url in (*_TYPES, *EMPTY_TYPES):
                     if (state := self._states.get(type_url)) is not None:
@@ -233,10 +233,3 @@ class Stream:
         self._server.responses[type_url] += 1
         head = messages.envelope(type_url, f"{update.version:016x}", state.nonce, self._server.node_id)
         await self._call.send([head, *update.parts])
-
-
-def _decode_request(data: bytes) -> Request:
-    try:
-        return messages.decode_request(data)
-    except Malformed as error:
-        raise GrpcError(Code.INVALID_ARGUMENT, f"invalid DiscoveryRequest: {error}") from None

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from discovery.api.envoy.xds import grpc, messages
 from discovery.api.envoy.xds.grpc import GrpcError
-from discovery.api.envoy.xds.messages import ENDPOINTS, Malformed
+from discovery.api.envoy.xds.messages import ENDPOINTS
 
 strings = st.text(st.characters(exclude_categories=["Cs"]), max_size=100)
 sockets = st.fixed_dictionaries(
@@ -82,7 +82,7 @@ def test_resource_names_are_limited() -> None:
     name = DiscoveryRequest(resource_names=["a.b"]).SerializeToString()
     assert len(messages.decode_request(name * messages.NAMES_MAX).names) == messages.NAMES_MAX
     for excess in (1, 1_000):
-        with pytest.raises(Malformed, match="more than"):
+        with pytest.raises(GrpcError, match="more than"):
             messages.decode_request(name * (messages.NAMES_MAX + excess))
 
 
@@ -90,7 +90,7 @@ def test_resource_names_are_limited() -> None:
 def test_arbitrary_bytes_decode_or_raise_malformed(data: bytes) -> None:
     try:
         messages.decode_request(data)
-    except Malformed:
+    except GrpcError:
         return
 
 
