@@ -59,7 +59,7 @@ from discovery.registry import topics
 from discovery.registry.topics import Topic
 from discovery.reserved_keys import consul_names, core_keys
 from discovery.reserved_keys.consul_names import labels
-from discovery.reserved_keys.consul_records import ServiceRecord, node_named
+from discovery.reserved_keys.consul_records import ServiceRecord, find_node
 from discovery.traffic import selection
 
 
@@ -270,7 +270,7 @@ async def _node_response(request: ConsulRequest, by_id: bool) -> web.Response:
 def require_writable_node(request: ConsulRequest, name: str) -> None:
     """Reject a catalog write to the cluster node, or to a member that is not registered as an agent."""
     is_member = request.call.registry.is_member(name)
-    node = node_named(name, request.call.store.key(core_keys.key(core_keys.NODES, name))) if is_member else None
+    node = find_node(request.call.store.key, name) if is_member else None
     if name == consul_names.CLUSTER_NODE or (is_member and not (node and node.role)):
         reject(f"Node name {name} is reserved for the cluster: choose another name")
 
@@ -278,7 +278,7 @@ def require_writable_node(request: ConsulRequest, name: str) -> None:
 def require_removable_node(request: ConsulRequest, name: str) -> None:
     """Reject the deregistration of a cluster member."""
     is_member = request.call.registry.is_member(name)
-    node = node_named(name, request.call.store.key(core_keys.key(core_keys.NODES, name)))
+    node = find_node(request.call.store.key, name)
     if is_member and (node is None or node.role):
         reject(f"Node {name} is a member of the cluster: remove it with `discovery members remove`")
 

@@ -42,12 +42,6 @@ _SECONDS_BELOW: Final = 1_000  # a numeric LockDelay below this is in seconds, o
 _TOPIC: Final[Topic] = topics.prefix(consul_names.SESSIONS)
 
 
-def find(store: Store, id: str) -> SessionRecord | None:
-    """Return the session with this ID, if it exists."""
-    key = core_keys.key(consul_names.SESSIONS, id)
-    return session_at(key, store.key(key))
-
-
 def _session_json(session: SessionRecord) -> dict[str, Any]:
     return {
         "ID": session.id,
@@ -211,13 +205,10 @@ def _node_keys(request: ConsulRequest, reader: CatalogReader, session: SessionRe
 # Renew, destroy and read
 
 
-def _id_in_path(request: ConsulRequest) -> str:
-    return request.call.parameters["id"]
-
-
 async def renew(request: ConsulRequest) -> web.Response:
     """Handle ``PUT /v1/session/renew/{id}``: restart the TTL and return the session in a one-element list."""
-    key = core_keys.key(consul_names.SESSIONS, _id_in_path(request))
+    id = request.call.parameters["id"]
+    key = core_keys.key(consul_names.SESSIONS, id)
     for attempt in range(ATTEMPTS_MAX):
         record = request.call.store.key(key)
         session = session_at(key, record)
@@ -227,7 +218,7 @@ async def renew(request: ConsulRequest) -> web.Response:
             if await _renew_lease(request, session, record) if record.lease else caught_up:
                 return request.respond_json([_session_json(session)])
         elif caught_up:
-            reject(f"Session id '{_id_in_path(request)}' not found", 404)
+            reject(f"Session id '{id}' not found", 404)
         await request.call.registry.barrier()
     reject("Cannot renew the session because it keeps changing; try again", 500)
 
@@ -249,7 +240,7 @@ async def _renew_lease(request: ConsulRequest, session: SessionRecord, record: K
 
 async def destroy(request: ConsulRequest) -> web.Response:
     """Handle ``PUT /v1/session/destroy/{id}``. Its locks are released, and their delays start, before the response."""
-    registry, id = request.call.registry, _id_in_path(request)
+    registry, id = request.call.registry, request.call.parameters["id"]
     await registry.barrier()
     invalidator = SessionInvalidator(lambda: registry.store, partial(_write, request), lambda: registry.level)
     await invalidator.destroy(id)
@@ -258,9 +249,10 @@ async def destroy(request: ConsulRequest) -> web.Response:
 
 async def info(request: ConsulRequest) -> web.Response:
     """Handle ``GET /v1/session/info/{id}``: a list with the session, or an empty list."""
-    watched = topics.key(core_keys.key(consul_names.SESSIONS, _id_in_path(request)))
+    key = core_keys.key(consul_names.SESSIONS, request.call.parameters["id"])
+    watched = topics.key(key)
     await wait_consistent(request, watched)
-    session = find(request.call.store, _id_in_path(request))
+    session = session_at(key, request.call.store.key(key))
     return request.respond([] if session is None else [_session_json(session)], watched)
 
 

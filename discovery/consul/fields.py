@@ -69,11 +69,11 @@ def duration_ms(name: str, value: object) -> int:
         reject(f"Invalid {name}: {f'{value[:40]!r} ' if isinstance(value, str) else ''}{error}")
 
 
-def string_field(fields: Mapping[str, Any], name: str, default: str = "") -> str:
+def string_field(fields: Mapping[str, Any], name: str) -> str:
     """Return a string field of a folded body. ``null`` counts as absent. Raises :class:`ConsulError`."""
     value = fields.get(fold(name))
     if value is None:
-        return default
+        return ""
     if not isinstance(value, str):
         reject(f"Request decode failed: {name} must be a string")
     return value

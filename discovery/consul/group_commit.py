@@ -11,23 +11,17 @@ import asyncio
 import contextlib
 from bisect import bisect_left, insort
 from collections.abc import Awaitable
-from typing import Final, Protocol
+from typing import Final
 
-from discovery.command import Batch, Command, Guards, Put, Register, TxnDone, Written
+from discovery.command import Batch, Guards, Put, Register, TxnDone, Written
 from discovery.errors import ClientError, OutcomeUnknown, Overloaded, RegistryError
 from discovery.registry import forwarded, unconfirmed
+from discovery.registry.audit import Writer
 from discovery.reserved_keys import core_keys
 from discovery.store.apply.batch import target
 
 BATCHES_MAX: Final = 64  # in one command
 WAIT_S_MAX: Final = 0.1  # for the client's previous command, so that a slow link does not double the latency
-
-
-class Writable(Protocol):
-    """The part of a registry that applies commands."""
-
-    async def write(self, command: Command, *, actor: str = "") -> Written | TxnDone:
-        """Apply a command through Raft."""
 
 
 class MergedBatch:
@@ -97,7 +91,7 @@ class _Group:
 class GroupCommit:
     """The registrations that one node has planned and not yet applied."""
 
-    def __init__(self, registry: Writable) -> None:
+    def __init__(self, registry: Writer) -> None:
         self._registry: Final = registry
         self._open: Final[dict[str, _Group]] = {}  # by actor, until the command is full or sent
         self._sent: Final[dict[str, _Group]] = {}  # by actor, the latest one until it is done

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from discovery.consul.plan import Plan
 from discovery.model import KeyRecord
 from discovery.reserved_keys import consul_names, core_keys
-from discovery.reserved_keys.consul_records import Owner, encode
+from discovery.reserved_keys.consul_records import Owner, decode, encode
 
 Action = Literal["keep_alive", "read", "disrupt"]
 """What a request does: pass, warn, or end maintenance; read; or anything that can take a service out of DNS."""
@@ -26,9 +26,6 @@ Action = Literal["keep_alive", "read", "disrupt"]
 
 IdKind = Literal["service", "check"]
 GUARDED_OWNERS_MAX: Final = 4  # of one origin; with more, the agents of one machine would conflict with each other
-
-
-_decode: Final = msgspec.json.Decoder(Owner).decode
 
 
 class Client(msgspec.Struct, frozen=True):
@@ -110,7 +107,7 @@ class OwnerIndex:
         return core_keys.key(consul_names.FORMER_OWNERS, *self._id, origin)
 
     def _owners(self, keys: Iterable[tuple[str, KeyRecord | None]]) -> list[Owner]:
-        decoded = ((key, _read(record)) for key, record in keys)
+        decoded = ((key, decode(record.value, Owner)) for key, record in keys if record is not None)
         return [owner for key, owner in decoded if owner and key == self._key(owner.origin, owner.node)]
 
     def get(self, origin: str, node: str) -> Owner | None:
@@ -148,10 +145,3 @@ class OwnerIndex:
         """Remove an owner if it exists."""
         if self._plan.key(key := self._key(origin, node)) is not None:
             self._plan.delete(key)
-
-
-def _read(record: KeyRecord | None) -> Owner | None:
-    try:
-        return None if record is None else _decode(record.value)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
-        return None

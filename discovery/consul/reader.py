@@ -275,16 +275,13 @@ class CatalogReader:
 
     def entries_of(self, label: str, *, shuffled: bool = False) -> Iterator[ServiceEntry]:
         """Return the current instances of the service with exactly this label."""
-        instances = self._instances(label)
+        if self.is_hidden(label):
+            return iter(())
+        by_id = self._store.instances(self._namespace, label)
+        instances = [by_id[id] for id in self._store.instance_ids(self._namespace, label)]
         if shuffled:
             random.shuffle(instances)
         return (entry for entry in map(self._entry, instances) if entry is not None)
-
-    def _instances(self, label: str) -> list[InstanceRecord]:
-        if self.is_hidden(label):
-            return []
-        instances = self._store.instances(self._namespace, label)
-        return [instances[id] for id in self._store.instance_ids(self._namespace, label)]
 
     def _entry(self, instance: InstanceRecord) -> ServiceEntry | None:
         spec = instance.spec

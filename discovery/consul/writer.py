@@ -173,19 +173,16 @@ class CatalogWriter:
         return draft if plan.fully_guarded and not store.refusal(draft.batch, self._actor, registry.level) else None
 
     async def _complete(self, operation: Callable[[CatalogPlan], None], draft: _Draft[None] | None) -> None:
-        await self._run(operation, draft)
+        await self.run(operation, draft)
         await self._registry.visible(Written(self._registry.store.revision, self._has_effect, dns=self._dns_revision))
 
-    async def run(self, operation: Callable[[CatalogPlan], T]) -> T:
-        """Plan an operation on local state and commit it; return the operation's result.
+    async def run(self, operation: Callable[[CatalogPlan], T], draft: _Draft[T] | None = None) -> T:
+        """Plan an operation on local state, unless ``draft`` is its plan, and commit it; return its result.
 
         Raises:
             ClientError, ConsulError: nothing was changed.
             ServerError: the operation may be repeated.
         """
-        return await self._run(operation, None)
-
-    async def _run(self, operation: Callable[[CatalogPlan], T], draft: _Draft[T] | None) -> T:
         try:
             first = await self._commit(operation, draft)
             catalog = first.catalog

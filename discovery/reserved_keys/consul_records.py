@@ -241,7 +241,7 @@ class QueryRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 _Record = TypeVar(
-    "_Record", NodeRecord, ServiceRecord, CheckRecord, SessionRecord, LockRecord, EventRecord, QueryRecord
+    "_Record", NodeRecord, ServiceRecord, CheckRecord, SessionRecord, LockRecord, EventRecord, QueryRecord, Owner
 )
 _Versioned = TypeVar("_Versioned", NodeRecord, CheckRecord, SessionRecord)
 encode: Final = msgspec.json.Encoder(order="deterministic").encode

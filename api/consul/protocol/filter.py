@@ -87,9 +87,7 @@ def parse(text: str, fields: Fields) -> Predicate:
         ConsulError: with status 400 if the expression is invalid.
     """
     if len(text) > limits.CONSUL_FILTER_CHARS_MAX:
-        reject(
-            f"Failed to create boolean expression evaluator: longer than {limits.CONSUL_FILTER_CHARS_MAX} characters"
-        )
+        _fail(f"longer than {limits.CONSUL_FILTER_CHARS_MAX} characters")
     if not text.strip():
         return lambda _: True
     return _Parser(_tokenize(text), fields).parse()

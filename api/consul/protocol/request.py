@@ -93,9 +93,9 @@ class ConsulRequest:
 
     # Query
 
-    def param(self, name: str, default: str = "") -> str:
+    def param(self, name: str) -> str:
         """Return the first value of a query parameter."""
-        return self._values[name][0] if name in self._values else default
+        return self._values[name][0] if name in self._values else ""
 
     def params(self, name: str) -> list[str]:
         """Return all values of a query parameter."""
