@@ -24,6 +24,8 @@ from discovery.api.consul.catalog_access import (
     nodes_for,
     reader_for,
     reject_if_mirrored,
+    require_removable_node,
+    require_writable_node,
     service_topics,
     writer_for,
 )
@@ -59,7 +61,7 @@ from discovery.registry import topics
 from discovery.registry.topics import Topic
 from discovery.reserved_keys import consul_names, core_keys
 from discovery.reserved_keys.consul_names import labels
-from discovery.reserved_keys.consul_records import ServiceRecord, find_node
+from discovery.reserved_keys.consul_records import ServiceRecord
 from discovery.traffic import selection
 
 
@@ -265,22 +267,6 @@ async def _node_response(request: ConsulRequest, by_id: bool) -> web.Response:
         pairs = (None if item is None else (item["ID"], item) for item in items)
         return await request.respond_map(pairs, index=index, envelope=(head, "Services"))
     return await request.respond_list(items, index=index, envelope=(head, "Services"))
-
-
-def require_writable_node(request: ConsulRequest, name: str) -> None:
-    """Reject a catalog write to the cluster node, or to a member that is not registered as an agent."""
-    is_member = request.call.registry.is_member(name)
-    node = find_node(request.call.store.key, name) if is_member else None
-    if name == consul_names.CLUSTER_NODE or (is_member and not (node and node.role)):
-        reject(f"Node name {name} is reserved for the cluster: choose another name")
-
-
-def require_removable_node(request: ConsulRequest, name: str) -> None:
-    """Reject the deregistration of a cluster member."""
-    is_member = request.call.registry.is_member(name)
-    node = find_node(request.call.store.key, name)
-    if is_member and (node is None or node.role):
-        reject(f"Node {name} is a member of the cluster: remove it with `discovery members remove`")
 
 
 async def register(request: ConsulRequest) -> web.StreamResponse:

@@ -21,6 +21,7 @@ from discovery.registry import topics
 from discovery.registry.topics import Topic
 from discovery.reserved_keys import consul_names, mirrored
 from discovery.reserved_keys.agents import FILE_CLIENT
+from discovery.reserved_keys.consul_records import find_node
 
 _REFUSAL_SCAN_MAX: Final = 10_000  # the scan cannot pause; an ID that it misses is treated as unknown
 
@@ -120,3 +121,19 @@ def reject_if_mirrored(request: ConsulRequest, node: str, kind: IdKind | None = 
     """Reject a write to an entry for which there is a :func:`mirror_refusal`."""
     if text := mirror_refusal(request, node, kind, id):
         reject(text, 409)
+
+
+def require_writable_node(request: ConsulRequest, name: str) -> None:
+    """Reject a catalog write to the cluster node, or to a member that is not registered as an agent."""
+    is_member = request.call.registry.is_member(name)
+    node = find_node(request.call.store.key, name) if is_member else None
+    if name == consul_names.CLUSTER_NODE or (is_member and not (node and node.role)):
+        reject(f"Node name {name} is reserved for the cluster: choose another name")
+
+
+def require_removable_node(request: ConsulRequest, name: str) -> None:
+    """Reject the deregistration of a cluster member."""
+    is_member = request.call.registry.is_member(name)
+    node = find_node(request.call.store.key, name)
+    if is_member and (node is None or node.role):
+        reject(f"Node {name} is a member of the cluster: remove it with `discovery members remove`")

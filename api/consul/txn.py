@@ -12,7 +12,6 @@ from aiohttp import web
 
 from discovery import limits
 from discovery.access.acl import AccessTarget
-from discovery.api.consul.catalog import require_removable_node, require_writable_node
 from discovery.api.consul.kv import check_key, check_level, check_value, execute_txn, key_json, sort_by_name
 from discovery.api.consul.protocol.request import ConsulRequest, decode_folded
 from discovery.api.consul.txn_batch import CATALOG_VERBS, KINDS, CatalogOp, Kind, execute_batch, needs_batch
@@ -25,7 +24,7 @@ from discovery.reserved_keys import consul_names, kv_entry
 from discovery.reserved_keys.kv_entry import KVEntry
 
 _TREE_VERBS: Final = ("get-tree", "delete-tree")
-_U64: Final = 2**64
+_UINT64_MAX: Final = 2**64 - 1
 
 
 async def transact(request: ConsulRequest) -> web.Response:
@@ -50,17 +49,11 @@ async def transact(request: ConsulRequest) -> web.Response:
 
 
 async def _run_batch(request: ConsulRequest, ops: Sequence[Op | CatalogOp]) -> web.Response:
-    def check_op(op: CatalogOp) -> None:
-        if op.value is not None or (op.kind == "Node" and op.verb != "get"):
-            require_writable_node(request, op.node)
-        if op.kind == "Node" and op.verb.startswith("delete"):
-            require_removable_node(request, op.node)
-
-    outcome = await execute_batch(request, ops, check_op)
+    items, errors = await execute_batch(request, ops)
     is_read = all(op.verb in READ_VERBS for op in ops)
     meta = request.query_meta(0) if is_read else {}
-    results = ({"KV": _result_json(request, item)} if isinstance(item, OpResult) else item for item in outcome.results)
-    return _response(request, results, outcome.errors, **meta)
+    results = ({"KV": _result_json(request, item)} if isinstance(item, OpResult) else item for item in items)
+    return _response(request, results, errors, **meta)
 
 
 async def _read(request: ConsulRequest, ops: Sequence[Op]) -> web.Response:
@@ -126,7 +119,7 @@ def _parse_catalog_op(kind: Kind, fields: Mapping[str, Any], datacenter: str) ->
     id = check_name(id_fields[0], next(filter(None, (string_field(body, name) for name in id_fields)), ""))
     if not (node and id):
         reject(f"Invalid {kind} operation: must provide {id_fields[0] if node else 'Node'}")
-    op = CatalogOp(kind, verb, node, id, _parse_uint64(body, "ModifyIndex"))
+    op = CatalogOp(kind, verb, node, id, integer_field(body, "ModifyIndex", _UINT64_MAX))
     return _with_value(op, body, datacenter) if verb in ("set", "cas") else op
 
 
@@ -154,7 +147,8 @@ def _parse_kv_op(fields: Mapping[str, Any]) -> Op:
     if key or verb not in _TREE_VERBS:
         check_key(key)
     value = check_value(_parse_value(string_field(fields, "Value")))
-    flags, index = _parse_uint64(fields, "Flags"), _parse_uint64(fields, "Index")
+    flags = integer_field(fields, "Flags", _UINT64_MAX)
+    index = integer_field(fields, "Index", _UINT64_MAX)
     return Op(verb, key, value, flags, index, string_field(fields, "Session"))
 
 
@@ -163,7 +157,3 @@ def _parse_value(text: str) -> bytes:
         return base64.b64decode(text, validate=True)
     except (binascii.Error, ValueError):
         reject("Request decode failed: Value must be base64")
-
-
-def _parse_uint64(fields: Mapping[str, Any], name: str) -> int:
-    return integer_field(fields, name, _U64 - 1)

@@ -15,7 +15,12 @@ import msgspec
 from msgspec.structs import replace
 
 from discovery import feature_levels, limits
-from discovery.api.consul.catalog_access import reject_if_mirrored, writer_for
+from discovery.api.consul.catalog_access import (
+    reject_if_mirrored,
+    require_removable_node,
+    require_writable_node,
+    writer_for,
+)
 from discovery.api.consul.protocol.formats import check_json, node_json, service_json
 from discovery.api.consul.protocol.request import ConsulRequest
 from discovery.command import Register, SetStatus
@@ -80,6 +85,10 @@ class CatalogTxn:
 
     def run(self, op: CatalogOp) -> Result | None:
         """Plan an operation. Raises ConsulError if it fails, and Unauthorized or Forbidden."""
+        if op.value is not None or (op.kind == "Node" and op.verb != "get"):
+            require_writable_node(self._request, op.node)
+        if op.kind == "Node" and op.verb.startswith("delete"):
+            require_removable_node(self._request, op.node)
         index = self._modify_index(op)
         if index is None and op.verb not in ("set", "cas"):
             reject_if_mirrored(self._request, op.node, _ID_KINDS.get(op.kind), op.id)
@@ -173,18 +182,22 @@ class CatalogTxn:
             record = self._catalog.service(op.node, op.id)
             return None if record is None else self._service_result(record)
         if op.kind == "Node" and (node := self._node(op.node)):
-            return self._key_result(node_json(node, self._datacenter), core_keys.key(core_keys.NODES, node.name))
+            return self._key_result(
+                op.kind, node_json(node, self._datacenter), core_keys.key(core_keys.NODES, node.name)
+            )
         if op.kind == "Check" and (check := self._catalog.check(op.node, op.id)):
             service = self._catalog.service(op.node, check.service_id) if check.service_id else None
             output = self._plan.key(consul_names.output_key(key_of(check)))
             check = check if output is None else replace(check, output=output.value.decode(errors="replace"))
-            return self._key_result(check_json(check, service.tags if service else ()), key_of(check))
+            return self._key_result(op.kind, check_json(check, service.tags if service else ()), key_of(check))
         return None
 
-    def _key_result(self, fields: dict[str, Any], key: str) -> Result:
+    def _key_result(self, kind: Kind, fields: dict[str, Any], key: str) -> Result:
         stored = self._plan.store.key(key)
         created, modified = stored.create_revision if stored else 0, fields["ModifyIndex"]
-        return lambda revision: fields | {"CreateIndex": created or revision, "ModifyIndex": modified or revision}
+        return lambda revision: {
+            kind: fields | {"CreateIndex": created or revision, "ModifyIndex": modified or revision}
+        }
 
     def _service_result(self, record: ServiceRecord) -> Result | None:
         location = (consul_names.NAMESPACE, record.label, instance_of(record))
@@ -204,7 +217,7 @@ class CatalogTxn:
         def result(revision: int) -> dict[str, Any]:
             is_changed = registration is not None and self._changes(location, stored)
             index = revision if is_changed or not modified else modified
-            return fields | {"CreateIndex": created or revision, "ModifyIndex": index}
+            return {"Service": fields | {"CreateIndex": created or revision, "ModifyIndex": index}}
 
         return result
 
@@ -214,13 +227,6 @@ class CatalogTxn:
         if isinstance(change, SetStatus):
             return stored is None or change.status != holds.own(stored.spec).status
         return isinstance(change, Register)
-
-
-class BatchOutcome(msgspec.Struct, frozen=True):
-    """The results in the order of their operations, or the errors that prevented the transaction."""
-
-    results: Sequence[OpResult | dict[str, Any]] = ()
-    errors: Sequence[OpError] = ()
 
 
 class _Aborted(Exception):
@@ -245,51 +251,33 @@ def needs_batch(ops: Sequence[Op | CatalogOp]) -> bool:
     return False
 
 
-class _Evaluation:
-    """The operation for the catalog's writer. It keeps the results of its last run."""
-
-    def __init__(
-        self, request: ConsulRequest, ops: Sequence[Op | CatalogOp], check_op: Callable[[CatalogOp], None]
-    ) -> None:
-        self._request = request
-        self._ops = ops
-        self._check_op = check_op
-        self.expired_lock_delays: Set[int] = frozenset()
-        self._results: list[OpResult | tuple[str, Result]] = []
-
-    def __call__(self, catalog: CatalogPlan) -> None:
-        keys = TxnPlan((), catalog.plan, self.expired_lock_delays)
-        entries = CatalogTxn(catalog, self._request)
-        self._results = []
-        for position, op in enumerate(self._ops):
-            if isinstance(op, Op):
-                self._results += keys.run(position, op)
-                continue
-            try:
-                self._check_op(op)
-                if (result := entries.run(op)) is not None:
-                    self._results.append((op.kind, result))
-            except ConsulError as error:
-                keys.errors.append(OpError(position, error.text))
-        if keys.errors:
-            raise _Aborted(keys.errors, keys.delays)
-        keys.add_writes(catalog.plan)
-        catalog.changes_definitions = True  # the quota that is reserved for health changes is not for transactions
-
-    def results(self, revision: int) -> list[OpResult | dict[str, Any]]:
-        return [
-            with_revision(item, revision) if isinstance(item, OpResult) else {item[0]: item[1](revision)}
-            for item in self._results
-        ]
+def _evaluate(
+    ops: Sequence[Op | CatalogOp], request: ConsulRequest, catalog: CatalogPlan, expired_lock_delays: Set[int]
+) -> list[OpResult | Result]:
+    """Plan all operations, and return their results. Raises _Aborted if any fails."""
+    keys = TxnPlan((), catalog.plan, expired_lock_delays)
+    entries = CatalogTxn(catalog, request)
+    results: list[OpResult | Result] = []
+    for position, op in enumerate(ops):
+        if isinstance(op, Op):
+            results += keys.run(position, op)
+            continue
+        try:
+            if (result := entries.run(op)) is not None:
+                results.append(result)
+        except ConsulError as error:
+            keys.errors.append(OpError(position, error.text))
+    if keys.errors:
+        raise _Aborted(keys.errors, keys.delays)
+    keys.add_writes(catalog.plan)
+    catalog.changes_definitions = True  # the quota that is reserved for health changes is not for transactions
+    return results
 
 
 async def execute_batch(
-    request: ConsulRequest, ops: Sequence[Op | CatalogOp], check_op: Callable[[CatalogOp], None]
-) -> BatchOutcome:
-    """Apply all operations, or none of them.
-
-    Args:
-        check_op: raises :class:`ConsulError` for an operation that is not allowed.
+    request: ConsulRequest, ops: Sequence[Op | CatalogOp]
+) -> tuple[Sequence[OpResult | dict[str, Any]], Sequence[OpError]]:
+    """Apply all operations and return their results in order, or apply none and return the errors.
 
     Raises:
         ConsulError: if the transaction is too large, or the cluster cannot apply it atomically.
@@ -301,20 +289,26 @@ async def execute_batch(
             "A transaction cannot have Node, Service or Check operations, or write below a tree that it deletes, "
             f"until all members are upgraded to feature level {feature_levels.ATOMIC}"
         )
-    evaluation = _Evaluation(request, ops, check_op)
+    expired_lock_delays: set[int] = set()  # lease IDs
+    results: list[OpResult | Result] = []  # of the last run of the operation
+
+    def operation(catalog: CatalogPlan) -> None:
+        results[:] = _evaluate(ops, request, catalog, expired_lock_delays)
+
     while True:
         writer = writer_for(request)
         try:
-            await writer.request(evaluation)
+            await writer.request(operation)
         except _Aborted as aborted:
             leases = await expired_delays(aborted.delays, call.registry.remaining)
-            if leases <= evaluation.expired_lock_delays:
-                return BatchOutcome(errors=aborted.errors)
-            evaluation.expired_lock_delays |= leases
+            if leases <= expired_lock_delays:
+                return (), aborted.errors
+            expired_lock_delays |= leases
             continue
         except TooLarge:
             reject(f"Transaction is too large: it may write at most {limits.COMMAND_BYTES_MAX} bytes; split it", 413)
         except RegistryError:
             if not writer.revision:  # otherwise it is applied, and the leader updates the rest of a node's instances
                 raise
-        return BatchOutcome(evaluation.results(writer.revision))
+        revision = writer.revision
+        return [with_revision(item, revision) if isinstance(item, OpResult) else item(revision) for item in results], ()
