@@ -24,7 +24,7 @@ from discovery.api.request.pagination import in_slices, one_key_per_folder
 from discovery.api.schema import codec
 from discovery.command import Command, Delete, Txn
 from discovery.consul.fields import reject
-from discovery.consul.kv_txn import Op, TxnExecutor, TxnOutcome, Verb
+from discovery.consul.kv_txn import Op, TxnOutcome, Verb, execute
 from discovery.errors import TooLarge
 from discovery.model import KeyRecord
 from discovery.registry import topics
@@ -254,7 +254,7 @@ async def execute_txn(request: ConsulRequest, ops: Sequence[Op]) -> TxnOutcome:
     registry = request.call.registry
     write = partial(registry.write, actor=request.call.actor)
     async with WriteLocks(request.call.app, "key", [(op.key,) for op in ops]):
-        return await TxnExecutor(lambda: registry.store, write, registry.barrier, registry.remaining).execute(ops)
+        return await execute(ops, lambda: registry.store, write, registry.barrier, registry.remaining)
 
 
 async def _run_single(request: ConsulRequest, op: Op) -> bool:

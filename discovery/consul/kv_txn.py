@@ -4,7 +4,7 @@ A :class:`TxnPlan` does no I/O. It records the revision of every key that it rea
 all of them. Each operation sees the effects of the earlier ones. A *tree* is all keys with a given prefix. A *lock
 marker* is a separate key that lets a session's locks be found when it ends.
 
-:class:`TxnExecutor` plans on local state, which may be stale, and plans again after a conflict. An outcome that needs
+:func:`execute` plans on local state, which may be stale, and plans again after a conflict. An outcome that needs
 no write (the key is locked, the index differs, the value is unchanged) is returned only after a read barrier. This
 makes every transaction linearizable on any node.
 """
@@ -347,51 +347,38 @@ class TxnOutcome(msgspec.Struct, frozen=True):
     errors: tuple[OpError, ...] = ()
 
 
-class TxnExecutor:
-    """The executor of KV transactions on one node.
+async def execute(
+    ops: Sequence[Op],
+    store: Callable[[], Store],
+    write: Write,
+    barrier: Callable[[], Awaitable[None]],
+    get_remaining_ms: Remaining,
+) -> TxnOutcome:
+    """Apply all operations, or none of them.
 
     Args:
-        store: returns the current store.
-        write: applies a command and returns once the local state includes it.
-        barrier: waits until the local state includes every acknowledged write.
-        get_remaining_ms: requests the remaining time of leases from the leader.
+        barrier: waits until the local state, which ``store`` returns, includes every acknowledged write.
+
+    Raises:
+        ConsulError: if the transaction keeps conflicting with other writes.
+        RegistryError: if the write failed or its outcome is unknown.
     """
-
-    def __init__(
-        self,
-        store: Callable[[], Store],
-        write: Write,
-        barrier: Callable[[], Awaitable[None]],
-        get_remaining_ms: Remaining,
-    ) -> None:
-        self._store = store
-        self._write = write
-        self._barrier = barrier
-        self._get_remaining_ms = get_remaining_ms
-
-    async def execute(self, ops: Sequence[Op]) -> TxnOutcome:
-        """Apply all operations, or none of them.
-
-        Raises:
-            ConsulError: if the transaction keeps conflicting with other writes.
-            RegistryError: if the write failed or its outcome is unknown.
-        """
-        caught_up = False
-        expired_lock_delays: set[int] = set()  # lease IDs
-        for _ in range(ATTEMPTS_MAX):
-            plan = TxnPlan(ops, self._store(), expired_lock_delays)
-            change = None if plan.errors else plan.transaction()
-            if change is not None:
-                with contextlib.suppress(PreconditionFailed):
-                    return _committed_outcome(ops, plan, await self._write(change), expired_lock_delays)
-            elif caught_up:
-                if leases := await expired_delays(plan.delays, self._get_remaining_ms):
-                    expired_lock_delays |= leases
-                    continue
-                return TxnOutcome(tuple(plan.results), tuple(plan.errors))
-            await self._barrier()
-            caught_up = True
-        reject("Cannot commit the transaction because its keys keep changing; try again", 500)
+    caught_up = False
+    expired_lock_delays: set[int] = set()  # lease IDs
+    for _ in range(ATTEMPTS_MAX):
+        plan = TxnPlan(ops, store(), expired_lock_delays)
+        change = None if plan.errors else plan.transaction()
+        if change is not None:
+            with contextlib.suppress(PreconditionFailed):
+                return _committed_outcome(ops, plan, await write(change), expired_lock_delays)
+        elif caught_up:
+            if leases := await expired_delays(plan.delays, get_remaining_ms):
+                expired_lock_delays |= leases
+                continue
+            return TxnOutcome(tuple(plan.results), tuple(plan.errors))
+        await barrier()
+        caught_up = True
+    reject("Cannot commit the transaction because its keys keep changing; try again", 500)
 
 
 def _committed_outcome(

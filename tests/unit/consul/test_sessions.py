@@ -17,7 +17,7 @@ from discovery import errors, feature_levels
 from discovery.command import Batch, Delete, Evict, Failure, Grant, Meta, Put, Txn, TxnDone, encode
 from discovery.consul import sessions as session_reaper
 from discovery.consul.check_reaper import CheckReaper
-from discovery.consul.kv_txn import Op, TxnExecutor, Verb
+from discovery.consul.kv_txn import Op, TxnOutcome, Verb, execute
 from discovery.consul.sessions import LOCKS_PER_BATCH, SessionInvalidator
 from discovery.reserved_keys import consul_names, kv_entry
 from discovery.reserved_keys.consul_records import SessionRecord
@@ -211,9 +211,11 @@ class World:
         self.random = random.Random(seed)
         self.delay_ms = self.random.choice([500, 501, DELAY_MS])
         self.free_at: dict[str, int] = {}
-        self.executor = TxnExecutor(lambda: self.store, self.write_for_client, self.pause, self.remaining)
         level = feature_levels.EXACT if seed % 2 else feature_levels.LEVEL
         self.invalidator = SessionInvalidator(lambda: self.store, self.write, lambda: level)
+
+    async def execute(self, ops: list[Op]) -> TxnOutcome:
+        return await execute(ops, lambda: self.store, self.write_for_client, self.pause, self.remaining)
 
     async def remaining(self, ids: Any) -> dict[int, int | None]:
         await self.pause()
@@ -313,7 +315,7 @@ async def step(world: World, action: tuple[str, int, int]) -> None:
         with contextlib.suppress(errors.ClientError):
             await world.invalidator.release_locks(id)
     elif kind in ("lock", "unlock", "set", "delete"):
-        await world.executor.execute([Op(cast(Verb, kind), key, b"%d" % session_number, session=id)])
+        await world.execute([Op(cast(Verb, kind), key, b"%d" % session_number, session=id)])
     elif kind == "wait":
         world.advance(500 * (session_number + 1))
 
@@ -350,7 +352,7 @@ async def settle(world: World) -> None:
     world.advance(10 * DELAY_MS)
     await open_session(world, IDS[0], "release")
     for key in KEYS:
-        assert not (await world.executor.execute([Op("lock", key, session=IDS[0])])).errors
+        assert not (await world.execute([Op("lock", key, session=IDS[0])])).errors
         assert holder(world.store, key) == IDS[0]
     assert world.store.keys(consul_names.DELAYS) == []
 
@@ -363,7 +365,7 @@ def test_concurrent_cas_increments_are_not_lost(seed: int, clients: int) -> None
             record = world.store.key("consul/kv/n")
             value = int(record.value.rpartition(b"\n")[2]) if record else 0
             op = Op("cas", "n", b"%d" % (value + 1), index=record.mod_revision if record else 0)
-            if not (await world.executor.execute([op])).errors:
+            if not (await world.execute([op])).errors:
                 return
 
     async def scenario() -> None:
