@@ -11,7 +11,7 @@ import logging
 import struct
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
 from discovery import limits
 from discovery.dns.primary import records, transfer
@@ -79,18 +79,17 @@ class KeyFiles:
             logger.error("cannot load TSIG key file", extra={"key": name, "path": path, "error": str(error)})
 
 
-class ActiveTransfer:
+class ActiveTransfer(NamedTuple):
     """A zone transfer in progress."""
 
-    def __init__(self, messages: Iterator[bytes | None], signer: Signer) -> None:
-        self.messages = messages
-        self.signer = signer
-        self.connection: Connection | None = None
+    messages: Iterator[bytes | None]
+    signer: Signer
+    connection: Connection
 
     @property
     def is_abandoned(self) -> bool:
         """Whether the client's connection has closed."""
-        return self.connection is None or self.connection.sock.fileno() < 0
+        return self.connection.sock.fileno() < 0
 
 
 class TsigHandler:
@@ -135,7 +134,7 @@ class TsigHandler:
         self._fallback = fallback
         self._update = update if writers else None
         self._writers = frozenset(key.removesuffix(".").lower() for key in writers)
-        self._starting: ActiveTransfer | None = None
+        self._starting: tuple[Iterator[bytes | None], Signer] | None = None  # until its connection is known
         self._active: deque[ActiveTransfer] = deque()
         responder.on_rejected = self.handle_rejected
 
@@ -262,7 +261,7 @@ class TsigHandler:
             return self._error(query, codes.SERVFAIL)
         since = None if serial is None else transfer.full_serial(zone, serial)
         sets = transfer.axfr(zone, self._origin) if since is None else transfer.ixfr(zone, self._origin, since)
-        self._starting = ActiveTransfer(transfer.messages(query, sets), signer)
+        self._starting = transfer.messages(query, sets), signer
         return None
 
     def _error(self, query: Query, rcode: int) -> bytes:
@@ -274,35 +273,32 @@ class TsigHandler:
         if starting is None or not isinstance(channel, Connection):  # DoH allows only one response per request
             return handle_stream_message(self, message, channel)
         self.responder.dropped -= 1  # the responder counted the message as dropped when it returned no response
-        starting.connection = channel
-        self._active.append(starting)
+        self._active.append(ActiveTransfer(*starting, channel))
         self.transfers += 1
         return True
 
     @property
     def pending(self) -> bool:
         """Whether a transfer can make progress without waiting."""
-        return any(
-            active.is_abandoned or (active.connection and active.connection.has_capacity()) for active in self._active
-        )
+        return any(active.is_abandoned or active.connection.has_capacity() for active in self._active)
 
-    def work(self, slice_s: float = SLICE_S) -> None:
-        """Continue one transfer for about ``slice_s`` seconds. Successive calls take the transfers in turn."""
-        end = self._clock() + slice_s
+    def work(self) -> None:
+        """Continue one transfer for about :data:`SLICE_S`. Successive calls take the transfers in turn."""
+        end = self._clock() + SLICE_S
         for _ in range(len(self._active)):
             active = self._active.popleft()
-            connection = active.connection
-            if connection is None or active.is_abandoned:
+            if active.is_abandoned:
                 continue
-            if not connection.has_capacity():
+            if not active.connection.has_capacity():
                 self._active.append(active)
                 continue
-            if self._continue_transfer(active, connection, end):
+            if self._continue_transfer(active, end):
                 self._active.append(active)
             return
 
-    def _continue_transfer(self, active: ActiveTransfer, connection: Connection, end: float) -> bool:
+    def _continue_transfer(self, active: ActiveTransfer, end: float) -> bool:
         """Send messages until time ``end`` or until the output buffer is full. Return whether any remain."""
+        connection = active.connection
         steps = 0
         try:
             for message in active.messages:
@@ -316,12 +312,11 @@ class TsigHandler:
         except JournalOverrun:
             logger.warning("zone transfer aborted: the zone changed too fast to take a snapshot")
             connection.close()
-            return False
         except Exception:
             logger.exception("internal error during a zone transfer")
             connection.close()
-            return False
-        connection.end_push()
+        else:
+            connection.end_push()
         return False
 
 

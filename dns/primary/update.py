@@ -354,9 +354,7 @@ def _apply_updates(record: InstanceRecord | None, key: _InstanceKey, updates: It
     for update in updates:
         if update.rtype == codes.SRV and _port(update)[0] is None and any(port.name for port in spec.ports):
             raise UpdateRefused("the instance has named ports; change the SRV records at their names")
-        spec = (
-            _SRV_OPERATIONS[update.rclass](spec, update) if update.rtype == codes.SRV else _apply_address(spec, update)
-        )
+        spec = _apply_srv(spec, update) if update.rtype == codes.SRV else _apply_address(spec, update)
     return spec
 
 
@@ -393,24 +391,17 @@ def _is_at_owner(port: Port, update: Record) -> bool:
     return port.name == port_name and (port_name is None or port.protocol == protocol)
 
 
-def _delete_srv_rrset(spec: Instance, update: Record) -> Instance:
-    return replace(spec, ports=tuple(existing for existing in spec.ports if not _is_at_owner(existing, update)))
-
-
-def _delete_srv_record(spec: Instance, update: Record) -> Instance:
-    remaining = [port for port in spec.ports if not _is_at_owner(port, update) or port.port != update.srv.port]
-    return replace(spec, ports=tuple(remaining))
-
-
-def _add_srv_record(spec: Instance, update: Record) -> Instance:
-    """Set a port. A port has one number, so the record replaces any previous one."""
+def _apply_srv(spec: Instance, update: Record) -> Instance:
+    """Delete or set a port. A port has one number, so a new record replaces any previous one."""
     srv = update.srv
-    port, protocol = _port(update)
-    ports = (*_delete_srv_rrset(spec, update).ports, Port(port, srv.port, protocol))
-    return replace(spec, ports=ports, priority=srv.priority, weight=srv.weight)
-
-
-_SRV_OPERATIONS: Final = {codes.IN: _add_srv_record, _CLASS_ANY: _delete_srv_rrset, _CLASS_NONE: _delete_srv_record}
+    if update.rclass == _CLASS_NONE:
+        remaining = [port for port in spec.ports if not _is_at_owner(port, update) or port.port != srv.port]
+        return replace(spec, ports=tuple(remaining))
+    others = tuple(port for port in spec.ports if not _is_at_owner(port, update))
+    if update.rclass == _CLASS_ANY:
+        return replace(spec, ports=others)
+    port_name, protocol = _port(update)
+    return replace(spec, ports=(*others, Port(port_name, srv.port, protocol)), priority=srv.priority, weight=srv.weight)
 
 
 def _check_no_orphan_port(spec: Instance, updates: Iterable[Record]) -> None:
