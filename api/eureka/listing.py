@@ -22,8 +22,8 @@ import msgspec
 from discovery import limits
 from discovery.api.eureka import formats, mapping
 from discovery.api.request.context import Application
-from discovery.api.request.counts import add_counts
 from discovery.api.request.pagination import in_slices
+from discovery.mappings import add_counts
 from discovery.model import Instance, InstanceRecord
 from discovery.registry.sized_cache import SizedCache
 from discovery.store import Store

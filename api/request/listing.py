@@ -16,8 +16,8 @@ import msgspec
 
 from discovery.access import mesh
 from discovery.access.acl import Access, AccessTarget
-from discovery.api.request.counts import add_counts
 from discovery.api.request.search import Row, Search, State, row_of, state_of
+from discovery.mappings import add_counts
 from discovery.model import OWN_SERVICE, Event, Instance, InstanceRecord
 from discovery.naming import sites
 from discovery.reserved_keys import consul_names, core_keys

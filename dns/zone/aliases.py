@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Container, Iterable
 from typing import Final, Protocol
 
+from discovery.mappings import add_counts
 from discovery.naming import name_text
 from discovery.naming.zones import AliasIndex, Zones, ancestors, is_within
 
@@ -70,7 +71,5 @@ class AliasTable(AliasIndex):
 
     def _count_label(self, alias: str, step: int) -> None:
         label = top_label(alias, self._zones.main)
-        if label is None:
-            return
-        if count := self.top_labels.pop(label, 0) + step:
-            self.top_labels[label] = count
+        if label is not None:
+            add_counts(self.top_labels, [label], step)

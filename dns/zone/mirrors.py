@@ -20,6 +20,7 @@ from discovery.dns.protocol.name import NAME_BYTES_MAX, SITE_LABEL
 from discovery.dns.zone.budget import IndexBudget
 from discovery.dns.zone.instance import PublishedInstance
 from discovery.dns.zone.service import ServiceRoster
+from discovery.mappings import add_counts
 from discovery.model import Instance, Mirror, Service
 from discovery.naming import sites
 from discovery.reserved_keys import consul_names
@@ -185,9 +186,7 @@ class MirrorTable:
             self.all_sites[site] += 1
             return
         del self._rosters[namespace][service][site]
-        self.all_sites[site] -= 1
-        if not self.all_sites[site]:
-            del self.all_sites[site]
+        add_counts(self.all_sites, [site], -1)
         if not rosters:
             self._combined.pop((namespace, service), None)
             del self._rosters[namespace][service]
@@ -211,8 +210,6 @@ class MirrorTable:
             if spec is None or spec.mirror is None or not (label := node_label(spec)):
                 continue
             versions = self._nodes.setdefault(label, Counter())
-            versions[spec.mirror] += step
-            if not versions[spec.mirror]:
-                del versions[spec.mirror]
+            add_counts(versions, [spec.mirror], step)
             if not versions:
                 del self._nodes[label]

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple, Protocol
 import msgspec
 
 from discovery.dns.zone.service import ServiceRoster
+from discovery.mappings import add_counts
 from discovery.reserved_keys.service_addresses import AddressRecord
 from discovery.traffic import balancing
 from discovery.traffic.hosts import AddressState, Balancer
@@ -80,14 +81,11 @@ class AddressTable:
         roster.address_record = record = None if record is None or record.obstacle else record
         roster.report_change(None)
         if before is not None:
-            self._namespaces[roster.namespace] -= 1
-        if record is not None:
-            self._namespaces[roster.namespace] += 1
-        if not self._namespaces[roster.namespace]:
-            del self._namespaces[roster.namespace]
+            add_counts(self._namespaces, [roster.namespace], -1)
         if record is None:
             self.rosters.pop(name, None)
             return
+        self._namespaces[roster.namespace] += 1
         self.rosters[name] = roster
         if is_news and (before is None or before.address != record.address):
             self._recent.pop(name, None)

@@ -21,6 +21,7 @@ from discovery.dns.protocol.name import DOTTED_TAG_LABELS_MAX, NAME_BYTES_MAX, L
 from discovery.dns.zone import build
 from discovery.dns.zone.instance import Addresses, PublishedInstance
 from discovery.dns.zone.priority import PriorityRoundRobin
+from discovery.mappings import add_counts
 from discovery.model import OWN_SERVICE
 from discovery.traffic import selection
 from discovery.traffic.selection import Position, Profile
@@ -103,10 +104,7 @@ class InstanceGroup:
     def _count(self, instance: PublishedInstance, change: int) -> None:
         self._nodes = self._hidden = None
         if self._profiles is not None:
-            for key in _profiles_by_type(instance):
-                self._profiles[key] += change
-                if not self._profiles[key]:
-                    del self._profiles[key]
+            add_counts(self._profiles, _profiles_by_type(instance), change)
 
     def hidden_traits(self, rtype: int, min_healthy_ppm: int) -> frozenset[Trait]:
         """Return the traits of the suspects that an answer leaves out. The result is cached until a change."""
@@ -356,10 +354,7 @@ class TagSets:
             self._by_tag[tag].pop(instance, None)
             if not self._by_tag[tag]:
                 del self._by_tag[tag]
-                for ending in _endings(tag):
-                    self._endings[ending] -= 1
-                    if not self._endings[ending]:
-                        del self._endings[ending]
+                add_counts(self._endings, _endings(tag), -1)
 
     def tags_of(self, instance: PublishedInstance) -> set[bytes]:
         """Return the tags under which an instance is indexed."""

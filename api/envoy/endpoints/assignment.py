@@ -27,8 +27,8 @@ from discovery.api.envoy.endpoints.priority_layout import PriorityLayout
 from discovery.api.envoy.endpoints.resources import Endpoint, ResourceName, Selector
 from discovery.api.http import read_budget
 from discovery.api.request import suspects
-from discovery.api.request.counts import add_counts
 from discovery.api.request.pagination import in_slices
+from discovery.mappings import add_counts
 from discovery.model import InstanceRecord, Service
 from discovery.naming import sites
 from discovery.registry.sized_cache import SizedCache, changed_instances
