@@ -255,7 +255,8 @@ class Forwarder:
         return self._waiting_by_client[client] < limits.DNS_FORWARDS_MAX - max(self.waiting, len(self._pending))
 
     def _count_stale(self, stale: Response | None) -> Response | None:
-        self.stale_responses += stale is not None
+        if stale is not None:
+            self.stale_responses += 1
         return stale
 
     def _unreachable_response(self, key: CacheKey) -> Response:
@@ -437,10 +438,9 @@ class Forwarder:
         Every other upstream that was silent for at least ``STAGGER_S`` is charged one failure.
         """
         self._pending.remove(pending)
-        silent = {attempt.upstream for attempt in pending.attempts if now - attempt.sent_at >= STAGGER_S} - {source}
-        for upstream in silent:
-            if upstream is not None:
-                upstream.record_failure(now, self._random(8))
+        silent = {attempt.upstream for attempt in pending.attempts if now - attempt.sent_at >= STAGGER_S}
+        for upstream in silent.difference([source]):
+            upstream.record_failure(now, self._random(8))
         for attempt in list(pending.attempts):
             self._cancel(attempt)
         self._notify_waiters(pending, response)
