@@ -45,15 +45,14 @@ class InitialState:
             return
         position = 0
         while True:
-            while position < len(self._chunks):
+            if position < len(self._chunks):
+                yield self._chunks[position]
                 position += 1
-                yield self._chunks[position - 1]
+                continue
             try:
                 chunk = next(self._source)
             except StopIteration:
-                if position == len(self._chunks):
-                    return
-                continue
+                return
             if chunk is None:
                 yield None
             else:

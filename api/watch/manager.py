@@ -252,11 +252,9 @@ class WatchManager:
 
     def end_message(self, revision: int, reason: str, detail: str, format: Format) -> bytes:
         """Encode the last message of a watch."""
-        return (
-            edge_feed.end_chunk(reason, detail, format)
-            if format.feed
-            else encoding.end_line(revision, reason, detail, format)
-        )
+        if format.feed:
+            return edge_feed.end_chunk(reason, detail, format)
+        return encoding.end_line(revision, reason, detail, format)
 
     def _progress(self, fanout: Fanout, now: float) -> Chunk | None:
         """Return the periodic message, if one is due: the node's status for edges, the revision for quiet watches."""

@@ -156,10 +156,7 @@ def issue(authority: Pair, subject: Subject, days: float, now: float) -> Pair:
         .add_extension(usage, critical=True)
         .add_extension(purposes, critical=False)
         .add_extension(x509.SubjectAlternativeName(list(dict.fromkeys(names))), critical=False)
-        .add_extension(
-            x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer_key.public_key()),
-            critical=False,
-        )
+        .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer_key.public_key()), critical=False)
     )
     return _sign(builder, key, issuer_key)
 
@@ -341,11 +338,7 @@ def _builder(
     end = start + datetime.timedelta(seconds=round(days * DAY_S))
     begins = _CA_START if days >= CA_DAYS else start - max(_BACKDATE_MIN, (end - start) / 10)
     return (
-        x509.CertificateBuilder()
-        .subject_name(subject)
-        .issuer_name(issuer)
-        .public_key(public)
-        .serial_number(x509.random_serial_number())
+        x509.CertificateBuilder(issuer, subject, public, x509.random_serial_number())
         .not_valid_before(begins)
         .not_valid_after(end if latest is None else min(end, latest))
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(public), critical=False)
