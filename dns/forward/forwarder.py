@@ -18,6 +18,8 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, Protocol
 
+import msgspec
+
 from discovery import limits
 from discovery.dns.forward import message
 from discovery.dns.forward.cache import CacheKey, ForwardCache
@@ -45,24 +47,19 @@ ResponseCallback = Callable[[Response], None]
 QueryKey = tuple[CacheKey, tuple[bytes, ...]]  # the cache key, and the IDs of the servers that the query passed through
 
 
-class Attempt:
+class Attempt(msgspec.Struct, eq=False):
     """One query sent to one upstream.
 
     ``handle`` belongs to the transport. ``pending`` is ``None`` for a health probe of an upstream that is down.
     """
 
-    __slots__ = ("handle", "mismatches", "pending", "query", "sent_at", "tcp", "upstream")
-
-    def __init__(
-        self, pending: PendingQuery | None, upstream: Upstream, query: UpstreamQuery, now: float, *, tcp: bool
-    ) -> None:
-        self.pending = pending
-        self.upstream = upstream
-        self.query = query
-        self.sent_at = now
-        self.tcp = tcp
-        self.mismatches = 0
-        self.handle: Any = None
+    pending: PendingQuery | None
+    upstream: Upstream
+    query: UpstreamQuery
+    sent_at: float
+    tcp: bool
+    mismatches: int = 0
+    handle: Any = None
 
 
 class Transport(Protocol):

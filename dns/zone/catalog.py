@@ -373,7 +373,7 @@ class Zone:
 
     def has_address_below(self, prefix: Prefix) -> bool:
         """Return whether any address within ``prefix`` has a PTR record."""
-        return next(self._ptr_index.addresses_below(prefix), None) is not None
+        return self._ptr_index.has_address_below(prefix)
 
     def rosters(self) -> Iterator[ServiceRoster]:
         """Iterate over all local services, including those whose name does not exist."""

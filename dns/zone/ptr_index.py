@@ -92,6 +92,10 @@ class PtrIndex:
             start = target + "!"  # follows all lines of this target
         return names or None
 
+    def has_address_below(self, prefix: Prefix) -> bool:
+        """Return whether any address within ``prefix`` has a PTR record."""
+        return next(self.addresses_below(prefix), None) is not None
+
     def addresses_below(self, prefix: Prefix) -> Iterator[bytes]:
         """Iterate over the addresses within ``prefix`` that have a PTR record."""
         for head in _line_prefixes(prefix):
