@@ -65,6 +65,7 @@ class GrpcCall:
         finished: whether the client has closed its side, or the call has ended.
         is_authenticated: until then, it may not use the second half of the server's buffer space.
         on_input: called when the client sends data or closes its side.
+        writable: set when the sender may be able to write again.
         task: the task that serves the call. It is canceled when the call ends.
     """
 
@@ -75,10 +76,10 @@ class GrpcCall:
         self.finished = self.is_authenticated = False
         self.task: asyncio.Task[None] | None = None
         self.on_input: Callable[[], None] = lambda: None
+        self.writable: Final = asyncio.Event()
         self._connection: Final = connection
         self._id: Final = id
         self._inbox: Final = grpc.MessageBuffer()
-        self._writable: asyncio.Future[None] | None = None
         self._accepted = self._closed = False
 
     # Receiving
@@ -117,19 +118,10 @@ class GrpcCall:
                     self._connection.write(self._id, rest[:count])
                     rest = rest[count:]
                 else:
-                    await self._wait_writable()
+                    self.writable.clear()
+                    await self.writable.wait()
             if number % CHUNKS_PER_TURN == 0:
                 await self._connection.server.cache.yield_turn()
-
-    async def _wait_writable(self) -> None:
-        self._writable = asyncio.get_running_loop().create_future()
-        await self._writable
-        self._writable = None
-
-    def notify_writable(self) -> None:
-        """Wake the sender, because it may be able to write again."""
-        if self._writable is not None and not self._writable.done():
-            self._writable.set_result(None)
 
     # Closing
 
@@ -338,7 +330,7 @@ class Connection(asyncio.Protocol):
 
     def _notify_writable(self) -> None:
         for call in self.calls.values():
-            call.notify_writable()
+            call.writable.set()
 
     # Outgoing frames
 

@@ -11,6 +11,8 @@ import contextlib
 import logging
 from typing import TYPE_CHECKING, Final
 
+import msgspec
+
 from discovery import limits
 from discovery.access.acl import Access
 from discovery.api.auth import bearer_token
@@ -43,7 +45,7 @@ _TYPES: Final = (CLUSTER, ENDPOINTS, LISTENER, ROUTES)
 """The types that have resources, in the order of sending: a route follows the cluster that it names."""
 
 
-class TypeState:
+class TypeState(msgspec.Struct):
     """The state of one resource type on a stream.
 
     Attributes:
@@ -52,13 +54,10 @@ class TypeState:
         last_nack: the error message of the last NACK.
     """
 
-    __slots__ = ("count", "last_nack", "sent_at", "subscription")
-
-    def __init__(self, subscription: Subscription) -> None:
-        self.subscription: Final = subscription
-        self.count = 0
-        self.sent_at: float | None = None
-        self.last_nack = ""
+    subscription: Subscription
+    count: int = 0
+    sent_at: float | None = None
+    last_nack: str = ""
 
     @property
     def nonce(self) -> str:
@@ -201,7 +200,7 @@ class Stream:
         elif type_url == ROUTES:
             subscription = RouteSubscription(cache, self, self._access)
         else:
-            subscription = EmptySubscription()
+            subscription = EmptySubscription(cache, self, self._access)
             if name := next((name for name in request.names if name != WILDCARD), None):
                 self.report_missing(type_url.rpartition(".")[2], name)
         state = self._states[type_url] = TypeState(subscription)

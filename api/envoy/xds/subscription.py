@@ -12,7 +12,7 @@ import contextlib
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -49,27 +49,8 @@ class Update(msgspec.Struct, frozen=True):
     parts: list[bytes]
 
 
-class Subscription(Protocol):
-    """The subscription of a stream to one resource type."""
-
-    async def set_names(self, names: tuple[str, ...]) -> bool:
-        """Subscribe to exactly these names. Return whether they changed. Raises Overloaded."""
-
-    def resend(self) -> None:
-        """Send all resources again in the next update."""
-
-    def on_nack(self) -> None:
-        """Handle the client's rejection of the last response."""
-
-    async def next_update(self) -> Update | None:
-        """Return the pending update, if any."""
-
-    def close(self) -> None:
-        """Unsubscribe from everything."""
-
-
 class EndpointSubscription:
-    """A subscription to the endpoints of named services (EDS). See :class:`Subscription`.
+    """A subscription to the endpoints of named services (EDS).
 
     Args:
         is_java: the client is grpc-java, which gets :func:`_unreachable` instead of an empty assignment.
@@ -91,7 +72,7 @@ class EndpointSubscription:
         self._version = 0
 
     async def set_names(self, names: tuple[str, ...]) -> bool:
-        """Subscribe to exactly these names. Return whether they changed."""
+        """Subscribe to exactly these names. Return whether they changed. Raises Overloaded."""
         if hash(names) == self._names_hash:
             return False
         self._names_hash = hash(names)
@@ -208,36 +189,6 @@ def check_capacity(cache: ResourceCache, additional: int) -> None:
         raise Overloaded(f"this node has reached its limit of {limits.XDS_FOLLOWED_MAX} xDS subscriptions")
 
 
-class EmptySubscription:
-    """A subscription to a type that has no resources here, such as secrets. See :class:`Subscription`."""
-
-    def __init__(self) -> None:
-        self._names_hash: int | None = None
-        self._due = False
-
-    async def set_names(self, names: tuple[str, ...]) -> bool:
-        """Return whether the names changed. If so, the client is told again that none of them exists."""
-        if hash(names) == self._names_hash:
-            return False
-        self._names_hash, self._due = hash(names), True
-        return True
-
-    def resend(self) -> None:
-        """Send the empty list again."""
-        self._due = True
-
-    def on_nack(self) -> None:
-        """Do nothing: there is no other response to offer."""
-
-    async def next_update(self) -> Update | None:
-        """Return the empty list if it is due."""
-        due, self._due = self._due, False
-        return Update(0, []) if due else None
-
-    def close(self) -> None:
-        """Do nothing: the subscription holds no resources."""
-
-
 def combine(resources: Iterable[EncodedResource]) -> Update:
     """Return the update that consists of these resources."""
     version, parts = 0, []
@@ -248,7 +199,9 @@ def combine(resources: Iterable[EncodedResource]) -> Update:
 
 
 class FullStateSubscription(ABC):
-    """A subscription whose responses contain all of its resources. See :class:`Subscription`."""
+    """A subscription whose responses contain all of its resources."""
+
+    NEEDS_STATE = True  # nothing is sent before this node has the cluster's state
 
     def __init__(self, cache: ResourceCache, stream: Stream, access: Access) -> None:
         self._cache: Final = cache
@@ -259,7 +212,7 @@ class FullStateSubscription(ABC):
         self._sent_version: int | None = None
 
     async def set_names(self, names: tuple[str, ...]) -> bool:
-        """Subscribe to exactly these names. Return whether they changed."""
+        """Subscribe to exactly these names. Return whether they changed. Raises Overloaded."""
         if hash(names) == self._names_hash:
             return False
         await self._subscribe(names)
@@ -281,7 +234,7 @@ class FullStateSubscription(ABC):
 
     async def next_update(self) -> Update | None:
         """Return all subscribed resources if they have changed."""
-        if not self._due or not self._cache.ready:
+        if not self._due or (self.NEEDS_STATE and not self._cache.ready):
             return None
         self._due = False
         update = await self._state()
@@ -300,6 +253,28 @@ class FullStateSubscription(ABC):
     @abstractmethod
     async def _state(self) -> Update:
         """Return all subscribed resources."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """Unsubscribe from everything."""
+
+
+Subscription = EndpointSubscription | FullStateSubscription
+
+
+class EmptySubscription(FullStateSubscription):
+    """A subscription to a type that has no resources here, such as secrets."""
+
+    NEEDS_STATE = False
+
+    async def _subscribe(self, names: tuple[str, ...]) -> None:
+        """Do nothing: none of these names exists."""
+
+    async def _state(self) -> Update:
+        return Update(0, [])
+
+    def close(self) -> None:
+        """Do nothing: the subscription holds no resources."""
 
 
 class ClusterSubscription(FullStateSubscription):

@@ -233,7 +233,7 @@ async def test_reading_pauses_while_client_does_not_read(xds: Any) -> None:
     envoy.writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
     connection._transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4_096)
     async with asyncio.timeout(30):
-        while not connection._paused:  # until the kernel's buffers are full
+        while not connection.is_full:  # until the kernel's buffers are full
             envoy.writer.write(frame(6, b"12345678") * 4_000)
             await asyncio.sleep(0)
     envoy.writer.write(frame(6, b"12345678") * 80_000)
