@@ -240,17 +240,11 @@ async def nodes(request: ConsulRequest) -> web.Response:
     return await request.respond_list(filter_items(predicate, items), index=index)
 
 
-async def node(request: ConsulRequest) -> web.Response:
-    """Handle ``GET /v1/catalog/node/{name}``: a node with its services by ID, or ``null`` if it is unknown."""
-    return await _node_response(request, by_id=True)
+async def node(request: ConsulRequest, *, by_id: bool) -> web.Response:
+    """Handle ``GET /v1/catalog/node/{name}``: a node with its services by ID, or ``null`` if it is unknown.
 
-
-async def node_services(request: ConsulRequest) -> web.Response:
-    """Handle ``GET /v1/catalog/node-services/{name}``: a node with its services as a list."""
-    return await _node_response(request, by_id=False)
-
-
-async def _node_response(request: ConsulRequest, by_id: bool) -> web.Response:
+    Without ``by_id``, handle ``GET /v1/catalog/node-services/{name}``, which has the services as a list.
+    """
     name = request.call.parameters["name"]
     index = await wait_for_index(request, *list_topics(request, *node_topics(name, ALL_SERVICES)))
     predicate = parse(request.param("filter"), SERVICE)

@@ -18,7 +18,6 @@ from discovery import feature_levels, limits
 from discovery.api.consul.catalog_access import reader_for, scope_for
 from discovery.api.consul.kv import wait_consistent
 from discovery.api.consul.protocol.request import ConsulRequest
-from discovery.command import Command
 from discovery.consul import agent_membership, parsing
 from discovery.consul.fields import SESSION_BODY, check_name, duration_ms, fold, reject, string_field
 from discovery.consul.kv_txn import ATTEMPTS_MAX
@@ -102,11 +101,8 @@ async def _put(request: ConsulRequest, plan: Plan, id: str, value: bytes, lifeti
     if lease:
         plan.grant(lease, lifetime_ms)
     plan.put(core_keys.key(consul_names.SESSIONS, id), value, lease)
-    return await commit_keys(plan, partial(_write, request), request.call.registry.level)
-
-
-async def _write(request: ConsulRequest, command: Command) -> Any:
-    return await request.call.registry.write(command, actor=request.call.actor)
+    registry = request.call.registry
+    return await commit_keys(plan, partial(registry.write, actor=request.call.actor), registry.level)
 
 
 def _parse_session(fields: Mapping[str, Any]) -> SessionRecord:
@@ -240,10 +236,9 @@ async def _renew_lease(request: ConsulRequest, session: SessionRecord, record: K
 
 async def destroy(request: ConsulRequest) -> web.Response:
     """Handle ``PUT /v1/session/destroy/{id}``. Its locks are released, and their delays start, before the response."""
-    registry, id = request.call.registry, request.call.parameters["id"]
-    await registry.barrier()
-    invalidator = SessionInvalidator(lambda: registry.store, partial(_write, request), lambda: registry.level)
-    await invalidator.destroy(id)
+    call = request.call
+    await call.registry.barrier()
+    await SessionInvalidator(call.registry, call.actor).destroy(call.parameters["id"])
     return request.respond_json(True)
 
 

@@ -125,11 +125,9 @@ class InstancePlan:
 
     def _node_checks(self, node: str) -> list[CheckRecord]:
         """Return the checks that apply to all services of a node. The cluster node has none: it covers many hosts."""
-        return (
-            []
-            if node == consul_names.CLUSTER_NODE
-            else list(map(self._planned.current, self._planned.checks_of("", node)))
-        )
+        if node == consul_names.CLUSTER_NODE:
+            return []
+        return list(map(self._planned.current, self._planned.checks_of("", node)))
 
     def _instance_change(
         self, service: _Service, node_checks: Sequence[CheckRecord], node: NodeRecord | None

@@ -255,9 +255,8 @@ class CatalogPlan:
         An instance that the eviction brake has kept ready stays so, unless the host has rebooted. A result that has
         arrived since the agent's failure is new.
         """
-        stored = PlannedCatalog(
-            Plan(self.plan.store)
-        )  # checks that stay as they are must not fill the plan with guards
+        # checks that stay as they are must not fill the plan with guards
+        stored = PlannedCatalog(Plan(self.plan.store))
         liveness = stored.check(name, agents.LIVENESS_CHECK)
         failed_at = liveness.modify if liveness and liveness.status == "critical" else self.plan.store.revision
         services = ((record.label, instance_of(record)) for record in stored.services_of(name) if record.local)

@@ -23,6 +23,7 @@ from discovery import feature_levels, limits, validation
 from discovery.command import Delete, Revoke
 from discovery.consul import agent_membership
 from discovery.consul.plan import Plan, Write, commit_keys
+from discovery.consul.writer import CatalogBackend
 from discovery.errors import ClientError, Overloaded, PreconditionFailed, RegistryError, TooLarge
 from discovery.lease.ids import new_lease_id
 from discovery.model import Change, ChangeSet, KeyRecord
@@ -53,18 +54,11 @@ Remaining = Callable[[Sequence[int]], Awaitable[dict[int, int | None]]]
 
 
 class SessionInvalidator:
-    """The operations that end sessions and release their locks through one node.
+    """The operations that end sessions and release their locks through one node."""
 
-    Args:
-        store: returns the current store.
-        write: applies a command and returns once the local state includes it.
-        level: returns the cluster's feature level.
-    """
-
-    def __init__(self, store: Callable[[], Store], write: Write, level: Callable[[], int]) -> None:
-        self._store = store
-        self._write = write
-        self._level = level
+    def __init__(self, registry: CatalogBackend, actor: str) -> None:
+        self._registry = registry
+        self._write: Write = lambda command: registry.write(command, actor=actor)
 
     async def destroy(self, session: str) -> None:
         """End a session and release its locks. The local state must be current."""
@@ -76,26 +70,29 @@ class SessionInvalidator:
 
     async def end(self, session: str) -> None:
         """End a session, if it exists. Its locks are released too if one command can do both."""
-        if self._level() >= feature_levels.ATOMIC and (plan := _plan_destroy(self._store(), session)) is not None:
+        if (
+            self._registry.level >= feature_levels.ATOMIC
+            and (plan := _plan_destroy(self._registry.store, session)) is not None
+        ):
             with contextlib.suppress(PreconditionFailed, TooLarge, Overloaded):
                 await self._write(plan.batch())
         key = core_keys.key(consul_names.SESSIONS, session)
-        while (record := self._store().key(key)) is not None:  # a renewal may move it to another lease
+        while (record := self._registry.store.key(key)) is not None:  # a renewal may move it to another lease
             await self._write(Revoke(record.lease) if record.lease else Delete(key))
 
     async def release_locks(self, session: str) -> bool:
         """Release one batch of the locks of an ended session. Return whether none are left."""
-        markers = self._store().keys(consul_names.locks_prefix(session), None, LOCKS_PER_BATCH)
+        markers = self._registry.store.keys(consul_names.locks_prefix(session), None, LOCKS_PER_BATCH)
         released = await asyncio.gather(*(self._release_lock(session, marker) for marker, _ in markers))
         return all(released) and len(markers) < LOCKS_PER_BATCH
 
     async def _release_lock(self, session: str, marker: str) -> bool:
         """Release one lock. Return false if the session still exists or a concurrent write interfered."""
-        plan = Plan(self._store())
+        plan = Plan(self._registry.store)
         if plan.key(core_keys.key(consul_names.SESSIONS, session)) is not None:
             return False
         _plan_release(plan, marker)
-        return await commit_keys(plan, self._write, self._level())
+        return await commit_keys(plan, self._write, self._registry.level)
 
 
 def _plan_destroy(store: Store, session: str) -> Plan | None:
@@ -185,11 +182,7 @@ class SessionReaper:
 
     def __init__(self, registry: Registry, actor: str) -> None:
         self._registry = registry
-        self._invalidator = SessionInvalidator(
-            lambda: registry.store,
-            lambda command: registry.write(command, actor=actor),
-            lambda: registry.status().level,
-        )
+        self._invalidator = SessionInvalidator(registry, actor)
         self._watchers: dict[str, set[str]] = {}  # key -> IDs of the sessions that depend on it
         self._watched: dict[str, tuple[str, ...]] = {}  # session ID -> the keys that it depends on
         self._nodes: dict[str, str] = {}  # session ID -> its node, if that was no agent when it was created

@@ -187,9 +187,7 @@ async def test_concurrent_write_survives_lock_release(client: Any, registry: Any
 async def test_locks_of_live_session_are_not_released(client: Any, registry: Any) -> None:
     id = await create(client)
     await put(client, "a", f"acquire={id}")
-    assert not await SessionInvalidator(
-        lambda: registry.store, registry.write, lambda: feature_levels.LEVEL
-    ).release_locks(id)
+    assert not await SessionInvalidator(registry, "").release_locks(id)
     assert (await client.request("GET", "/v1/kv/a")).json[0]["Session"] == id
 
 
@@ -211,8 +209,8 @@ class World:
         self.random = random.Random(seed)
         self.delay_ms = self.random.choice([500, 501, DELAY_MS])
         self.free_at: dict[str, int] = {}
-        level = feature_levels.EXACT if seed % 2 else feature_levels.LEVEL
-        self.invalidator = SessionInvalidator(lambda: self.store, self.write, lambda: level)
+        self.level = feature_levels.EXACT if seed % 2 else feature_levels.LEVEL
+        self.invalidator = SessionInvalidator(self, "")
 
     async def execute(self, ops: list[Op]) -> TxnOutcome:
         return await execute(ops, lambda: self.store, self.write_for_client, self.pause, self.remaining)
@@ -230,7 +228,7 @@ class World:
         deleted = {op.key for op in getattr(command, "then", ()) if isinstance(op, Delete)}
         return await self.write(command, deleted)
 
-    async def write(self, command: Any, deleted: Set[str] = frozenset()) -> Any:
+    async def write(self, command: Any, deleted: Set[str] = frozenset(), actor: str = "") -> Any:
         await self.pause()
         held = [key for key in KEYS if consul_names.kv_key(key) in deleted and holder(self.store, key)]
         result = self.apply(command)

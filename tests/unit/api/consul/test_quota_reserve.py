@@ -87,7 +87,7 @@ async def test_lock_is_released_with_its_delay_when_leases_are_full(registry, pu
     await put(f"kv/lock?acquire={session}", b"v")
     if by_leader:
         fill(1)
-        invalidator = SessionInvalidator(lambda: registry.store, registry.write, lambda: registry.status().level)
+        invalidator = SessionInvalidator(registry, "")
         await invalidator.end(session)
         await invalidator.release_locks(session)
     else:
