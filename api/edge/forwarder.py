@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import string
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from typing import Any, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 from urllib.parse import quote
 
 import aiohttp
@@ -46,6 +46,9 @@ from discovery.model import Token, lease_text
 from discovery.registry.topics import ANYTHING
 from discovery.reserved_keys.agents import TTL_MS
 
+if TYPE_CHECKING:
+    from discovery.agent.loop import AgentLoop
+
 RETRY_S: Final = 5.0  # long enough for an election or the restart of a node
 LAST_READ_TIMEOUT_S: Final = 2.0  # how long a forwarded blocking query may delay a shutdown
 OUTAGE_MS: Final = 10_000  # after this long without a leader, each node is tried only once
@@ -72,22 +75,6 @@ _Beat = tuple[str, ...]
 T = TypeVar("T")
 
 
-class Registration(Protocol):
-    """The state of the edge's registration as an agent; see :class:`discovery.agent.loop.AgentLoop`."""
-
-    @property
-    def registered(self) -> bool:
-        """Whether the edge is an agent."""
-
-    @property
-    def refusal(self) -> str:
-        """Why the cluster refuses it as an agent, with the remedy; empty if that is undecided."""
-
-    @property
-    def is_contested(self) -> bool:
-        """Whether it is no agent, and is or may be a copy of a live one."""
-
-
 class _NoAgent:
     registered = is_contested = False
     refusal = "it does not register as one"
@@ -108,7 +95,7 @@ class Link(msgspec.Struct, frozen=True):
     """
 
     upstream: Upstream
-    registration: Registration = _NoAgent()
+    registration: AgentLoop | _NoAgent = _NoAgent()
     token: Callable[[], str] = lambda: ""
     caught_up: Callable[[str, int], Awaitable[bool]] = _never_visible
     has_certificate: bool = False
