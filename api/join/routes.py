@@ -110,7 +110,7 @@ async def join_node(call: Call) -> web.StreamResponse:
     status = call.registry.status()
     external_url = next((member.external_url for member in status.members if member.id == status.node), "")
     grant = NodeGrant(*settings, key, authority.lifetime_s, anonymous, secret, links, public.former, external_url)
-    return _respond(call, grant)
+    return call.json_response(grant, UNCACHED_WRITE)
 
 
 async def add_member(call: Call) -> web.StreamResponse:
@@ -122,7 +122,7 @@ async def add_member(call: Call) -> web.StreamResponse:
         authority.refuse_during_rotation()
         _refuse_live_edge(call, id)
     if own is not None and own.role != "learner" and own.alive:
-        return _respond(call, JoinedMember(id, "voter"))
+        return call.json_response(JoinedMember(id, "voter"), UNCACHED_WRITE)
     if own is None or not same_address(own.raft, raft):
         await _require_listener(call, raft)
     admin = call.registry.consensus().admin
@@ -137,7 +137,7 @@ async def add_member(call: Call) -> web.StreamResponse:
         await admin.add(id, raft, http, actor=call.actor)
     if own is not None and own.role != "learner":
         raise Unavailable(f"{id} is a voter, but this node cannot reach it; check that it is running")
-    return _respond(call, JoinedMember(id, "learner"))
+    return call.json_response(JoinedMember(id, "learner"), UNCACHED_WRITE)
 
 
 async def join_edge(call: Call) -> web.StreamResponse:
@@ -159,7 +159,7 @@ async def join_edge(call: Call) -> web.StreamResponse:
         if call.store.token(name) is not None:
             await call.registry.write(DropToken(name), actor=call.actor)
         await call.registry.write(PutToken(token), actor=call.actor)
-    return _respond(call, EdgeGrant(*_settings(call, id, ca), text, name))
+    return call.json_response(EdgeGrant(*_settings(call, id, ca), text, name), UNCACHED_WRITE)
 
 
 def _is_secret_of(call: Call, text: str, name: str) -> bool:
@@ -218,10 +218,6 @@ def _settings(call: Call, id: str, ca: str) -> tuple[str, str, str, list[MemberA
     ]
     resolver = call.app.resolver
     return ca, call.app.zone, call.app.agent.datacenter, others, resolver.ttl_max, resolver.service_ttl
-
-
-def _respond(call: Call, body: msgspec.Struct) -> web.StreamResponse:
-    return call.json_response(body, UNCACHED_WRITE)
 
 
 def _post(name: str, handler: object, body: Body, response: type) -> Route:

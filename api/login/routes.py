@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -197,27 +198,17 @@ _LOGIN: Final = Endpoint(
     permission="open",
     facts=[Fact.NEEDS_NODE, Fact.CHANGES_TOKENS],
 )
-_LIST: Final = Endpoint(
-    list_issuers, "read", topic=topics.anything, responses={200: Issuers}, permission="operate", scope="all"
-)
-_PUT: Final = Endpoint(
+_for_operators: Final = partial(Endpoint, permission="operate", scope="all")
+_LIST: Final = _for_operators(list_issuers, "read", topic=topics.anything, responses={200: Issuers})
+_PUT: Final = _for_operators(
     put_issuer,
     "write",
     body_max=limits.ISSUER_KEYS_BYTES_MAX,
     body=ISSUER,
     responses={200: IssuerView, 201: IssuerView},
-    permission="operate",
-    scope="all",
     facts=[Fact.CHANGES_TOKENS],
 )
-_DELETE: Final = Endpoint(
-    delete_issuer,
-    "write",
-    responses={200: RemovedIssuer},
-    permission="operate",
-    scope="all",
-    facts=[Fact.CHANGES_TOKENS],
-)
+_DELETE: Final = _for_operators(delete_issuer, "write", responses={200: RemovedIssuer}, facts=[Fact.CHANGES_TOKENS])
 ROUTES: Final = (
     Route.of("login", "/api/v1/login", POST=_LOGIN),
     Route.of("issuers", "/api/v1/issuers", GET=_LIST),
