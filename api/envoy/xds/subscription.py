@@ -12,7 +12,7 @@ import contextlib
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 import msgspec
 
@@ -32,9 +32,7 @@ from discovery.api.envoy.xds.routes import encode_routes
 from discovery.api.request.pagination import in_slices
 from discovery.api.schema.codec import excerpt
 from discovery.errors import InvalidInput, Overloaded
-
-if TYPE_CHECKING:
-    from discovery.api.envoy.xds.stream import Stream
+from discovery.traffic.reach import Viewpoint
 
 logger: Final = logging.getLogger(__name__)
 
@@ -49,6 +47,20 @@ class Update(msgspec.Struct, frozen=True):
     parts: list[bytes]
 
 
+class Waker(Protocol):
+    """The stream that owns a subscription."""
+
+    def wake(self) -> None:
+        """Signal that an update may be pending."""
+
+    @property
+    def viewpoint(self) -> Viewpoint | None:
+        """The current viewpoint of the client's host."""
+
+    def report_missing(self, kind: str, name: str) -> None:
+        """Log that the client requested a resource that cannot exist."""
+
+
 class EndpointSubscription:
     """A subscription to the endpoints of named services (EDS).
 
@@ -56,7 +68,7 @@ class EndpointSubscription:
         is_java: the client is grpc-java, which gets :func:`_unreachable` instead of an empty assignment.
     """
 
-    def __init__(self, cache: ResourceCache, stream: Stream, access: Access, *, is_java: bool) -> None:
+    def __init__(self, cache: ResourceCache, stream: Waker, access: Access, *, is_java: bool) -> None:
         self._is_java: Final = is_java
         self._viewpoint = stream.viewpoint
         self._cache: Final = cache
@@ -203,7 +215,7 @@ class FullStateSubscription(ABC):
 
     NEEDS_STATE = True  # nothing is sent before this node has the cluster's state
 
-    def __init__(self, cache: ResourceCache, stream: Stream, access: Access) -> None:
+    def __init__(self, cache: ResourceCache, stream: Waker, access: Access) -> None:
         self._cache: Final = cache
         self._stream: Final = stream
         self._access: Final = access
@@ -283,7 +295,7 @@ class ClusterSubscription(FullStateSubscription):
     For a client that uses the generated routes, a wildcard includes the clusters of the gRPC routes.
     """
 
-    def __init__(self, cache: ResourceCache, stream: Stream, access: Access, options: ClusterOptions) -> None:
+    def __init__(self, cache: ResourceCache, stream: Waker, access: Access, options: ClusterOptions) -> None:
         super().__init__(cache, stream, access)
         self._options: Final = options
         self._all: Final = cache.subscribe_clusters(options, self)
@@ -349,7 +361,7 @@ class ClusterSubscription(FullStateSubscription):
 class RouteSubscription(FullStateSubscription):
     """A subscription to the one route configuration, with the services that the client may read."""
 
-    def __init__(self, cache: ResourceCache, stream: Stream, access: Access) -> None:
+    def __init__(self, cache: ResourceCache, stream: Waker, access: Access) -> None:
         super().__init__(cache, stream, access)
         self._is_requested = False
 
@@ -379,7 +391,7 @@ class RouteSubscription(FullStateSubscription):
 class ListenerSubscription(FullStateSubscription):
     """A subscription to the listeners of gRPC targets. A wildcard selects none, so that Envoy opens no port."""
 
-    def __init__(self, cache: ResourceCache, stream: Stream, access: Access) -> None:
+    def __init__(self, cache: ResourceCache, stream: Waker, access: Access) -> None:
         super().__init__(cache, stream, access)
         self._targets: dict[str, Target] = {}
         self._contested: Final[dict[str, Resource]] = {}
