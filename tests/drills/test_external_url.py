@@ -27,9 +27,12 @@ def start_balancer(machine, port, nodes):
 
 
 def cut(machine, others):
-    """Drop all packets from other machines, so that connections to them time out."""
+    """Drop all packets from other machines, so that connections to them time out.
+
+    It stands for the network between them. `status` would take rules at the hook `input` for the host's firewall.
+    """
     addresses = ", ".join(other.address for other in others)
-    chain = f"chain input {{ type filter hook input priority 0; ip saddr {{ {addresses} }} drop; }}"
+    chain = f"chain cut {{ type filter hook prerouting priority 0; ip saddr {{ {addresses} }} drop; }}"
     machine.output(f"nft 'table ip cut {{ {chain}; }}'")
 
 
