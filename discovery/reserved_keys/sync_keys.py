@@ -116,7 +116,7 @@ def stale_key(sync: str) -> str:
 
 def decode_stale(value: bytes) -> Stale | None:
     """Return the value of a stale key, or ``None`` if no sync wrote it."""
-    return _decode(value, Stale)
+    return decode(value, Stale)
 
 
 def current_report(replicas: Sequence[bytes]) -> ExportReport:
@@ -124,7 +124,7 @@ def current_report(replicas: Sequence[bytes]) -> ExportReport:
     instances: dict[str, int] = {}
     warnings: set[str] = set()
     for value in reversed(replicas):
-        replica = _decode(value, _Replica)
+        replica = decode(value, _Replica)
         report = None if replica is None else replica.report
         if report is not None and any(namespace not in instances for namespace, _ in report.instances):
             instances = dict(report.instances) | instances
@@ -134,7 +134,7 @@ def current_report(replicas: Sequence[bytes]) -> ExportReport:
 
 def connected_problem(value: bytes) -> str | None:
     """Return the problem in a ``connected`` key, which may be empty, or ``None`` if the replica follows only parts."""
-    return _decode(value, str) if value else ""
+    return decode(value, str) if value else ""
 
 
 def site_sync(site: str) -> str:
@@ -183,10 +183,11 @@ def encode_claim(settings: ManagedSettings) -> bytes:
 
 def decode_claim(value: bytes) -> ManagedSettings | None:
     """Return the settings in a claim, or ``None`` if it holds none, like the empty claims of earlier versions."""
-    return _decode(value, ManagedSettings)
+    return decode(value, ManagedSettings)
 
 
-def _decode(value: bytes, kind: type[_T]) -> _T | None:
+def decode(value: bytes, kind: type[_T]) -> _T | None:
+    """Return the value of a key, or ``None`` if no sync wrote it."""
     try:
         return msgspec.json.decode(value, type=kind)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):

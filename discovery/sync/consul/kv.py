@@ -89,7 +89,6 @@ class _Change(NamedTuple):
 _entries_decoder: Final = msgspec.json.Decoder(list[_Entry])
 _results_decoder: Final = msgspec.json.Decoder(_Results)
 _bool_decoder: Final = msgspec.json.Decoder(bool)
-_base_decoder: Final = msgspec.json.Decoder(Base)
 
 
 class KeyMirror:
@@ -199,11 +198,8 @@ class _Pass:
     def _read_bases(self, prefixes: tuple[str, ...]) -> dict[str, tuple[Base, int]]:
         bases = {}
         for item in self._registry.items(f"kv/{self._bases}", "items", prefix="true"):
-            try:
-                base = _base_decoder.decode(base64.b64decode(item["value_base64"]))
-            except ValueError:  # not written by a sync
-                continue
-            if base.key.startswith(prefixes):
+            base = sync_keys.decode(base64.b64decode(item["value_base64"]), Base)
+            if base is not None and base.key.startswith(prefixes):
                 bases[base.key] = base, item["revision"]
         return bases
 

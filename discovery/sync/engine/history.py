@@ -6,7 +6,6 @@ lasts as long as the record, and all replicas share it. :func:`.takeover.advance
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import itertools
 import logging
@@ -16,6 +15,7 @@ from urllib.parse import quote
 
 import msgspec
 
+from discovery.reserved_keys import sync_keys
 from discovery.sync.engine import takeover
 from discovery.sync.engine.model import Key
 from discovery.sync.engine.registry import PermanentError, TemporaryError
@@ -24,8 +24,6 @@ from discovery.sync.engine.source import ReplicaContext
 logger: Final = logging.getLogger(__name__)
 
 SAVED_MAX: Final = 100  # keys written per poll
-
-_decode: Final = msgspec.json.Decoder(takeover.History).decode
 
 
 class TakeoverHistories:
@@ -68,11 +66,9 @@ class TakeoverHistories:
         observer = self._context.observer
         changed, observer.changed_takeovers = sorted(observer.changed_takeovers), set()
         for name in changed:
-            history = None
-            with contextlib.suppress(KeyError, ValueError, RecursionError):  # deleted, or not written by a sync
-                history = _decode(self._stored[name][1])
+            _, value = self._stored.get(name, (0, b""))
             self._unsaved.pop(name, None)
-            self._set(*name, history)
+            self._set(*name, sync_keys.decode(value, takeover.History))
         return changed
 
     def update(self, key: Key, records: Iterable[tuple[str, bytes | None, Sequence[takeover.Native]]]) -> None:

@@ -181,28 +181,23 @@ class Observer:
             elif key == sync_keys.stale_key(self._owner.sync):
                 self.stale = sync_keys.decode_stale(base64.b64decode(item["value_base64"])) or _UNDATED
             elif key == f"{self._owner.prefix}{sync_keys.SOURCE}":
-                self._set_source(base64.b64decode(item["value_base64"]), item["revision"])
+                self.source = sync_keys.decode(base64.b64decode(item["value_base64"]), SourceIdentity)
+                self.source_revision = item["revision"]
         self._set_replicas(self._state_keys.values())
 
-    def _set_source(self, value: bytes, revision: int) -> None:
-        self.source_revision = revision
-        with contextlib.suppress(ValueError, msgspec.DecodeError):  # not written by a sync
-            self.source = msgspec.json.decode(value, type=SourceIdentity)
-
-    def _add_follower(self, lease: str, parts: bytes) -> None:
-        if (problem := sync_keys.connected_problem(parts)) is not None:
+    def _add_follower(self, lease: str, value: bytes) -> None:
+        if (problem := sync_keys.connected_problem(value)) is not None:
             self.connected[lease] = problem
-            return
-        with contextlib.suppress(ValueError, msgspec.DecodeError):  # not written by a sync
-            self.partial[lease] = msgspec.json.decode(parts, type=frozenset[str])
+        elif (parts := sync_keys.decode(value, frozenset[str])) is not None:
+            self.partial[lease] = parts
 
     def _set_replicas(self, items: Iterable[Any]) -> None:
         replicas: dict[str, Coverage] = {}
         for item in items:
             owner, kind, name = sync_keys.split(item["key"])
-            if (owner, kind) == (self._owner.name, sync_keys.REPLICA) and item["lease"]:
-                with contextlib.suppress(ValueError, msgspec.DecodeError):  # not written by a sync
-                    replicas[name] = msgspec.json.decode(base64.b64decode(item["value_base64"]), type=Coverage)
+            is_replica = (owner, kind) == (self._owner.name, sync_keys.REPLICA) and item["lease"]
+            if is_replica and (coverage := sync_keys.decode(base64.b64decode(item["value_base64"]), Coverage)):
+                replicas[name] = coverage
         self.replicas = replicas
 
     def _read_events(self) -> None:

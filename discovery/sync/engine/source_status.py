@@ -64,11 +64,9 @@ def read_identity(registry: RegistryClient) -> SourceIdentity | None:
     try:
         path = f"kv/{registry.owner.prefix}{sync_keys.SOURCE}?consistency=strong"
         response = registry.request("GET", path, allow=(404,))
-        return msgspec.json.decode(response.body, type=SourceIdentity) if response.ok else None
     except (TemporaryError, PermanentError) as error:
         raise SourceUnavailable(f"cannot read the identity of the source from the registry: {error}") from error
-    except (ValueError, msgspec.DecodeError):  # not written by a sync
-        return None
+    return sync_keys.decode(response.body, SourceIdentity) if response.ok else None
 
 
 class SourceClaim:

@@ -7,10 +7,7 @@ expired. They do not leave the work to it, because it may have died.
 from __future__ import annotations
 
 import base64
-import contextlib
 from http import HTTPStatus
-
-import msgspec
 
 from discovery.client.protocol import path, with_query
 from discovery.reserved_keys import sync_keys
@@ -30,10 +27,5 @@ def common_layout(remote: Remote, url: str, owner: Owner, namespace: str) -> int
         raise rejection(response)
     with parsing(url):
         values = [base64.b64decode(item["value_base64"]) for item in response.json()["items"] if item["lease"]]
-    layout = LAYOUT
-    for value in values:
-        with contextlib.suppress(ValueError, msgspec.DecodeError):  # not written by a sync
-            replica = msgspec.json.decode(value, type=Coverage)
-            if replica.includes(namespace):
-                layout = min(layout, replica.layout)
-    return layout
+    replicas = filter(None, (sync_keys.decode(value, Coverage) for value in values))
+    return min([LAYOUT, *(replica.layout for replica in replicas if replica.includes(namespace))])
