@@ -7,7 +7,6 @@ that lags. Reading needs only ``read:NAMESPACE``.
 from __future__ import annotations
 
 import contextlib
-import queue
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -24,6 +23,7 @@ from discovery.client.service_state import parse_default_min_healthy
 from discovery.retry.server_list import ServerList
 from discovery.security import client_tls
 from discovery.sync.engine.model import SourceUnavailable
+from discovery.system import threads
 from discovery.text import printable
 
 TIMEOUT_S: Final = 2.0  # longer than an election
@@ -236,24 +236,18 @@ def _results(urls: Sequence[str], attempt: Callable[[str], T]) -> Iterator[T]:
     Raises:
         SourceUnavailable: all attempts failed.
     """
-    outcomes: queue.SimpleQueue[T | Exception] = queue.SimpleQueue()
 
-    def run(url: str) -> None:
+    def run(url: str) -> T | SourceUnavailable:
         try:
-            outcomes.put(attempt(url))
-        except Exception as error:  # the caller's thread raises it
-            outcomes.put(error)
+            return attempt(url)
+        except SourceUnavailable as error:
+            return error
 
-    for url in urls:
-        threading.Thread(target=run, args=(url,), name="select-server", daemon=True).start()
     reasons = []
-    for _ in urls:
-        outcome = outcomes.get()
-        if not isinstance(outcome, Exception):
-            yield outcome
-        elif isinstance(outcome, SourceUnavailable):
+    for outcome in threads.as_completed(run, urls):
+        if isinstance(outcome, SourceUnavailable):
             reasons.append(str(outcome))
         else:
-            raise outcome
+            yield outcome
     if len(reasons) == len(urls):
         raise SourceUnavailable("; ".join(sorted(set(reasons))))

@@ -9,7 +9,7 @@ import http.client
 import json
 import queue
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from typing import Any, Final
 from urllib.parse import quote, urlencode
 
@@ -108,7 +108,6 @@ class _Written(msgspec.Struct, gc=False):
 _decode_results: Final = msgspec.json.Decoder(_Results).decode
 _decode_written: Final = msgspec.json.Decoder(_Written).decode
 decode_events: Final = msgspec.json.Decoder(_Events).decode
-_Outcome = Response | TemporaryError
 
 
 class RequestPool:
@@ -121,17 +120,28 @@ class RequestPool:
         for client in self._clients:
             self._idle.put(client)
 
-    def map(self, send: Callable[[Client, str], _Outcome], paths: Iterable[str]) -> list[_Outcome]:
-        """Call ``send`` with a client for each path, and return the results in order."""
+    def map(self, send: Callable[[Client, str], Response], paths: Iterable[str]) -> Iterator[Response]:
+        """Call ``send`` with a client for each path, wait for all calls, and return the results in order.
 
-        def call(path: str) -> _Outcome:
+        After a TemporaryError, no further call starts, and the result raises that error.
+        """
+        failures: list[TemporaryError] = []
+
+        def call(path: str) -> Response:
+            if failures:
+                raise failures[0]
             client = self._idle.get()
             try:
                 return send(client, path)
+            except TemporaryError as error:
+                failures.append(error)
+                raise
             finally:
                 self._idle.put(client)
 
-        return list(self._executor.map(call, paths))
+        calls = [self._executor.submit(call, path) for path in paths]
+        wait(calls)
+        return (each.result() for each in calls)
 
     def disconnect(self) -> None:
         """Close the connections. They are opened again when needed."""
@@ -165,40 +175,23 @@ class RegistryClient:
             return response
         raise _error(method, path, response)
 
-    def _send_all(
-        self, method: str, paths: Sequence[str], keep_alive: Callable[[], object]
-    ) -> Iterator[tuple[str, Response]]:
-        """Send requests without a body, and yield each path with its response. Raises TemporaryError."""
-        for start in range(0, len(paths), bulk.ITEMS_MAX):
-            keep_alive()
-            chunk = paths[start : start + bulk.ITEMS_MAX]
-            for path, outcome in zip(chunk, self._send_chunk(method, chunk, keep_alive), strict=True):
-                if isinstance(outcome, TemporaryError):
-                    raise outcome
-                yield path, outcome
+    def _send_all(self, method: str, paths: Sequence[str], keep_alive: Callable[[], object]) -> Iterator[Response]:
+        """Send requests without a body, concurrently if possible, and yield the responses. Raises TemporaryError."""
 
-    def _send_chunk(self, method: str, paths: Sequence[str], keep_alive: Callable[[], object]) -> list[_Outcome]:
-        """Send requests, concurrently if possible. After one has failed temporarily, the rest get its error."""
-        failures: list[TemporaryError] = []
-
-        def send(client: Client, path: str) -> _Outcome:
-            try:
-                response = failures[0] if failures else _send(client, method, API + path, None)
-            except TemporaryError as error:
-                response = error
-            if isinstance(response, Response) and _is_temporary(response):
-                response = TemporaryError(str(_error(method, path, response)))
-            if isinstance(response, TemporaryError) and not failures:
-                failures.append(response)
+        def send(client: Client, path: str) -> Response:
+            response = _send(client, method, API + path, None)
+            if _is_temporary(response):
+                raise _error(method, path, response)
             return response
 
-        if self._pool is not None and len(paths) > 1:
-            return self._pool.map(send, paths)
-        outcomes = []
-        for path in paths:
+        if self._pool is None or len(paths) == 1:
+            for path in paths:
+                keep_alive()
+                yield send(self._client, path)
+            return
+        for start in range(0, len(paths), bulk.ITEMS_MAX):
             keep_alive()
-            outcomes.append(send(self._client, path))
-        return outcomes
+            yield from self._pool.map(send, paths[start : start + bulk.ITEMS_MAX])
 
     def items(self, path: str, name: str, **query: str) -> Iterator[Any]:
         """Yield the items of a paginated, linearizable list from the field ``name`` of each page."""
@@ -264,7 +257,7 @@ class RegistryClient:
     def get_instances(self, key: Key, ids: Sequence[str], keep_alive: Callable[[], object]) -> Iterator[Any]:
         """Yield each of these instances, or ``None`` if it does not exist."""
         paths = [f"{_instance_path(key, id)}?consistency=strong" for id in ids]
-        for path, response in self._send_all("GET", paths, keep_alive):
+        for path, response in zip(paths, self._send_all("GET", paths, keep_alive), strict=True):
             if not response.ok and response.status != 404:
                 raise _error("GET", path, response)
             yield response.json() if response.ok else None
@@ -324,7 +317,7 @@ class RegistryClient:
     ) -> Iterator[WriteResult]:
         """Deregister instances concurrently, and yield the result of each. Raises TemporaryError."""
         paths = [f"{_instance_path(delete.key, delete.id)}?if_revision={delete.revision}" for delete in deletes]
-        for path, response in self._send_all("DELETE", paths, keep_alive):
+        for path, response in zip(paths, self._send_all("DELETE", paths, keep_alive), strict=True):
             yield 0 if response.ok else _error("DELETE", path, response)
 
     def set_claim(self, key: Key, settings: ManagedSettings | None, revision: int) -> int:

@@ -33,31 +33,29 @@ def start_loop(
     Args:
         on_failure: receives the reason why ``loop`` ended, and returns whether that is new and should be logged.
     """
-    thread = threading.Thread(target=_supervise, args=(name, loop, on_failure, stopped), name=name, daemon=True)
+
+    def supervise() -> None:
+        failures = 0
+        while not stopped.is_set():
+            started_at = time.monotonic()
+            bug: BaseException | None = None
+            try:
+                loop()
+                reason = "internal error: it stopped without a reason"
+            except _EXPECTED as error:
+                reason = str(error)
+            except BaseException as error:  # a thread gets no KeyboardInterrupt, and SystemExit would end it silently
+                reason, bug = f"internal error: {type(error).__name__}: {error}", error
+            if stopped.is_set():
+                return
+            if on_failure(reason := excerpt(reason)):
+                logger.warning("cannot follow %s: %s; retrying", excerpt(name), reason, exc_info=bug)
+            failures = failures + 1 if time.monotonic() - started_at < STABLE_S else 1
+            stopped.wait(retry_delay_s(failures, RESTART_S_MAX))
+
+    thread = threading.Thread(target=supervise, name=name, daemon=True)
     thread.start()
     return thread
-
-
-def _supervise(
-    name: str, loop: Callable[[], None], on_failure: Callable[[str], bool], stopped: threading.Event
-) -> None:
-    failures = 0
-    while not stopped.is_set():
-        started_at = time.monotonic()
-        bug: BaseException | None = None
-        try:
-            loop()
-            reason = "internal error: it stopped without a reason"
-        except _EXPECTED as error:
-            reason = str(error)
-        except BaseException as error:  # a thread gets no KeyboardInterrupt, and SystemExit would end it silently
-            reason, bug = f"internal error: {type(error).__name__}: {error}", error
-        if stopped.is_set():
-            return
-        if on_failure(reason := excerpt(reason)):
-            logger.warning("cannot follow %s: %s; retrying", excerpt(name), reason, exc_info=bug)
-        failures = failures + 1 if time.monotonic() - started_at < STABLE_S else 1
-        stopped.wait(retry_delay_s(failures, RESTART_S_MAX))
 
 
 class Task(Protocol):
