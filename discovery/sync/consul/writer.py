@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from http import HTTPStatus
 from typing import Final
 
@@ -42,10 +42,6 @@ class _Outcome(msgspec.Struct, rename="pascal"):
 
 
 _OUTCOME: Final = msgspec.json.Decoder(_Outcome)
-
-
-class _Conflict(Exception):
-    """Another writer has changed an entry since it was read."""
 
 
 class _Rejected(Exception):
@@ -139,8 +135,6 @@ class _Transactions:
         """Send one change. If Consul refuses it, add the reason to ``problems`` and return false."""
         try:
             self._commit(change.operations)
-        except _Conflict:
-            pass
         except _Rejected as error:
             problems.append(f"Consul refused to write {change.target}: {error}")
             return False
@@ -151,8 +145,6 @@ class _Transactions:
         operations = [operation for change in changes for operation in change.operations]
         try:
             outcome = self._commit([copies.write_node(node, indexes.get(node.node, 0)), *operations])
-        except _Conflict:
-            return True
         except _Rejected as error:
             if len(changes) == 1:
                 problems.append(f"Consul refused to write {changes[0].target}: {error}")
@@ -165,6 +157,7 @@ class _Transactions:
         return True
 
     def _commit(self, operations: Sequence[Operation]) -> _Outcome:
+        """Run a transaction. It has no results if another writer was first, which the next pass sees."""
         try:
             response = self._client.request("PUT", "/v1/txn", body=operations, accept=[HTTPStatus.CONFLICT])
         except RequestFailed as error:
@@ -174,7 +167,7 @@ class _Transactions:
         outcome = response.decode(_OUTCOME)
         reasons = [str(error.get("What", "")) for error in outcome.errors or ()]
         if any("index is stale" in reason for reason in reasons):
-            raise _Conflict
+            return _Outcome()
         if reasons:
             raise _Rejected(reasons[0])
         return outcome
@@ -189,18 +182,15 @@ class CatalogWriter:
 
     name: Final = "the copy in Consul"
 
-    def __init__(
-        self, client: ConsulClient, remote: Remote, selection: Selection, clock: Callable[[], float] = time.monotonic
-    ) -> None:
+    def __init__(self, client: ConsulClient, remote: Remote, selection: Selection) -> None:
         self._client = client
         self._remote = remote
         self._selection = selection
-        self._clock = clock
         self._changes = _Changes()
         self._follower: threading.Thread | None = None
         self._desired: dict[str, dict[Place, Copy]] = {}
         self._pending: set[str] = set()
-        self._refresh_at = clock() + REFRESH_INTERVAL_S
+        self._refresh_at = time.monotonic() + REFRESH_INTERVAL_S
         self._stale_mark = (0, 0.0)  # the index of the stale node, and when this replica first saw it
 
     def run(self, context: TaskContext) -> None:
@@ -223,17 +213,17 @@ class CatalogWriter:
 
     def _wait(self, stopped: threading.Event) -> None:
         """Wait for a change in the registry, or for the next comparison."""
-        deadline = self._clock() + VERIFY_INTERVAL_S
+        deadline = time.monotonic() + VERIFY_INTERVAL_S
         stopped.wait(PASS_GAP_S)
-        while not stopped.is_set() and self._clock() < deadline and not self._changes.wakeup.wait(PASS_GAP_S):
+        while not stopped.is_set() and time.monotonic() < deadline and not self._changes.wakeup.wait(PASS_GAP_S):
             pass
         self._changes.wakeup.clear()
 
     def _converge(self, consul: _Transactions, context: TaskContext) -> list[str]:
         """Repeat passes until one has nothing to write, and return the problems."""
-        if self._clock() >= self._refresh_at:
+        if time.monotonic() >= self._refresh_at:
             self._pending.update(self._desired)
-            self._refresh_at = self._clock() + REFRESH_INTERVAL_S
+            self._refresh_at = time.monotonic() + REFRESH_INTERVAL_S
         changes = 0
         for _ in range(CONFLICTS_MAX):
             self._pending |= (changed := self._changes.take())
@@ -273,8 +263,8 @@ class CatalogWriter:
         catalog, node, problems = consul.read(), copies.stale_node(consul.sync), list[str]()
         index = catalog.indexes.get(node.node, 0)
         if index != self._stale_mark[0]:
-            self._stale_mark = index, self._clock()
-        if index and self._clock() - self._stale_mark[1] >= context.settings.keep_stale_s:
+            self._stale_mark = index, time.monotonic()
+        if index and time.monotonic() - self._stale_mark[1] >= context.settings.keep_stale_s:
             return consul.apply(catalog, {label: {} for label in catalog.copies})[1]
         if not index and catalog.copies and context.may_write("consul-mark-stale", node.node):
             consul.send(Change("consul-mark-stale", node.node, [copies.write_node(node, 0)]), problems)
