@@ -112,6 +112,25 @@ class SourceHealth(msgspec.Struct, frozen=True):
     problem: str = ""
 
 
+class WatchStatus(msgspec.Struct):
+    """The state of one part of a source, such as one resource in one namespace.
+
+    Attributes:
+        namespace: ``""`` for all.
+        connected: the part was listed, a watch was accepted, and no request has failed since.
+        last_success: Unix time of the last list, event or completed watch, or ``None`` before the first list.
+        errors, lists, skipped: the numbers of failed requests, complete lists, and entries that could not be decoded.
+    """
+
+    resource: str
+    namespace: str = ""
+    connected: bool = False
+    last_success: float | None = None
+    errors: int = 0
+    lists: int = 0
+    skipped: int = 0
+
+
 class DesiredState(msgspec.Struct, frozen=True):
     """The desired state of one service in the registry.
 

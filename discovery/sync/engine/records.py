@@ -16,16 +16,7 @@ from discovery.api.schema import requests, views
 from discovery.errors import RegistryError
 from discovery.model import OWN_SERVICE, InstanceRecord
 from discovery.sync.engine.adapter import Entry, Malformed, Record, Unreadable
-from discovery.sync.engine.model import (
-    Key,
-    Outage,
-    Owner,
-    excerpt,
-    mirrored_body,
-    pack,
-    unpack,
-)
-from discovery.sync.engine.telemetry import WatchStatus
+from discovery.sync.engine.model import Key, Outage, Owner, WatchStatus, excerpt, mirrored_body, pack, unpack
 from discovery.sync.engine.work_queue import WorkQueue
 
 logger: Final = logging.getLogger(__name__)

@@ -7,28 +7,15 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
 
-import msgspec
 from prometheus_client import CollectorRegistry, Counter, Gauge
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
-from discovery.sync.engine.model import Key, Outage, excerpt
+from discovery.sync.engine.model import Key, Outage, WatchStatus, excerpt
 from discovery.sync.engine.takeover import Outcome
 
 logger: Final = logging.getLogger(__name__)
 
 STALL_S_MAX: Final = 120.0  # far longer than one request to every server
-
-
-class WatchStatus(msgspec.Struct):
-    """The state of one part of a source. ``last_success`` is a Unix time, and the fields after it are counters."""
-
-    resource: str
-    namespace: str = ""
-    connected: bool = False
-    last_success: float | None = None
-    errors: int = 0
-    lists: int = 0
-    skipped: int = 0
 
 
 def watch_metrics(statuses: Iterable[WatchStatus]) -> Iterator[Metric]:

@@ -10,6 +10,8 @@ from typing import Final, Literal
 
 import msgspec
 
+from discovery.sync.engine.model import WatchStatus
+
 SERVICE_NAME_LABEL: Final = "kubernetes.io/service-name"
 """The label of an EndpointSlice that names its Service."""
 REGISTRY_LABEL: Final = "discovery/registry"
@@ -59,6 +61,15 @@ class Metadata(_Object, frozen=True):
         return self.annotations == own and bool((self.labels or {}).get(REGISTRY_LABEL))
 
 
+class _Named(_Object, frozen=True):
+    metadata: Metadata
+
+    @property
+    def key(self) -> tuple[str, str]:
+        """Namespace and name."""
+        return self.metadata.namespace, self.metadata.name
+
+
 class ServicePort(_Object, frozen=True):
     """A port of a Service. The protocol is SCTP, TCP or UDP."""
 
@@ -98,10 +109,9 @@ class ServiceStatus(_Object, frozen=True):
     load_balancer: LoadBalancer | None = None
 
 
-class Service(_Object, frozen=True):
+class Service(_Named, frozen=True):
     """core/v1 Service."""
 
-    metadata: Metadata
     spec: ServiceSpec = ServiceSpec()
     status: ServiceStatus | None = None
 
@@ -109,11 +119,6 @@ class Service(_Object, frozen=True):
     def is_exported(self) -> bool:
         """Whether it belongs to the export of any registry. With a selector, it is the user's."""
         return self.metadata.is_marked("Service") and not self.spec.selector
-
-    @property
-    def key(self) -> tuple[str, str]:
-        """Namespace and name."""
-        return self.metadata.namespace, self.metadata.name
 
 
 class Conditions(_Object, frozen=True):
@@ -151,10 +156,9 @@ class EndpointPort(_Object, frozen=True):
     protocol: str | None = None
 
 
-class EndpointSlice(_Object, frozen=True):
+class EndpointSlice(_Named, frozen=True):
     """discovery.k8s.io/v1 EndpointSlice."""
 
-    metadata: Metadata
     address_type: str = "IPv4"
     endpoints: tuple[Endpoint, ...] | None = None
     ports: tuple[EndpointPort, ...] | None = None
@@ -163,11 +167,6 @@ class EndpointSlice(_Object, frozen=True):
     def is_exported(self) -> bool:
         """Whether it belongs to the export of any registry."""
         return self.metadata.is_marked("EndpointSlice")
-
-    @property
-    def key(self) -> tuple[str, str]:
-        """Namespace and name."""
-        return self.metadata.namespace, self.metadata.name
 
     @property
     def service(self) -> tuple[str, str] | None:
@@ -185,28 +184,15 @@ for _type in TYPES.values():
     msgspec.json.Decoder(_type)  # prepares the type; its first use is not thread-safe
 
 
-class ReflectorStatus(msgspec.Struct, frozen=True):
+class ReflectorStatus(WatchStatus):
     """The state of the mirror of one resource in one namespace.
 
     Attributes:
-        namespace: ``""`` for all.
-        connected: the objects were listed, a watch was accepted, and no request has failed since.
         forbidden: the last list request was answered with 403.
-        last_success: Unix time of the last list, event or completed watch, or ``None`` before the first list.
         error: the reason why it is not connected, without secrets; otherwise, and before the first failure, ``""``.
-        errors: the number of failed requests.
-        lists: the number of complete lists.
-        skipped: the number of times that an object could not be decoded.
         missing: the last list request showed that the CRD of the resource is not installed.
     """
 
-    resource: Resource
-    namespace: str
-    connected: bool = False
     forbidden: bool = False
-    last_success: float | None = None
     error: str = ""
-    errors: int = 0
-    lists: int = 0
-    skipped: int = 0
     missing: bool = False

@@ -29,7 +29,7 @@ from discovery.sync.engine.model import (
 )
 from discovery.sync.engine.plan import NEWEST_CLAIM
 from discovery.sync.engine.source import Comparison, ReplicaContext, Source, States
-from discovery.sync.engine.telemetry import WatchStatus, log_incomplete_takeover, watch_metrics
+from discovery.sync.engine.telemetry import log_incomplete_takeover, watch_metrics
 from discovery.sync.engine.trust import RECHECK_S
 from discovery.sync.kubernetes.convert import AnswerMode, desired_state, located
 from discovery.sync.kubernetes.objects import EndpointSlice, Object, ReflectorStatus, Resource, Service
@@ -295,9 +295,7 @@ class KubernetesSource(Source):
 
     def collect(self) -> Iterator[Metric]:
         """Return the metrics of the watches."""
-        return watch_metrics(
-            msgspec.convert(status, WatchStatus, from_attributes=True) for status in self._cluster.statuses()
-        )
+        return watch_metrics(self._cluster.statuses())
 
 
 class ServiceComparison(Comparison):
