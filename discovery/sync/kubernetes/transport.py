@@ -95,6 +95,8 @@ class Transport:
     def __init__(self, config: ApiConfig) -> None:
         self._config = config
         self._ca = config.ca
+        headers = [("Accept", _ACCEPT), ("User-Agent", f"discovery/{__version__}"), *config.headers]
+        self._headers = [(name.encode(), value.encode()) for name, value in headers]
 
     def request(
         self, method: str, path: str, timeout_s: float, params: Mapping[str, str] | None = None, body: object = None
@@ -108,7 +110,12 @@ class Transport:
         self, method: str, path: str, timeout_s: float, params: Mapping[str, str] | None = None, body: object = None
     ) -> Iterator[Iterator[bytes]]:
         """Send a request, and provide the chunks of the response. After 401, repeat it once with new credentials."""
-        request = httpx2.Request(method, self._config.url.rstrip("/") + path, params=params, json=body)
+        url = self._config.url.rstrip("/") + path
+        request = httpx2.Request(method, url, params=params, json=body, headers=self._headers)
+        request.extensions["timeout"] = httpx2.Timeout(CONNECT_S_MAX, read=timeout_s).as_dict()
+        if self._config.server_name:
+            request.extensions["sni_hostname"] = self._config.server_name
+
         credential = self._config.credentials.get()
         with contextlib.ExitStack() as cleanup:
             try:
@@ -139,7 +146,10 @@ class Transport:
             socket_options=_SOCKET_OPTIONS,
         )
         cleanup.enter_context(connection)
-        response = connection.handle_request(self._prepare(request, credential, timeout_s))
+        request.headers.pop("Authorization", None)  # that of a rejected attempt
+        if credential.token:
+            request.headers["Authorization"] = f"Bearer {credential.token}"
+        response = connection.handle_request(request)
         cleanup.callback(response.close)
         chunks = _with_deadline(response.iter_raw(), timeout_s)
         if not response.is_success:
@@ -147,23 +157,6 @@ class Transport:
             message = _error_message(body, credential) or httpx2.codes.get_reason_phrase(response.status_code)
             raise ApiServerError(f"the API server returned {response.status_code}: {message}", response.status_code)
         return chunks
-
-    def _prepare(self, request: httpx2.Request, credential: Credential, timeout_s: float) -> httpx2.Request:
-        headers = [("Accept", _ACCEPT), ("User-Agent", f"discovery/{__version__}"), *self._config.headers]
-        if request.content:
-            headers.append(("Content-Type", "application/json"))
-        if credential.token:
-            headers.append(("Authorization", f"Bearer {credential.token}"))
-        extensions: dict[str, object] = {"timeout": httpx2.Timeout(CONNECT_S_MAX, read=timeout_s).as_dict()}
-        if self._config.server_name:
-            extensions["sni_hostname"] = self._config.server_name
-        return httpx2.Request(
-            request.method,
-            request.url,
-            headers=[(name.encode(), value.encode()) for name, value in headers],
-            content=request.content,
-            extensions=extensions,
-        )
 
 
 def _with_deadline(chunks: Iterable[bytes], timeout_s: float) -> Iterator[bytes]:
