@@ -7,6 +7,7 @@ that neither a restart nor a takeover changes it, unless the subject has to *pro
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import dataclass, field
 from typing import Final
 
 import msgspec
@@ -65,6 +66,7 @@ class Health(msgspec.Struct, frozen=True, gc=False):
         return ("warning" if self.warning else "passing") if self.passing else "critical"
 
 
+@dataclass(slots=True, eq=False)
 class _Subject:
     """The state that all subjects share.
 
@@ -80,32 +82,20 @@ class _Subject:
         unsettled: an evaluation of the stored record has asked for a change, which may still arrive.
     """
 
-    __slots__ = (
-        "checks",
-        "declared_as",
-        "failing_since_s",
-        "generation",
-        "hash",
-        "health",
-        "home",
-        "key",
-        "owner",
-        "pinned",
-        "unsettled",
-    )
+    key: Key
+    owner: tuple[str, str]
+    home: str
+    checks: tuple[Check, ...]
+    pinned: bool = False
+    declared_as: Key | None = None
+    hash: int = field(init=False)
+    generation: int = 0
+    health: list[Health] = field(default_factory=list)
+    failing_since_s: float | None = None
+    unsettled: bool = False
 
-    def __init__(self, key: Key, owner: tuple[str, str], home: str, checks: tuple[Check, ...]) -> None:
-        self.key = key
-        self.owner = owner
-        self.home = home
-        self.checks = checks
-        self.pinned = False
-        self.declared_as: Key | None = None
-        self.hash = instance_hash(*key)
-        self.generation = 0
-        self.health: list[Health] = []
-        self.failing_since_s: float | None = None
-        self.unsettled = False
+    def __post_init__(self) -> None:
+        self.hash = instance_hash(*self.key)
 
     def _note_failure(self, now: float) -> None:
         if not any(health.failed(check) for health, check in zip(self.health, self.checks, strict=True)):

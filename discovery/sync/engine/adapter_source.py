@@ -418,7 +418,7 @@ class Foreign(msgspec.Struct, frozen=True, gc=False):
     native: takeover.Native | None
 
 
-class ServiceCopy:
+class ServiceCopy(msgspec.Struct):
     """The instances of one service.
 
     Attributes:
@@ -429,17 +429,14 @@ class ServiceCopy:
         changed_ids, changed_marks: what other writers have changed. The reader clears them.
     """
 
-    __slots__ = ("changed_ids", "changed_marks", "foreign", "loaded", "marks", "outdated", "own", "warnings")
-
-    def __init__(self) -> None:
-        self.loaded = True
-        self.own: dict[str, Own] = {}
-        self.foreign: dict[str, Foreign] = {}
-        self.marks: dict[takeover.Mark, set[takeover.Native]] = {}
-        self.warnings: dict[str, takeover.Outcome] = {}
-        self.outdated: set[str] = set()
-        self.changed_ids: set[str] = set()
-        self.changed_marks: set[takeover.Mark] = set()
+    loaded: bool = True
+    own: dict[str, Own] = {}
+    foreign: dict[str, Foreign] = {}
+    marks: dict[takeover.Mark, set[takeover.Native]] = {}
+    warnings: dict[str, takeover.Outcome] = {}
+    outdated: set[str] = set()
+    changed_ids: set[str] = set()
+    changed_marks: set[takeover.Mark] = set()
 
     def store(self, id: str, instance: Own | Foreign | None) -> None:
         """Record what another writer has done to an instance."""

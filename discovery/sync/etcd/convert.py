@@ -138,15 +138,12 @@ class _Stored(msgspec.Struct, frozen=True, gc=False):
     group: str = ""
 
 
-class _Service:
+class _Service(msgspec.Struct):
     """The keys below the name of one service, or the key of that name."""
 
-    __slots__ = ("context", "counts", "keys")
-
-    def __init__(self) -> None:
-        self.keys: dict[str, _Stored] = {}
-        self.counts: Counter[tuple[int, bool, str]] = Counter()
-        self.context = _Context()
+    keys: dict[str, _Stored] = {}
+    counts: Counter[tuple[int, bool, str]] = msgspec.field(default_factory=Counter)
+    context: _Context = _Context()
 
     def store(self, path: str, new: _Stored | None) -> None:
         """Store or delete a key."""
