@@ -7,7 +7,7 @@ import contextlib
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from discovery.drill.cluster import ClusterError, TargetCluster
@@ -15,8 +15,8 @@ from discovery.drill.expiry_workload import SERVICE_PREFIX, ExpiringGroup, exemp
 from discovery.drill.faults import Fault, FaultInjector, InjectionError, confirm
 from discovery.drill.plan import UNDO, Plan
 from discovery.drill.real_services import RealServices
-from discovery.drill.report.evaluation import Observations, Removal, lateness_goal
-from discovery.drill.report.observations import CallObservations, EdgeObservations, LeaderTerm, Mark, ReadCounts, Span
+from discovery.drill.report.evaluation import Observations, lateness_goal
+from discovery.drill.report.observations import LeaderTerm, Mark, Span
 from discovery.drill.workload import DnsProbe, Instances, Writers, running
 from discovery.model import DRILL_NAMESPACE
 
@@ -70,23 +70,6 @@ SHORT: Final = Scale(
 )
 
 
-@dataclass
-class ScenarioLog:
-    """The events that one scenario records while it runs."""
-
-    begin: float
-    revision: int
-    earlier_writes: int = 0
-    marks: list[Mark] = field(default_factory=list)
-    outages: dict[str, list[Span]] = field(default_factory=dict)
-    removals: list[Removal] = field(default_factory=list)
-    expiring: int = 0
-    reads: dict[str, ReadCounts] = field(default_factory=dict)
-    elections: int = 0
-    calls: list[CallObservations] = field(default_factory=list)
-    edges: list[EdgeObservations] = field(default_factory=list)
-
-
 class DrillContext:
     """The cluster under load, and the operations that scenarios perform on it.
 
@@ -116,7 +99,8 @@ class DrillContext:
         self._group_count = 0
         self._stalls: list[tuple[float, float]] = []
         self.leader_terms: list[LeaderTerm] = []
-        self.log = ScenarioLog(self._started, 0)
+        self.log = Observations(Span(self._started, self._started))  # scenarios add to it while they run
+        self._revision_before = self._writes_before = 0  # at the start of the scenario
         urls = target.urls
         self.writers = Writers(urls, scale.writes_per_second, f"{KEY_PREFIX}/{run_id}")
         self.live_instances = Instances(
@@ -337,22 +321,23 @@ class DrillContext:
 
     async def start_scenario(self) -> None:
         """Start a new scenario log."""
-        revision = await self.target.revision()
-        self.log = ScenarioLog(time.monotonic(), revision, self.writers.started)
+        self._revision_before = await self.target.revision()
+        self._writes_before = self.writers.started
+        now = time.monotonic()
+        self.log = Observations(Span(now, now))
 
     async def collect_observations(self) -> Observations:
         """Return the observations of the scenario that just ended. Raises :class:`ClusterError` if a read fails.
 
         Nodes that could not be restored are skipped, because that failure has already been reported.
         """
-        log = self.log
-        span = Span(self.log.begin, time.monotonic())
-        writes_sent = self.writers.started - log.earlier_writes
+        span = Span(self.log.span.begin, time.monotonic())
+        writes_sent = self.writers.started - self._writes_before
         acknowledged = self.writers.acknowledged()
         rejected = {attempt.key for attempt in self.writers.attempts if attempt.rejected}
         nodes = [node for node in self.target.nodes if node not in self._active_faults]
         stored = {node: await self.target.keys(node, f"{KEY_PREFIX}/{self.run_id}") for node in nodes}
-        evicted = await self._false_evictions(log)
+        evicted = await self._false_evictions(span.begin)
 
         lost: list[str] = []
         applied_rejections: list[str] = []
@@ -360,31 +345,25 @@ class DrillContext:
             lost += [f"{node}: {key}" for key, value in acknowledged.items() if keys.get(key) != value]
             applied_rejections += [f"{node}: {key}" for key in rejected & keys.keys()]
         stalls = [stall for moment, stall in self._stalls if span.begin <= moment <= span.end + stall]
-        return Observations(
+        return replace(
+            self.log,
             span=span,
             attempts=self.writers.attempts,
             replies={node: probe.replies for node, probe in self.probes.items()},
             expected=self.expected,
-            outages=log.outages,
             evicted=evicted,
             lost=lost,
             applied_rejections=applied_rejections,
-            removals=log.removals,
-            expiring=log.expiring,
             stall_s=max(stalls, default=0.0),
-            reads=log.reads,
-            elections=log.elections,
-            edges=log.edges,
             writes_sent=writes_sent,
             writes_planned=int(span.seconds * self.writers.per_second),
-            calls=log.calls,
         )
 
-    async def _false_evictions(self, log: ScenarioLog) -> list[str]:
+    async def _false_evictions(self, since: float) -> list[str]:
         """Return the live instances that were evicted, according to the events or a 404 response to a heartbeat."""
         live = {"/".join(self.live_instances.instance(number)[:2]) for number in range(self.live_instances.count)}
-        evicted = {name for name in await self.target.expired(NAMESPACE, log.revision) if name in live}
-        not_found = {id for id, moment in self.live_instances.re_registered.items() if moment >= log.begin}
+        evicted = {name for name in await self.target.expired(NAMESPACE, self._revision_before) if name in live}
+        not_found = {id for id, moment in self.live_instances.re_registered.items() if moment >= since}
         return sorted(evicted | {name for name in live if name.partition("/")[2] in not_found})
 
     # Background tasks

@@ -16,6 +16,7 @@ from typing import Final
 from discovery.drill.report.observations import (
     CallObservations,
     EdgeObservations,
+    Mark,
     ReadCounts,
     Reply,
     Span,
@@ -150,25 +151,27 @@ class Observations:
         writes_sent: the number of writes that the drill started.
         writes_planned: the number that it should have started.
         calls: the calls by name, for each fault.
+        marks: the actions and events for the timeline.
     """
 
     span: Span
     attempts: Sequence[WriteAttempt] = ()
     replies: Mapping[str, Mapping[str, Sequence[Reply]]] = field(default_factory=dict)
     expected: Mapping[str, frozenset[str]] = field(default_factory=dict)
-    outages: Mapping[str, Sequence[Span]] = field(default_factory=dict)
+    outages: dict[str, list[Span]] = field(default_factory=dict)
     evicted: Sequence[str] = ()
     lost: Sequence[str] = ()
     applied_rejections: Sequence[str] = ()
-    removals: Sequence[Removal] = ()
+    removals: list[Removal] = field(default_factory=list)
     expiring: int = 0
     stall_s: float = 0.0
-    reads: Mapping[str, ReadCounts] = field(default_factory=dict)
+    reads: dict[str, ReadCounts] = field(default_factory=dict)
     elections: int = 0
-    edges: Sequence[EdgeObservations] = ()
+    edges: list[EdgeObservations] = field(default_factory=list)
     writes_sent: int = 0
     writes_planned: int = 0
-    calls: Sequence[CallObservations] = ()
+    calls: list[CallObservations] = field(default_factory=list)
+    marks: list[Mark] = field(default_factory=list)
 
 
 def evaluate(scenario: str, observations: Observations, limits: Limits) -> list[Measure]:
