@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
@@ -17,7 +18,7 @@ from discovery.drill.plan import UNDO, Plan
 from discovery.drill.real_services import RealServices
 from discovery.drill.report.evaluation import Observations, lateness_goal
 from discovery.drill.report.observations import LeaderTerm, Mark, Span
-from discovery.drill.workload import DnsProbe, Instances, Writers, running
+from discovery.drill.workload import DnsProbe, Instances, Writers, poll, running
 from discovery.model import DRILL_NAMESPACE
 
 NAMESPACE: Final = DRILL_NAMESPACE
@@ -29,9 +30,7 @@ POLL_INTERVAL_S: Final = 0.1
 STALL_PROBE_INTERVAL_S: Final = 0.01
 PROGRESS_INTERVAL_S: Final = 5.0
 RECOVERY_TIMEOUT_S: Final = 60.0
-EXPIRY_TIMEOUT_FACTOR: Final = (
-    3.0  # times the default limit on eviction delay; then an instance counts as never removed
-)
+EXPIRY_TIMEOUT_FACTOR: Final = 3.0  # times the default limit on eviction delay; then it counts as never removed
 
 
 @dataclass(frozen=True)
@@ -161,10 +160,8 @@ class DrillContext:
             latest = replies[-1]
             return latest.sent >= since and latest.addresses == self.expected[name]
 
-        while time.monotonic() < since + self.scale.confirm_s:
-            if all(resolves(probe, name) for probe in self.probes.values() for name in self.expected):
-                return
-            await asyncio.sleep(POLL_INTERVAL_S)
+        queries = list(itertools.product(self.probes.values(), self.expected))
+        await poll(lambda: all(resolves(probe, name) for probe, name in queries), self.scale.confirm_s)
 
     # Fault injection
 
@@ -233,13 +230,14 @@ class DrillContext:
         fault, since = self._active_faults[node]
         await asyncio.sleep(since + self.scale.pause_s - time.monotonic())
         await self.check_fault(node)
-        deadline = time.monotonic() + self.scale.confirm_s
-        while not any(term.since > since and term.leader not in (None, node) for term in self.leader_terms):
-            if time.monotonic() > deadline:
-                raise ClusterError(
-                    f"no other node became leader during the {fault.action} of {node}; check the nodes' logs"
-                )
-            await asyncio.sleep(POLL_INTERVAL_S)
+
+        def has_successor() -> bool:
+            return any(term.since > since and term.leader not in (None, node) for term in self.leader_terms)
+
+        if not await poll(has_successor, self.scale.confirm_s):
+            raise ClusterError(
+                f"no other node became leader during the {fault.action} of {node}; check the nodes' logs"
+            )
 
     async def recover(self, node: str) -> None:
         """Undo the fault on a node, then wait until the node is ready and the cluster is healthy."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from typing import Any, Final
 
 import aiohttp
@@ -161,10 +161,10 @@ class _EdgePartition:
         replies = (probe.replies.get(self._dns_name) for probe in self._probes.values())
         return [answers[-1].addresses if answers else frozenset() for answers in replies]
 
-    async def _all_resolve(self) -> bool:
+    def _all_resolve(self) -> bool:
         return all(addresses == set((LIVE | DYING).values()) for addresses in self._latest())
 
-    async def _converged(self) -> bool:
+    def _converged(self) -> bool:
         return all(addresses == set(LIVE.values()) for addresses in self._latest())
 
     # The partition
@@ -198,7 +198,7 @@ class _EdgePartition:
         async def failed() -> bool:
             return await self._agent_status() == "failed"
 
-        async def lock_moved() -> bool:
+        def lock_moved() -> bool:
             return seen.rival_started is not None
 
         if not await poll(failed, timeout_s):
@@ -220,7 +220,7 @@ class _EdgePartition:
         agents: Any = body.get("agents", ())
         return next((a["status"] for a in agents if (a["name"], a["role"]) == (self._edge_name, "edge")), "")
 
-    async def _wait_for(self, condition: Callable[[], Awaitable[bool]], timeout_s: float, failure: str) -> None:
+    async def _wait_for(self, condition: Callable[[], bool], timeout_s: float, failure: str) -> None:
         if not await poll(condition, timeout_s):
             raise ClusterError(f"{failure} within {timeout_s:g} s; check the logs of the edge and the nodes")
 

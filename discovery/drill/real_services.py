@@ -15,8 +15,9 @@ from typing import Any, Final
 import aiohttp
 import msgspec
 
-from discovery.drill.cluster import API_ERRORS, POLL_S, READ_TIMEOUT, TargetCluster
+from discovery.drill.cluster import API_ERRORS, READ_TIMEOUT, TargetCluster
 from discovery.drill.report.impact import AtRisk, InstanceHistory, Resource
+from discovery.drill.workload import poll
 
 SESSION_NAME: Final = "discovery drill"  # of the drill's own sessions
 RECONNECT_S: Final = 0.5
@@ -76,11 +77,7 @@ class RealServices:
 
     async def wait_for_return(self, since: float, timeout_s: float, stop: asyncio.Event) -> None:
         """Wait for the instances that left after ``since``, so that the report can say how long they were gone."""
-        deadline = time.monotonic() + timeout_s
-        while time.monotonic() < deadline:
-            if stop.is_set() or not self.history.has_absent(since):
-                return
-            await asyncio.sleep(POLL_S)
+        await poll(lambda: stop.is_set() or not self.history.has_absent(since), timeout_s)
 
     async def _read_instances(self, url: str) -> None:
         state = []

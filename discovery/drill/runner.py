@@ -41,7 +41,7 @@ from discovery.drill.report.model import INCONCLUSIVE, Report, Result, build_tim
 from discovery.drill.report.observations import Span
 from discovery.drill.report.text import result_outcome
 from discovery.drill.scenarios import SCENARIOS, Scenario
-from discovery.drill.workload import session
+from discovery.drill.workload import running, session
 from discovery.limits import DELETIONS_PER_COMMAND_MAX
 
 T = TypeVar("T")
@@ -321,15 +321,11 @@ async def _run_until(stop: asyncio.Event, work: Coroutine[Any, Any, T]) -> T:
     """Await ``work``. If ``stop`` is set first, cancel it and raise :class:`Interrupted`."""
     work_task = asyncio.ensure_future(work)
     stop_task = asyncio.ensure_future(stop.wait())
-    try:
+    async with running(work_task, stop_task):
         await asyncio.wait((work_task, stop_task), return_when=asyncio.FIRST_COMPLETED)
         if not work_task.done():
             raise Interrupted(INTERRUPTED)
-        return await work_task
-    finally:
-        for task in (work_task, stop_task):
-            task.cancel()
-        await asyncio.gather(work_task, stop_task, return_exceptions=True)
+    return work_task.result()
 
 
 async def _clean_up(context: DrillContext) -> None:

@@ -224,11 +224,12 @@ async def running(*coroutines: object) -> AsyncIterator[None]:
             raise result
 
 
-async def poll(condition: Callable[[], Awaitable[bool]], timeout_s: float) -> bool:
+async def poll(condition: Callable[[], Awaitable[bool] | bool], timeout_s: float) -> bool:
     """Wait for a condition, and return whether it became true in time."""
     deadline = time.monotonic() + timeout_s
-    while not await condition():
-        if time.monotonic() > deadline:
-            return False
+    while True:
+        result = condition()
+        is_met = result if isinstance(result, bool) else await result
+        if is_met or time.monotonic() > deadline:
+            return is_met
         await asyncio.sleep(POLL_S)
-    return True
