@@ -13,6 +13,7 @@ import random
 import secrets
 import time
 from collections.abc import AsyncIterator, Collection, Mapping
+from dataclasses import replace
 from typing import Any, Final
 
 from discovery.drill import provider
@@ -50,6 +51,16 @@ async def call(endpoint: Endpoint) -> str:
     if not lines:  # the server died while it responded
         raise ConnectionResetError("empty response")
     return lines[-1][:IDENTITY_CHARS_MAX]
+
+
+async def _judge_call(endpoint: Endpoint, sent: float, expected: Collection[str]) -> tuple[Call, str]:
+    """Call an endpoint at which one of the ``expected`` providers should be. Return the outcome, and who answered."""
+    address = join_host_port(*endpoint)
+    try:
+        identity = await call(endpoint)
+    except OSError as failure:
+        return Call(sent, error=f"{address}: {type(failure).__name__}"), ""
+    return Call(sent, stranger="" if identity in expected else f"{address} answered {identity!r}"), identity
 
 
 async def _balancing_host(target: TargetCluster) -> Mapping[str, str] | None:
@@ -171,16 +182,8 @@ class CalledService:
         return address, port
 
     async def _call_kept(self, endpoint: Endpoint) -> None:
-        sent = time.monotonic()
-        address = join_host_port(*endpoint)
-        try:
-            identity = await call(endpoint)
-        except OSError as failure:
-            self.seen.once_calls.append(Call(sent, error=f"{address}: {type(failure).__name__}"))
-            return
-        is_provider = identity == self.victim or identity in self._steady.values()
-        stranger = "" if is_provider else f"{address} answered {identity!r}"
-        self.seen.once_calls.append(Call(sent, to_victim=identity == self.victim, stranger=stranger))
+        outcome, identity = await _judge_call(endpoint, time.monotonic(), {self.victim, *self._steady.values()})
+        self.seen.once_calls.append(replace(outcome, to_victim=identity == self.victim))
 
     async def resolves_without_victim(self) -> bool:
         """Return whether every server answers with exactly the steady providers."""
@@ -206,13 +209,5 @@ class CalledService:
             return
 
         endpoint = random.choice(endpoints)  # noqa: S311 -- load balancing
-        address = join_host_port(*endpoint)
-        error = stranger = ""
-        try:
-            identity = await call(endpoint)
-        except OSError as failure:
-            error = f"{address}: {type(failure).__name__}"
-        else:
-            if identity != self._steady.get(endpoint, self.victim):
-                stranger = f"{address} answered {identity!r}"
-        self.seen.calls.append(Call(sent, to_victim=endpoint not in self._steady, error=error, stranger=stranger))
+        outcome, _ = await _judge_call(endpoint, sent, {self._steady.get(endpoint, self.victim)})
+        self.seen.calls.append(replace(outcome, to_victim=endpoint not in self._steady))

@@ -130,12 +130,10 @@ class ExpiringGroup:
         raise RuntimeError(f"could not renew the leases of all {self.count} instances")
 
     async def _heartbeat(self, session: aiohttp.ClientSession, numbers: Sequence[int]) -> bool:
-        return all(
-            [
-                await self._send(session, numbers[begin : begin + HEARTBEAT_BATCH_MAX])
-                for begin in range(0, len(numbers), HEARTBEAT_BATCH_MAX)
-            ]
-        )
+        has_renewed_all = True
+        for begin in range(0, len(numbers), HEARTBEAT_BATCH_MAX):
+            has_renewed_all &= await self._send(session, numbers[begin : begin + HEARTBEAT_BATCH_MAX])
+        return has_renewed_all
 
     async def _send(self, session: aiohttp.ClientSession, numbers: Sequence[int]) -> bool:
         body: dict[str, Any] = {"instances": [[self.namespace, *self.instance(number)[:2]] for number in numbers]}

@@ -85,21 +85,6 @@ class Selection:
     at_risk: AtRisk = field(default_factory=AtRisk)
     warnings: Sequence[str] = ()
 
-    @property
-    def injects_faults(self) -> bool:
-        """Whether a scenario kills, freezes, stops or partitions a node."""
-        return any(scenario.actions for scenario in self.scenarios)
-
-    @property
-    def cuts_edge(self) -> bool:
-        """Whether a scenario partitions the edge on this host."""
-        return any(scenario.cuts_edge for scenario in self.scenarios)
-
-    @property
-    def floods(self) -> bool:
-        """Whether a scenario overloads the nodes with requests."""
-        return any(scenario.floods for scenario in self.scenarios)
-
 
 async def run_drill(
     options: DrillOptions, confirm: Callable[[Selection], None], progress: Callable[[str], None], stop: asyncio.Event

@@ -239,21 +239,22 @@ def _confirm(selection: Selection, yes: bool) -> None:
     for result in selection.skipped:
         click.echo(f"Skipping {result.name}: {result.skipped}", err=True)
 
-    is_disruptive = selection.injects_faults or selection.cuts_edge or selection.floods or selection.warnings
+    with_faults = ", ".join(scenario.name for scenario in selection.scenarios if scenario.actions)
+    cuts_edge = any(scenario.cuts_edge for scenario in selection.scenarios)
+    floods = any(scenario.floods for scenario in selection.scenarios)
+    is_disruptive = with_faults or cuts_edge or floods or selection.warnings
     if is_disruptive:
         for line in (*risk_lines(selection.at_risk), *blind_spots(selection.at_risk, selection.target.unqueried_edges)):
             click.echo(printable(line), err=True)
     if yes or not is_disruptive:
         return
-    if selection.injects_faults:
+    if with_faults:
         assert selection.injector is not None
-        names = ", ".join(scenario.name for scenario in selection.scenarios if scenario.actions)
-        click.echo(
-            f"Its nodes will be killed, frozen or restarted ({names}) using {selection.injector.description}.", err=True
-        )
-    if selection.cuts_edge:
+        means = selection.injector.description
+        click.echo(f"Its nodes will be killed, frozen or restarted ({with_faults}) using {means}.", err=True)
+    if cuts_edge:
         click.echo("The edge on this host will be cut off: its services will leave DNS and lose their locks.", err=True)
-    if selection.floods:
+    if floods:
         click.echo("Its nodes will be flooded with reads, which delays the reads of other clients.", err=True)
     for warning in selection.warnings:
         click.echo(warning, err=True)

@@ -47,8 +47,8 @@ WRITE_GAP_S_GOALS: Final[Mapping[str, float]] = {  # longest pause in writes, by
 }
 FAILOVER_S_GOALS: Final[Mapping[str, float]] = {"host-loss": 3.0, "container-death": 1.0}
 RETURN_S_GOAL: Final = 5.0
-ELECTION_LATENESS_S_GOAL: Final = 1.5  # the leader is killed 1 s after the instances' last heartbeat
-STORM_LATENESS_S_GOAL: Final = 1.0
+# In leader-kill, the leader is killed 1 s after the instances' last heartbeat.
+LATENESS_S_GOALS: Final[Mapping[str, float]] = {"leader-kill": 1.5, "read-storm": 1.0}
 MASS_LATENESS_S_GOALS: Final = ((5_000, 0.3), (1_000_000, 1.0))  # (maximum instance count, lateness goal)
 OVERLOAD_STALL_S: Final = 1.0  # the timeout of the drill's DNS queries, and of its most frequent heartbeats
 OVERLOAD_WRITE_SHARE: Final = 0.5
@@ -391,10 +391,6 @@ def _lateness(scenario: str, observations: Observations, limits: Limits) -> list
 
 def lateness_goal(scenario: str, expiring: int) -> float:
     """Return the goal for removing expired instances from every node, in seconds after their TTL."""
-    if scenario == "leader-kill":
-        return ELECTION_LATENESS_S_GOAL
-    if scenario == "read-storm":
-        return STORM_LATENESS_S_GOAL
     if scenario == "mass-expiry":
         return next(goal for count_max, goal in MASS_LATENESS_S_GOALS if expiring <= count_max)
-    return LATENESS_S_GOAL
+    return LATENESS_S_GOALS.get(scenario, LATENESS_S_GOAL)

@@ -23,6 +23,7 @@ DNS_CORRECT: Final = "r"
 DNS_SERVFAIL: Final = "s"
 DNS_TIMEOUT: Final = "-"
 DNS_WRONG: Final = "w"
+_DNS_PRECEDENCE: Final = (DNS_WRONG, DNS_CORRECT, DNS_SERVFAIL, DNS_TIMEOUT, DNS_NO_QUERY)
 
 PASSED: Final = "passed"
 FAILED: Final = "failed"
@@ -205,10 +206,7 @@ def build_timeline(observations: Observations, marks: Sequence[Mark], terms: Seq
         step,
         acknowledged,
         failed,
-        {
-            node: _dns_buckets(span, step, count, names, observations.expected)
-            for node, names in observations.replies.items()
-        },
+        {node: _dns_buckets(observations, node, step, count) for node in observations.replies},
         {node: _relative_spans(outages, span) for node, outages in observations.outages.items()},
         [
             Mark(mark.at - span.begin, mark.text, mark.is_action)
@@ -219,27 +217,18 @@ def build_timeline(observations: Observations, marks: Sequence[Mark], terms: Seq
     )
 
 
-def _dns_buckets(
-    span: Span,
-    step: float,
-    count: int,
-    names: Mapping[str, Sequence[Reply]],
-    expected: Mapping[str, frozenset[str]],
-) -> str:
+def _dns_buckets(observations: Observations, node: str, step: float, count: int) -> str:
     """Return one letter per bucket: ``DNS_WRONG`` if any answer was wrong, otherwise the best outcome."""
-    buckets: list[set[str]] = [set() for _ in range(count)]
-    for name, replies in names.items():
+    span = observations.span
+    letters = [DNS_NO_QUERY] * count
+    for name, replies in observations.replies[node].items():
         for reply in replies:
             moment = reply.answered if reply.is_answer or reply.rcode == SERVFAIL else reply.sent
             if span.contains(moment):
-                buckets[int((moment - span.begin) / step)].add(_classify(name, reply, expected))
-    return "".join(
-        next(
-            (letter for letter in (DNS_WRONG, DNS_CORRECT, DNS_SERVFAIL, DNS_TIMEOUT) if letter in letters),
-            DNS_NO_QUERY,
-        )
-        for letters in buckets
-    )
+                bucket = int((moment - span.begin) / step)
+                letter = _classify(name, reply, observations.expected)
+                letters[bucket] = min(letters[bucket], letter, key=_DNS_PRECEDENCE.index)
+    return "".join(letters)
 
 
 def _classify(name: str, reply: Reply, expected: Mapping[str, frozenset[str]]) -> str:

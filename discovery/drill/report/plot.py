@@ -101,9 +101,7 @@ def _leaders(timeline: Timeline, top: int) -> Iterator[str]:
     yield _label("leader", top + 15)
     nodes = sorted({term.leader for term in timeline.leader_terms if term.leader})
     ends = [*(term.since for term in timeline.leader_terms[1:]), timeline.seconds]
-    for term, end in zip(
-        timeline.leader_terms, ends, strict=False
-    ):  # `ends` has one element even if there are no terms
+    for term, end in zip(timeline.leader_terms, ends, strict=False):  # `ends` is not empty even without terms
         left, right = x(timeline, term.since), x(timeline, end)
         kind = f"leader{nodes.index(term.leader) % 3}" if term.leader else "no-leader"
         name = term.leader or "no leader"
@@ -160,14 +158,8 @@ def _dns(timeline: Timeline, top: int) -> Iterator[str]:
                 yield _rect(CSS_CLASSES[letter], left, y, right - left, DNS_HEIGHT, title)
         for span in timeline.down.get(node, ()):
             left, right = x(timeline, span.begin), x(timeline, span.end)
-            yield _rect(
-                "down",
-                left,
-                y,
-                right - left,
-                DNS_HEIGHT,
-                f"{node} was taken down by the drill for {span.seconds:.1f} s",
-            )
+            title = f"{node} was taken down by the drill for {span.seconds:.1f} s"
+            yield _rect("down", left, y, right - left, DNS_HEIGHT, title)
             if right - left > 40:
                 yield _bar_label("down", (left + right) / 2, y + 14)
 
