@@ -183,9 +183,7 @@ class Collector:
         member = next((each["meta"][PROJECT] for each in facts.caller_instances if PROJECT in each["meta"]), "")
         if is_bare and member:
             facts.is_bare_in_project = True
-            path = f"{member.partition('.')[2]}/{found.service}"
-            found = target.parse(path, namespace="", zone=facts.zone, namespaces=(), consul_zone=CONSUL_ZONE)
-
+            found = target.of_service(member.partition(".")[2], found.service, facts.zone)
         names = facts.fleet.hosts.container_names(environment).by_project
         services = names.get(found.namespace.encode(), {}).get(found.service.encode(), set())
         if services and found.service.encode() not in services:
@@ -226,8 +224,7 @@ class Collector:
         found = self._list(http.path("instances"), "instances", meta=f"{reach.CLUSTER_ADDRESS}={address}")
         owner = next((each for each in found if not sites.is_mirror(each["namespace"])), None)
         if owner is not None:
-            path = f"{owner['namespace']}/{owner['service']}/{owner['id']}"
-            facts.target = target.parse(path, namespace="", zone=facts.zone, namespaces=(), consul_zone=CONSUL_ZONE)
+            facts.target = target.of_service(owner["namespace"], owner["service"], facts.zone, owner["id"])
             facts.cluster_address = address
 
     def _service_with_address(self, address: str) -> None:
@@ -239,10 +236,7 @@ class Collector:
                 record = service_addresses.read(base64.b64decode(item["value_base64"]))
                 owner = service_addresses.service_of(item["key"])
                 if owner and record and record.address == address:
-                    path = "/".join(owner)
-                    facts.target = target.parse(
-                        path, namespace="", zone=facts.zone, namespaces=(), consul_zone=CONSUL_ZONE
-                    )
+                    facts.target = target.of_service(*owner, facts.zone)
                     facts.typed_service_address = address
             if "next" not in page:
                 return

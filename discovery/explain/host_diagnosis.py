@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import ipaddress
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+from discovery.config.addresses import parse_ip
 from discovery.explain import instances
 from discovery.explain.facts import Facts, Finding, Host, Json, Lookup
+from discovery.model import is_host_name
 from discovery.naming.private_names import SHORT_NAMES_DOMAIN
 from discovery.syntax import inputs
 from discovery.text import brief
@@ -52,13 +53,7 @@ def diagnose(facts: Facts) -> Iterator[Finding]:
 
 
 def _canonical(addresses: Iterable[str]) -> set[str]:
-    result = set()
-    for address in addresses:
-        try:
-            result.add(str(ipaddress.ip_address(address.partition("%")[0])))
-        except ValueError:
-            result.add(address)
-    return result
+    return {str(parse_ip(address.partition("%")[0]) or address) for address in addresses}
 
 
 def _our_addresses(facts: Facts) -> set[str]:
@@ -95,11 +90,7 @@ def _can_be_selected(facts: Facts, addresses: set[str]) -> bool:
 def _belong_to(facts: Facts, addresses: set[str], members: list[Json]) -> bool:
     """Return whether the instances have all these addresses. One with a host name can have any address."""
     known = _addresses_of(facts, members)
-    return addresses <= known or not all(map(_is_ip, known))
-
-
-def _is_ip(address: str) -> bool:
-    return ":" in address or address.replace(".", "").isdecimal()
+    return addresses <= known or any(map(is_host_name, known))
 
 
 def _is_from_elsewhere(facts: Facts, addresses: set[str]) -> bool:

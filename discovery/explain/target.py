@@ -126,10 +126,8 @@ def parse(text: str, *, namespace: str, zone: str, namespaces: Collection[str], 
         return Target("other", ipaddress.ip_address(text).reverse_pointer, ("PTR",))
     if "/" in text:
         space, service, instance = (*text.split("/", 2), "")[:3]
-        space, site = sites.split(inputs.name(space))
-        if site:  # a mirror namespace has no name of its own
-            return replace(_in_clusterset([inputs.name(service), space]), instance=instance, site=instance and site)
-        return replace(_in_main_zone([inputs.name(service), space], zone), instance=instance)
+        return of_service(space, service, zone, instance)
+
     name = inputs.name(text)
     if sites.is_mirror(namespace) and "." not in name:
         return _in_clusterset([name, sites.split(namespace)[0]])
@@ -152,6 +150,14 @@ def parse(text: str, *, namespace: str, zone: str, namespaces: Collection[str], 
         return replace(_in_consul_zone(f"{name}.{consul_zone}", consul_zone), typed=name)
     relative = _complete(labels, namespace, namespaces)
     return Target("outside", name) if relative is None else replace(_in_main_zone(relative, zone), typed=name)
+
+
+def of_service(namespace: str, service: str, zone: str, instance: str = "") -> Target:
+    """Return the name of a service, or of one of its instances."""
+    namespace, site = sites.split(inputs.name(namespace))
+    if site:  # a mirror namespace has no name of its own
+        return replace(_in_clusterset([inputs.name(service), namespace]), instance=instance, site=instance and site)
+    return replace(_in_main_zone([inputs.name(service), namespace], zone), instance=instance)
 
 
 def _complete(labels: list[str], namespace: str, namespaces: Collection[str]) -> list[str] | None:

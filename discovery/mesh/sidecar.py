@@ -31,6 +31,7 @@ from discovery.client.service_names import Service
 from discovery.mesh import SidecarError, envoy_config, folder, ports, proxy, updates
 from discovery.mesh.envoy_config import COMMAND_HOSTS, LOOPBACK
 from discovery.mesh.plan import Plan, Upstream
+from discovery.system import process
 
 REGISTRY_WAIT_S: Final = 5.0  # the longest time for which unreachable servers can delay the start of the command
 ENVOY_WAIT_S: Final = 15.0
@@ -129,11 +130,8 @@ class Sidecar:
         Raises:
             SidecarError: a server has refused a request, which no retry would change.
         """
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # only the main thread may get signals
-        try:
+        with process.blocked(*signal.valid_signals()):  # only the main thread may get signals
             self._start_threads()
-        finally:
-            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
         # As PID 1 of a container, this process would ignore SIGTERM unless it has a handler.
         handler = signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
         try:
