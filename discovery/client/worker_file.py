@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-import itertools
 import json
 import logging
 import os
@@ -24,6 +23,7 @@ from typing import Final, NamedTuple
 from discovery.client.forks import PerProcess
 from discovery.client.registration_state import CHECK_STATUSES
 from discovery.client.stop_signal import GUNICORN, remaining_s
+from discovery.system import proc_sockets
 
 try:
     import fcntl
@@ -41,7 +41,6 @@ _READY: Final = 2  # shared by every worker that is ready
 
 _RECORD_BYTES: Final = 256
 _START: Final = struct.Struct("d")  # after the record: when the youngest worker that has ever joined was started
-_LISTEN: Final = "0A"  # the state in /proc/net/tcp
 _SPAWN_S: Final = 0.5  # workers that start within this time belong to one generation
 _BOOT_S: Final = 10.0  # an older worker is not expected to register any more
 # Closing any descriptor of a file ends all locks of the process on it, so a process may open each file only once.
@@ -301,18 +300,10 @@ def _started_s(pid: str) -> float:
 
 
 def _listeners(ports: Collection[int]) -> set[str]:
-    """Return the sockets that listen on the ports. The kernel lists all listeners before the first connection."""
-    found = set()
-    for table in ("tcp", "tcp6"):
-        with contextlib.suppress(OSError), open(f"/proc/net/{table}", encoding="ascii") as lines:
-            for line in itertools.islice(lines, 1, None):
-                _, local_address, _, state, _, _, _, _, _, inode, *_ = line.split()
-                if state != _LISTEN:
-                    break
-                _, _, hex_port = local_address.partition(":")
-                if int(hex_port, 16) in ports:
-                    found.add(f"socket:[{inode}]")
-    return found
+    """Return the sockets that listen on the ports."""
+    with contextlib.suppress(OSError):
+        return {f"socket:[{each.inode}]" for each in proc_sockets.listeners() if each.port in ports}
+    return set()
 
 
 def _open_files(pid: str) -> set[str]:

@@ -23,10 +23,9 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from discovery.drill.faults import InjectionError
-from discovery.system import syscalls
+from discovery.system import proc_sockets, syscalls
 
 ACTIONS: Final = frozenset({"kill", "start", "stop", "pause", "resume"})
-TCP_LISTEN: Final = "0A"  # include/net/tcp_states.h
 KILL_TIMEOUT_S: Final = 5.0
 STOP_TIMEOUT_S: Final = 30.0  # a node drains for up to 20 s
 START_TIMEOUT_S: Final = 15.0
@@ -76,23 +75,15 @@ class ProcessTable:
 
     def listens(self, process: Process, address: str, port: int) -> bool:
         """Return whether a process holds the listening TCP socket for an address."""
-        sockets = {f"socket:[{inode}]" for inode in self._listening(address, port)}
+        endpoint = ipaddress.ip_address(address), port
+        listeners = proc_sockets.listeners(str(self._root))
+        sockets = {f"socket:[{each.inode}]" for each in listeners if (each.address, each.port) == endpoint}
         with contextlib.suppress(OSError):
             for entry in (self._root / str(process.pid) / "fd").iterdir():
                 with contextlib.suppress(OSError):
                     if str(entry.readlink()) in sockets:
                         return True
         return False
-
-    def _listening(self, address: str, port: int) -> Iterator[str]:
-        """Yield the inodes of the sockets listening on an address. ``/proc/net/tcp`` uses host byte order."""
-        packed = ipaddress.ip_address(address).packed
-        words = b"".join(packed[at : at + 4][::-1] for at in range(0, len(packed), 4)).hex().upper()
-        table = self._root / "net" / ("tcp" if len(packed) == 4 else "tcp6")
-        for line in table.read_text().splitlines()[1:]:
-            fields = line.split()
-            if fields[1] == f"{words}:{port:04X}" and fields[3] == TCP_LISTEN:
-                yield fields[9]
 
     def catches(self, process: Process, number: signal.Signals) -> bool:
         """Return whether a process has a handler for a signal."""

@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-import ipaddress
 import socket
-import sys
-from collections.abc import Iterable, Iterator, Mapping
-from pathlib import Path
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 from discovery.access import mesh
@@ -15,8 +12,7 @@ from discovery.mesh import SidecarError
 from discovery.mesh.envoy_config import LOOPBACK
 from discovery.mesh.plan import Plan
 from discovery.syntax import inputs
-
-_LISTEN: Final = "0A"  # the state of a socket in /proc/net/tcp
+from discovery.system import proc_sockets
 
 
 class Ports:
@@ -78,19 +74,8 @@ class Ports:
 
 
 def exposed(port: int) -> list[str]:
-    """Return the sockets that listen on a TCP port at an address other than loopback (proc_net(5))."""
-    found = []
-    for table in ("tcp", "tcp6"):
-        with contextlib.suppress(OSError), Path("/proc/net", table).open() as lines:
-            found += [inputs.join_host_port(host, port) for host in _public_listeners(lines, port)]
-    return found
-
-
-def _public_listeners(lines: Iterable[str], port: int) -> Iterator[str]:
-    for line in lines:
-        _, local, _, state = line.split()[:4]
-        if state == _LISTEN and local.endswith(f":{port:04X}"):
-            words = (int(local[start : start + 8], 16) for start in range(0, local.index(":"), 8))
-            address = ipaddress.ip_address(b"".join(word.to_bytes(4, sys.byteorder) for word in words))
-            if not (getattr(address, "ipv4_mapped", None) or address).is_loopback:
-                yield str(address)
+    """Return the sockets that listen on a TCP port at an address other than loopback."""
+    with contextlib.suppress(OSError):
+        public = (each for each in proc_sockets.listeners() if each.port == port and not each.is_loopback)
+        return [inputs.join_host_port(str(each.address), port) for each in public]
+    return []

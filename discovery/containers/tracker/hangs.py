@@ -21,10 +21,10 @@ import msgspec
 
 from discovery.checks.accept_queues import AcceptQueues
 from discovery.conditions import Condition
-from discovery.containers.linux import sockets
 from discovery.containers.model.desired import Claim, Key
 from discovery.containers.model.doubts import DOUBTS_MAX, DoubtReport
 from discovery.model import Doubt
+from discovery.system import proc_sockets
 
 POLL_S: Final = 1.0
 SEARCH_SHARE_MAX: Final = 0.05
@@ -96,7 +96,7 @@ class HangWatch:
         grown = {}
         for pid, claims in containers.items():
             with self._reading():
-                self._counts[pid] = sockets.count(pid)
+                self._counts[pid] = proc_sockets.count(pid)
                 if self._counts[pid] > previous.get(pid, 0):
                     grown[pid] = claims
         return grown
@@ -109,7 +109,7 @@ class HangWatch:
         for pid, claims in containers.items():
             started_s = time.thread_time()
             with self._reading():
-                for listener in sockets.listeners(pid):
+                for listener in proc_sockets.listeners(f"/proc/{pid}"):
                     keys = [claim.key for claim in claims if _serves(claim.tcp_ports, listener)]
                     if keys and listener.queued:
                         lengths[pid, listener.port] += listener.queued
@@ -122,7 +122,7 @@ class HangWatch:
 
     def _waiting(self, port: _Port) -> set[bytes]:
         with self._reading():
-            return sockets.waiting(*port)
+            return proc_sockets.waiting(*port)
         return set()
 
     @contextlib.contextmanager
@@ -135,7 +135,7 @@ class HangWatch:
             self._error = error.strerror or str(error)
 
 
-def _serves(ports: Collection[int] | None, listener: sockets.Listener) -> bool:
+def _serves(ports: Collection[int] | None, listener: proc_sockets.Listener) -> bool:
     """Return whether a socket gets the calls to an instance with these ports."""
     if ports is None:
         return not listener.is_loopback

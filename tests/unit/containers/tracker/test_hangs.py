@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import errno
+import ipaddress
 import os
 import socket
 
 import pytest
 
-from discovery.containers.linux import sockets
 from discovery.containers.model.desired import Claim
 from discovery.containers.tracker import hangs
 from discovery.containers.tracker.hangs import HangWatch
+from discovery.system import proc_sockets
 
 WEB = ("default", "web", "c")
+
+
+def listener(address):
+    return proc_sockets.Listener(ipaddress.ip_address(address), port=80, queued=1, inode=1)
 
 
 def watch_of(ports, failing=()):
@@ -44,8 +49,8 @@ async def test_container_is_doubted_until_it_accepts(address):
     ("is_loopback", "ports", "doubts"), [(False, None, {WEB: "queue"}), (True, None, {}), (False, (81,), {})]
 )
 async def test_only_a_port_that_gets_the_calls_counts(monkeypatch, is_loopback, ports, doubts):
-    monkeypatch.setattr(sockets, "listeners", lambda pid: [sockets.Listener(80, is_loopback, queued=1)])
-    monkeypatch.setattr(sockets, "waiting", lambda pid, port: {b"one"})
+    monkeypatch.setattr(proc_sockets, "listeners", lambda _: [listener("127.0.0.1" if is_loopback else "0.0.0.0")])
+    monkeypatch.setattr(proc_sockets, "waiting", lambda pid, port: {b"one"})
 
     assert await after_rounds(watch_of(ports)) == doubts
 
@@ -56,16 +61,18 @@ async def test_only_a_port_that_gets_the_calls_counts(monkeypatch, is_loopback, 
 def test_listener_on_loopback_is_recognized(bound, is_loopback):
     family = socket.AF_INET6 if ":" in bound else socket.AF_INET
     with socket.create_server((bound, 0), family=family, dualstack_ipv6="ffff" in bound) as server:
-        expected = sockets.Listener(server.getsockname()[1], is_loopback, queued=0)
+        expected = (server.getsockname()[1], is_loopback, 0)
 
-        assert expected in list(sockets.listeners(os.getpid()))
+        assert expected in [
+            (each.port, each.is_loopback, each.queued) for each in proc_sockets.listeners(f"/proc/{os.getpid()}")
+        ]
 
 
 async def test_queues_are_read_only_after_a_new_socket(monkeypatch):
     reads = []
     count = 3
-    monkeypatch.setattr(sockets, "count", lambda pid: count)
-    monkeypatch.setattr(sockets, "listeners", lambda pid: reads.append(pid) or [])
+    monkeypatch.setattr(proc_sockets, "count", lambda pid: count)
+    monkeypatch.setattr(proc_sockets, "listeners", lambda pid: reads.append(pid) or [])
     watch = watch_of((80,))
     await after_rounds(watch)
     assert len(reads) == 1
@@ -78,8 +85,8 @@ async def test_queues_are_read_only_after_a_new_socket(monkeypatch):
 
 async def test_expensive_search_does_not_delay_a_container_with_waiting_connections(monkeypatch):
     monkeypatch.setattr(hangs, "SEARCH_SHARE_MAX", 1e-12)
-    monkeypatch.setattr(sockets, "listeners", lambda pid: [sockets.Listener(80, is_loopback=False, queued=1)])
-    monkeypatch.setattr(sockets, "waiting", lambda pid, port: {b"one"})
+    monkeypatch.setattr(proc_sockets, "listeners", lambda _: [listener("0.0.0.0")])
+    monkeypatch.setattr(proc_sockets, "waiting", lambda pid, port: {b"one"})
 
     assert await after_rounds(watch_of((80,))) == {WEB: "queue"}
 
@@ -93,7 +100,7 @@ async def test_unreadable_sockets_are_a_condition_unless_the_container_has_exite
     def count(pid):
         raise OSError(code, os.strerror(code))
 
-    monkeypatch.setattr(sockets, "count", count)
+    monkeypatch.setattr(proc_sockets, "count", count)
     watch = watch_of((80,))
 
     assert await watch.find(0) == {}

@@ -1,4 +1,4 @@
-"""Read the TCP sockets of another process's network namespace from ``/proc``. This needs no privilege.
+"""Read the TCP sockets of any process's network namespace from ``/proc``. This needs no privilege.
 
 sock_diag(7) is faster, but only shows the caller's own namespace. All functions raise OSError.
 """
@@ -19,9 +19,15 @@ _LOCAL, _REMOTE, _STATE, _QUEUES, _INODE = 1, 2, 3, 4, 9  # the columns of /proc
 class Listener(NamedTuple):
     """A listening socket, with the number of connections that no process has accepted yet."""
 
+    address: ipaddress.IPv4Address | ipaddress.IPv6Address
     port: int
-    is_loopback: bool
     queued: int
+    inode: int
+
+    @property
+    def is_loopback(self) -> bool:
+        """Whether only this network namespace can connect to it."""
+        return (getattr(self.address, "ipv4_mapped", None) or self.address).is_loopback
 
 
 def count(pid: int) -> int:
@@ -31,15 +37,18 @@ def count(pid: int) -> int:
     return int(used)
 
 
-def listeners(pid: int) -> Iterator[Listener]:
-    """Yield the listening sockets. This takes milliseconds, because the kernel searches the whole host's table."""
+def listeners(directory: str = "/proc") -> Iterator[Listener]:
+    """Yield the listening sockets of this namespace, or of the process with the directory ``/proc/PID``.
+
+    This takes milliseconds, because the kernel searches the whole host's table.
+    """
     for table in ("tcp", "tcp6"):
-        for row in _rows(pid, table):
+        for row in _rows(directory, table):
             if row[_STATE] != _LISTENING:  # the listening sockets come first
                 break
             address, _, port = row[_LOCAL].partition(b":")
             _, _, queued = row[_QUEUES].partition(b":")
-            yield Listener(int(port, 16), _is_loopback(address), int(queued, 16))
+            yield Listener(_parse_address(address), int(port, 16), int(queued, 16), int(row[_INODE]))
 
 
 def waiting(pid: int, port: int) -> set[bytes]:
@@ -47,24 +56,21 @@ def waiting(pid: int, port: int) -> set[bytes]:
     suffix = b":%04X" % port
     found = set()
     for table in ("tcp", "tcp6"):
-        for row in _rows(pid, table):
+        for row in _rows(f"/proc/{pid}", table):
             is_unaccepted = row[_STATE] in _CONNECTED and row[_INODE] == b"0"  # accepting gives a connection a file
             if is_unaccepted and row[_LOCAL].endswith(suffix):
                 found.add(row[_LOCAL] + row[_REMOTE])
     return found
 
 
-def _rows(pid: int, table: str) -> Iterator[list[bytes]]:
+def _rows(directory: str, table: str) -> Iterator[list[bytes]]:
     # The table is missing if the process has exited, or the kernel has no IPv6.
-    with contextlib.suppress(FileNotFoundError), open(f"/proc/{pid}/net/{table}", "rb") as file:
+    with contextlib.suppress(FileNotFoundError), open(f"{directory}/net/{table}", "rb") as file:
         file.readline()  # the header
         yield from map(bytes.split, file)
 
 
-def _is_loopback(address: bytes) -> bool:
-    """Decide for an address that is printed as 32-bit words in the host's byte order."""
+def _parse_address(address: bytes) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
+    """Parse an address that is printed as 32-bit words in the host's byte order."""
     words = [int(address[start : start + 8], 16) for start in range(0, len(address), 8)]
-    parsed = ipaddress.ip_address(struct.pack(f"={len(words)}I", *words))
-    if isinstance(parsed, ipaddress.IPv6Address) and parsed.ipv4_mapped is not None:
-        return parsed.ipv4_mapped.is_loopback
-    return parsed.is_loopback
+    return ipaddress.ip_address(struct.pack(f"={len(words)}I", *words))
