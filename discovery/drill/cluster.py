@@ -224,20 +224,15 @@ class TargetCluster:
         return max((int(view["revision"]) for view in await self._views()), default=0)
 
 
-def _server_url(server: str) -> str:
-    """Return the base URL for a value of ``--server``."""
-    return server.rstrip("/") if "//" in server else f"http://{server}"
-
-
 async def discover_cluster(http: aiohttp.ClientSession, servers: Sequence[str], plan: Plan) -> TargetCluster:
-    """Discover the nodes of the cluster that ``servers`` belong to. Addresses in the plan take precedence.
+    """Discover the nodes of the cluster that the URLs in ``servers`` belong to. Addresses in the plan take precedence.
 
     Raises:
         ClusterError: no server responded, or a node's HTTP or DNS address is unknown.
     """
     client = TargetCluster(http, [])
     reasons = []
-    for url in map(_server_url, servers):
+    for url in servers:
         try:
             view = await client.get(url, "/api/v1/cluster")
             members = view["members"]

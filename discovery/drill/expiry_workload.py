@@ -10,7 +10,6 @@ import contextlib
 import time
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -196,11 +195,12 @@ class RemovalWatcher:
 
 async def watch_removal(group: ExpiringGroup, nodes: Mapping[str, tuple[str, int]], until: float) -> list[Removal]:
     """Poll all nodes (id → DNS address) until the group is gone, or until the monotonic time ``until``."""
-    async with AsyncExitStack() as stack:
-        clients = {node: await stack.enter_async_context(dns_client(*address)) for node, address in nodes.items()}
-        results = await asyncio.gather(
-            *(RemovalWatcher(node, client, group).run(until) for node, client in clients.items())
-        )
+
+    async def watch(node: str) -> list[Removal]:
+        async with dns_client(*nodes[node]) as client:
+            return await RemovalWatcher(node, client, group).run(until)
+
+    results = await asyncio.gather(*map(watch, nodes))
     return [removal for removals in results for removal in removals]
 
 
