@@ -101,9 +101,12 @@ class CatalogCache:
         """Cache an instance, evicting other services if necessary. Return False if its own service fills the cache."""
         service = self.services.get(label) or _Service()
         instances = service.variants.get(variant)
-        old = None if instances is None else instances.get(id)
-        growth = _size(instance) - (_size(old) if old else 0) + (_VARIANT_BYTES if instances is None else 0)
-        if (size := self.services.size(label) + growth) > limits.CONSUL_LISTS_BYTES_MAX:
+        size = self.services.size(label) + _size(instance)
+        if instances is None:
+            size += _VARIANT_BYTES
+        elif old := instances.get(id):
+            size -= _size(old)
+        if size > limits.CONSUL_LISTS_BYTES_MAX:
             return False
         service.variants.setdefault(variant, {})[id] = instance
         service.has_mirrors |= bool(instance.mirrored_id)
