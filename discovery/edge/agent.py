@@ -131,9 +131,9 @@ class ClusterClient:
     Args:
         related: returns those of some nodes that may be used.
         revision: returns the revision of the edge's copy, from which the cluster computes its lag.
+        conditions: returns the conditions to send with a heartbeat.
 
     Attributes:
-        conditions: returns the conditions to send with a heartbeat.
         wall_clock: compares this host's clock with the cluster's at each heartbeat.
     """
 
@@ -143,11 +143,12 @@ class ClusterClient:
         related: Callable[[list[str]], Sequence[str]],
         token: Callable[[], str],
         revision: Callable[[], int],
+        conditions: Callable[[], Sequence[Condition]] = lambda: (),
     ) -> None:
         self._upstream = Upstream(lambda: related(servers.order()), servers)
         self._token = token
         self._revision = revision
-        self.conditions: Callable[[], Sequence[Condition]] = lambda: ()
+        self._conditions = conditions
         self.wall_clock = EdgeClock()
         self._announced_ca = ""
         self._bundle: trust.Bundle | None = None
@@ -175,7 +176,7 @@ class ClusterClient:
     async def renew(self, name: str, registration: str) -> None:
         """Renew the agent's lease. Raises RegistryError."""
         fields: dict[str, object] = {"registration": registration, "revision": self._revision()}
-        if conditions := self.conditions():
+        if conditions := self._conditions():
             fields["conditions"] = conditions
         path, started = f"/api/v1/agents/{name}/heartbeat", time.monotonic()
         announced: Mapping[str, str] = {}

@@ -38,6 +38,7 @@ class EdgeTransport:
     """The :class:`discovery.agent.transport.Transport` of an edge.
 
     Args:
+        registration: returns the edge's agent loop, which is created later, from the reconciler of this transport.
         describe: returns the edge as an agent.
         token: returns the edge's own token, which registers the definitions that have none.
         is_following: returns whether the edge receives changes from a node.
@@ -47,7 +48,7 @@ class EdgeTransport:
         self,
         replica: Replica,
         upstream: Upstream,
-        registration: AgentLoop,
+        registration: Callable[[], AgentLoop],
         describe: Callable[[], AgentInfo],
         token: Callable[[], str],
         is_following: Callable[[], bool],
@@ -71,8 +72,9 @@ class EdgeTransport:
 
     def agent(self) -> AgentInfo:
         """Return this agent. Raises NotApplied unless it is registered."""
-        if not self._registration.registered:
-            raise NotApplied(f"this edge is not an agent: {self._registration.refusal or 'it has not registered yet'}")
+        registration = self._registration()
+        if not registration.registered:
+            raise NotApplied(f"this edge is not an agent: {registration.refusal or 'it has not registered yet'}")
         return self._describe()
 
     async def catch_up(self) -> None:

@@ -19,6 +19,7 @@ import os
 import signal
 import time
 from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -239,69 +240,68 @@ class Edge:
         self._stop = asyncio.Event()
         self._tasks = BackgroundTasks(self._on_fatal)
         self._cluster_tasks = BackgroundTasks(self._on_fatal)  # forwarded requests need these until they finish
+        self._has_address = bool(config.agent.address)
+        data_dir = Path(config.data_dir)
+
         self._state_file = StateFile(config)
-        self._hub = FeedHub()
-        self._replica = Replica(config.id, self._hub)
+        self._hub = FeedHub(on_serving=control.serving)
+        self._replica = replica = Replica(config.id, self._hub)
+        # The parts call these functions only while they run. By then, the parts that the functions name exist.
         self._frontend = Frontend(
             settings,
-            self._replica,
+            replica,
             self._tasks,
             on_doubts=lambda doubts: self._ports.set_container_doubts(doubts),
             on_new_network=lambda agent: self._agent_loop.wake(),
+            is_copy=lambda: self._agent_loop.is_duplicate,
         )
-        self._feed_client = FeedClient(
-            self._replica, config.edge.follow, config.edge.token_file, config.zone, config.edge.accept_history
+        self._feed_client = feed = FeedClient(
+            replica, config.edge.follow, config.edge.token_file, config.zone, config.edge.accept_history
         )
-        self._servers = self._feed_client.servers
-        self._state_file.load_members(self._servers, config.edge.accept_history)
-        self._upstream = Upstream(self._feed_client.followed_first, self._servers)
+        self._state_file.load_members(feed.servers, config.edge.accept_history)
+        self._upstream = Upstream(feed.followed_first, feed.servers)
         self._token = agent.TokenFile(config.edge.token_file, time.monotonic)
         self._cluster = agent.ClusterClient(
-            self._servers, self._feed_client.related, self._token, lambda: self._replica.store.revision
+            feed.servers, feed.related, self._token, lambda: replica.store.revision, self._reported_conditions
         )
-        file = record_file.RecordFile(
-            Path(config.data_dir), config.id, record_file.boot_id(), is_upgrade=control.is_upgrade
-        )
-        self._host = Host(file, self._replica, self._hub.override, self._token)
-        id, lock = agent.load_id(Path(config.data_dir)), agent.lock_id(Path(config.data_dir), self._host.record.boot)
-        description = msgspec.structs.replace(self._frontend.agent, id=id, lock=lock)
+
+        file = record_file.RecordFile(data_dir, config.id, record_file.boot_id(), is_upgrade=control.is_upgrade)
+        self._host = Host(file, replica, self._hub.override, self._token)
+        lock = agent.lock_id(data_dir, self._host.record.boot)
+        description = msgspec.structs.replace(self._frontend.agent, id=agent.load_id(data_dir), lock=lock)
         self._frontend.set_agent(self._host.identify(description))
-        self._has_address = bool(config.agent.address)
         self._client_files = ClientFiles(find_ca_file(config, settings.config_file))
-        self._agent_loop: AgentLoop = AgentLoop(self._describe, self._cluster)
-        self._agent_loop.on_removal = Removal(Path(config.data_dir), self._replica).update
-        self._host.is_duplicate = lambda: self._agent_loop.is_duplicate
         self._checks = check_runner(
-            self._replica,
+            replica,
             config,
             self._address,
             self._post_results,
             self._on_fatal,
             lambda: self._agent_loop.is_contested or self._agent_loop.is_duplicate,
         )
-        self._replica.samples += [self._samples, self._checks.samples]
         transport = EdgeTransport(
-            self._replica,
+            replica,
             self._upstream,
-            self._agent_loop,
+            lambda: self._agent_loop,
             lambda: self._frontend.agent,
             self._token,
-            lambda: self._feed_client.following and self._feed_client.synced.is_set(),
+            lambda: feed.following and feed.synced.is_set(),
         )
-        self._host.proofs.request_voucher = transport.voucher
         self._services = LocalServices(config, self._host, transport, self._checks, control.request_reload)
-        self._agent_loop.reconciler = self._services.reconciler
-        self._ports: PortWatch = PortWatch(
-            self._host, self._replica, lambda ports: self._cluster.report_ports(config.id, ports)
-        )
-        self._replica.conditions.append(self._ports.conditions)
-        files = self._services.reconciler.files
-        parts = (control, self._agent_loop, self._state_file, self._client_files, self._host, files)
-        self._replica.conditions += [part.conditions for part in parts]
-        self._replica.conditions += [self._cluster.wall_clock.conditions, self._feed_client.conditions]
-        self._frontend.addresses.is_copy = lambda: self._agent_loop.is_duplicate
-        self._cluster.conditions = self._reported_conditions
+        reconciler = self._services.reconciler
+        self._agent_loop: AgentLoop = AgentLoop(self._describe, self._cluster, reconciler)
+        self._ports: PortWatch = PortWatch(self._host, replica, partial(self._cluster.report_ports, config.id))
+
+        # Only an edge sets these. The defaults suit a node.
+        self._agent_loop.on_removal = Removal(data_dir, replica).update
+        self._host.is_duplicate = lambda: self._agent_loop.is_duplicate
+        self._host.proofs.request_voucher = transport.voucher
         self._xds = self._xds_server(config) if settings.xds_fds else None
+
+        replica.samples += [self._samples, self._checks.samples]
+        own = (self._ports, control, self._agent_loop, self._state_file, self._client_files, self._host)
+        parts = (*own, reconciler.files, self._cluster.wall_clock, feed)
+        replica.conditions += [part.conditions for part in parts]
 
     def _xds_server(self, config: Config) -> XdsServer:
         from discovery.edge import xds  # only at start-up, and only if xDS is enabled
@@ -342,11 +342,9 @@ class Edge:
         self._cluster_tasks.spawn("agent", self._agent_loop.run())  # first, because the lease runs during a restart
         if not self._has_address:
             fallback = self._frontend.agent.address
-            tracking = agent.track_address(self._servers, fallback, self._set_address, self._replica)
+            tracking = agent.track_address(self._feed_client.servers, fallback, self._set_address, self._replica)
             self._cluster_tasks.spawn("address", tracking)
-        if self._host.record.trusts_containers:
-            self._frontend.hold_dns_for_tracker()
-        await self._frontend.start_feed(self._hub, self._control, self._reload)
+        await self._frontend.start_feed(self._control, self._reload, awaits_tracker=self._host.record.trusts_containers)
         await self._state_file.load(self._replica)
         self._feed_client.needs_snapshot = self._state_file.needs_snapshot or not self._replica.has_right_keys
         # Report liveness only from here on, because loading the state has no time limit.
@@ -380,7 +378,7 @@ class Edge:
 
     def _samples(self) -> Iterator[Sample]:
         client = self._feed_client
-        for url in dict.fromkeys([*self._servers.urls, client.url]):
+        for url in dict.fromkeys([*client.servers.urls, client.url]):
             yield Sample("edge_following", (("url", url),), client.following and client.url == url)
         yield Sample("edge_switches_total", (), client.switches)
         yield Sample("edge_states_total", (), client.snapshots)  # full snapshots loaded
@@ -414,7 +412,7 @@ class Edge:
     async def _save_members_loop(self) -> None:
         while True:
             try:
-                await self._state_file.save_members(self._servers)
+                await self._state_file.save_members(self._feed_client.servers)
                 await asyncio.sleep(CHANGE_POLL_S)
             except OSError as problem:
                 logger.warning("cannot save the edge's state to disk: %s", problem)
@@ -435,7 +433,7 @@ class Edge:
             await self._agent_loop.wait_decided()
         await self._frontend.has_current_addresses.wait()
         while missing := [problem.detail for problem in self._replica.readiness() if "dns" in problem.areas]:
-            nodes = ", ".join(self._servers.urls)
+            nodes = ", ".join(self._feed_client.servers.urls)
             has_state = self._replica.store.history
             rest = f"start-up to finish: {'; '.join(missing)}"
             self._control.waiting(rest if has_state else f"the initial state from one of: {nodes}")

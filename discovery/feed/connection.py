@@ -54,7 +54,7 @@ def last_dns_revision(store: Store) -> int:
 
 
 def reject_update(connection: WorkerConnection, update: frames.Update) -> None:
-    """Respond to a dynamic update with SERVFAIL. This is the handler until the node installs its own."""
+    """Respond to a dynamic update with SERVFAIL. This is the handler of an edge."""
     connection.send(frames.Updated(update.id, _SERVFAIL))
 
 

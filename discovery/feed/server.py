@@ -62,6 +62,8 @@ class FeedHub:
         kill: kills a lagging or frozen worker, given its process ID.
         clock: monotonic seconds.
         peer_pid: returns the process ID of a connection's peer.
+        on_serving: receives the PIDs of the workers that are bound to the DNS port, whenever they change.
+        on_update: handles a dynamic update.
     """
 
     def __init__(
@@ -69,10 +71,15 @@ class FeedHub:
         kill: Callable[[int], None] = kill_worker,
         clock: Callable[[], float] = time.monotonic,
         peer_pid: Callable[[socket.socket], int] = kernel_pid,
+        *,
+        on_serving: Callable[[list[int]], None] = lambda pids: None,
+        on_update: Callable[[WorkerConnection, frames.Update], None] = reject_update,
     ) -> None:
         self._kill = kill
         self.clock = clock
         self.peer_pid = peer_pid
+        self._on_serving = on_serving
+        self.on_update: Final = on_update
         self._store: Store | None = None
         self._store_format = frames.FORMAT
         self._connections: dict[WorkerConnection, None] = {}
@@ -97,9 +104,7 @@ class FeedHub:
         self._silence_timer: asyncio.TimerHandle | None = None
         self._suspects: set[int] = set()  # PIDs that were overdue at the last check
 
-        self._on_serving: Callable[[list[int]], None] = lambda pids: None
         self._serving: list[int] = []
-        self.on_update: Callable[[WorkerConnection, frames.Update], None] = reject_update
         # None until the first call of `override` or `set_store`. Meanwhile, workers keep those of the last process.
         self.overrides: Mapping[frames.InstanceKey, Instance | None] | None = None
         self._instances: Mapping[frames.InstanceKey, InstanceRecord | None] = {}  # from the last call of `override`
@@ -232,10 +237,6 @@ class FeedHub:
         self._is_removed = is_removed
         for connection in self._connections:
             self._send_state(connection)
-
-    def on_serving(self, callback: Callable[[list[int]], None]) -> None:
-        """Set a callback that receives the PIDs of the workers bound to the DNS port whenever they change."""
-        self._on_serving = callback
 
     def set_workers(self, workers: Iterable[tuple[int, int]]) -> None:
         """Record the supervisor's list of workers as (index, pid).

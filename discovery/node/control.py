@@ -38,6 +38,7 @@ T = TypeVar("T")
 
 WorkerList = list[tuple[int, int]]
 ChildList = list[tuple[str, int, float]]
+OnSettings = Callable[[dict[str, Any]], None]
 
 
 class SupervisorMessage(msgspec.Struct, frozen=True):
@@ -75,8 +76,8 @@ class Control:
         self._received = b""
         self._last_waiting: dict[str, object] = {}
         self._on_workers: Callable[[WorkerList], None] = lambda workers: None
-        self._on_reload: Callable[[dict[str, Any]], None] = lambda settings: None
-        self._on_records: Callable[[dict[str, Any]], None] = lambda settings: None
+        self._on_reload: OnSettings = lambda settings: None
+        self._on_records: OnSettings = lambda settings: None
         self.children: ChildList = []
         self._supervisor = os.getppid()  # read now: the parent of an orphan is init
         self._reload_requested_at = 0.0
@@ -87,9 +88,7 @@ class Control:
         self._may_have_files = asyncio.Event()
         sock.settimeout(SEND_TIMEOUT_S)
 
-    def listen(
-        self, on_workers: Callable[[WorkerList], None], on_reload: Callable[[dict[str, Any]], None] | None = None
-    ) -> None:
+    def listen(self, on_workers: Callable[[WorkerList], None], on_reload: OnSettings | None = None) -> None:
         """Start reading messages in the running event loop.
 
         ``on_workers`` receives each list of workers. ``on_reload`` is called on SIGHUP with the new settings, which are
@@ -120,7 +119,7 @@ class Control:
         if self._reload_error:
             raise ConfigError(f"reload failed, keeping the current configuration: {self._reload_error}")
 
-    async def watch_static_files(self, versions_file: str, on_records: Callable[[dict[str, Any]], None]) -> None:
+    async def watch_static_files(self, versions_file: str, on_records: OnSettings) -> None:
         """Ask the supervisor to reread the hosts and zone files whenever they change. Without such files, it sleeps.
 
         Args:

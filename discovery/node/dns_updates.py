@@ -55,7 +55,7 @@ class UpdateHandler:
 
     def submit(self, connection: WorkerConnection, frame: frames.Update) -> None:
         """Start applying an update. The response is sent to the worker when it completes."""
-        if len(self._running) >= limits.DNS_UPDATES_MAX:
+        if not self._registry.store.history or len(self._running) >= limits.DNS_UPDATES_MAX:
             connection.send(frames.Updated(frame.id, codes.SERVFAIL))
             return
         task = asyncio.get_running_loop().create_task(self._respond(connection, frame))

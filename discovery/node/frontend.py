@@ -33,12 +33,11 @@ from discovery.containers.model import project_names_file, projects_file
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.zone import static_file
 from discovery.dns.zone.settings import DnsSettings
-from discovery.feed.server import FeedHub
 from discovery.model import Token
 from discovery.naming.environments import namespace_in
 from discovery.node import external_urls
 from discovery.node.address_installer import AddressInstaller
-from discovery.node.control import Control
+from discovery.node.control import Control, OnSettings
 from discovery.node.own_addresses import AddressWatch
 from discovery.node.own_network import NetworkWatch
 from discovery.node.self_registration import own_names
@@ -80,6 +79,7 @@ class Frontend:
         registry: the registry to serve.
         tasks: runs the background tasks.
         on_new_network: called with :attr:`agent` when the network of its host has changed.
+        is_copy: as in :class:`AddressWatch`.
         renewer: renews the HTTPS certificate of a node that has the CA key.
 
     Attributes:
@@ -87,7 +87,7 @@ class Frontend:
         cert_reloader: holds the HTTPS certificate; ``None`` for plain HTTP.
         local_token: the token in the data directory; ``None`` if requests need no token.
         addresses: notices a lost address. Run it as a task.
-        has_current_addresses: clear while DNS waits for the tracker; see :meth:`hold_dns_for_tracker`.
+        has_current_addresses: clear while DNS waits for the tracker; see :meth:`start_feed`.
     """
 
     def __init__(
@@ -97,6 +97,7 @@ class Frontend:
         tasks: BackgroundTasks,
         on_doubts: OnDoubts,
         on_new_network: Callable[[AgentInfo], None],
+        is_copy: Callable[[], bool] = lambda: False,
         renewer: Renewer | None = None,
     ) -> None:
         self._settings = settings
@@ -108,7 +109,6 @@ class Frontend:
         self.agent = describe_agent(settings)
         self._on_new_network = on_new_network
         self._network = NetworkWatch(settings.config, _dns_addresses(settings))
-        self._hub: FeedHub | None = None
         self._xds: XdsServer | None = None
         self.cert_reloader = _https_reloader(settings.config, renewer)
         self.local_token = _create_local_token(settings.config)
@@ -119,7 +119,9 @@ class Frontend:
         self._upstreams = settings.config.dns.forward
         self.has_current_addresses = asyncio.Event()
         self.has_current_addresses.set()
-        self.addresses = AddressWatch(Path(settings.config.data_dir), lambda: self.agent, lambda: registry.store)
+        self.addresses = AddressWatch(
+            Path(settings.config.data_dir), lambda: self.agent, lambda: registry.store, is_copy
+        )
         self._installer = AddressInstaller(settings.config, registry, self._refresh_network)
         parts = (self._tracker_reports, self.addresses, self._installer)
         registry.conditions += [self._conditions, *(part.conditions for part in parts)]
@@ -149,14 +151,19 @@ class Frontend:
             what = f"has containers of more than {limit} services, so DNS does not know the names of all"
             yield conditions.Condition("project_names", what, "remove stopped containers, or move some to other hosts")
 
-    async def start_feed(self, hub: FeedHub, control: Control, on_reload: Callable[[dict[str, Any]], None]) -> None:
-        """Serve the DNS workers, and listen to the supervisor. ``on_reload`` is as in :meth:`Control.listen`."""
-        self._hub = hub
+    async def start_feed(self, control: Control, on_reload: OnSettings, *, awaits_tracker: bool) -> None:
+        """Serve the DNS workers, and listen to the supervisor. ``on_reload`` is as in :meth:`Control.listen`.
+
+        With ``awaits_tracker``, new DNS workers do not answer until the container tracker has reported.
+        """
+        if awaits_tracker and self._settings.tracker_socket:
+            self.has_current_addresses.clear()
+            asyncio.get_running_loop().call_later(TRACKER_WAIT_S, self._release_dns)
+        hub = self._registry.hub
         self._registry.conditions.append(hub.conditions)
         self._refresh_network()
         self._tasks.spawn("network", self._network.run(self._refresh_network))
         await hub.start(self._settings.feed)
-        hub.on_serving(control.serving)
 
         def set_workers(workers: list[tuple[int, int]]) -> None:
             hub.children = control.children
@@ -166,12 +173,6 @@ class Frontend:
         self._tasks.spawn("static files", control.watch_static_files(self._settings.versions_file, self.reload))
         self._tasks.spawn("tracker reports", self._tracker_reports.run(self._on_tracker_report))
         self._tasks.spawn("service addresses", self._installer.run())
-
-    def hold_dns_for_tracker(self) -> None:
-        """Keep new DNS workers from answering until the tracker has reported. Call this before :meth:`start_feed`."""
-        if self._settings.tracker_socket:
-            self.has_current_addresses.clear()
-            asyncio.get_running_loop().call_later(TRACKER_WAIT_S, self._release_dns)
 
     def _release_dns(self) -> None:
         if not self.has_current_addresses.is_set():
@@ -268,15 +269,13 @@ class Frontend:
 
         own = Host(agent.name, agent.address, network, agent.locality, service_addresses=self._installer.state)
         AgentDirectory.of(self._registry).set_own(own)
-        if self._hub is not None:
-            awaits_tracker = not self.has_current_addresses.is_set()
-            own = msgspec.structs.replace(
-                own,
-                project_callers=self._project_callers,
-                caller_projects=self._caller_projects(),
-                awaits_tracker=awaits_tracker,
-            )
-            self._hub.set_own_host(own)
+        for_workers = msgspec.structs.replace(
+            own,
+            project_callers=self._project_callers,
+            caller_projects=self._caller_projects(),
+            awaits_tracker=not self.has_current_addresses.is_set(),
+        )
+        self._registry.hub.set_own_host(for_workers)
         self.addresses.note(agent.address)
         if self._server is not None:
             assert isinstance(self._server.app, app.App)

@@ -37,7 +37,6 @@ from discovery.consul.check_reaper import CheckReaper
 from discovery.dns.zone.settings import DnsSettings
 from discovery.errors import CorruptData, DiskFull, RegistryError
 from discovery.feature_levels import UnsupportedFeatureLevel, supported
-from discovery.feed.connection import reject_update
 from discovery.feed.server import FeedHub
 from discovery.liveness.host_monitor import HostMonitor
 from discovery.node import live_recovery, self_registration
@@ -93,10 +92,13 @@ class Node:
         self._agent_tasks = BackgroundTasks(abort_process)  # the agent stays alive until the requests have finished
 
         config = settings.config
-        self._hub = FeedHub()
+        self._hub = FeedHub(
+            on_serving=control.serving, on_update=lambda connection, update: self._updates.submit(connection, update)
+        )
         self._registry = registry = Registry(
             config.id, self._hub, history=lambda: secrets.token_hex(8), fatal=abort_process
         )
+        self._updates: UpdateHandler = UpdateHandler(registry, config.zone, msgspec.convert(settings.dns, DnsSettings))
         self._certificates = Certificates(config, registry.lead)
         self._member_reaper = MemberReaper(registry)
         self._raft = self._open_raft(_raft_config(settings, self._certificates))
@@ -218,14 +220,7 @@ class Node:
 
     async def _start(self) -> None:
         """Start the feed, Raft and the API, in that order."""
-        settings = self._settings
-        updates = UpdateHandler(self._registry, settings.config.zone, msgspec.convert(settings.dns, DnsSettings))
-        self._hub.on_update = lambda connection, update: (
-            updates.submit(connection, update) if self._registry.store.history else reject_update(connection, update)
-        )
-        if self._host.record.trusts_containers:
-            self._frontend.hold_dns_for_tracker()
-        await self._frontend.start_feed(self._hub, self._control, self._reload)
+        await self._frontend.start_feed(self._control, self._reload, awaits_tracker=self._host.record.trusts_containers)
 
         for reloader in self._cert_reloaders():
             self._tasks.spawn("certificate", reloader.run())
@@ -234,7 +229,7 @@ class Node:
         if self._frontend.cert_reloader is not None:
             self._tasks.spawn("expiry pause", self._certificates.pause_expiry(self._frontend.cert_reloader))
 
-        await self._raft.start([socket.socket(fileno=settings.raft_fd)])
+        await self._raft.start([socket.socket(fileno=self._settings.raft_fd)])
         await self._registry.start()
         # The agent starts early, because its lease has been running since the last process stopped.
         self._agent_tasks.spawn("agent", self._agent.loop.run())

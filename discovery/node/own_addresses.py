@@ -52,22 +52,24 @@ def diagnose(agent: AgentInfo, lost: Sequence[str], store: Store) -> Condition |
 class AddressWatch:
     """The addresses of an agent's host. Run :meth:`run` as a task.
 
-    Attributes:
+    Args:
         is_copy: returns whether the agent's name is another host's, whose addresses this one has then not lost.
     """
 
-    def __init__(self, data_dir: Path, describe: Callable[[], AgentInfo], store: Callable[[], Store]) -> None:
+    def __init__(
+        self, data_dir: Path, describe: Callable[[], AgentInfo], store: Callable[[], Store], is_copy: Callable[[], bool]
+    ) -> None:
         self._path = data_dir / FILE
         self._describe = describe
         self._store = store
+        self._is_copy = is_copy
         self._had = self._saved = read(data_dir)
         self._noted = asyncio.Event()
         self._condition: Condition | None = None
-        self.is_copy: Callable[[], bool] = lambda: False
 
     def conditions(self) -> Iterator[Condition]:
         """Yield a condition if a lost address is still in use."""
-        return filter(None, [] if self.is_copy() else [self._condition])
+        return filter(None, [] if self._is_copy() else [self._condition])
 
     def note(self, address: str) -> None:
         """Remember an advertised address if the host has it and can lose it."""

@@ -87,10 +87,10 @@ class AgentContacts:
         revision: returns this node's revision.
         exists: returns whether an agent is registered, alive or failed.
         clock: returns monotonic seconds.
+        own_conditions: returns the conditions of this node's host.
 
     Attributes:
         claims: the attempts of other edges to register under the names of live ones.
-        own_conditions: returns the conditions of this node's host.
         wall_clock: compares this node's clock with those of its peers and edges.
     """
 
@@ -102,6 +102,7 @@ class AgentContacts:
         revision: Callable[[], int],
         exists: Callable[[str], bool],
         clock: Callable[[], float],
+        own_conditions: Callable[[], tuple[Condition, ...]] = lambda: (),
     ) -> None:
         self._raft = raft
         self._tasks = tasks
@@ -109,8 +110,8 @@ class AgentContacts:
         self._revision = revision
         self._exists = exists
         self._clock = clock
+        self._own_conditions = own_conditions
         self.claims = NameClaims(clock)
-        self.own_conditions: Callable[[], tuple[Condition, ...]] = lambda: ()
         self.wall_clock = NodeClock(raft, clock)
         # edge -> revisions behind, time and conditions, oldest first
         self._reports: dict[str, tuple[int, float, tuple[Condition, ...]]] = {}
@@ -183,7 +184,7 @@ class AgentContacts:
             name: Lag(behind, round((now - at) * 1000), (), conditions)
             for name, (behind, at, conditions) in self._reports.items()
         }
-        return NodeContacts(self._revision(), edges, self.own_conditions(), self.claims.conditions())
+        return NodeContacts(self._revision(), edges, self._own_conditions(), self.claims.conditions())
 
     async def _request_contacts(self, node: str) -> tuple[str, NodeContacts | None]:
         try:

@@ -161,8 +161,8 @@ class Registry:
             lambda: self.store.revision,
             lambda name: self.store.key(NODES + name) is not None,
             self._clock,
+            lambda: conditions_of(self),
         )
-        self.agents.own_conditions = lambda: conditions_of(self)
         self.fleet_samples.append(self.agents.samples)
 
         self._freshness = Freshness(raft.status, self._clock)

@@ -343,7 +343,12 @@ class SimEdge:
             await cluster.post(f"/api/v1/agents/{self.name}/checks", msgspec.json.encode(report))
 
         transport = EdgeTransport(
-            replica, upstream, registration, lambda: agent, self._token, lambda: feed.following and feed.synced.is_set()
+            replica,
+            upstream,
+            lambda: registration,
+            lambda: agent,
+            self._token,
+            lambda: feed.following and feed.synced.is_set(),
         )
         machine.host.proofs.request_voucher = transport.voucher
         backend = Backend(lambda: address, StoredChecks(), post, check_results.RESULTS_MAX, check_results.RENEWALS_MAX)

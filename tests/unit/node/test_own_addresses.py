@@ -31,7 +31,7 @@ def interfaces(monkeypatch: pytest.MonkeyPatch) -> set[str]:
 
 @contextlib.asynccontextmanager
 async def watching(folder: Path) -> AsyncIterator[own_addresses.AddressWatch]:
-    watch = own_addresses.AddressWatch(folder, lambda: AGENT, Store)
+    watch = own_addresses.AddressWatch(folder, lambda: AGENT, Store, lambda: False)
     task = asyncio.create_task(watch.run())
     await asyncio.sleep(0)
     yield watch
