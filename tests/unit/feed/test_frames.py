@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import struct
 
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from discovery import limits
-from discovery.feed import frames
+from discovery.feed import edge_frames, frames
 from discovery.model import Change, ChangeSet, Instance, InstanceRecord, KeyRecord, Port, Service, ServiceRecord
 
 
@@ -173,3 +174,8 @@ def test_full_copy_contains_each_record_once_in_small_frames():
     assert [record for part in items for record in part.instances] == records
     assert [record for part in items for record in part.services] == [service()]
     assert all(len(part.instances) <= frames.ITEMS_PER_FRAME for part in items)
+
+
+def test_change_sets_keep_the_tag_that_released_edges_decode():
+    tag, *_ = msgspec.msgpack.decode(frames.encode(edge_frames.ChangeSets(()))[frames.LENGTH_BYTES :])
+    assert tag == "groups"
