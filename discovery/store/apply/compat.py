@@ -185,6 +185,27 @@ def check_backup_limits(tables: Tables) -> None:
             raise InvalidInput(f"the backup holds more than {limit} {resource}, the limit of a registry")
 
 
+# Below level 12, a restore has fewer fields to accept, and a simpler rule for tokens.
+
+
+def check_instance_level(spec: Instance, level: int) -> None:
+    """Raise InvalidInput if an instance in a backup has the fields of a later level."""
+    if level < feature_levels.AGENTS and spec.is_extended:
+        raise InvalidInput(f"instance {spec.id} needs feature level {feature_levels.AGENTS}")
+    if level < feature_levels.POLICIES and spec.has_position:
+        raise InvalidInput(f"instance {spec.id} needs feature level {feature_levels.POLICIES}")
+    if level < feature_levels.SITES and spec.mirror is not None:
+        raise InvalidInput(f"instance {spec.id} needs feature level {feature_levels.SITES}")
+
+
+def keep_tokens(old: Tables, fresh: Tables, level: int) -> None:
+    """Add the restoring cluster's tokens. On a name clash, the backup's token wins only from level 6."""
+    if level >= feature_levels.EXACT:
+        fresh.tokens = {**old.tokens, **fresh.tokens}
+    else:
+        fresh.tokens.update(old.tokens)
+
+
 # Below level 15 (release 0.11.0), a prefix also covers most of the product's own keys.
 
 

@@ -129,12 +129,7 @@ class ValidatingLoader(Loader):
             self._empty.pop((spec.namespace, spec.service), None)
             self._track_revision(record.mod_revision)
             _raise_if_invalid(validation.identity(spec, self.level))
-            if self.level < feature_levels.AGENTS and spec.is_extended:
-                raise InvalidInput(f"instance {spec.id} needs feature level {feature_levels.AGENTS}")
-            if self.level < feature_levels.POLICIES and spec.has_position:
-                raise InvalidInput(f"instance {spec.id} needs feature level {feature_levels.POLICIES}")
-            if self.level < feature_levels.SITES and spec.mirror is not None:
-                raise InvalidInput(f"instance {spec.id} needs feature level {feature_levels.SITES}")
+            compat.check_instance_level(spec, self.level)
             if spec.declared and self.level >= feature_levels.HOLDS:
                 _raise_if_invalid(validation.identity(holds.own(spec), self.level))
         super()._instances(rows)
@@ -265,7 +260,10 @@ def switch(ctx: ApplyContext, command: Switch) -> Result:
         _keep_agents(tables, fresh)
     if ctx.level >= feature_levels.DEPARTURES:
         _keep_departures(tables, fresh)
-    _keep_tokens(tables, fresh, ctx.level)
+    if ctx.level >= feature_levels.CONVERGENCE:
+        _keep_tokens(tables, fresh, ctx.level)
+    else:
+        compat.keep_tokens(tables, fresh, ctx.level)
     if ctx.level >= feature_levels.ISSUERS:
         _keep_issuers(tables, fresh)
     _drop_marks(fresh, ctx.level)
@@ -398,17 +396,10 @@ def _keep_tokens(old: Tables, fresh: Tables, level: int) -> None:
     """Keep the restoring cluster's tokens. On a name clash the backup's token wins, since many clients may hold it."""
     if level >= feature_levels.LOGOUTS:
         fresh.tokens = {name: token for name, token in fresh.tokens.items() if not _may_have_logged_out(token, old)}
-    if level >= feature_levels.CONVERGENCE:
-        _keep_removals(old, fresh)
-        live = _keep_revocations(old, fresh) if level >= feature_levels.REVOCATIONS else old.tokens
-        kept = {
-            name: token for name, token in live.items() if _is_kept(token, fresh.tokens.get(name, token), old.time_ms)
-        }
-        fresh.tokens = {**live, **fresh.tokens, **kept}
-    elif level >= feature_levels.EXACT:
-        fresh.tokens = {**old.tokens, **fresh.tokens}
-    else:
-        fresh.tokens.update(old.tokens)
+    _keep_removals(old, fresh)
+    live = _keep_revocations(old, fresh) if level >= feature_levels.REVOCATIONS else old.tokens
+    kept = {name: token for name, token in live.items() if _is_kept(token, fresh.tokens.get(name, token), old.time_ms)}
+    fresh.tokens = {**live, **fresh.tokens, **kept}
 
 
 def _may_have_logged_out(saved: Token, old: Tables) -> bool:

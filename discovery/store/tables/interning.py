@@ -107,44 +107,31 @@ class Interner:
     )
 
     def __init__(self, instances: Callable[[], int]) -> None:
-        self.addresses: InternPool[tuple[str, ...]] = InternPool(
-            instances, validation.addresses, limits.SHARED_ADDRESSES_MAX
-        )
-        self.hosts: InternPool[tuple[str, ...]] = InternPool(instances, validation.hosts, limits.SHARED_ADDRESSES_MAX)
-        self.nodes: InternPool[str] = InternPool(instances, validation.node, limits.SHARED_ADDRESSES_MAX)
-        self.agents: InternPool[str] = InternPool(instances, validation.host, limits.SHARED_ADDRESSES_MAX)
-        self.localities: InternPool[str] = InternPool(instances, validation.locality, limits.SHARED_VALUES_MAX)
-        self.ports: InternPool[tuple[Port, ...]] = InternPool(instances, validation.ports, limits.SHARED_VALUES_MAX)
-        self.tags: InternPool[tuple[str, ...]] = InternPool(instances, validation.tags, limits.SHARED_VALUES_MAX)
-        self.stored_tags: InternPool[tuple[str, ...]] = InternPool(
-            instances, validation.stored_tags, limits.SHARED_VALUES_MAX, limits.SHARED_VALUE_CHARS_MAX
-        )
-        self.meta: InternPool[tuple[tuple[str, str], ...]] = InternPool(
-            instances, validation.meta, limits.SHARED_VALUES_MAX, limits.SHARED_VALUE_CHARS_MAX
-        )
-        self.networks: InternPool[tuple[str | None, ...]] = InternPool(
-            instances, validation.networks, limits.SHARED_VALUES_MAX
-        )
-        self.checks: InternPool[Checks] = InternPool(
-            instances, validation.checks, limits.SHARED_VALUES_MAX, limits.SHARED_VALUE_CHARS_MAX
-        )
-        self.mirrors: InternPool[Mirror] = InternPool(
-            instances, validation.mirror, limits.SHARED_VALUES_MAX, limits.SHARED_VALUE_CHARS_MAX
-        )
-        self.mirror_parts: InternPool[Any] = InternPool(  # they are validated as part of an origin
-            instances, lambda part: [], limits.SHARED_VALUES_MAX, limits.SHARED_VALUE_CHARS_MAX
-        )
+        def per_host(validate: Callable[[T], list[FieldError]]) -> InternPool[T]:
+            return InternPool(instances, validate, limits.SHARED_ADDRESSES_MAX)
+
+        def per_service(validate: Callable[[T], list[FieldError]], chars_max: int = 0) -> InternPool[T]:
+            return InternPool(instances, validate, limits.SHARED_VALUES_MAX, chars_max)
+
+        chars_max = limits.SHARED_VALUE_CHARS_MAX
+        self.addresses: InternPool[tuple[str, ...]] = per_host(validation.addresses)
+        self.hosts: InternPool[tuple[str, ...]] = per_host(validation.hosts)
+        self.nodes: InternPool[str] = per_host(validation.node)
+        self.agents: InternPool[str] = per_host(validation.host)
+        self.ttls: InternPool[int] = per_host(validation.ttl)
+        self.localities: InternPool[str] = per_service(validation.locality)
+        self.ports: InternPool[tuple[Port, ...]] = per_service(validation.ports)
+        self.tags: InternPool[tuple[str, ...]] = per_service(validation.tags)
+        self.stored_tags: InternPool[tuple[str, ...]] = per_service(validation.stored_tags, chars_max)
+        self.meta: InternPool[tuple[tuple[str, str], ...]] = per_service(validation.meta, chars_max)
+        self.networks: InternPool[tuple[str | None, ...]] = per_service(validation.networks)
+        self.checks: InternPool[Checks] = per_service(validation.checks, chars_max)
+        self.mirrors: InternPool[Mirror] = per_service(validation.mirror, chars_max)
+        self.mirror_parts: InternPool[Any] = per_service(lambda part: [], chars_max)  # validated as part of an origin
         # A pooled value is not validated again, so the rules below feature level 9 need pools of their own.
-        self.legacy_ports: InternPool[tuple[Port, ...]] = InternPool(
-            instances, partial(validation.ports, level=feature_levels.AGENTS), limits.SHARED_VALUES_MAX
-        )
-        self.legacy_checks: InternPool[Checks] = InternPool(
-            instances,
-            partial(validation.checks, level=feature_levels.AGENTS),
-            limits.SHARED_VALUES_MAX,
-            limits.SHARED_VALUE_CHARS_MAX,
-        )
-        self.ttls: InternPool[int] = InternPool(instances, validation.ttl, limits.SHARED_ADDRESSES_MAX)
+        level = feature_levels.AGENTS
+        self.legacy_ports: InternPool[tuple[Port, ...]] = per_service(partial(validation.ports, level=level))
+        self.legacy_checks: InternPool[Checks] = per_service(partial(validation.checks, level=level), chars_max)
 
     def instance(
         self, spec: Instance, namespace: str, service: str, errors: list[FieldError], level: int = feature_levels.LEVEL
