@@ -47,6 +47,8 @@ class SideData(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 def side_data(tables: Tables, change_sets: Sequence[ChangeSet]) -> SideData:
     """Collect the side data for ``change_sets`` from the current state."""
+    if not change_sets:
+        return SideData(events_floor=tables.events.floor)
     leases, brakes = {}, {}
     for change_set in change_sets:
         for change in change_set.changes:
@@ -59,27 +61,14 @@ def side_data(tables: Tables, change_sets: Sequence[ChangeSet]) -> SideData:
                 leases[record.lease] = tables.leases.records[record.lease].ttl_ms
     held = tuple((*key, held) for key, held in brakes.items())
     granted = tuple(lease for lease in leases if not tables.leases.records[lease].implicit)
-    events = _events(tables, change_sets)
-    return SideData(
-        tuple(leases.items()), held, events, tables.events.floor, granted, _mark_events(tables, change_sets)
-    )
 
-
-def _mark_events(tables: Tables, change_sets: Sequence[ChangeSet]) -> tuple[Event, ...]:
-    if not change_sets:
-        return ()
-    later = tables.mark_log.since(change_sets[0].revision - 1)
-    return tuple(event for event in later if event.revision <= change_sets[-1].revision)
-
-
-def _events(tables: Tables, change_sets: Sequence[ChangeSet]) -> tuple[Event, ...]:
-    """Return the events of these revisions."""
-    if not change_sets:
-        return ()
-    events = tables.events.events
-    start = bisect_left(events, change_sets[0].revision, key=_REVISION)
-    end = bisect_right(events, change_sets[-1].revision, start, key=_REVISION)
-    return tuple(events[position] for position in range(start, end))
+    first, last = change_sets[0].revision, change_sets[-1].revision
+    log = tables.events.events
+    start = bisect_left(log, first, key=_REVISION)
+    end = bisect_right(log, last, start, key=_REVISION)
+    events = tuple(log[position] for position in range(start, end))
+    mark_events = tuple(event for event in tables.mark_log.since(first - 1) if event.revision <= last)
+    return SideData(tuple(leases.items()), held, events, tables.events.floor, granted, mark_events)
 
 
 def change_sets(rows: Iterable[ChangeRow]) -> Iterator[ChangeSet]:

@@ -568,7 +568,7 @@ class Store:
 
     def leases(self) -> Iterable[Lease]:
         """Return all leases, without their attachments."""
-        return self._tables.leases.all()
+        return map(self._tables.leases.brief, self._tables.leases.records)
 
     def lease_terms(self) -> Mapping[int, LeaseRecord]:
         """Return a live view of each lease's TTL, version and checkpoint, by ID."""

@@ -123,11 +123,9 @@ def _lease_refusal(ctx: ApplyContext, batch: Batch) -> Failure | None:
         if len(attached.pop(grant.id)) > limits.LEASE_ATTACHMENTS_MAX:
             return invalid([FieldError("lease", f"must carry at most {limits.LEASE_ATTACHMENTS_MAX} keys")])
     for lease_id, keys in attached.items():
-        if (
-            failure := catalog.check_attachment_limit(ctx, lease_id, keys)
-            if lease_id in leases
-            else unknown_lease(lease_id)
-        ):
+        if lease_id not in leases:
+            return unknown_lease(lease_id)
+        if failure := catalog.check_attachment_limit(ctx, lease_id, keys):
             return failure
     return None
 

@@ -23,7 +23,6 @@ from discovery.store.snapshot.writer import (
     SECTIONS,
     BrakeRow,
     ChangeRow,
-    IdempotencyRow,
     KeyRow,
     LeaseRow,
     NamespaceRow,
@@ -103,7 +102,7 @@ class Loader:
             "keys": self._keys,
             "changes": self._changes,
             "events": self._events,
-            "dedup": self._dedup,
+            "dedup": self.tables.idempotency.load,
             "staged": self._staged,
             "brakes": self._brakes,
             "tokens": self._tokens,
@@ -225,9 +224,6 @@ class Loader:
 
     def _events(self, rows: list[Event]) -> None:
         self.tables.events.events.extend(map(self._interner.event, rows))
-
-    def _dedup(self, rows: list[IdempotencyRow]) -> None:
-        self.tables.idempotency.load(rows)
 
     def _staged(self, rows: list[StagedRow]) -> None:
         for id, time_ms, part in rows:

@@ -416,30 +416,25 @@ def change_rows(change_sets: Iterable[ChangeSet], convert: Converter | None = No
 
 
 def _framed_sections(sections: dict[str, Iterable[Any]]) -> Iterator[bytes]:
+    """Yield each section in frames of about 64 KiB. Rows are encoded one at a time, so that other threads can run."""
     encode = msgspec.msgpack.Encoder().encode
     for section, rows in sections.items():
-        for body in _bodies(encode(section), rows, encode):
-            yield _framed(body)
+        parts: list[bytes] = []
+        size = 0
+        for row in rows:
+            part = encode(row)
+            parts.append(part)
+            size += len(part)
+            if size >= _FRAME_BYTES:
+                yield _rows_frame(encode(section), parts)
+                parts, size = [], 0
+        if parts:
+            yield _rows_frame(encode(section), parts)
 
 
 def _framed(body: bytes) -> bytes:
     return LENGTH.pack(len(body)) + body
 
 
-def _bodies(section: bytes, rows: Iterable[Any], encode: Callable[[Any], bytes]) -> Iterator[bytes]:
-    """Yield a section in frames of about 64 KiB. Rows are encoded one at a time, so that other threads can run."""
-    parts: list[bytes] = []
-    size = 0
-    for row in rows:
-        part = encode(row)
-        parts.append(part)
-        size += len(part)
-        if size >= _FRAME_BYTES:
-            yield _body(section, parts)
-            parts, size = [], 0
-    if parts:
-        yield _body(section, parts)
-
-
-def _body(section: bytes, parts: list[bytes]) -> bytes:
-    return b"\x92" + section + _ROWS.pack(0xDD, len(parts)) + b"".join(parts)
+def _rows_frame(section: bytes, parts: list[bytes]) -> bytes:
+    return _framed(b"\x92" + section + _ROWS.pack(0xDD, len(parts)) + b"".join(parts))

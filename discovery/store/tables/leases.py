@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 import msgspec
 
 from discovery.model import Instance, Lease
@@ -101,11 +99,6 @@ class Leases:
         instances, keys = sorted_attachments(self.records[lease_id])
         lease.instances, lease.keys = tuple(instances), tuple(keys)
         return lease
-
-    def all(self) -> Iterator[Lease]:
-        """Yield every lease, without its attachments."""
-        for lease_id in self.records:
-            yield self.brief(lease_id)
 
 
 def sorted_attachments(lease: LeaseRecord) -> tuple[list[tuple[str, str, str]], list[str]]:
