@@ -238,12 +238,13 @@ class FeedHub:
         for connection in self._connections:
             self._send_state(connection)
 
-    def set_workers(self, workers: Iterable[tuple[int, int]]) -> None:
-        """Record the supervisor's list of workers as (index, pid).
+    def set_workers(self, workers: Iterable[tuple[int, int]], children: Sequence[tuple[str, int, float]] = ()) -> None:
+        """Record the supervisor's list of workers as (index, pid), and that of all its processes.
 
         Workers in the first list may already be on the port, so they count at once. Later lists add replacements, which
         bind only after they are in sync and count from their first acknowledgment.
         """
+        self.children = children
         listed = {pid: index for index, pid in workers}
         if self._supervised is None:
             for pid in listed:

@@ -75,10 +75,9 @@ class Control:
         self._sock = sock
         self._received = b""
         self._last_waiting: dict[str, object] = {}
-        self._on_workers: Callable[[WorkerList], None] = lambda workers: None
+        self._on_workers: Callable[[WorkerList, ChildList], None] = lambda workers, children: None
         self._on_reload: OnSettings = lambda settings: None
         self._on_records: OnSettings = lambda settings: None
-        self.children: ChildList = []
         self._supervisor = os.getppid()  # read now: the parent of an orphan is init
         self._reload_requested_at = 0.0
         self._reloaded = asyncio.Event()
@@ -88,11 +87,11 @@ class Control:
         self._may_have_files = asyncio.Event()
         sock.settimeout(SEND_TIMEOUT_S)
 
-    def listen(self, on_workers: Callable[[WorkerList], None], on_reload: OnSettings | None = None) -> None:
+    def listen(self, on_workers: Callable[[WorkerList, ChildList], None], on_reload: OnSettings | None = None) -> None:
         """Start reading messages in the running event loop.
 
-        ``on_workers`` receives each list of workers. ``on_reload`` is called on SIGHUP with the new settings, which are
-        empty if none changed.
+        ``on_workers`` receives each list of workers and of all children. ``on_reload`` is called on SIGHUP with the new
+        settings, which are empty if none changed.
         """
         self._on_workers, self._on_reload = on_workers, on_reload or self._on_reload
         asyncio.get_running_loop().add_reader(self._sock.fileno(), self._read)
@@ -188,9 +187,8 @@ class Control:
         *lines, self._received = (self._received + data).split(b"\n")
         for line in lines:
             message = msgspec.json.decode(line, type=SupervisorMessage)
-            self.children = message.children
             self._upgrade_error = message.upgrade_error
-            self._on_workers(message.workers)
+            self._on_workers(message.workers, message.children)
             if message.reload is not None or message.reload_error:
                 self._reload_error = message.reload_error
             if message.reload is not None:

@@ -164,12 +164,7 @@ class Frontend:
         self._refresh_network()
         self._tasks.spawn("network", self._network.run(self._refresh_network))
         await hub.start(self._settings.feed)
-
-        def set_workers(workers: list[tuple[int, int]]) -> None:
-            hub.children = control.children
-            hub.set_workers(workers)
-
-        control.listen(set_workers, on_reload)
+        control.listen(hub.set_workers, on_reload)
         self._tasks.spawn("static files", control.watch_static_files(self._settings.versions_file, self.reload))
         self._tasks.spawn("tracker reports", self._tracker_reports.run(self._on_tracker_report))
         self._tasks.spawn("service addresses", self._installer.run())

@@ -21,6 +21,7 @@ from discovery import __version__, conditions, limits
 from discovery.conditions import Condition
 from discovery.feed.frames import Sample
 from discovery.feed.server import FeedHub
+from discovery.lease.leadership import Leadership
 from discovery.raft.protocol.status import CertificateStatus, DiskStatus, RaftStatus
 from discovery.store import Store
 
@@ -96,18 +97,6 @@ class EvictionStats(Protocol):
     evicted: int
 
 
-class LeadershipStats(Protocol):
-    """Statistics of the lease clock."""
-
-    @property
-    def ready(self) -> bool:
-        """Whether this node is the leader, and so has the lease clocks."""
-
-    @property
-    def stalls(self) -> int:
-        """The number of process stalls detected while this node was the leader."""
-
-
 class NodeStats(Protocol):
     """The registry of a node or edge, as the source of all other statistics."""
 
@@ -126,7 +115,7 @@ class NodeStats(Protocol):
         """Evictions made by this node as leader."""
 
     @property
-    def lead(self) -> LeadershipStats:
+    def lead(self) -> Leadership:
         """The lease clocks of this node as leader."""
 
     def staleness_ms(self) -> int:

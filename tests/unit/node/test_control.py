@@ -32,7 +32,7 @@ async def test_worker_lists_are_delivered(pair: Pair) -> None:
     supervisor, control = pair
     lists: asyncio.Queue[object] = asyncio.Queue()
     supervisor.sendall(b'{"workers": []}\n{"workers": [[0, ')  # sent before listen(), and split in the middle of a line
-    control.listen(lists.put_nowait)
+    control.listen(lambda workers, children: lists.put_nowait(workers))
     assert await asyncio.wait_for(lists.get(), 5) == []
     supervisor.sendall(b"77], [1, 78]]}\n")
     assert await asyncio.wait_for(lists.get(), 5) == [(0, 77), (1, 78)]
@@ -41,7 +41,7 @@ async def test_worker_lists_are_delivered(pair: Pair) -> None:
 
 async def test_closed_channel_stops_the_reader(pair: Pair) -> None:
     supervisor, control = pair
-    control.listen(lambda workers: None)
+    control.listen(lambda workers, children: None)
     supervisor.shutdown(socket.SHUT_RDWR)
     for _ in range(3):
         await asyncio.sleep(0)
@@ -74,7 +74,7 @@ async def test_reload_ignores_the_result_of_a_reading_that_began_earlier(pair, m
     earlier = {"workers": [], "reload": {}, "read_at": time.monotonic() - 1}
     results = asyncio.Queue()
     monkeypatch.setattr("os.kill", lambda pid, number: supervisor.sendall(json.dumps(earlier).encode() + b"\n"))
-    control.listen(lambda workers: None, results.put_nowait)
+    control.listen(lambda workers, children: None, results.put_nowait)
     request = asyncio.create_task(control.request_reload())
     await results.get()
     own = {"workers": [], "reload": {}, "read_at": time.monotonic(), "reload_error": "bad TTL"}
@@ -89,7 +89,7 @@ async def test_each_reload_waits_for_its_own_result(pair: Pair, monkeypatch: pyt
     supervisor, control = pair
     results = [b'{"workers": [], "reload": {}}\n', b'{"workers": [], "reload": {}, "reload_error": "bad TTL"}\n']
     monkeypatch.setattr("os.kill", lambda pid, number: supervisor.sendall(results.pop(0)))
-    control.listen(lambda workers: None)
+    control.listen(lambda workers, children: None)
     await control.request_reload()
     with pytest.raises(ConfigError, match="bad TTL"):
         await control.request_reload()
