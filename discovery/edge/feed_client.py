@@ -35,6 +35,7 @@ from discovery.retry.server_list import ServerList, entries
 from discovery.security import client_tls
 from discovery.store.apply import restore
 from discovery.system import user_files
+from discovery.system.tasks import wait_for_event
 
 logger: Final = logging.getLogger(__name__)
 
@@ -459,9 +460,7 @@ class FeedClient:
 
     async def _read_revision(self) -> int:
         """Ask the current node, and then one more whenever a node fails or is slow. The first revision counts."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(HEDGE_S):  # a request that hangs must not hold up later ones
-                await self._reading_done.wait()
+        await wait_for_event(self._reading_done, HEDGE_S)  # a request that hangs must not hold up later ones
         self._next_read, done = None, asyncio.Event()
         self._reading_done = done
         reasons = dict.fromkeys([self.url, *self.servers.order()], "timed out")

@@ -12,7 +12,6 @@ to disk, so that the edge can start during an outage.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import gc
 import logging
 import os
@@ -58,7 +57,7 @@ from discovery.store import Store
 from discovery.supervisor.launch import NodeSettings
 from discovery.system import atomic_file, liveness, syscalls
 from discovery.system.abort import abort_process
-from discovery.system.tasks import BackgroundTasks
+from discovery.system.tasks import BackgroundTasks, wait_for_event
 
 if TYPE_CHECKING:
     from discovery.api.envoy.xds.server import Server as XdsServer
@@ -423,9 +422,7 @@ class Edge:
 
         The saved state may be older than what clients have seen, so wait briefly for a node before serving it.
         """
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(limits.STALE_AFTER_S):
-                await self._feed_client.synced.wait()
+        await wait_for_event(self._feed_client.synced, limits.STALE_AFTER_S)
         has_certificate = bool(os.environ.get(client_tls.CERT_VARIABLE))
         link = Link(self._upstream, self._agent_loop, self._token, self._replica.caught_up, has_certificate)
         await self._frontend.start(self._services, self._checks.allowlist, link=link, xds=self._xds)

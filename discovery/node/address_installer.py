@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import math
 import time
 from collections.abc import Callable, Iterator
@@ -26,6 +25,7 @@ from discovery.reserved_keys import core_keys, service_addresses
 from discovery.reserved_keys.agents import stored_settings
 from discovery.reserved_keys.core_keys import ALIVE
 from discovery.system.state_file import StateFile, follow_directory
+from discovery.system.tasks import wait_for_event
 from discovery.traffic.hosts import AddressState
 from discovery.traffic.selection import Position
 
@@ -147,9 +147,7 @@ class AddressInstaller:
                 self._woken.clear()
                 await self.step()
                 await asyncio.sleep(PAUSE_S)
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(TICK_S if self._range else None):
-                        await self._woken.wait()
+                await wait_for_event(self._woken, TICK_S if self._range else None)
 
     async def step(self) -> None:
         """Bring the file and the attributes up to date."""

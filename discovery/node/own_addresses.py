@@ -17,6 +17,7 @@ from discovery.conditions import Condition
 from discovery.reserved_keys.agents import AgentInfo, is_loopback
 from discovery.store import Store
 from discovery.system import atomic_file, host
+from discovery.system.tasks import wait_for_event
 
 logger: Final = logging.getLogger(__name__)
 
@@ -92,6 +93,4 @@ class AddressWatch:
                     content, temporary = "\n".join(had).encode(), self._path.with_suffix(".new")
                     await asyncio.to_thread(atomic_file.write, self._path, content, temporary=temporary)
                     self._saved = had  # an address may have been noted during the write
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(INTERVAL_S):
-                    await self._noted.wait()
+            await wait_for_event(self._noted, INTERVAL_S)

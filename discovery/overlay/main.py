@@ -27,7 +27,7 @@ from discovery.containers.model import address, overlay_files
 from discovery.containers.model.desired import Options
 from discovery.containers.model.overlay_files import ClusterAddress, Membership, Report, Services, ServicesDecoder
 from discovery.containers.model.selection import Sources
-from discovery.containers.tracker.tasks import TrackerTasks, wait_for_event
+from discovery.containers.tracker.tasks import TrackerTasks
 from discovery.overlay import access, changes, kernel, ledger, services
 from discovery.overlay.engines import LocalEngine
 from discovery.overlay.host import HostState
@@ -37,6 +37,7 @@ from discovery.overlay.rules import ALLOWED_MARK
 from discovery.overlay.settings import SettingsFile
 from discovery.overlay.targets import Caller, Inspected, Target, callers_of, target_of
 from discovery.system.state_file import StateFile, follow_directory
+from discovery.system.tasks import wait_for_event
 from discovery.traffic.projects import CallerGroup, GroupAddress
 
 logger: Final = logging.getLogger(__name__)

@@ -19,9 +19,9 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from discovery.conditions import Condition
-from discovery.containers.tracker.tasks import wait_for_event
 from discovery.overlay.plan import MTU, PORT, TCP_IP_BYTES, VXLAN_BYTES, gateway
 from discovery.reserved_keys.overlay_blocks import OverlayHost
+from discovery.system.tasks import wait_for_event
 from discovery.text import brief
 
 logger: Final = logging.getLogger(__name__)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable
@@ -14,6 +13,7 @@ from discovery.lease.leadership import Leadership
 from discovery.model import KeyRecord
 from discovery.retry.backoff import retry_delay_s
 from discovery.store import Store
+from discovery.system.tasks import wait_for_event
 
 logger: Final = logging.getLogger(__name__)
 
@@ -68,9 +68,7 @@ class LeaderLoop(ABC):
         while True:
             self._woken.clear()
             if await self.step():
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(self.INTERVAL_S):
-                        await self._woken.wait()
+                await wait_for_event(self._woken, self.INTERVAL_S)
             else:
                 await asyncio.sleep(retry_delay_s(self._failures, min(self.INTERVAL_S, self.RETRY_S_MAX)))
 

@@ -10,11 +10,11 @@ from ipaddress import IPv4Network
 import pytest
 from msgspec.structs import replace
 
-from discovery.containers.tracker.tasks import wait_for_event
 from discovery.overlay import changes, kernel, probes, rules
 from discovery.overlay.host import Route
 from discovery.overlay.plan import PORT, VNI, gateway, mac
 from discovery.overlay.targets import Attachment
+from discovery.system.tasks import wait_for_event
 from harness.containers.bridges import DROPPED, REFUSED, SILENCE_S, TIMEOUT_S, exchange
 from harness.containers.glibc_caller import call_by_name
 from harness.containers.overlay_site import RANGE, WEB, overlay_site, target

@@ -35,11 +35,12 @@ from discovery.containers.tracker.reconciler import Reconciler, backoff_s, descr
 from discovery.containers.tracker.registrar import REGISTRY_ERRORS
 from discovery.containers.tracker.resolver_watcher import ResolverWatcher
 from discovery.containers.tracker.sink import ClaimSink
-from discovery.containers.tracker.tasks import TrackerTasks, wait_for_event
+from discovery.containers.tracker.tasks import TrackerTasks
 from discovery.containers.tracker.telemetry import Telemetry
 from discovery.containers.tracker.watcher import EngineWatcher
 from discovery.security import client_tls
 from discovery.system import listener, process, resources
+from discovery.system.tasks import wait_for_event
 
 logger: Final = logging.getLogger(__name__)
 

@@ -17,8 +17,8 @@ from discovery.containers.model.container import Container
 from discovery.containers.model.desired import Options
 from discovery.containers.model.projects_file import EngineProjects, HostProjects
 from discovery.containers.tracker.engine import Engine, EngineUnavailable, Event
-from discovery.containers.tracker.tasks import wait_for_event
 from discovery.system.state_file import StateFile
+from discovery.system.tasks import wait_for_event
 from discovery.traffic.projects import ContainerService
 
 logger: Final = logging.getLogger(__name__)

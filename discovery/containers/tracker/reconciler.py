@@ -42,9 +42,10 @@ from discovery.containers.tracker.plan import (
     Withdraw,
 )
 from discovery.containers.tracker.registrar import REGISTRY_ERRORS, Registrar
-from discovery.containers.tracker.tasks import TrackerTasks, wait_for_event
+from discovery.containers.tracker.tasks import TrackerTasks
 from discovery.containers.tracker.telemetry import ID_TAKEN, REJECTED_BY_REGISTRY, Telemetry
 from discovery.retry.backoff import retry_delay_s
+from discovery.system.tasks import wait_for_event
 from discovery.traffic import reach, removals
 from discovery.traffic.health import hold_of
 

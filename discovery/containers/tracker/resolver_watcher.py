@@ -11,8 +11,8 @@ from discovery.config.addresses import WILDCARDS, is_loopback, listen_address
 from discovery.config.upstreams import DNS_PORT
 from discovery.containers.model import resolvers
 from discovery.containers.tracker.engine import Engine, EngineUnavailable, Event
-from discovery.containers.tracker.tasks import wait_for_event
 from discovery.system import netlink
+from discovery.system.tasks import wait_for_event
 
 SETTLE_S: Final = 3.0  # lets registrations go first, and spares the engine the work for most short jobs
 RETRY_S: Final = 60.0

@@ -3,21 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 
 from discovery.system.tasks import BackgroundTasks
-
-
-async def wait_for_event(event: asyncio.Event, timeout_s: float) -> bool:
-    """Wait up to ``timeout_s`` for an event, and return whether it is set.
-
-    Before Python 3.12, :func:`asyncio.wait_for` swallows a cancellation that coincides with the event being set. The
-    task would then run forever and block the code that cancelled it. This function does not have that race.
-    """
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(timeout_s):
-            await event.wait()
-    return event.is_set()
 
 
 class TrackerTasks(BackgroundTasks):

@@ -36,10 +36,11 @@ from discovery.containers.tracker.plan import DIED, Cause
 from discovery.containers.tracker.reconciler import CRASHES_MAX, backoff_s
 from discovery.containers.tracker.resolver_watcher import ResolverWatcher
 from discovery.containers.tracker.sink import ClaimSink
-from discovery.containers.tracker.tasks import TrackerTasks, wait_for_event
+from discovery.containers.tracker.tasks import TrackerTasks
 from discovery.containers.tracker.telemetry import ID_TAKEN, INVALID_LABELS, REJECTED_BY_REGISTRY, Telemetry
 from discovery.errors import FieldError
 from discovery.retry.backoff import retry_delay_s
+from discovery.system.tasks import wait_for_event
 from discovery.traffic.removals import CLEAN_EXIT_CODES, STOP_REQUESTED
 
 logger: Final = logging.getLogger(__name__)
