@@ -223,7 +223,7 @@ def _hint_at_consul_names(allow: Sequence[str]) -> None:
 )
 @click.option(
     "--environment",
-    type=commands.Parsed(commands.environment_name),
+    type=commands.environment_name,
     metavar="NAME",
     help="Put the host in this environment, to which --namespace then refers",
 )

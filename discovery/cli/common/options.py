@@ -171,6 +171,16 @@ _timeout = duration("--timeout", "timeout_s", default=TIMEOUT_S, help="Time to w
 log_format = click.option(
     "--log-format", type=Choice(["text", "json"]), default="text", show_default=True, help="Log format"
 )
+log_level = functools.partial(
+    click.option,
+    "--log-level",
+    default="info",
+    show_default=True,
+    metavar="LEVEL",
+    help="Minimum log level: debug, info, warning or error",
+)
+listen = functools.partial(click.option, "--listen", default="", metavar="HOST:PORT")
+yes = click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation")
 json_flag = click.option("--json", "as_json", is_flag=True, help="Print the result and errors as JSON")
 
 

@@ -7,6 +7,7 @@ import socket
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import Any
 
 import click
 
@@ -85,32 +86,17 @@ takes them over, or their leases expire.""",
 @click.option("--network", default="", metavar="NAME", help="Network to prefer if a container has several")
 @options.namespace
 @options.duration("--ttl", "ttl_s", help="Lease TTL for containers without a TTL label  [default: 15]")
-@click.option("--listen", default="", metavar="HOST:PORT", help="Address for /metrics, /healthz and /events")
+@options.listen(help="Address for /metrics, /healthz and /events")
 @options.log_format
-@click.option(
-    "--log-level",
-    default="info",
-    show_default=True,
-    metavar="LEVEL",
-    help="Minimum log level: debug, info, warning or error",
-)
+@options.log_level()
 @options.servers_with_token_file
 def agent(
     engines: Sequence[str],
     host: str | None,
     host_address: str,
-    network: str,
-    namespace: str,
-    ttl_s: float | None,
-    listen: str,
-    log_format: str,
-    log_level: str,
     servers: Sequence[str],
     token_file: Path | None,
-    compose: bool,
-    registrator: bool,
-    registrator_internal: bool,
-    registrator_strict: bool,
+    **flags: Any,
 ) -> None:
     """Register Docker and Podman containers by their labels.
 
@@ -119,8 +105,8 @@ def agent(
     from discovery.containers.tracker import main  # imported late, so that other commands start without aiohttp
 
     urls = tuple(_parse("--engine", engine_url, url) for text in engines for url in inputs.comma_list(text))
-    log_level = _parse("--log-level", inputs.log_level, log_level)
-    listen = listen and _parse("--listen", inputs.listen_address, listen)
+    flags["log_level"] = _parse("--log-level", inputs.log_level, flags["log_level"])
+    flags["listen"] = flags["listen"] and _parse("--listen", inputs.listen_address, flags["listen"])
     try:
         host_address = own_address.resolve(host_address, host_names=False)
     except inputs.InvalidValue as error:  # after exit code 1, systemd tries again: the interface may be starting
@@ -133,24 +119,15 @@ def agent(
         servers=tuple(servers) or (DEFAULT_SERVER,),
         host=host or default_host(),
         host_address=host_address,
-        network=network,
-        namespace=namespace,
-        ttl_s=ttl_s,
-        listen=listen,
         token=token if isinstance(token, str) else "",
         jwt_file="" if isinstance(token, str) else str(token.file),
         token_file=str(token_file or ""),
-        log_format=log_format,
-        log_level=log_level,
-        compose=compose,
-        registrator=registrator,
-        registrator_internal=registrator_internal,
-        registrator_strict=registrator_strict,
         learns=True,
+        **flags,  # the other options have the names of their settings
     )
     if errors := validate_settings(settings):
         raise click.UsageError("; ".join(errors))
-    log.setup(log_format, log_level, process="agent")
+    log.setup(settings.log_format, settings.log_level, process="agent")
 
     def ready() -> None:
         line = f"ready host={settings.host} engines={','.join(urls)}"

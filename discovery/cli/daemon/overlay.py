@@ -30,7 +30,7 @@ def overlay() -> None:
 
 
 @overlay.command()
-@click.argument("cidr", required=False, type=commands.Parsed(commands.overlay_range))
+@click.argument("cidr", required=False, type=commands.overlay_range)
 @click.option(
     "--container-network/--no-container-network",
     default=None,
@@ -38,7 +38,7 @@ def overlay() -> None:
 )
 @commands.environment_options
 @commands.overlay_public_option
-@commands.yes_option
+@options.yes
 @commands.config_dir_option
 @commands.wait_option
 def add(

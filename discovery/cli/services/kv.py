@@ -140,7 +140,7 @@ def _put_consul(client: http.Client, path: str, value: bytes, if_revision: int |
 @kv.command("delete")
 @click.argument("key")
 @click.option("--prefix", is_flag=True, help="Delete every key that starts with KEY")
-@click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation")
+@options.yes
 @kv_space.option
 @options.if_revision
 @options.client

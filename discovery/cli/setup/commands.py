@@ -6,7 +6,7 @@ import contextlib
 import os
 import shlex
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from ipaddress import ip_address
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -93,19 +93,7 @@ Without TOKEN or --token-file, the token is ${TOKEN_VARIABLE}. `discovery tokens
 Running the command again is harmless, and resumes an interrupted join."""
 
 
-class Parsed(click.ParamType[Any]):
-    """A value that a function parses. The function raises ValueError for invalid text."""
-
-    name = "text"
-
-    def __init__(self, parse: Callable[[str], object]) -> None:
-        self._parse = parse
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        try:
-            return self._parse(str(value))
-        except ValueError as error:
-            self.fail(str(error), param, ctx)
+# The types of parameters. Click reports the message of a ValueError as a usage error.
 
 
 def _address(text: str) -> str:
@@ -179,25 +167,22 @@ def overlay_range(text: str) -> str:
     return text.strip()
 
 
-_NAME: Final = Parsed(inputs.name)
-_PORT: Final = Parsed(inputs.port)
 config_dir_option: Final = click.option(
     "--config-dir",
-    type=Parsed(_directory),
+    type=_directory,
     metavar="DIR",
     help="Directory of the configuration  [default: /etc/discovery for root, else ~/.config/discovery]",
 )
 wait_option: Final = options.duration(
     "--wait", "timeout_s", default=120.0, help="Time to wait for the daemon at each step"
 )
-yes_option: Final = click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation")
 overlay_public_option: Final = click.option(
     "--overlay-public", is_flag=True, help="Allow the overlay's unencrypted tunnel between public addresses"
 )
 environment_options: Final = options.combined(
     click.option(
         "--environment",
-        type=Parsed(environment_name),
+        type=environment_name,
         metavar="NAME",
         help="Keep this host's containers apart from those of other environments; needs --container-network",
     ),
@@ -231,10 +216,10 @@ _host_options: Final = options.combined(
         f"defaults to the cluster's range, or {overlay_blocks.DEFAULT_RANGE}",
     ),
     overlay_public_option,
-    click.option("--id", type=_NAME, metavar="ID", help="Unique name of this host  [default: the host name]"),
+    click.option("--id", type=inputs.name, metavar="ID", help="Unique name of this host  [default: the host name]"),
     click.option(
         "--address",
-        type=Parsed(_own_address),
+        type=_own_address,
         metavar="IP",
         help="Address at which other hosts reach this one, or its interface or CIDR  [default: the source address "
         "of the default route, or for a join, of the route to the cluster]",
@@ -242,24 +227,24 @@ _host_options: Final = options.combined(
     click.option(
         "--dns-name",
         "dns_names",
-        type=_NAME,
+        type=inputs.name,
         multiple=True,
         metavar="NAME",
         help="Host name to add to a node's certificate (repeatable)",
     ),
-    click.option("--locality", type=Parsed(_locality), metavar="REGION/ZONE", help="Region and zone of this host"),
-    click.option("--http-port", type=_PORT, metavar="PORT", help="Port of the API  [default: 8500]"),
-    click.option("--dns-port", type=_PORT, metavar="PORT", help="Port for DNS  [default: 8600]"),
-    click.option("--raft-port", type=_PORT, metavar="PORT", help="Port for Raft on a node  [default: 8300]"),
+    click.option("--locality", type=_locality, metavar="REGION/ZONE", help="Region and zone of this host"),
+    click.option("--http-port", type=inputs.port, metavar="PORT", help="Port of the API  [default: 8500]"),
+    click.option("--dns-port", type=inputs.port, metavar="PORT", help="Port for DNS  [default: 8600]"),
+    click.option("--raft-port", type=inputs.port, metavar="PORT", help="Port for Raft on a node  [default: 8300]"),
     config_dir_option,
     click.option(
         "--data-dir",
-        type=Parsed(_directory),
+        type=_directory,
         metavar="DIR",
         help="Data directory  [default: /var/lib/discovery for root, else ~/.local/state/discovery]",
     ),
     wait_option,
-    yes_option,
+    options.yes,
     options.json_flag,
 )
 """The options that ``init`` and ``join`` share."""
@@ -267,11 +252,11 @@ _host_options: Final = options.combined(
 
 @click.command(cls=Command, epilog=INIT_EPILOG, option_sections=INIT_SECTIONS)
 @_host_options
-@click.option("--zone", type=_NAME, metavar="ZONE", help=f"DNS zone to serve  [default: {DEFAULT_ZONE}]")
-@click.option("--datacenter", type=_NAME, metavar="NAME", help="Datacenter in the Consul API  [default: dc1]")
+@click.option("--zone", type=inputs.name, metavar="ZONE", help=f"DNS zone to serve  [default: {DEFAULT_ZONE}]")
+@click.option("--datacenter", type=inputs.name, metavar="NAME", help="Datacenter in the Consul API  [default: dc1]")
 @click.option(
     "--external-url",
-    type=Parsed(_external_url),
+    type=_external_url,
     metavar="URL",
     help="URL of a TCP load balancer for edges and clients that cannot reach the nodes",
 )
@@ -282,13 +267,13 @@ _host_options: Final = options.combined(
 )
 @click.option(
     "--restore",
-    type=Parsed(_directory),
+    type=_directory,
     metavar="BACKUP",
     help="Rebuild a lost cluster from this backup. The zone and the datacenter default to the cluster's",
 )
 @click.option(
     "--ca",
-    type=Parsed(_directory),
+    type=_directory,
     multiple=True,
     metavar="FILE",
     help="Use this CA: the file of `discovery certs save`, or ca.pem with ca-key.pem beside it (repeatable)",
@@ -399,11 +384,11 @@ def _is_token(value: str) -> bool:
 
 
 @click.command("set-address", cls=Command, epilog=SET_ADDRESS_EPILOG)
-@click.argument("chosen", metavar="IP", type=Parsed(_own_address))
+@click.argument("chosen", metavar="IP", type=_own_address)
 @click.option(
     "--peer",
     "peers",
-    type=Parsed(_peer),
+    type=_peer,
     multiple=True,
     metavar="ID=IP",
     help="New address of another node, needed if half of the nodes or more have moved (repeatable)",
@@ -460,7 +445,7 @@ def set_address(
 
 @click.command("setup-engine", cls=Command)
 @click.option("--replace", is_flag=True, help="Replace the values that differ")
-@yes_option
+@options.yes
 @config_dir_option
 def setup_engine(replace: bool, yes: bool, config_dir: Path | None) -> None:
     """Make Docker or Podman resolve names through this host.
@@ -493,12 +478,12 @@ def setup_engine(replace: bool, yes: bool, config_dir: Path | None) -> None:
 @click.option(
     "--name-server",
     "servers",
-    type=Parsed(_name_server),
+    type=_name_server,
     multiple=True,
     metavar="IP[:PORT]",
     help="DNS address of a node, for a host without a daemon (repeatable)",
 )
-@click.option("--zone", type=Parsed(_zone), metavar="ZONE", help=f"Zone of those nodes  [default: {DEFAULT_ZONE}]")
+@click.option("--zone", type=_zone, metavar="ZONE", help=f"Zone of those nodes  [default: {DEFAULT_ZONE}]")
 @config_dir_option
 def setup_resolver(
     undo: bool, replace: bool, servers: tuple[str, ...], zone: str | None, config_dir: Path | None
@@ -542,7 +527,7 @@ def _responding_daemon(layout: Layout) -> LocalDaemon:
 
 
 @click.command("save", cls=Command)
-@click.argument("file", type=Parsed(_directory))
+@click.argument("file", type=_directory)
 @config_dir_option
 def save_ca(file: Path, config_dir: Path | None) -> None:
     """Save the CA and the cluster secret of this node's cluster.

@@ -35,9 +35,7 @@ def _parse_namespaces(ctx: click.Context, param: click.Parameter, values: Sequen
     return names
 
 
-def _parse_site(ctx: click.Context, param: click.Parameter, value: str | None) -> str | None:
-    if value is None:
-        return None
+def _parse_site(value: str) -> str:
     if errors := validation.site(inputs.name(value)):
         raise click.BadParameter(f"{value!r} {errors[0].rule}")
     return inputs.name(value)
@@ -70,7 +68,7 @@ For high availability, run two copies with the same options.""",
 )
 @click.option(
     "--site",
-    callback=_parse_site,
+    type=_parse_site,
     metavar="NAME",
     help="Name of the other site. With it, the sync can start while the source is down  [default: its datacenter]",
 )

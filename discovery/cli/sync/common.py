@@ -230,22 +230,9 @@ def _flags(keep_stale: str) -> list[Decorator]:
             metavar="TIME",
             help="How long to keep the last state of an unreachable source, or 'forever'",
         ),
-        click.option(
-            "--listen",
-            default="",
-            callback=_parsed_by(inputs.listen_address),
-            metavar="HOST:PORT",
-            help="Address for /metrics, /healthz and /readyz",
-        ),
+        options.listen(callback=_parsed_by(inputs.listen_address), help="Address for /metrics, /healthz and /readyz"),
         options.log_format,
-        click.option(
-            "--log-level",
-            default="info",
-            show_default=True,
-            callback=_parsed_by(inputs.log_level),
-            metavar="LEVEL",
-            help="Minimum log level: debug, info, warning or error",
-        ),
+        options.log_level(callback=_parsed_by(inputs.log_level)),
         options.servers_with_token_file,
     ]
 
