@@ -8,6 +8,7 @@ from typing import Any
 import click
 
 from discovery.cli import oci_hook
+from discovery.cli.common.command import as_usage_error
 from discovery.containers.hooks.attendant import run_attendant
 from discovery.containers.hooks.records import RecordDirectory
 from discovery.system.log import for_stderr
@@ -37,10 +38,8 @@ def attend(directory: str) -> None:
     The attendant registers the containers that they report, renews their leases, and deregisters them when they exit.
     It takes the servers, the CA and the token from the environment or the profile, unless a hook names its own.
     """
-    try:
+    with as_usage_error(OSError):
         records = RecordDirectory(directory)
-    except OSError as error:
-        raise click.UsageError(str(error)) from error
     sys.exit(run_attendant(records, _print))
 
 

@@ -10,7 +10,7 @@ import click
 from discovery import limits
 from discovery.cli.admin.tokens import note_lasting_identities
 from discovery.cli.common import options, output
-from discovery.cli.common.command import Group
+from discovery.cli.common.command import Group, as_usage_error
 from discovery.client import http
 from discovery.system import user_files
 
@@ -94,12 +94,10 @@ def add(
 
 def _read_public(file: str, option: str) -> str:
     """Return the text of a file with public keys or certificates. Comments in PEM may be in any encoding."""
-    try:
+    with as_usage_error(user_files.InvalidFile, option=option):
         text = user_files.read_text(
             file, stdin=True, max_bytes=limits.ISSUER_KEYS_BYTES_MAX, errors="replace", utf16=True
         )
-    except user_files.InvalidFile as error:
-        raise click.BadParameter(str(error), param_hint=option) from error
     if not text.strip():
         raise click.BadParameter(f"{file} is empty", param_hint=option)
     if "PRIVATE KEY" in text:

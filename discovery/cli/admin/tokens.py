@@ -11,13 +11,12 @@ from pathlib import Path
 from typing import Any, Final
 
 import click
-from click.core import ParameterSource
 
 from discovery import limits, model, validation
 from discovery.access import acl, host_tokens, join_token, token_lifecycle
 from discovery.cli.admin import compat, helm_command
 from discovery.cli.common import options, output, targets
-from discovery.cli.common.command import Command, Group
+from discovery.cli.common.command import Command, Group, as_usage_error, is_given
 from discovery.cli.setup import commands, join_tokens
 from discovery.cli.setup.layout import Layout, default_layout, rewrite
 from discovery.client import http, profile
@@ -87,8 +86,7 @@ def tokens() -> None:
     "/var/lib/discovery]",
 )
 @options.client
-@click.pass_context
-def bootstrap(context: click.Context, /, name: str, data_dir: Path | None, as_json: bool, client: Client) -> None:
+def bootstrap(name: str, data_dir: Path | None, as_json: bool, client: Client) -> None:
     """Create an admin token on a node's host.
 
     Needs read access to the node's data directory, because it authenticates with the file operator-token there. Only
@@ -99,11 +97,11 @@ def bootstrap(context: click.Context, /, name: str, data_dir: Path | None, as_js
     token = client.token
     failover_on = NOT_APPLIED
     # Ignore a token from the environment: it may be the one that was revoked.
-    is_local = not token or context.get_parameter_source("token") is not ParameterSource.COMMANDLINE
+    is_local = not token or not is_given("token")
     if is_local:
         directory, token = _read_local_token(data_dir)
         failover_on = frozenset({HTTPStatus.UNAUTHORIZED})  # from any node other than the token's own
-        if context.get_parameter_source("servers") is not ParameterSource.COMMANDLINE:
+        if not is_given("servers"):
             servers = _local_urls(directory) or servers
     with Client(servers, token, client.timeout_s) as node:
         response = _post(node, {"name": name, "allow": ["operate"]}, failover_on)
@@ -186,10 +184,8 @@ def create(
         raise click.UsageError("pass either --login or --secret-file, not both")
     body: dict[str, object] = {"name": name, "allow": list(allow), "ttl": ttl}
     if secret_file is not None:
-        try:
+        with as_usage_error(user_files.InvalidFile, option="--secret-file"):
             body["secret"] = user_files.read_token(secret_file, stdin=True)
-        except user_files.InvalidFile as error:
-            raise click.BadParameter(str(error), param_hint="--secret-file") from error
     cluster = join_tokens.invitation(client) if login else None
     response = _post(client, body, NOT_APPLIED)
     if response.ok:

@@ -15,7 +15,6 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 
 import click
-from click.core import ParameterSource
 
 from discovery import model
 from discovery.access import mesh
@@ -23,7 +22,7 @@ from discovery.api.envoy import bootstrap as xds_bootstrap
 from discovery.api.envoy.bootstrap import Connection, Tls
 from discovery.api.envoy.documents import VERSION_MIN, Address, Version
 from discovery.cli.common import options, output
-from discovery.cli.common.command import Group
+from discovery.cli.common.command import Group, as_usage_error, is_given
 from discovery.client import profile
 from discovery.mesh import SidecarError, proxy
 from discovery.security import client_tls
@@ -129,10 +128,7 @@ Examples, for an agent that runs with --xds 127.0.0.1:8502:
     metavar="FILE",
     help="File with an API token, which is copied into the output",
 )
-@click.pass_context
 def bootstrap(
-    context: click.Context,
-    /,
     grpc: bool,
     servers: Sequence[Address],
     node_id: str | None,
@@ -151,9 +147,9 @@ def bootstrap(
     The command contacts no server. The output contains a token only with --token-file.
     """
     for name in _ENVOY_ONLY if grpc else ():
-        if context.get_parameter_source(name) is ParameterSource.COMMANDLINE:
+        if is_given(name):
             raise click.UsageError(f"--{name.replace('_', '-')} applies only to Envoy; remove it or --grpc")
-    if not grpc and context.get_parameter_source("mesh_dir") is ParameterSource.COMMANDLINE:
+    if not grpc and is_given("mesh_dir"):
         raise click.UsageError("--mesh-dir applies only to gRPC; add --grpc, or use `discovery run --mesh --upstream`")
     if admin == listen and listen[1]:
         raise click.UsageError("--admin and --listen must be different addresses")
@@ -208,10 +204,8 @@ def _tls(
         raise click.UsageError("--key-file needs --cert-file")
     if not (tls or ca_file or cert_file or server_name):
         return None
-    try:
+    with as_usage_error(ValueError):
         ca = ca_file or profile.resolve().ca_file or (needs_ca_file and ssl.get_default_verify_paths().cafile)
-    except ValueError as error:
-        raise click.UsageError(str(error)) from error
     if needs_ca_file and not ca:
         raise click.UsageError("cannot find the system's CA certificates; pass --ca-file")
     paths = [os.path.abspath(path) if path else "" for path in (ca, cert_file, key_file or cert_file)]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import sys
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -130,6 +131,22 @@ class Group(Command, click.Group):
                 if label:
                     formatter.write(f" [{label}]\n")
                 formatter.write_dl([(name.ljust(width), self._summary(name)) for name in names])
+
+
+@contextlib.contextmanager
+def as_usage_error(kind: type[Exception], option: str = "") -> Iterator[None]:
+    """Report an exception of the block as a usage error, which names ``option`` if there is one."""
+    try:
+        yield
+    except kind as error:
+        if option:
+            raise click.BadParameter(str(error), param_hint=option) from error
+        raise click.UsageError(str(error)) from error
+
+
+def is_given(parameter: str) -> bool:
+    """Return whether a parameter of the current command is on the command line, and not a default or a variable."""
+    return click.get_current_context().get_parameter_source(parameter) is click.core.ParameterSource.COMMANDLINE
 
 
 def _split_options(args: list[str]) -> tuple[list[str], list[str]]:

@@ -9,8 +9,8 @@ from __future__ import annotations
 from urllib.parse import quote
 
 import click
-from click.core import ParameterSource
 
+from discovery.cli.common.command import as_usage_error, is_given
 from discovery.client import http, service_names
 from discovery.client.service_names import Service
 
@@ -26,22 +26,15 @@ def instance_or_service(text: str, instance_id: str | None, namespace: str | Non
     Args:
         namespace: the value of ``--namespace``. If the user gave it, it must agree with ``text``.
     """
-    try:
+    with as_usage_error(ValueError):
         target, own_id = service_names.parse(text, namespace or "default")
-    except ValueError as error:
-        raise click.UsageError(str(error)) from error
-    if namespace and namespace.lower() != target.namespace and has_namespace_flag():
+    if namespace and namespace.lower() != target.namespace and is_given("namespace"):
         raise click.UsageError(f"{text!r} is in the namespace {target.namespace!r}, but --namespace is {namespace!r}")
     if instance_id and instance_id.lower().startswith(f"{target}/"):
         instance_id = instance_id[len(f"{target}/") :]
     if own_id and instance_id not in (None, own_id):
         raise click.UsageError(f"two instance ids were given: {own_id!r} and {instance_id!r}")
     return target, own_id or instance_id or None
-
-
-def has_namespace_flag() -> bool:
-    """Return whether the user gave ``--namespace``."""
-    return click.get_current_context().get_parameter_source("namespace") is ParameterSource.COMMANDLINE
 
 
 def service(text: str, namespace: str | None) -> Service:

@@ -13,7 +13,7 @@ import click
 
 from discovery import limits
 from discovery.cli.common import options, output, targets
-from discovery.cli.common.command import Command
+from discovery.cli.common.command import Command, is_given
 from discovery.cli.services import listing
 from discovery.client import http
 from discovery.client.service_names import Service, is_qualified
@@ -195,7 +195,7 @@ def instances(
         if instance_id:
             filters.append(lambda each: each["id"] == instance_id)
         narrowing["id"] = instance_id
-    elif targets.has_namespace_flag():
+    elif is_given("namespace"):
         only = _at_site(client, namespace.lower(), site)
         filters.append(lambda each: each["namespace"] == only)
         narrowing["namespace"] = only
@@ -220,7 +220,7 @@ def instances(
         output.hint(f"{service} was taken for a service; to list all instances, run `discovery instances`")
     elif target and not body["instances"]:
         listing.hint_if_unknown(client, target)
-    elif targets.has_namespace_flag() and not body["instances"]:
+    elif is_given("namespace") and not body["instances"]:
         others = listing.environment_hint(client, namespace) or "`discovery namespaces` lists the others"
         output.hint(f"no instance in the namespace {namespace} matches; {others}")
     output.note_next_page(body)

@@ -11,7 +11,7 @@ import click
 
 from discovery import validation
 from discovery.cli.common import options, output, targets
-from discovery.cli.common.command import Command, Group
+from discovery.cli.common.command import Command, Group, is_given
 from discovery.cli.services import compat, listing
 from discovery.client import http
 from discovery.client.service_names import Service
@@ -191,7 +191,7 @@ def _change(
     supports_holds = held is not None
     if kind == "weight" and not supports_holds:
         output.fail(compat.NO_WEIGHTS, hint="register the instance with the weight")
-    is_one_namespace = targets.has_namespace_flag() and selection["namespace"] != ""
+    is_one_namespace = is_given("namespace") and selection["namespace"] != ""
     is_whole_host = _is_by_host(selection) and selection["service"] is None and not is_one_namespace
     is_host_maintenance = kind == "maintenance" and is_whole_host
     absent = _absent(held, kind) if held and resume and not is_host_maintenance else []
@@ -262,7 +262,7 @@ def _fetch_effect(
     if service is not None:
         target, instance_id = targets.instance_or_service(service, instance_id, namespace)
         query |= {"namespace": target.namespace, "service": target.name, "id": instance_id}
-    elif namespace and targets.has_namespace_flag():
+    elif namespace and is_given("namespace"):
         query["namespace"] = namespace
     body = options.read_optional(client, http.path("holds", "effect"), consistency="strong", **query)
     return None if body is None else body["services"]
@@ -428,7 +428,7 @@ def _select(
     """
     narrowing = {"host": host, "address": address, "service_address": address and "true"}
     if service is None:
-        only = namespace.lower() if targets.has_namespace_flag() else None
+        only = namespace.lower() if is_given("namespace") else None
         listed = [*_list(client, http.path("instances"), narrowing), *absent]
         instances = [instance for instance in listed if _is_in_scope(instance, only)]
     else:

@@ -13,7 +13,7 @@ import click
 
 from discovery import limits
 from discovery.cli.common import options, output
-from discovery.cli.common.command import Group
+from discovery.cli.common.command import Group, as_usage_error
 from discovery.cli.common.targets import key_path
 from discovery.cli.services import kv_space, kv_transfer
 from discovery.client import http
@@ -107,10 +107,8 @@ def put(
         raise click.UsageError("--lease does not apply to a Consul key")
     data = os.fsencode(value or "")
     if source is not None or value == user_files.STDIN:
-        try:
+        with as_usage_error(user_files.InvalidFile):
             data = user_files.read_bytes(user_files.STDIN if source is None else source, stdin=True)
-        except user_files.InvalidFile as error:
-            raise click.UsageError(str(error)) from error
     path = key_path(kv_space.stored(key, consul))
     if consul:
         response = _put_consul(client, path, data, if_revision)

@@ -16,7 +16,7 @@ import click
 
 from discovery import validation
 from discovery.cli.common import options, targets
-from discovery.cli.common.command import CONNECTION_SECTION, Command
+from discovery.cli.common.command import CONNECTION_SECTION, Command, as_usage_error
 from discovery.cli.services import defaults, instance, run_check, run_manager
 from discovery.cli.services.defaults import RegisteringClient
 from discovery.cli.services.run_process import TERMINATION_SIGNALS, Child, StartError
@@ -273,10 +273,8 @@ def _create_sidecar(
 
     if fields["status"] is not None:
         raise click.UsageError("--status cannot be combined with --mesh, because the sidecar sets the status")
-    try:
+    with as_usage_error(ValueError):
         ports = plan.parse(service, fields["ports"], upstreams)
-    except ValueError as error:
-        raise click.UsageError(str(error)) from error
     return sidecar.Sidecar(ports, name, folder, connect, _log)
 
 
@@ -287,13 +285,11 @@ def _parse_checks(
     first = next(iter(fields["addresses"]), "")
     ports = fields["ports"]
     address = validation.canonical_host(first["address"] if isinstance(first, dict) else first)
-    try:
+    with as_usage_error(run_check.InvalidCheck):
         checks: list[run_check.HttpCheck | run_check.TcpCheck] = [
             *(run_check.parse_http(text, address, ports) for text in http),
             *(run_check.parse_tcp(text, address, ports) for text in tcp),
         ]
-    except run_check.InvalidCheck as error:
-        raise click.UsageError(str(error)) from error
     if checks and fields["status"] is not None:
         raise click.UsageError("--status cannot be combined with a check, because the check sets the status")
     return [

@@ -16,7 +16,7 @@ import click
 from discovery import limits
 from discovery.access import host_tokens, join_token
 from discovery.cli.common import options, output
-from discovery.cli.common.command import CONNECTION_SECTION, Command
+from discovery.cli.common.command import CONNECTION_SECTION, Command, as_usage_error
 from discovery.cli.common.progress import Progress
 from discovery.cli.setup import join_tokens, preflight
 from discovery.cli.setup.errors import SetupError
@@ -570,10 +570,8 @@ def _overlay_options(cidr: str | None, allows_public: bool, network: NetworkOpti
         if allows_public:
             raise click.UsageError("--overlay-public needs --overlay")
         return None
-    try:
+    with as_usage_error(ValueError, option="--overlay"):
         return OverlayOptions(overlay_range(cidr or ""), allows_public, network)
-    except ValueError as error:
-        raise click.BadParameter(str(error), param_hint="--overlay") from None
 
 
 def _settings(config_dir: Path | None, containers: Sequence[str] = (), **flags: Any) -> Options:

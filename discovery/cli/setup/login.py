@@ -13,7 +13,7 @@ import msgspec
 from discovery.access import trust
 from discovery.access.join_token import JoinToken
 from discovery.cli.common import output
-from discovery.cli.common.command import Command
+from discovery.cli.common.command import Command, as_usage_error
 from discovery.cli.setup import join_tokens, remote
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import set_aside
@@ -78,10 +78,8 @@ def login(token: str | None, token_file: str | None, servers: tuple[str, ...]) -
 
 
 def _secure_url(text: str) -> str:
-    try:
+    with as_usage_error(InvalidServer, option="'--server'"):
         url = server_url(text)
-    except InvalidServer as error:
-        raise click.BadParameter(str(error), param_hint="'--server'") from error
     if text.lower().startswith("http://"):
         raise click.BadParameter("must be an https:// URL, because the token is sent to it", param_hint="'--server'")
     return url.replace("http://", "https://", 1)

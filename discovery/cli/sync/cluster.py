@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 import click
 
 from discovery import validation
-from discovery.cli.common.command import Command
+from discovery.cli.common.command import Command, as_usage_error
 from discovery.cli.sync import common as shared
 from discovery.client.servers import InvalidServer, server_url
 from discovery.naming import sites
@@ -104,10 +104,8 @@ def _source_urls(source: shared.SourceOptions) -> list[str]:
     """Validate the options of the source, and return its complete URLs."""
     if not source.urls:
         raise click.UsageError("--source is required: give the URL of a node of the other cluster")
-    try:
+    with as_usage_error(InvalidServer, option="'--source'"):
         urls = list(dict.fromkeys(map(server_url, source.urls)))
-    except InvalidServer as error:
-        raise click.BadParameter(str(error), param_hint="'--source'") from error
     if (source.ca or source.cert) and (plain := [url for url in urls if urlsplit(url).scheme == "http"]):
         raise click.UsageError(f"--source-ca and --source-cert need HTTPS, but --source is {plain[0]}; use https://")
     return urls

@@ -18,7 +18,7 @@ import click
 
 from discovery import model, validation
 from discovery.cli.common import options
-from discovery.cli.common.command import CONNECTION_SECTION, Sections
+from discovery.cli.common.command import CONNECTION_SECTION, Sections, as_usage_error
 from discovery.client.http import Client
 from discovery.client.servers import to_list
 from discovery.security import client_tls
@@ -164,12 +164,10 @@ def source_options(help: str, *, default: Sequence[str] = (), token_help: str = 
             parsed = SourceOptions(urls, *paths)
             if parsed.key and not parsed.cert:
                 raise click.UsageError("--source-key requires --source-cert")
-            try:
+            with as_usage_error(SourceUnavailable):
                 parsed.check_token_file()
                 if parsed.ca or parsed.cert:
                     parsed.tls_context()
-            except SourceUnavailable as error:
-                raise click.UsageError(str(error)) from error
             command(source=parsed, **values)
 
         url = click.option("--source", multiple=True, default=default, show_default=True, metavar="URL", help=help)
@@ -290,8 +288,6 @@ def login_source(user: str, file: Path | None, password: str = "") -> Callable[[
             raise SourceUnavailable(f"--source-password-file {file} must contain one password and nothing else")
         return user, text
 
-    try:
+    with as_usage_error(SourceUnavailable):
         login()
-    except SourceUnavailable as error:
-        raise click.UsageError(str(error)) from None
     return login

@@ -9,7 +9,7 @@ from typing import Final
 import click
 
 from discovery import validation
-from discovery.cli.common.command import Command
+from discovery.cli.common.command import Command, as_usage_error
 from discovery.cli.sync.common import (
     LOGIN_SECTION,
     SECTIONS,
@@ -33,10 +33,8 @@ def _urls(source: SourceOptions) -> list[str]:
     given = source.urls or inputs.comma_list(os.environ.get("ETCDCTL_ENDPOINTS", "")) or ["127.0.0.1"]
     if any("@" in url for url in given):
         raise click.UsageError("--source must not contain a login; use --source-user and --source-password-file")
-    try:
+    with as_usage_error(inputs.InvalidValue, option="--source"):
         urls = [inputs.server_url(url, PORT, "https" if has_tls else "http") for url in given]
-    except inputs.InvalidValue as error:
-        raise click.BadParameter(str(error), param_hint="--source") from None
     if has_tls and not all(url.startswith("https:") for url in urls):
         raise click.UsageError("--source-ca and --source-cert have no effect on an http:// URL; use https://")
     return list(dict.fromkeys(urls))

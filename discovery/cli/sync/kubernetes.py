@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from discovery.cli.common import options, output
-from discovery.cli.common.command import Command
+from discovery.cli.common.command import Command, as_usage_error, is_given
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.sync.common import (
     SECTIONS,
@@ -70,16 +70,15 @@ def _use_login_file(file: Path, secret: str, cluster: str) -> None:
     from discovery.cli.setup.login import OVERRIDES
     from discovery.cli.sync.login_file import logged_in
 
-    context = click.get_current_context()
     flags = {"servers": "--server", "ca_file": "--ca-file", "token_file": "--token-file", "jwt_file": "--jwt-file"}
     for name, flag in flags.items():
-        if context.get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE:
+        if is_given(name):
             raise click.UsageError(f"--login-file provides the servers, the CA and the token; remove {flag}")
     for variable in OVERRIDES:
         if os.environ.get(variable):
             raise click.UsageError(f"--login-file provides the servers, the CA and the token; unset {variable}")
     try:
-        profile_file = context.with_resource(logged_in(file, cluster, secret))
+        profile_file = click.get_current_context().with_resource(logged_in(file, cluster, secret))
         os.environ[profile.VARIABLE] = str(profile_file)
     except SetupError as error:
         output.fail(str(error), hint=error.hint)
@@ -212,10 +211,8 @@ def kubernetes(
     # Imported late, so that other commands start without the Kubernetes client.
     from discovery.sync.kubernetes import kubeconfig as kubeconfigs
 
-    try:
+    with as_usage_error(kubeconfigs.KubeconfigError):
         config = kubeconfigs.find(api, kubeconfig, api_token_file, api_ca, context=context)
-    except kubeconfigs.KubeconfigError as error:
-        raise click.UsageError(str(error)) from error
     # Slow, so it follows the checks.
     from discovery.sync.kubernetes.source import Cluster, KubernetesSource, ObjectCache
 
