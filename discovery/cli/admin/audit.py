@@ -39,14 +39,7 @@ Examples:
     help="Show only changes within a duration (10m), or since a time (2030-01-31T12:00Z)",
 )
 @click.option("--until", type=options.moment, metavar="WHEN", help="Show only changes up to then")
-@click.option(
-    "--limit",
-    type=click.IntRange(min=0),
-    default=100,
-    show_default=True,
-    metavar="N",
-    help="Show only the newest N records; 0 shows all",
-)
+@options.number("--limit", bounds=(0, None), default=100, help="Show only the newest N records; 0 shows all")
 @click.option("--before", type=click.IntRange(min=1), metavar="ID", help="Show only the records before this one")
 @options.client
 def audit(

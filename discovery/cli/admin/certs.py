@@ -7,11 +7,12 @@ file is ever overwritten: a renewal keeps the previous pair under a name that co
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import click
 import msgspec
@@ -31,10 +32,7 @@ DEFAULT_DIRECTORY: Final = "discovery-certs"
 _DAY_S: Final = 24 * 3600
 
 
-def _days_option(default: int) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
-    return click.option(
-        "--days", type=int, default=default, show_default=True, metavar="N", help="Validity period in days"
-    )
+_days_option = functools.partial(options.number, "--days", help="Validity period in days")
 
 
 _dir_option = click.option(
@@ -100,7 +98,7 @@ class PairFiles:
 @certs.command()
 @_dir_option
 @click.option("--name", default="discovery cluster", show_default=True, help="Common name of the CA")
-@_days_option(3650)
+@_days_option(default=3650)
 def init(directory: Path, name: str, days: int) -> None:
     """Create a certificate authority (CA) for a cluster.
 
@@ -121,7 +119,7 @@ def init(directory: Path, name: str, days: int) -> None:
 @_dir_option
 @_names_option
 @_addresses_option
-@_days_option(365)
+@_days_option(default=365)
 def issue(node: str, directory: Path, names: tuple[str, ...], addresses: tuple[str, ...], days: int) -> None:
     """Create a key and a certificate for a node.
 
@@ -141,7 +139,7 @@ def issue(node: str, directory: Path, names: tuple[str, ...], addresses: tuple[s
 @_dir_option
 @_names_option
 @_addresses_option
-@_days_option(365)
+@_days_option(default=365)
 def renew(node: str, directory: Path, names: tuple[str, ...], addresses: tuple[str, ...], days: int) -> None:
     """Replace a node's key and certificate, and keep the old pair.
 

@@ -102,15 +102,8 @@ Exit codes: 0 all scenarios passed; 1 a scenario failed, the cluster was not hea
     metavar="N",
     help="Number of times to kill or freeze a node  [default: 1]",
 )
-@click.option(
-    "--mass",
-    type=click.IntRange(1, MASS_MAX),
-    metavar="N",
-    help="Instances that expire at once in mass-expiry  [default: 1000]",
-)
-@click.option(
-    "--readers", type=click.IntRange(2, READERS_MAX), metavar="N", help="Clients in read-storm  [default: 400]"
-)
+@options.number("--mass", bounds=(1, MASS_MAX), help="Instances that expire at once in mass-expiry  [default: 1000]")
+@options.number("--readers", bounds=(2, READERS_MAX), help="Clients in read-storm  [default: 400]")
 @options.duration("--write-gap", "write_gap_s", help="Longest acceptable pause in writes")
 @options.duration("--dns-gap", "dns_gap_s", help="Longest acceptable pause in DNS responses")
 @options.duration("--lateness", "lateness_s", help="Longest acceptable eviction delay after the TTL")
@@ -174,11 +167,8 @@ def _build_options(scenarios: Sequence[str], flags: dict[str, Any]) -> DrillOpti
     from discovery.drill.report.evaluation import TOLERANCE, Limits
     from discovery.drill.runner import DrillOptions
 
-    scale = dataclasses.replace(SHORT if flags["short"] else Scale(), rounds=flags["rounds"])
-    if flags["mass"]:
-        scale = dataclasses.replace(scale, mass=flags["mass"])
-    if flags["readers"]:
-        scale = dataclasses.replace(scale, readers=flags["readers"])
+    load = {name: flags[name] for name in ("rounds", "mass", "readers") if flags[name]}
+    scale = dataclasses.replace(SHORT if flags["short"] else Scale(), **load)
     limits = Limits(
         flags["write_gap_s"], flags["dns_gap_s"], flags["lateness_s"], 1.0 if flags["strict"] else TOLERANCE
     )

@@ -72,6 +72,14 @@ def duration(*names: str, none: bool = False, **settings: Any) -> Callable[[Call
     return click.option(*names, type=Duration(none), metavar="TIME", show_default="default" in settings, **settings)
 
 
+def number(
+    *names: str, bounds: tuple[int, int | None] | None = None, **settings: Any
+) -> Callable[[Callback], Callback]:
+    """Return an option whose value is an integer. The help shows its bounds and its default, if it has them."""
+    kind = click.IntRange(*bounds) if bounds else click.INT
+    return click.option(*names, type=kind, metavar="N", show_default="default" in settings, **settings)
+
+
 def moment(text: str) -> float:
     """Convert a parameter with :func:`parse_moment`."""
     if (unix_s := parse_moment(text)) is None:
@@ -377,9 +385,7 @@ consistency = click.option(
     help="Use a linearizable read, confirmed by the leader",
 )
 lease = click.option("--lease", metavar="ID", help="Fail unless the instance is held by this lease")
-if_revision = click.option(
-    "--if-revision", type=int, metavar="N", help="Fail unless the current revision is N; 0 means that it must not exist"
-)
+if_revision = number("--if-revision", help="Fail unless the current revision is N; 0 means that it must not exist")
 visible = click.option(
     "--visible",
     type=Choice(["node", "cluster"]),
@@ -388,7 +394,7 @@ visible = click.option(
     callback=lambda _context, _option, value: None if value == "node" else value,  # the API's default is not sent
     help="Wait until the change is visible in DNS on the responding node, or on all live nodes",
 )
-limit = click.option("--limit", type=int, metavar="N", help="Maximum number of entries to list")
+limit = number("--limit", help="Maximum number of entries to list")
 after = click.option("--after", metavar="LAST", help="Continue a previous listing after this entry")
 
 

@@ -62,12 +62,8 @@ check_options = options.combined(
     ),
     options.duration("--check-interval", help="Time between probes  [default: 10]"),
     options.duration("--check-timeout", help="Timeout of each probe  [default: 2]"),
-    click.option(
-        "--check-rise", type=int, metavar="N", help="Consecutive successes that make a check pass  [default: 1]"
-    ),
-    click.option(
-        "--check-fall", type=int, metavar="N", help="Consecutive failures that make a check fail  [default: 3]"
-    ),
+    options.number("--check-rise", help="Consecutive successes that make a check pass  [default: 1]"),
+    options.number("--check-fall", help="Consecutive failures that make a check fail  [default: 3]"),
     click.option(
         "--check-on-failure", type=options.Choice(ON_FAILURE), help="Action when a check fails  [default: not_ready]"
     ),

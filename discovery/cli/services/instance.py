@@ -50,8 +50,8 @@ registration_options = options.combined(
     options.namespace,
     click.option("--id", "instance_id", metavar="ID", help="Instance id  [default: HOST-PORT]"),
     click.option("--hostname", metavar="LABEL", help="DNS label of the instance within the service"),
-    click.option("--weight", type=int, metavar="N", help="SRV weight  [default: 1]"),
-    click.option("--priority", type=int, metavar="N", help="SRV priority  [default: 0]"),
+    options.number("--weight", help="SRV weight  [default: 1]"),
+    options.number("--priority", help="SRV priority  [default: 0]"),
     options.duration("--dns-ttl", help="TTL of its DNS records"),
     click.option(
         "--locality",

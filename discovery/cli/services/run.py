@@ -135,23 +135,11 @@ The exit code is that of CMD, 128+N if signal N terminated it, or 126 or 127 if 
     help="Time between checks; at most 0.25 s until the instance is first ready",
 )
 @options.duration("--check-timeout", "timeout_s", default=2, help="Timeout of each check")
-@click.option(
-    "--check-rise",
-    "rise",
-    type=click.IntRange(1, 100),
-    default=1,
-    show_default=True,
-    metavar="N",
-    help="Consecutive successes that make the instance ready",
+@options.number(
+    "--check-rise", "rise", bounds=(1, 100), default=1, help="Consecutive successes that make the instance ready"
 )
-@click.option(
-    "--check-fall",
-    "fall",
-    type=click.IntRange(1, 100),
-    default=3,
-    show_default=True,
-    metavar="N",
-    help="Consecutive failures that make the instance not ready",
+@options.number(
+    "--check-fall", "fall", bounds=(1, 100), default=3, help="Consecutive failures that make the instance not ready"
 )
 @options.servers_with_token_file
 @click.argument("command", nargs=-1, required=True, metavar="-- CMD [ARG…]", type=click.UNPROCESSED)
