@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from discovery.cli.common.local_client import local_client
+from discovery.cli.common.progress import polls
 from discovery.client.http import API, Unreachable
 from discovery.client.problem import format_problem
 from discovery.errors import Conflict, Unavailable
@@ -38,27 +39,21 @@ class RunningSurvivor:
             raise Conflict(
                 f"{node} is fenced off, because the cluster of {self.identity.fenced_by} has replaced its own"
             )
-        deadline = time.monotonic() + ELECTION_S
-        while True:
+        for _ in polls(ELECTION_S, POLL_S):
             view = self._view()
             if not view["history"]:
                 raise Conflict(f"{node} holds no cluster state; recover another node, or restore a backup")
             if view["leader"]:
                 raise Conflict(f"{node} needs no recovery: its cluster has the leader {view['leader']}")
-            if time.monotonic() >= deadline:
-                return view
-            time.sleep(POLL_S)
+        return view
 
     def recover(self, copy: Path) -> None:
         """Have the node process restart as a cluster of one, and wait until it leads."""
         daemon = upgrade_status.find(self._path)  # the process may have changed during the confirmation
         live_recovery.request(self._path, live_recovery.PendingRecovery(self.identity.cluster, str(copy), time.time()))
         os.kill(daemon.node, signal.SIGTERM)
-        deadline = time.monotonic() + live_recovery.START_WITHIN_S
-        while not self._is_recovered():
-            if time.monotonic() >= deadline:
-                raise Unavailable("timed out waiting for the recovery, which may still finish; see the node's log")
-            time.sleep(POLL_S)
+        if not any(self._is_recovered() for _ in polls(live_recovery.START_WITHIN_S, POLL_S)):
+            raise Unavailable("timed out waiting for the recovery, which may still finish; see the node's log")
 
     def _is_recovered(self) -> bool:
         if (self._path / live_recovery.FILE).exists():

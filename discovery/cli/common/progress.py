@@ -1,4 +1,4 @@
-"""A progress line on stderr for long operations. It is shown only if stderr is a terminal."""
+"""Long operations: the pace of polling, and a progress line that is shown on stderr if that is a terminal."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import contextlib
 import sys
 import threading
 import time
+from collections.abc import Iterator
 from typing import Final, Self
 
 import click
@@ -16,6 +17,15 @@ REDRAW_INTERVAL_S: Final = 0.2
 META_KEY: Final = "discovery.progress"
 """Key in ``click.Context.meta`` for the progress line that is on the screen."""
 _ERASE_LINE: Final = "\r\x1b[K"
+
+
+def polls(timeout_s: float, interval_s: float) -> Iterator[None]:
+    """Yield at once, and again after each interval until the time is up."""
+    deadline = time.monotonic() + timeout_s
+    yield
+    while time.monotonic() < deadline:
+        time.sleep(interval_s)
+        yield
 
 
 def format_line(label: str, done: int, total: int | None, unit: str, elapsed_s: float) -> str:

@@ -14,6 +14,7 @@ import msgspec
 
 from discovery.access import host_tokens, trust
 from discovery.access.join_token import JoinToken
+from discovery.cli.common.progress import polls
 from discovery.cli.setup import live_upgrade, remote
 from discovery.cli.setup.errors import Refused, SetupError
 from discovery.cli.setup.layout import PRIVATE, Layout, make_way, write
@@ -93,13 +94,11 @@ class LocalDaemon:
 
     def wait(self, condition: Callable[[], object], timeout_s: float | None = None) -> bool:
         """Return whether a condition became true in time. Raises SetupError if the daemon exits."""
-        deadline = time.monotonic() + (timeout_s or self.timeout_s)
-        while not condition():
+        for _ in polls(timeout_s or self.timeout_s, POLL_INTERVAL_S):
+            if condition():
+                return True
             self.runner.check()
-            if time.monotonic() >= deadline:
-                return False
-            time.sleep(POLL_INTERVAL_S)
-        return True
+        return False
 
     def wait_until_listening(self) -> None:
         """Wait until the API responds."""

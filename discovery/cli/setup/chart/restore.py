@@ -23,6 +23,7 @@ import click
 from discovery import limits
 from discovery.access import trust
 from discovery.cli.common import output
+from discovery.cli.common.progress import polls
 from discovery.cli.setup import saved_ca, steps
 from discovery.cli.setup.chart.apis import Field, own_node, registry
 from discovery.cli.setup.configuration import Cluster
@@ -59,18 +60,15 @@ def first_ca(layout: Layout, id: str, is_restore: bool) -> str:
 
 def confirm_wait(read_cluster: Callable[[], Mapping[str, Any]], timeout_s: float = NODES_TIMEOUT_S) -> None:
     """Return once this pod's node reports that all members are empty and wait. Raises SetupError."""
-    deadline = time.monotonic() + timeout_s
-    while True:
+    for _ in polls(timeout_s, interval_s=1):
         cluster = read_cluster()
         if cluster.get("history"):
             hint = "to replace its data, run `discovery snapshot restore --force`"
             raise SetupError("this pod does not wait for a backup, because its cluster has data", hint)
         if any(each["name"] == lost_data.AWAITS_BACKUP for each in cluster.get("conditions", ())):
             return
-        if time.monotonic() >= deadline:
-            hint = "check that all pods run, and run `discovery status` in each"
-            raise SetupError("the nodes do not wait for a backup: one is not running, or still has its data", hint)
-        time.sleep(1)
+    hint = "check that all pods run, and run `discovery status` in each"
+    raise SetupError("the nodes do not wait for a backup: one is not running, or still has its data", hint)
 
 
 def stage(layout: Layout, source: BinaryIO, zone: str, force: bool, kept_ca: str = "") -> backup.Header:

@@ -5,12 +5,12 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import shlex
-import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
 from discovery.cli.common import output
+from discovery.cli.common.progress import polls
 from discovery.cli.setup import name_servers
 from discovery.cli.setup.engine_setting import NameServers, choose_servers
 from discovery.cli.setup.errors import SetupError
@@ -237,8 +237,5 @@ def _resolves(zone: str) -> bool:
 
 
 def _wait(condition: Callable[[], bool], problem: str) -> None:
-    deadline = time.monotonic() + WAIT_S
-    while not condition():
-        if time.monotonic() >= deadline:
-            raise SetupError(f"{problem} within {WAIT_S:g} s")
-        time.sleep(POLL_INTERVAL_S)
+    if not any(condition() for _ in polls(WAIT_S, POLL_INTERVAL_S)):
+        raise SetupError(f"{problem} within {WAIT_S:g} s")
