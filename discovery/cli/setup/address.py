@@ -25,7 +25,7 @@ from discovery.cli.setup.layout import Layout, rewrite
 from discovery.cli.setup.local import PROBE_TIMEOUT_S, LocalDaemon
 from discovery.client.http import Client, Unreachable, path
 from discovery.client.problem import format_problem
-from discovery.config.addresses import is_wildcard
+from discovery.config.addresses import is_wildcard, parse_ip
 from discovery.config.loader import load
 from discovery.config.schema import Config
 from discovery.edge import removal
@@ -134,10 +134,7 @@ def _current_address(config: Config) -> str:
     else:
         raft = config.raft
         address = inputs.host_port((raft.advertise if is_wildcard(raft.listen) else "") or raft.listen)[0]
-    try:
-        return str(ip_address(address))
-    except ValueError:  # a host name
-        return ""
+    return str(parse_ip(address) or "")  # it may be a host name
 
 
 def _check_ports(config: Config, old: str, new: str) -> None:

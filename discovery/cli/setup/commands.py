@@ -404,11 +404,7 @@ def set_address(
     or CIDR. Updates the configuration, the certificate, the membership and the client profile, and restarts the daemon.
     The old address may be gone.
     """
-    from discovery.cli.setup import (  # imported late to keep --help and completion quick
-        address,
-        containers,
-        engine_setting,
-    )
+    from discovery.cli.setup import address, containers, engine_setting  # imported late to keep --help quick
     from discovery.cli.setup.resolver import setting as resolver_setting
 
     layout = layout_of(config_dir, timeout_s)

@@ -11,6 +11,7 @@ from typing import Final
 
 from discovery.cli.setup import toml_edit
 from discovery.cli.setup.layout import Layout
+from discovery.config.addresses import parse_ip
 from discovery.config.schema import Config, Dns
 from discovery.syntax.inputs import join_host_port
 
@@ -166,10 +167,7 @@ def _moved(value: str, old: str, new: str) -> str:
 
 
 def _is_address(text: str, address: str) -> bool:
-    try:
-        return str(ip_address(text)) == address
-    except ValueError:
-        return False
+    return str(parse_ip(text)) == address
 
 
 def _agent(host: Host, address: str) -> dict[str, Value]:

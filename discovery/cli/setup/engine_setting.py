@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import shlex
 import subprocess
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -16,7 +15,7 @@ from urllib.parse import urlsplit
 from discovery.cli.common import output
 from discovery.cli.setup import engine_survey, name_servers, preflight, runners
 from discovery.cli.setup.errors import SetupError
-from discovery.cli.setup.layout import PUBLIC, Layout, default_layout, keep_copy, rewrite, write
+from discovery.cli.setup.layout import PUBLIC, Layout, keep_copy, rewrite, write
 from discovery.cli.setup.local import LocalDaemon
 from discovery.cli.setup.name_servers import COMMAND, Docker, Engine
 from discovery.containers.model.releases import Feature
@@ -95,7 +94,7 @@ def instructions(daemon: LocalDaemon, servers: NameServers, *, must_replace: boo
             continue
         command = ""
         if has_usual_files(url):
-            command = _command(daemon.layout, must_replace)
+            command = daemon.layout.command(COMMAND, replace=must_replace)
             with contextlib.suppress(user_files.InvalidFile):  # the command says what is wrong with the file
                 current = engine.current()
                 kept = servers.keeping(current.get(engine.servers_key))
@@ -106,19 +105,11 @@ def instructions(daemon: LocalDaemon, servers: NameServers, *, must_replace: boo
     return list(filter(None, dict.fromkeys(paragraphs)))
 
 
-def _command(layout: Layout, must_replace: bool) -> str:
-    words = [COMMAND]
-    if must_replace:
-        words.append("--replace")
-    if layout.config_dir != default_layout(True, {}).config_dir:
-        words.append(shlex.quote(f"--config-dir={layout.config_dir}"))
-    return " ".join(words)
-
-
 def _offer_second_server(layout: Layout, kept: Sequence[str], servers: NameServers) -> str:
     if len(kept) >= len(servers.best):
         return ""
-    return f"To add {servers.best[1]} as the containers' second name server, run `{_command(layout, True)}`."
+    command = layout.command(COMMAND, replace=True)
+    return f"To add {servers.best[1]} as the containers' second name server, run `{command}`."
 
 
 def apply(daemon: LocalDaemon, *, may_replace: bool, is_confirmed: bool) -> Iterator[str]:

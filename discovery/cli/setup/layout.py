@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shlex
 import shutil
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -49,6 +50,14 @@ class Layout:
         self.overlay_marker = self.data_dir / "overlay-pending"
         # This one exists from the adoption of the container network until the cluster has its settings.
         self.adoption_marker = self.data_dir / "adoption-pending"
+
+    def command(self, line: str, *, replace: bool) -> str:
+        """Return the line that runs ``setup-engine`` or ``setup-resolver`` as root for this layout."""
+        if replace:
+            line += " --replace"
+        if self.config_dir != profile.SYSTEM_PATH.parent:
+            line += " " + shlex.quote(f"--config-dir={self.config_dir}")
+        return line
 
 
 def default_layout(is_root: bool, environ: Mapping[str, str]) -> Layout:

@@ -101,7 +101,7 @@ class Docker:
             keys = {self.servers_key: list(servers), "dns-search": search_list(zone)}
         if len(servers) == 1:
             keys[self.options_key] = OPTIONS_FOR_ONE_SERVER
-        if self._needs_mark and not _has_docker_flag(f"--{_MARK_KEY}"):
+        if self._needs_mark:
             keys[_MARK_KEY] = _MARK
         return keys
 
@@ -137,16 +137,12 @@ class Docker:
 
     @property
     def _needs_mark(self) -> bool:
-        return self.has_overlay and self.release.supports(Feature.NEEDS_ACCEPT_MARK)
-
-    def _lacks_mark(self) -> bool:
-        if not self._needs_mark or _has_docker_flag(f"--{_MARK_KEY}"):
-            return False
-        return _read_docker_keys().get(_MARK_KEY) != _MARK
+        drops_calls = self.has_overlay and self.release.supports(Feature.NEEDS_ACCEPT_MARK)
+        return drops_calls and not _has_docker_flag(f"--{_MARK_KEY}")
 
     def harm(self, server: str, containers: Sequence[Container]) -> Condition | None:
         """Return which calls fail because of the setting. Raises OSError or ValueError."""
-        if not self._lacks_mark():
+        if not self._needs_mark or _read_docker_keys().get(_MARK_KEY) == _MARK:
             return None
         what = f"runs {self.release}, which drops the overlay's calls to its containers without {_MARK_KEY}"
         remedy = f'{_REMEDY}, which adds "{_MARK_KEY}": "{_MARK}" to {DOCKER_FILE} and restarts Docker'
@@ -332,8 +328,8 @@ def _read(file: Path) -> str:
     return user_files.read_text(file, utf16=True)
 
 
-def _list_at(table: object, key: str) -> list[Any]:
-    value = table.get(key) if isinstance(table, dict) else None
+def _list_at(table: Mapping[str, Any], key: str) -> list[Any]:
+    value = table.get(key)
     return value if isinstance(value, list) else []
 
 

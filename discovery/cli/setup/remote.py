@@ -9,7 +9,7 @@ import json
 import socket
 import ssl
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from http import HTTPStatus
 from typing import Any, Final
 from urllib.parse import urlsplit
@@ -133,6 +133,15 @@ def _download_ca(server: str, context: ssl.SSLContext, fields: Sequence[str] = (
     return str(body["ca"]) + "".join(str(body.get(field, "")) for field in fields)
 
 
+@contextlib.contextmanager
+def _decoding(response: Response) -> Iterator[Any]:
+    """Yield the JSON of a response. Raises SetupError if the block finds it malformed."""
+    try:
+        yield response.json()
+    except (ValueError, KeyError, TypeError) as error:
+        raise SetupError(f"cannot decode the response of {response.server}") from error
+
+
 class Remote:
     """The cluster that a join token names.
 
@@ -166,29 +175,21 @@ class Remote:
 
     def add_member(self, id: str, raft: str, url: str) -> str:
         """Add a running node as a learner unless it is a member, and return its role."""
-        response = self._post("member", {"id": id, "raft": raft, "http": url})
-        try:
-            return str(response.json()["role"])
-        except (ValueError, KeyError, TypeError) as error:
-            raise SetupError(f"cannot decode the response of {response.server}") from error
+        with _decoding(self._post("member", {"id": id, "raft": raft, "http": url})) as member:
+            return str(member["role"])
 
     def describe(self) -> tuple[trust.Bundle, list[str]]:
         """Return the cluster's CAs and the URLs of its members. This needs a valid token, but no particular rule."""
         cluster = self._send("GET", f"{API}cluster")
         published = self._send("GET", trust.PATH)
-        try:
-            members = server_list.entries_of_json(cluster.json()["members"])
+        with _decoding(cluster) as body:
+            members = server_list.entries_of_json(body["members"])
             return trust.read_bundle({"trusted": self._ca, **published.json()}), members  # the field is optional
-        except (ValueError, KeyError, TypeError) as error:
-            raise SetupError(f"cannot decode the response of {cluster.server}") from error
 
     def read(self, route: str) -> dict[str, Any]:
         """Return the response to a GET that needs a valid token, but no particular rule."""
-        response = self._send("GET", f"{API}{route}")
-        try:
-            return dict(response.json())
-        except (ValueError, TypeError) as error:
-            raise SetupError(f"cannot decode the response of {response.server}") from error
+        with _decoding(self._send("GET", f"{API}{route}")) as body:
+            return dict(body)
 
     def _post(self, route: str, body: Mapping[str, str]) -> Response:
         return self._send("POST", f"{API}join/{route}", json.dumps(body).encode())

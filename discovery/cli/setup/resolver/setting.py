@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import shlex
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
@@ -14,7 +13,7 @@ from discovery.cli.common.progress import polls
 from discovery.cli.setup import name_servers
 from discovery.cli.setup.engine_setting import NameServers, choose_servers
 from discovery.cli.setup.errors import SetupError
-from discovery.cli.setup.layout import PUBLIC, Layout, default_layout, keep_copy, write
+from discovery.cli.setup.layout import PUBLIC, Layout, keep_copy, write
 from discovery.cli.setup.local import LocalDaemon
 from discovery.cli.setup.resolver import decision, network_manager, networkd, programs, survey
 from discovery.cli.setup.resolver.decision import ALL_NAMES, COMMAND, Connection, Link, NetworkFile, Resolver, Setting
@@ -49,12 +48,8 @@ def instructions(layout: Layout, config: Config, servers: NameServers) -> str:
         return f"{_PURPOSE}, see {decision.MANUAL}."
     if decision.is_complete(resolver, wanted):
         return ""
-    words = [COMMAND]
-    if decision.must_replace(resolver.setting, wanted):
-        words.append("--replace")
-    if layout.config_dir != default_layout(True, {}).config_dir:
-        words.append(shlex.quote(f"--config-dir={layout.config_dir}"))
-    return f"{_PURPOSE}, run:\n  {' '.join(words)}"
+    command = layout.command(COMMAND, replace=decision.must_replace(resolver.setting, wanted))
+    return f"{_PURPOSE}, run:\n  {command}"
 
 
 def advice() -> Iterator[Condition]:
