@@ -10,24 +10,13 @@ import click
 
 from discovery import validation
 from discovery.cli.common.command import Command, as_usage_error
-from discovery.cli.sync.common import (
-    LOGIN_SECTION,
-    SECTIONS,
-    SourceOptions,
-    SyncOptions,
-    login_options,
-    login_source,
-    name_option,
-    run,
-    source_options,
-    sync_options,
-)
+from discovery.cli.sync import common as shared
 from discovery.syntax import inputs
 
 PORT: Final = 2379
 
 
-def _urls(source: SourceOptions) -> list[str]:
+def _urls(source: shared.SourceOptions) -> list[str]:
     """Return the URLs of the members. A certificate option makes TLS the default."""
     has_tls = bool(source.ca or source.cert)
     given = source.urls or inputs.comma_list(os.environ.get("ETCDCTL_ENDPOINTS", "")) or ["127.0.0.1"]
@@ -64,15 +53,15 @@ Examples:
 The key /skydns/local/skydns/web/x1 becomes the instance x1 of the service web. The sync only reads from etcd. A login
 may also come from $ETCDCTL_USER and $ETCDCTL_PASSWORD. For high availability, run two copies with the same options.""",
     option_sections={
-        **LOGIN_SECTION,
+        **shared.LOGIN_SECTION,
         "Selecting records": ("--prefix", "--domain", "--namespace", "--namespace-from-key"),
-        **SECTIONS,
+        **shared.SECTIONS,
     },
 )
-@source_options(
+@shared.source_options(
     f"Client URL of an etcd member (repeatable)  [default: $ETCDCTL_ENDPOINTS or 127.0.0.1:{PORT}]", token_help=""
 )
-@login_options
+@shared.login_options
 @click.option(
     "--prefix",
     default="/skydns",
@@ -91,10 +80,10 @@ may also come from $ETCDCTL_USER and $ETCDCTL_PASSWORD. For high availability, r
 )
 @click.option("--namespace", "-n", metavar="NS", help="Namespace to write the services to  [default: default]")
 @click.option("--namespace-from-key", is_flag=True, help="Read the names as SERVICE.NAMESPACE.DOMAIN")
-@name_option("etcd")
-@sync_options()
+@shared.name_option("etcd")
+@shared.sync_options()
 def etcd(
-    source: SourceOptions,
+    source: shared.SourceOptions,
     source_user: str,
     source_password_file: Path | None,
     prefix: str,
@@ -102,7 +91,7 @@ def etcd(
     namespace: str | None,
     namespace_from_key: bool,
     name: str,
-    common: SyncOptions,
+    common: shared.SyncOptions,
 ) -> None:
     """Mirror SkyDNS and CoreDNS records from etcd."""
     # Imported late, so that other commands start without the HTTP library.
@@ -116,6 +105,6 @@ def etcd(
         raise click.UsageError(validation.summary(errors))
     user, _, password = os.environ.get("ETCDCTL_USER", "").partition(":")
     password = os.environ.get("ETCDCTL_PASSWORD") or (password if source_user in ("", user) else "")
-    login = login_source(source_user or user, source_password_file, password)
+    login = shared.login_source(source_user or user, source_password_file, password)
     layout = Layout(root_of(prefix, domain), None if namespace_from_key else namespace)
-    run("etcd", name, EtcdAdapter(_urls(source), layout, source.tls_context, login), common)
+    shared.run("etcd", name, EtcdAdapter(_urls(source), layout, source.tls_context, login), common)

@@ -15,15 +15,7 @@ import click
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Command, as_usage_error, is_given
 from discovery.cli.setup.errors import SetupError
-from discovery.cli.sync.common import (
-    SECTIONS,
-    Callback,
-    SyncOptions,
-    run_source,
-    split_names,
-    sync_options,
-    validate_label,
-)
+from discovery.cli.sync import common as shared
 from discovery.client import profile
 from discovery.reserved_keys import sync_keys
 from discovery.sync.engine.model import CLUSTER_META_KEY, Owner
@@ -40,7 +32,7 @@ _FILE: Final = options.UserPath(dir_okay=False, path_type=Path)
 
 
 def _validate_namespaces(ctx: click.Context, param: click.Parameter, values: Sequence[str]) -> tuple[str, ...]:
-    return tuple(validate_label(ctx, param, name) for name in split_names(ctx, param, values))
+    return tuple(shared.validate_label(ctx, param, name) for name in shared.split_names(ctx, param, values))
 
 
 def _secret_path(ctx: click.Context, param: click.Parameter, value: str | None) -> str:
@@ -52,7 +44,7 @@ def _secret_path(ctx: click.Context, param: click.Parameter, value: str | None) 
     return f"/api/v1/namespaces/{match[1]}/secrets/{match[2]}"
 
 
-def _with_login_file(command: Callback) -> Callback:
+def _with_login_file(command: shared.Callback) -> shared.Callback:
     """Turn ``--login-file`` into the client profile, before the options for the connection are resolved."""
 
     @functools.wraps(command)
@@ -103,7 +95,7 @@ and changes only objects that it has created. They stay while the registry is un
         "Kubernetes connection": ("--kubeconfig", "--context", "--api", "--api-token-file", "--api-ca"),
         "Selecting Services": ("--namespace", "--exclude", "--selector"),
         "Exporting": ("--export", "--export-grace", "--no-import"),
-        **SECTIONS,
+        **shared.SECTIONS,
         "Connecting with a login token": ("--login-file", "--login-state"),
     },
 )
@@ -121,14 +113,14 @@ and changes only objects that it has created. They stay while the registry is un
     "--cluster",
     default="kubernetes",
     show_default=True,
-    callback=validate_label,
+    callback=shared.validate_label,
     metavar="NAME",
     help="Name of the Kubernetes cluster. It prefixes instance ids, so that clusters do not collide",
 )
 @click.option(
     "--region",
     default="",
-    callback=lambda ctx, param, value: value and validate_label(ctx, param, value.lower()),
+    callback=lambda ctx, param, value: value and shared.validate_label(ctx, param, value.lower()),
     metavar="REGION",
     help="Give each pod the locality REGION/ZONE, with the zone of its endpoint  "
     "[default: the locality of the agent that is named like its node]",
@@ -147,7 +139,7 @@ and changes only objects that it has created. They stay while the registry is un
     multiple=True,
     default=("kube-system",),
     show_default=True,
-    callback=split_names,
+    callback=shared.split_names,
     metavar="NS",
     help="Namespace to skip (repeatable)",
 )
@@ -187,7 +179,7 @@ and changes only objects that it has created. They stay while the registry is un
     help="Existing Secret, in the pod's own cluster, that keeps the current servers and CA for the next start",
 )
 @_with_login_file
-@sync_options(keep_stale="forever")
+@shared.sync_options(keep_stale="forever")
 def kubernetes(
     api: str | None,
     kubeconfig: Path | None,
@@ -203,7 +195,7 @@ def kubernetes(
     exports: Sequence[str],
     grace_s: float,
     no_import: bool,
-    common: SyncOptions,
+    common: shared.SyncOptions,
 ) -> None:
     """Mirror Kubernetes Services, or export to Kubernetes."""
     if no_import and not exports:
@@ -222,11 +214,11 @@ def kubernetes(
     source = KubernetesSource(connection, cache, cluster, answer, common.settings.ttl_s, region=region)
     logger.info("following %s as cluster %s", config.url, cluster)
     tasks = _export_tasks(config, cluster, exports, grace_s, common) if exports else []
-    run_source(Owner(cluster, CLUSTER_META_KEY), None if no_import else source, queue, common, tasks)
+    shared.run_source(Owner(cluster, CLUSTER_META_KEY), None if no_import else source, queue, common, tasks)
 
 
 def _export_tasks(
-    config: ApiConfig, cluster: str, namespaces: Sequence[str], grace_s: float, common: SyncOptions
+    config: ApiConfig, cluster: str, namespaces: Sequence[str], grace_s: float, common: shared.SyncOptions
 ) -> list[Task]:
     from discovery.sync.kubernetes.export.status import ExportStatus
     from discovery.sync.kubernetes.export.writer import Exporter

@@ -12,18 +12,7 @@ import click
 
 from discovery import validation
 from discovery.cli.common.command import Command
-from discovery.cli.sync.common import (
-    LOGIN_SECTION,
-    SECTIONS,
-    SourceOptions,
-    SyncOptions,
-    login_options,
-    login_source,
-    name_option,
-    run,
-    source_options,
-    sync_options,
-)
+from discovery.cli.sync import common as shared
 from discovery.sync.engine.model import Owner, SourceIdentity
 from discovery.syntax import inputs
 
@@ -84,14 +73,14 @@ Examples:
 The znode /services/web/ID becomes an instance of the service web. The sync only reads from ZooKeeper. It needs the
 Python package kazoo. For high availability, run two copies with the same options.""",
     option_sections={
-        **{heading: (*flags, "--source-tls") for heading, flags in LOGIN_SECTION.items()},
+        **{heading: (*flags, "--source-tls") for heading, flags in shared.LOGIN_SECTION.items()},
         "Selecting records": ("--path", "--exclude", "--namespace"),
-        **SECTIONS,
+        **shared.SECTIONS,
     },
 )
-@source_options("Connection string: HOST[:PORT],...[/CHROOT]", default=[f"127.0.0.1:{PORT}"], token_help="")
+@shared.source_options("Connection string: HOST[:PORT],...[/CHROOT]", default=[f"127.0.0.1:{PORT}"], token_help="")
 @click.option("--source-tls", is_flag=True, help="Use TLS. --source-ca and --source-cert imply it")
-@login_options
+@shared.login_options
 @click.option(
     "--path",
     "paths",
@@ -105,10 +94,10 @@ Python package kazoo. For high availability, run two copies with the same option
 @click.option(
     "--namespace", "-n", default="default", show_default=True, metavar="NS", help="Namespace to write the services to"
 )
-@name_option("zookeeper")
-@sync_options()
+@shared.name_option("zookeeper")
+@shared.sync_options()
 def zookeeper(
-    source: SourceOptions,
+    source: shared.SourceOptions,
     source_tls: bool,
     source_user: str,
     source_password_file: Path | None,
@@ -116,14 +105,14 @@ def zookeeper(
     exclude: Sequence[str],
     namespace: str,
     name: str,
-    common: SyncOptions,
+    common: shared.SyncOptions,
 ) -> None:
     """Mirror Curator services and serversets from ZooKeeper."""
     hosts, chroot = _servers(source.urls or [""])
     roots, excluded = _roots(chroot, paths, exclude)
     if errors := validation.name(namespace := inputs.name(namespace), "--namespace"):
         raise click.UsageError(validation.summary(errors))
-    login = login_source(source_user, source_password_file)
+    login = shared.login_source(source_user, source_password_file)
     if importlib.util.find_spec("kazoo") is None:
         install = f"{sys.executable} -m pip install 'kazoo>=2.11'"
         raise click.ClickException(f"this command needs the Python package kazoo; install it with: {install}")
@@ -137,4 +126,4 @@ def zookeeper(
             return read_identity(RegistryClient(client, Owner(name, kind="zookeeper")))
 
     ensemble = Ensemble(hosts, login, source.tls_context if source_tls or source.ca or source.cert else None)
-    run("zookeeper", name, ZooKeeperAdapter(ensemble, namespace, roots, excluded, stored), common)
+    shared.run("zookeeper", name, ZooKeeperAdapter(ensemble, namespace, roots, excluded, stored), common)

@@ -26,8 +26,7 @@ def invoke(monkeypatch, tmp_path):
     monkeypatch.setattr(common.log, "setup", lambda *arguments, **options: None)
     monkeypatch.setattr(etcd_adapter, "EtcdAdapter", lambda *arguments: arguments)
     monkeypatch.setattr(zookeeper_adapter, "ZooKeeperAdapter", lambda *arguments: arguments)
-    for module in (etcd, zookeeper):
-        monkeypatch.setattr(module, "run", lambda kind, name, adapter, common: calls.append(adapter))
+    monkeypatch.setattr(common, "run", lambda kind, name, adapter, common: calls.append(adapter))
 
     def run(line, **env):
         kind, *arguments = line.split()
