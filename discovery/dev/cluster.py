@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import sys
+from itertools import chain
 from pathlib import Path
 from typing import Final
 
@@ -21,52 +22,24 @@ def commands(data_dir: Path, port_offset: int) -> dict[str, list[str]]:
     def address(port: int, number: int = 0) -> str:
         return f"{HOST}:{port + port_offset + number}"
 
+    def node(number: int, id: str) -> list[str]:
+        options = {
+            "--id": id,
+            "--data-dir": str(data_dir / id),
+            "--http": address(HTTP_PORT, number),
+            "--dns": address(DNS_PORT, number),
+            "--raft": address(RAFT_PORT, number),
+            "--dns-workers": "2",
+        }
+        return [*_PROGRAM, "serve", *chain(*options.items()), *peers]
+
     peers = [word for number, id in enumerate(NODES) for word in ("--peer", f"{id}={address(RAFT_PORT, number)}")]
-    processes = {
-        id: [
-            *_PROGRAM,
-            "serve",
-            "--id",
-            id,
-            "--data-dir",
-            str(data_dir / id),
-            "--http",
-            address(HTTP_PORT, number),
-            "--dns",
-            address(DNS_PORT, number),
-            "--raft",
-            address(RAFT_PORT, number),
-            "--dns-workers",
-            "2",
-            *peers,
-        ]
-        for number, id in enumerate(NODES)
-    }
     servers = [word for number in range(len(NODES)) for word in ("--server", f"http://{address(HTTP_PORT, number)}")]
     port = str(SAMPLE_PORT + port_offset)
-    processes["hello"] = [
-        *_PROGRAM,
-        "run",
-        "hello",
-        "--address",
-        HOST,
-        "--port",
-        f"http={port}",
-        "--ttl",
-        "3",
-        *servers,
-        "--",
-        sys.executable,
-        "-P",
-        "-m",
-        "http.server",
-        port,
-        "--bind",
-        HOST,
-        "--directory",
-        str(data_dir / "hello"),
-    ]
-    return processes
+    register = [*_PROGRAM, "run", "hello", "--address", HOST, "--port", f"http={port}", "--ttl", "3", *servers]
+    sample = [sys.executable, "-P", "-m", "http.server", port, "--bind", HOST, "--directory", str(data_dir / "hello")]
+    nodes = {id: node(number, id) for number, id in enumerate(NODES)}
+    return nodes | {"hello": [*register, "--", *sample]}
 
 
 def prepare(data_dir: Path) -> None:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import math
 import shlex
-import socket
 import sys
 import sysconfig
 import time
@@ -15,11 +14,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-import dnslib
-
 from discovery.dev import procfile
+from discovery.system import dns_probe
 
-QUERY_TIMEOUT_S: Final = 1.0
 POLL_S: Final = 0.1
 PATIENCE_S: Final = 30.0  # a slower start gets a message
 
@@ -45,15 +42,10 @@ def sample_name(commands: Mapping[str, Sequence[str]]) -> str | None:
 def resolves(server: str, name: str) -> bool:
     """Return whether the DNS server at ``HOST:PORT`` has an address for ``name``."""
     host, _, port = server.rpartition(":")
-    query = dnslib.DNSRecord.question(name)
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-        sock.settimeout(QUERY_TIMEOUT_S)
-        try:
-            sock.connect((host, int(port)))
-            sock.send(query.pack())
-            return bool(dnslib.DNSRecord.parse(sock.recv(4096)).rr)
-        except (OSError, ValueError, dnslib.DNSError):
-            return False
+    try:
+        return bool(dns_probe.ask((host, int(port)), name, "A", "IN"))
+    except (OSError, ValueError):
+        return False
 
 
 def _program() -> str:

@@ -18,6 +18,7 @@ from discovery.system import netlink, process
 from discovery.traffic.name_servers import NameServer, of_agents
 
 ATTEMPTS: Final = 6  # within the timeout, so that packet loss is not taken for a failure
+ASK_TIMEOUT_S: Final = 1.0
 _RESPONSE_BYTES_MAX: Final = 512
 
 
@@ -27,6 +28,20 @@ def name_servers(agents: Iterable[Mapping[str, Any]]) -> list[NameServer]:
     with contextlib.suppress(OSError):  # without netlink, the other hosts can still be checked
         own = {address.ip for address in netlink.addresses()}
     return list(of_agents(agents, own))
+
+
+def ask(server: tuple[str, int], name: str, rtype: str, rclass: str) -> list[str]:
+    """Return the data of the records in a server's answer. Raises OSError."""
+    family = socket.AF_INET6 if ":" in server[0] else socket.AF_INET
+    with socket.socket(family, socket.SOCK_DGRAM) as sock:
+        sock.settimeout(ASK_TIMEOUT_S)
+        sock.connect(server)
+        sock.send(dnslib.DNSRecord.question(name, rtype, rclass).pack())
+        response = sock.recv(_RESPONSE_BYTES_MAX)
+    try:
+        return [str(record.rdata).strip('"') for record in dnslib.DNSRecord.parse(response).rr]
+    except dnslib.DNSError:
+        return []
 
 
 def failures(servers: Sequence[NameServer], timeout_s: float) -> dict[NameServer, str]:

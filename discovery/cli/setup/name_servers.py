@@ -16,8 +16,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-import dnslib
-
 from discovery import __version__
 from discovery.cli.setup import toml_edit
 from discovery.conditions import Condition
@@ -30,15 +28,14 @@ from discovery.containers.model.releases import Feature, Release
 from discovery.naming.private_names import SHORT_NAMES_DOMAIN
 from discovery.overlay.rules import ALLOWED_MARK
 from discovery.system import user_files
+from discovery.system.dns_probe import ask
 from discovery.system.user_files import InvalidFile
 
 DOCKER_FILE: Final = Path("/etc/docker/daemon.json")
 DOCKER_PID_FILE: Final = Path("/run/docker.pid")
 PODMAN_FILE: Final = Path("/etc/containers/containers.conf.d/discovery.conf")
-PROBE_TIMEOUT_S: Final = 1.0
 SEARCH_S: Final = 3.0  # a node's DNS workers need a moment to learn of a host that has just joined
 SEARCH_INTERVAL_S: Final = 0.25
-_RESPONSE_BYTES_MAX: Final = 512
 # The queries of a restart wait for the next daemon. By default, musl gives up after 5 s.
 OPTIONS_FOR_ONE_SERVER: Final = ["timeout:15", "attempts:4"]
 COMMAND: Final = "discovery setup-engine"
@@ -387,20 +384,6 @@ def _answers_alike(node: str, server: tuple[str, int]) -> bool:
         and ask(server, "version.server", "TXT", "CH") == [f"discovery {__version__}"]
         and ask(server, "localhost", "A", "IN") == ["127.0.0.1"]  # the forwarder answers this without an upstream
     )
-
-
-def ask(server: tuple[str, int], name: str, rtype: str, rclass: str) -> list[str]:
-    """Return the data of the records in a server's answer. Raises OSError."""
-    family = socket.AF_INET6 if ":" in server[0] else socket.AF_INET
-    with socket.socket(family, socket.SOCK_DGRAM) as sock:
-        sock.settimeout(PROBE_TIMEOUT_S)
-        sock.connect(server)
-        sock.send(dnslib.DNSRecord.question(name, rtype, rclass).pack())
-        response = sock.recv(_RESPONSE_BYTES_MAX)
-    try:
-        return [str(record.rdata).strip('"') for record in dnslib.DNSRecord.parse(response).rr]
-    except dnslib.DNSError:
-        return []
 
 
 def advice(engine: Engine, server: str, containers: Sequence[Container] = ()) -> Iterator[Condition]:

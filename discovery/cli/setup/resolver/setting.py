@@ -10,7 +10,6 @@ from typing import Final
 
 from discovery.cli.common import output
 from discovery.cli.common.progress import polls
-from discovery.cli.setup import name_servers
 from discovery.cli.setup.engine_setting import NameServers, choose_servers
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import PUBLIC, Layout, keep_copy, write
@@ -21,6 +20,7 @@ from discovery.cli.setup.resolver.survey import DROP_IN
 from discovery.conditions import Condition
 from discovery.config.schema import Config
 from discovery.supervisor.sockets import dialable
+from discovery.system import dns_probe
 from discovery.system.user_files import InvalidFile
 
 WAIT_S: Final = 20.0
@@ -226,7 +226,7 @@ def _is_undone(before: Resolver, released: Sequence[Link]) -> bool:
 def _resolves(zone: str) -> bool:
     """Return whether systemd-resolved has an answer for a name that exists whatever is registered."""
     try:
-        return bool(name_servers.ask((decision.STUB, decision.DNS_PORT), f"dns-version.{zone}", "TXT", "IN"))
+        return bool(dns_probe.ask((decision.STUB, decision.DNS_PORT), f"dns-version.{zone}", "TXT", "IN"))
     except OSError:
         return False
 
