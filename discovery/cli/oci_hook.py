@@ -59,19 +59,15 @@ class Options:
             word = rest.pop(0)
             if word in ("-h", "--help"):
                 self.help = True
-            elif word in ("--server", "--token-file", "--dir") and rest:
-                self._set(word, rest.pop(0))
+            elif word == "--server" and rest:
+                self.servers += _split(rest.pop(0))
+            elif word == "--token-file" and rest:
+                self.token_file = rest.pop(0)
+            elif word == "--dir" and rest:
+                self.directory = rest.pop(0)
             else:
                 log.failure(PROGRAM, f"ignoring invalid argument {word!r}")
         self.servers = self.servers or _split(os.environ.get(SERVERS_ENV, ""))
-
-    def _set(self, word: str, value: str) -> None:
-        if word == "--server":
-            self.servers += _split(value)
-        elif word == "--token-file":
-            self.token_file = value
-        else:
-            self.directory = value
 
 
 def _split(text: str) -> list[str]:

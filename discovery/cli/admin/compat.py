@@ -30,9 +30,8 @@ def stranding_warnings(id: str, client: Client) -> list[str]:
     timeout_s = min(client.timeout_s, STRANDING_TIMEOUT_S)
     with contextlib.suppress(Unreachable, ValueError, LookupError, TypeError):  # they must not prevent the removal
         with Client(servers, token, timeout_s) as cluster:
-            url = {member["id"]: member["http"] for member in cluster.get(f"{API}cluster").json()["members"]}[
-                id.lower()
-            ]
+            urls = {member["id"]: member["http"] for member in cluster.get(f"{API}cluster").json()["members"]}
+            url = urls[id.lower()]
             agents = cluster.get(f"{API}agents").json()["agents"]
         warnings += [stranding_warning(id.lower(), agent) for agent in agents if agent["role"] == "edge"]
         for node in usable(servers, [url]):

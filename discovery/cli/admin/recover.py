@@ -68,10 +68,8 @@ def recover(
     Turns a stopped node, or with --live a running one, into a cluster of one. Every log entry on the node is kept, and
     the data directory is copied first. If the command is interrupted, run it again.
     """
-    from discovery.raft.recovery import open_survivor
-    from discovery.raft.storage.data_dir import (
-        DirectoryInUse,  # imported late to keep --help and completion quick
-    )
+    from discovery.raft.recovery import open_survivor  # imported late to keep --help and completion quick
+    from discovery.raft.storage.data_dir import DirectoryInUse
 
     if unfence and copy_to:
         raise click.UsageError("--unfence makes no copy; omit --copy-to")

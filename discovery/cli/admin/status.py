@@ -119,16 +119,13 @@ def _with_refusing_edge(facts: ClusterFacts, server: str, token: str, timeout_s:
     return msgspec.structs.replace(facts, refusing_edge=report) if report.is_refusing_edge else facts
 
 
-def _has_condition(cluster: Mapping[str, Any], name: str) -> bool:
-    return any(condition["name"] == name for condition in cluster.get("conditions", ()))
-
-
 def _is_isolated_edge(cluster: Mapping[str, Any], server: str, configured: Sequence[str]) -> bool:
     """Return whether an edge has lost the nodes, and all other servers are silent to this host too.
 
     An edge behind a slow link reports a lag instead, and the nodes then get their full timeouts.
     """
-    if _has_condition(cluster, "lag") or not is_edge_without_leader(cluster):
+    has_lag = any(condition["name"] == "lag" for condition in cluster.get("conditions", ()))
+    if has_lag or not is_edge_without_leader(cluster):
         return False
     urls = {*configured, *(member.get("http") or "" for member in cluster["members"])} - {server, ""}
     responsive: list[str] = []
@@ -532,8 +529,6 @@ def _row(member: Mapping[str, Any], node: NodeReport) -> tuple[object, ...]:
 def _format_finding(finding: Finding) -> str:
     """Format a finding and its remedy on two lines, with control characters escaped."""
     subject = finding.node or "the cluster"
-    return (
-        output.row([f"{finding.kind:7}", f"{subject} {finding.what}"])
-        + "\n"
-        + output.row([" " * 7, f"-> {finding.remedy}"])
-    )
+    what = output.row([f"{finding.kind:7}", f"{subject} {finding.what}"])
+    remedy = output.row([" " * 7, f"-> {finding.remedy}"])
+    return f"{what}\n{remedy}"

@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import click
 import msgspec
@@ -62,7 +62,15 @@ def upgrade(config: Path | None, data_dir: str | None, wait_s: float, as_json: b
         output.fail(error.detail)
     elapsed_s = time.monotonic() - started
     text = f"done in {elapsed_s:.1f} s: switched from version {before.version} to {after.version}"
-    output.show(_to_json(before, after, elapsed_s) | {"losses": msgspec.to_builtins(losses)}, text, as_json)
+    document = {
+        "from": before.version,
+        "to": after.version,
+        "node": [before.node, after.node],
+        "workers": [list(before.workers), list(after.workers)],
+        "seconds": round(elapsed_s, 3),
+        "losses": msgspec.to_builtins(losses),
+    }
+    output.show(document, text, as_json)
     for warning in losses.warnings():
         output.warn(printable(warning))
     if losses.has_evictions:
@@ -86,13 +94,3 @@ def _upgrade(directory: Path, deadline: float, report: Callable[[str], None]) ->
     except OSError as error:
         output.warn(f"the overlay process keeps its version: {error}; run `discovery overlay add` as root")
     return before, after, baseline.losses()
-
-
-def _to_json(before: Progress, after: Progress, elapsed_s: float) -> dict[str, Any]:
-    return {
-        "from": before.version,
-        "to": after.version,
-        "node": [before.node, after.node],
-        "workers": [list(before.workers), list(after.workers)],
-        "seconds": round(elapsed_s, 3),
-    }

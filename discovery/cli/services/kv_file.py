@@ -16,7 +16,6 @@ from discovery import limits, validation
 from discovery.reserved_keys import consul_names, core_keys, own_keys
 from discovery.syntax import inputs
 
-"""The native keys that store the Consul API's keys, sessions and catalog."""
 CONSUL_KEY_BYTES_MAX: Final = 4_096
 BATCH_BYTES_MAX: Final = 256 * 1024  # a larger entry is a batch of its own
 _FLAGS_MAX: Final = 2**64 - 1

@@ -192,8 +192,9 @@ def run(
         except SidecarError as error:
             raise click.ClickException(str(error)) from error
         checks.insert(0, sidecar)
-    else:
-        _reject_mesh_options({"--upstream": upstreams, "--mesh-dir": mesh_dir, "--mesh-signal": mesh_signal})
+    for option, value in (("--upstream", upstreams), ("--mesh-dir", mesh_dir), ("--mesh-signal", mesh_signal)):
+        if value and not mesh:
+            raise click.UsageError(f"{option} works only in the mesh: add --mesh")
     child = _start_command(command, sidecar, notifier)
     registration = Registration(lambda: client, path, instance.registration_body(**fields), ttl, _log)
     keep_alive = KeepAlive(registration, drain_s)
@@ -212,13 +213,6 @@ def run(
     shutdown = Shutdown(leave_s, NEVER if grace_s is None else grace_s)
     reload_signal = signal.Signals[f"SIG{mesh_signal.upper()}"] if mesh_signal else None
     sys.exit(_supervise(child, keep_alive, shutdown, sidecar, reload_signal))
-
-
-def _reject_mesh_options(values: dict[str, object]) -> None:
-    """Raise :class:`click.UsageError` for the first option that has a value."""
-    for option, value in values.items():
-        if value:
-            raise click.UsageError(f"{option} works only in the mesh: add --mesh")
 
 
 def _start_sidecar(sidecar: Sidecar, service: Service, name: str, ttl: float | None, fields: dict[str, Any]) -> None:

@@ -32,17 +32,10 @@ WAITED_SIGNALS: Final = frozenset(signal.valid_signals()) - frozenset(UNFORWARDE
 NOT_FOUND: Final = 127  # the shell's convention
 NOT_EXECUTABLE: Final = 126
 _SI_KERNEL: Final = 0x80  # siginfo_t.si_code: sent by the kernel, here by the terminal
-_TERMINAL_SIGNALS: Final = (
-    signal.SIGINT,
-    signal.SIGQUIT,
-    signal.SIGWINCH,
-)  # sent to the entire foreground process group, whereas SIGHUP goes only to the session leader
-_PR_SET_PDEATHSIG: Final = 1
+# These reach the entire foreground process group, whereas SIGHUP goes only to the session leader.
+_TERMINAL_SIGNALS: Final = (signal.SIGINT, signal.SIGQUIT, signal.SIGWINCH)
 _PR_SET_CHILD_SUBREAPER: Final = 36
-_PID_VARIABLES: Final = (
-    "LISTEN_PID",
-    "WATCHDOG_PID",
-)  # systemd names the process that its sockets and watchdog are for
+_PID_VARIABLES: Final = ("LISTEN_PID", "WATCHDOG_PID")  # the process that systemd's sockets and watchdog are for
 _FIRST_SOCKET: Final = 3  # sd_listen_fds(3)
 _KILL_TIMEOUT_S: Final = 2.0  # killed processes outlast this only if they are stuck in the kernel
 _libc: Final = ctypes.CDLL(None, use_errno=True)
@@ -86,9 +79,7 @@ class Child:
         sockets = range(_FIRST_SOCKET, _FIRST_SOCKET + int(count)) if count.isdecimal() else ()
 
         def prepare() -> None:
-            _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGTERM, 0, 0, 0)  # the command must not keep running unregistered
-            if os.getppid() != parent:
-                os._exit(1)
+            process.die_with_parent(parent, signal.SIGTERM)  # the command must not keep running unregistered
             signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
             os.environ.update(dict.fromkeys(inherited, str(os.getpid())))
             os.environ.pop("LISTEN_PIDFDID", None)  # it identifies the parent
