@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import re
 import shutil
@@ -266,15 +267,10 @@ def _agents_to_query(
 
 def _fetch_ready_instances(node: Client) -> list[Mapping[str, Any]]:
     """Return the ready instances; of a huge registry, only the first ones."""
-    instances: list[Mapping[str, Any]] = []
-    after = None
-    for _ in range(INSTANCE_PAGES_MAX):
-        page = options.read_optional(node, f"{API}instances", status="ready", after=after) or {}
-        instances += page.get("instances", ())
-        after = page.get("next")
-        if after is None:
-            break
-    return instances
+    pages = options.pages(
+        lambda after: options.read_optional(node, f"{API}instances", status="ready", after=after) or {}
+    )
+    return [each for page in itertools.islice(pages, INSTANCE_PAGES_MAX) for each in page.get("instances", ())]
 
 
 def _probe_members(

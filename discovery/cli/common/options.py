@@ -415,6 +415,20 @@ def get_narrowed(client: Client, path: str, narrowing: Mapping[str, object], **q
     return response
 
 
+def read_narrowed(client: Client, path: str, narrowing: Mapping[str, object], **query: object) -> Any:
+    """Like :func:`read`, for the page that :func:`get_narrowed` gets."""
+    return output.require_success(get_narrowed(client, path, narrowing, **query)).json()
+
+
+def pages(read_page: Callable[[str | None], Any]) -> Iterator[Any]:
+    """Yield the pages of a list. ``read_page`` takes the parameter ``after``, which is ``None`` for the first."""
+    page = read_page(None)
+    yield page
+    while page.get("next"):
+        page = read_page(page["next"])
+        yield page
+
+
 def read_optional(client: Client, path: str, **query: object) -> Any:
     """Like :func:`read`, for data that the command can do without. Return ``None`` if the request fails."""
     try:

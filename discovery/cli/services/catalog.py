@@ -235,7 +235,7 @@ def _matching(
 ) -> Any:
     """Return a page of the instances that pass the filters, which may take many pages of the API to fill."""
     path = service.path("instances") if service else http.path("instances")
-    body = listing.read_page(client, path, narrowing, **query)
+    body = options.read_narrowed(client, path, narrowing, **query)
     found = []
     limit = query["limit"] or limits.LIST_LIMIT_DEFAULT
     while True:
@@ -243,7 +243,7 @@ def _matching(
         if not filters or len(found) >= limit or "next" not in body:
             break
         query = {**query, "after": body["next"], "limit": limits.LIST_LIMIT_MAX}
-        body = listing.read_page(client, path, narrowing, **query)
+        body = options.read_narrowed(client, path, narrowing, **query)
     if len(found) > limit:
         body["next"] = found[limit - 1]["id"] if service else output.instance_name(found[limit - 1])
     return body | {"instances": found[:limit]}
@@ -431,8 +431,7 @@ def events(
         (namespace, service), instance_id = targets.instance_or_service(service, None, namespace)
     revision, start = since
     query = {"namespace": namespace, "service": service, "since": revision}
-    response = options.get_narrowed(client, http.path("events"), {"marks": "true"}, **query)
-    body = output.require_success(response).json()
+    body = options.read_narrowed(client, http.path("events"), {"marks": "true"}, **query)
     selected = [
         event
         for event in body["events"]

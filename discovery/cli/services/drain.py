@@ -480,10 +480,7 @@ def _is_in_scope(instance: Mapping[str, Any], namespace: str | None) -> bool:
 
 def _list(client: http.Client, path: str, narrowing: Mapping[str, object]) -> Iterator[Mapping[str, Any]]:
     """Yield the instances of a list, which the caller must still filter."""
-    after = None
-    while True:
-        page = listing.read_page(client, path, narrowing, consistency="strong", after=after)
+    for page in options.pages(
+        lambda after: options.read_narrowed(client, path, narrowing, consistency="strong", after=after)
+    ):
         yield from page["instances"]
-        after = page.get("next")
-        if not after:
-            return

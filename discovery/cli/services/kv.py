@@ -173,17 +173,13 @@ def _lists_more_than_it_deletes(prefix: str) -> bool:
 
 def _confirm(prefix: str, stored: str, client: http.Client) -> None:
     """Count the keys with a prefix, and exit with 1 unless the user agrees to delete them."""
-    query = {"prefix": "true", "limit": limits.LIST_LIMIT_MAX, "value_bytes": 0, "consistency": "strong"}
+    query = {"prefix": "true", "limit": limits.LIST_LIMIT_MAX, "consistency": "strong"}
+    no_values = {"value_bytes": 0}
+    pages = options.pages(
+        lambda after: options.read_narrowed(client, key_path(stored), no_values, after=after, **query)
+    )
     spared = own_keys.spared_by(stored)
-    keys: list[str] = []
-    body: Any = {"next": None}
-    while "next" in body:
-        response = client.get(http.with_query(key_path(stored), query | {"after": body["next"]}))
-        if response.status == HTTPStatus.BAD_REQUEST and "value_bytes" in query:
-            del query["value_bytes"]  # a server that does not know it always sends the values
-            continue
-        body = output.require_success(response).json()
-        keys += [item["key"] for item in body["items"] if own_keys.find(item["key"]) not in spared]
+    keys = [item["key"] for page in pages for item in page["items"] if own_keys.find(item["key"]) not in spared]
     if keys:
         of_consul = sum(key.startswith(consul_names.KV) for key in keys)
         amount = counted(len(keys), "key") + (f" ({of_consul} of Consul)" if of_consul else "")

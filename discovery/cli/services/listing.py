@@ -37,11 +37,6 @@ def _has_doubt(instance: Mapping[str, Any]) -> bool:
     return bool(instance.get("warning") or instance.get("suspect"))
 
 
-def read_page(client: http.Client, path: str, narrowing: Mapping[str, object], **query: object) -> Any:
-    """Return a page of instances, which the caller must still filter; see :func:`options.get_narrowed`."""
-    return output.require_success(options.get_narrowed(client, path, narrowing, **query)).json()
-
-
 def on_host(client: http.Client, host: str) -> Filter:
     """Return a test for the instances of a host: those that name it, and those that name none and have its address."""
     host = host.strip().lower()

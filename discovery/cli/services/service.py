@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 import sys
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from http import HTTPStatus
 from typing import Any, Final
 
@@ -316,7 +316,7 @@ def split_(
     report = split.Report([], [])
     if view.get("split"):  # after the write, so that a long list cannot delay a rollback
         failure = f"{'the split is set, but ' if pairs else ''}listing the instances failed"
-        report = split.report(str(target), view, list(_instances(client, target, failure)))
+        report = split.report(str(target), view, _instances(client, target, failure))
     _print_split(target, view, report, as_json)
     previous = before.get("split", {})
     if previous != view.get("split", {}) and (report.warnings or clear or sys.stderr.isatty()):
@@ -361,21 +361,20 @@ def _reject_old_edge(client: http.Client, server: str) -> None:
         )
 
 
-def _instances(client: http.Client, target: Service, failure: str) -> Iterator[Instance]:
-    """Yield all instances of a service. If a request fails, print ``failure`` and the reason, and exit with 1."""
-    query: dict[str, object] = {"limit": limits.LIST_LIMIT_MAX}
-    while True:
+def _instances(client: http.Client, target: Service, failure: str) -> list[Instance]:
+    """Return all instances of a service. If a request fails, print ``failure`` and the reason, and exit with 1."""
+
+    def read_page(after: str | None) -> Any:
+        query = {"limit": limits.LIST_LIMIT_MAX, "after": after}
         try:
             response = client.get(http.with_query(target.path("instances"), query))
         except http.Unreachable as error:
             output.fail(f"{failure}: {error}")
         if not response.ok:
             output.fail(f"{failure}: {format_problem(response)}")
-        page = response.json()
-        yield from map(Instance.from_json, page["instances"])
-        if "next" not in page:
-            return
-        query["after"] = page["next"]
+        return response.json()
+
+    return [Instance.from_json(each) for page in options.pages(read_page) for each in page["instances"]]
 
 
 def _print_split(target: Service, view: Json, report: split.Report, as_json: bool) -> None:
