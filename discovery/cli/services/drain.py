@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Iterator, Mapping, Sequence
 from http import HTTPStatus
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import click
 
@@ -24,6 +24,26 @@ from discovery.traffic.holds import STATUS_OF
 _ABSENT: Final = "not registered"
 _IDS_CHARS_MAX: Final = 60
 _ENDED_BY: Final = {"draining": "discovery undrain", "maintenance": "discovery maintenance off"}
+
+
+class Selection(NamedTuple):
+    """The instances that the arguments select.
+
+    Args:
+        namespace: that of ``--namespace``, or an empty string if the user gave none.
+    """
+
+    service: Service | None
+    instance_id: str | None
+    namespace: str
+    address: str | None
+    host: str | None
+
+    @property
+    def is_by_host(self) -> bool:
+        """Whether ``--host`` selects the instances. Beside ``--address``, it only tells containers apart."""
+        return bool(self.host) and self.address is None
+
 
 resume_status = click.option(
     "--status",
@@ -75,7 +95,7 @@ def drain(**selection: Any) -> None:
     later instances. `discovery instances` shows their IDs and hosts. A warning names each service that is left without
     a ready instance.
     """
-    _change(_drain_kind(selection), resume=None, **selection)
+    _change("drain", resume=None, **selection)
 
 
 @click.command(
@@ -93,7 +113,7 @@ def undrain(status: str, **selection: Any) -> None:
     With --host, this ends what `drain --host` began, and otherwise the other drains. An instance stays out of DNS
     if it has another hold, is stopping, or is not ready.
     """
-    _change(_drain_kind(selection), resume=status, **selection)
+    _change("drain", resume=status, **selection)
 
 
 @click.group(
@@ -164,15 +184,6 @@ def reset_weight(**selection: Any) -> None:
     _change("weight", resume="ready", **selection)
 
 
-def _drain_kind(selection: Mapping[str, Any]) -> HoldKind:
-    return "host_drain" if _is_by_host(selection) else "drain"
-
-
-def _is_by_host(selection: Mapping[str, Any]) -> bool:
-    """Return whether ``--host`` selects the instances. Beside ``--address``, it only tells containers apart."""
-    return bool(selection["host"]) and selection["address"] is None
-
-
 def _change(
     kind: HoldKind,
     resume: str | None,
@@ -180,26 +191,26 @@ def _change(
     client: http.Client,
     visible: str | None,
     as_json: bool,
-    select_all: bool,
     new_weight: int | None = None,
     dry_run: bool = False,
-    **selection: Any,
+    **arguments: Any,
 ) -> None:
     """Start a hold, or end it with the status ``resume``. Each instance is printed at once, to show the progress."""
-    _check_selection(select_all=select_all, **selection)
+    selection = _parse_selection(**arguments)
+    if kind == "drain" and selection.is_by_host:
+        kind = "host_drain"
     held = _fetch_holds(client)
     supports_holds = held is not None
     if kind == "weight" and not supports_holds:
         output.fail(compat.NO_WEIGHTS, hint="register the instance with the weight")
-    is_one_namespace = is_given("namespace") and selection["namespace"] != ""
-    is_whole_host = _is_by_host(selection) and selection["service"] is None and not is_one_namespace
+    is_whole_host = selection.is_by_host and selection.service is None and not selection.namespace
     is_host_maintenance = kind == "maintenance" and is_whole_host
     absent = _absent(held, kind) if held and resume and not is_host_maintenance else []
-    selected = _select(client, absent=absent, **selection)
+    selected = _select(client, selection, absent)
     if kind != "weight" and not resume:
-        effect = _fetch_effect(client, is_host_maintenance, **selection) if supports_holds else None
+        effect = _fetch_effect(client, selection, is_host_maintenance) if supports_holds else None
         if dry_run:
-            _show_effect(effect, as_json, may_be_empty=is_host_maintenance and _is_agent(client, selection["host"]))
+            _show_effect(effect, as_json, may_be_empty=is_host_maintenance and _is_agent(client, selection.host or ""))
             return
         _warn_of_effect(effect)
     if is_host_maintenance and held:
@@ -218,7 +229,7 @@ def _change(
             after = _put(client, instance, "weight", new_weight, visible)
         elif supports_holds:
             after = _set_hold(client, instance, kind, resume, visible)
-        elif compat.can_hold_by_status(instance, kind, resume, by_host=_is_by_host(selection)):
+        elif compat.can_hold_by_status(instance, kind, resume, by_host=selection.is_by_host):
             after = _put(client, instance, "status", resume or STATUS_OF[kind], visible)
         else:
             after = instance
@@ -249,20 +260,14 @@ def _fetch_holds(client: http.Client) -> Mapping[str, Any] | None:
 
 
 def _fetch_effect(
-    client: http.Client,
-    is_host_maintenance: bool,
-    service: str | None,
-    instance_id: str | None,
-    namespace: str,
-    address: str | None,
-    host: str | None,
+    client: http.Client, selection: Selection, is_host_maintenance: bool
 ) -> Sequence[Mapping[str, Any]] | None:
     """Return the effect of a hold on each service, or ``None`` if the server does not tell."""
+    service, instance_id, namespace, address, host = selection
     query = {"host": host, "address": address, "host_maintenance": "true" if is_host_maintenance else None}
     if service is not None:
-        target, instance_id = targets.instance_or_service(service, instance_id, namespace)
-        query |= {"namespace": target.namespace, "service": target.name, "id": instance_id}
-    elif namespace and is_given("namespace"):
+        query |= {"namespace": service.namespace, "service": service.name, "id": instance_id}
+    elif namespace:
         query["namespace"] = namespace
     body = options.read_optional(client, http.path("holds", "effect"), consistency="strong", **query)
     return None if body is None else body["services"]
@@ -313,10 +318,10 @@ def _change_host(
     resume: str | None,
     visible: str | None,
     as_json: bool,
-    selection: Mapping[str, Any],
+    selection: Selection,
 ) -> None:
     """Start or end the maintenance of a host, and print what that did to its instances."""
-    host = selection["host"].strip().lower()
+    host = (selection.host or "").strip().lower()
     before = {output.instance_name(each): each for each in selected}
     is_in_maintenance = any(each["name"] == host for each in held["hosts"])
     if resume and not before and not is_in_maintenance:
@@ -324,7 +329,7 @@ def _change_host(
     path = http.with_query(http.path("hosts", host, "maintenance"), {"visible": visible, "status": resume})
     output.require_success(client.write("DELETE" if resume else "PUT", path))
 
-    instances = [each for each in _select(client, **selection) if "mirror" not in each]
+    instances = [each for each in _select(client, selection) if "mirror" not in each]
     if as_json:
         output.print_json({"instances": instances})
         return
@@ -394,45 +399,44 @@ def _service_of(instance: Mapping[str, Any]) -> Service:
     return Service(instance["namespace"], instance["service"])
 
 
-def _check_selection(
-    service: str | None, instance_id: str | None, namespace: str, select_all: bool, address: object, host: str | None
-) -> None:
-    """Raise UsageError unless the arguments select instances in exactly one way."""
+def _parse_selection(
+    service: str | None,
+    instance_id: str | None,
+    namespace: str,
+    select_all: bool,
+    address: str | None,
+    host: str | None,
+) -> Selection:
+    """Return what the arguments select. Raises UsageError unless they do so in exactly one way."""
     if any(isinstance(place, str) and not place.strip() for place in (address, host)):
         raise click.UsageError("--host and --address must not be empty")
     has_place = address is not None or host is not None
     if service is None:
         if not has_place or select_all:
             raise click.UsageError("give SERVICE ID, SERVICE --all, --host NAME or --address IP")
-        return
+        return Selection(None, None, namespace if is_given("namespace") else "", address, host)
     target, instance_id = targets.instance_or_service(service, instance_id, namespace)
     given = [instance_id is not None, select_all, has_place]
     if given.count(True) != 1:
         choices = "ID, --all, and --host or --address"
         raise click.UsageError(f"give exactly one of {choices}; see `discovery instances {target}`")
+    return Selection(target, instance_id, target.namespace, address, host)
 
 
 def _select(
-    client: http.Client,
-    service: str | None,
-    instance_id: str | None,
-    namespace: str,
-    address: str | None,
-    host: str | None,
-    absent: Sequence[Mapping[str, Any]] = (),
+    client: http.Client, selection: Selection, absent: Sequence[Mapping[str, Any]] = ()
 ) -> list[Mapping[str, Any]]:
     """Return the selected instances, from a linearizable read.
 
     An address selects the instances of another site only with its namespace, because sites may use the same addresses.
     ``absent`` are the holds without an instance, which are selected by their names and their last host.
     """
+    target, instance_id, namespace, address, host = selection
     narrowing = {"host": host, "address": address, "service_address": address and "true"}
-    if service is None:
-        only = namespace.lower() if is_given("namespace") else None
+    if target is None:
         listed = [*_list(client, http.path("instances"), narrowing), *absent]
-        instances = [instance for instance in listed if _is_in_scope(instance, only)]
+        instances = [instance for instance in listed if _is_in_scope(instance, namespace.lower())]
     else:
-        target, instance_id = targets.instance_or_service(service, instance_id, namespace)
         absent = [each for each in absent if _service_of(each) == target and instance_id in (None, each["id"])]
         if instance_id is not None and absent:
             return absent
@@ -469,7 +473,7 @@ def _with_former_addresses(client: http.Client, instances: Sequence[Mapping[str,
         yield {**instance, "meta": meta, "service_address": read(_service_of(instance).path()).get("address")}
 
 
-def _is_in_scope(instance: Mapping[str, Any], namespace: str | None) -> bool:
+def _is_in_scope(instance: Mapping[str, Any], namespace: str) -> bool:
     """Return whether ``--host`` or ``--address`` without a service may select an instance."""
     if _service_of(instance) == OWN_SERVICE:
         return False
