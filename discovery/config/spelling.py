@@ -129,11 +129,9 @@ def _node_url(text: str) -> str:
 def engine_url(text: str) -> str:
     """Return the URL of a container engine, given as a URL or as the path of its socket. Raises InvalidFile."""
     path = text.strip().removeprefix("unix://")
-    return (
-        f"unix://{user_files.expand(path)}"
-        if path.startswith(("/", "./", "../", "~"))
-        else text.strip().removesuffix("/")
-    )
+    if path.startswith(("/", "./", "../", "~")):
+        return f"unix://{user_files.expand(path)}"
+    return text.strip().removesuffix("/")
 
 
 _TEXT_PARSERS: Final[Mapping[str, Callable[[str], str]]] = {

@@ -12,7 +12,7 @@ import json
 import os
 import re
 import socket
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sized
 from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
@@ -86,10 +86,9 @@ def collect_errors(rule: Callable[[Config, RawConfig], None], config: Config, ra
 def without_invalid(config: Config, error: ConfigError) -> Config:
     """Return ``config`` without the invalid entry, or with the invalid option reset to its default."""
     [field_error] = error.errors
-    remaining = _remaining_entries(value_of(config, field_error.field), field_error.value) or value_of(
-        Config(), field_error.field
-    )
-    return with_value(config, field_error.field, remaining)
+    key = field_error.field
+    remaining = _remaining_entries(value_of(config, key), field_error.value)
+    return with_value(config, key, remaining or value_of(Config(), key))
 
 
 def _remaining_entries(entries: object, value: object) -> object:
@@ -100,6 +99,11 @@ def _remaining_entries(entries: object, value: object) -> object:
         remaining = {key: item for key, item in entries.items() if value not in (key, item, *_tuple_items(item))}
         return remaining if len(remaining) < len(entries) else None
     return None
+
+
+def _check_count(key: str, items: Sized, count_max: int, noun: str, raw: RawConfig) -> None:
+    if len(items) > count_max:
+        raw.reject(key, f"must list at most {count_max} {noun}", len(items))
 
 
 def _tuple_items(item: object) -> tuple[object, ...]:
@@ -121,8 +125,7 @@ def _check_identity(config: Config, raw: RawConfig) -> None:
 def _check_zones(config: Config, raw: RawConfig) -> None:
     _check_zone_name("zone", config.zone, raw)
     names = _named_consul_zones(config)
-    if len(names) > limits.DNS_EXTRA_ZONES_MAX:
-        raw.reject("dns.consul_zone", f"must list at most {limits.DNS_EXTRA_ZONES_MAX} zones", len(names))
+    _check_count("dns.consul_zone", names, limits.DNS_EXTRA_ZONES_MAX, "zones", raw)
     zone = inputs.name(config.zone)
     for text in names:
         _check_zone_name("dns.consul_zone", text, raw)
@@ -148,11 +151,8 @@ def _check_agent(config: Config, raw: RawConfig) -> None:
         raw.reject("datacenter", f"must not be one of {', '.join(RESERVED_DATACENTERS)}", config.datacenter)
     address = canonical_host(config.agent.address)
     if config.agent.address and (address in WILDCARDS or host_rule(address) is not None):
-        raw.reject(
-            "agent.address",
-            "must be an IP address or a host name that other hosts can reach, without a port",
-            config.agent.address,
-        )
+        rule = "must be an IP address or a host name that other hosts can reach, without a port"
+        raw.reject("agent.address", rule, config.agent.address)
     if config.agent.locality and not is_locality(config.agent.locality.lower()):
         raw.reject("agent.locality", LOCALITY_RULE, config.agent.locality)
     if len(config.agent.meta) > limits.META_PAIRS_MAX:
@@ -168,9 +168,8 @@ def _check_agent(config: Config, raw: RawConfig) -> None:
 def _check_http_hosts(config: Config, raw: RawConfig) -> None:
     for name in config.http.hosts:
         if not HOST_NAME.fullmatch(name.removeprefix("*.")):
-            raw.reject(
-                "http.hosts", "must be host names without a port, such as consul.example.com or *.example.com", name
-            )
+            rule = "must be host names without a port, such as consul.example.com or *.example.com"
+            raw.reject("http.hosts", rule, name)
 
 
 def _check_zone_name(key: str, text: str, raw: RawConfig) -> None:
@@ -202,14 +201,8 @@ def _check_host_port(key: str, rule: str, text: str, raw: RawConfig) -> None:
 
 
 def _check_listeners(config: Config, raw: RawConfig) -> None:
-    for key, addresses in (
-        ("http.listen", config.http.listen),
-        ("dns.listen", config.dns.listen),
-        ("raft.listen", (config.raft.listen,)),
-        ("dns.tls_listen", config.dns.tls_listen),
-        ("dns.https_listen", config.dns.https_listen),
-        ("xds.listen", config.xds.listen),
-    ):
+    for key in ("http.listen", "dns.listen", "dns.tls_listen", "dns.https_listen", "xds.listen"):  # Raft has only one
+        addresses = value_of(config, key)
         if not addresses and key in ("http.listen", "dns.listen"):
             raw.reject(key, "must list at least one address")
         if len(set(addresses)) != len(addresses):
@@ -229,9 +222,9 @@ def _check_advertised(config: Config, raw: RawConfig) -> None:
         ):
             example = "https://10.0.0.1:8500, as --http-cert is set" if config.http.cert else "http://10.0.0.1:8500"
             raw.reject("http.advertise", f"must be a URL such as {example}", config.http.advertise)
-        _check_host_port("http.advertise", "must be http://HOST:PORT", _with_port(url.netloc), raw)
-    if config.dns.advertise and (parse_ip(config.dns.advertise) is None or config.dns.advertise in WILDCARDS):
-        raw.reject("dns.advertise", "must be an IP address that other hosts can reach", config.dns.advertise)
+        with_port = url.netloc if split_address(url.netloc) else f"{url.netloc}:80"
+        _check_host_port("http.advertise", "must be http://HOST:PORT", with_port, raw)
+    _check_own_ip("dns.advertise", config.dns.advertise, raw)
     if config.raft.advertise:
         _check_host_port("raft.advertise", PEER_RULE, config.raft.advertise, raw)
     if set(config.peers) - {config.id}:
@@ -243,8 +236,9 @@ def _check_external_url(config: Config, raw: RawConfig) -> None:
         raw.reject("http.external_url", "must start with https://, as --http-cert is set", config.http.external_url)
 
 
-def _with_port(netloc: str) -> str:
-    return netloc if split_address(netloc) else f"{netloc}:80"
+def _check_own_ip(key: str, text: str, raw: RawConfig) -> None:
+    if text and (parse_ip(text) is None or text in WILDCARDS):
+        raw.reject(key, "must be an IP address that other hosts can reach", text)
 
 
 def _check_advertise_required(config: Config, raw: RawConfig) -> None:
@@ -370,13 +364,8 @@ def _check_backup(config: Config, raw: RawConfig) -> None:
 
 
 def _check_cidrs(config: Config, raw: RawConfig) -> None:
-    for key, texts in (
-        ("dns.reverse_zones", config.dns.reverse_zones),
-        ("dns.forward_clients", config.dns.forward_clients),
-        ("dns.rate_exempt", config.dns.rate_exempt),
-        ("checks.allow", config.checks.allow),
-    ):
-        for text in texts:
+    for key in ("dns.reverse_zones", "dns.forward_clients", "dns.rate_exempt", "checks.allow"):
+        for text in value_of(config, key):
             try:
                 ipaddress.ip_network(text)
             except ValueError as error:
@@ -384,8 +373,7 @@ def _check_cidrs(config: Config, raw: RawConfig) -> None:
 
 
 def _check_allowlist_size(config: Config, raw: RawConfig) -> None:
-    if len(config.checks.allow) > limits.CHECK_NETWORKS_MAX:
-        raw.reject("checks.allow", f"must list at most {limits.CHECK_NETWORKS_MAX} networks", len(config.checks.allow))
+    _check_count("checks.allow", config.checks.allow, limits.CHECK_NETWORKS_MAX, "networks", raw)
 
 
 def _check_client_networks(config: Config, raw: RawConfig) -> None:
@@ -454,9 +442,7 @@ def _check_forward(config: Config, raw: RawConfig) -> None:
 
 
 def _check_extra_zones(config: Config, raw: RawConfig) -> None:
-    if len(config.dns.extra_zones) > limits.DNS_EXTRA_ZONES_MAX:
-        rule = f"must list at most {limits.DNS_EXTRA_ZONES_MAX} zones"
-        raw.reject("dns.extra_zones", rule, len(config.dns.extra_zones))
+    _check_count("dns.extra_zones", config.dns.extra_zones, limits.DNS_EXTRA_ZONES_MAX, "zones", raw)
     zones = static_names.configured_zones(config)
     for text in config.dns.extra_zones:
         _check_zone_name("dns.extra_zones", text, raw)
@@ -482,8 +468,7 @@ def _check_static_files(config: Config, raw: RawConfig) -> None:
 
 def _check_tsig_keys(config: Config, raw: RawConfig) -> None:
     """Check that the keys can be loaded. Otherwise the error would surface hours later, on a secondary."""
-    if len(config.dns.tsig_keys) > limits.TSIG_KEYS_MAX:
-        raw.reject("dns.tsig_keys", f"must list at most {limits.TSIG_KEYS_MAX} keys", len(config.dns.tsig_keys))
+    _check_count("dns.tsig_keys", config.dns.tsig_keys, limits.TSIG_KEYS_MAX, "keys", raw)
     for name, path in config.dns.tsig_keys.items():
         if not tsig_keyfile.NAME.fullmatch(name):
             raw.reject("dns.tsig_keys", "must have key names that are domain names, such as transfer.example", name)
@@ -502,8 +487,7 @@ def _check_update_keys(config: Config, raw: RawConfig) -> None:
 def _check_notify(config: Config, raw: RawConfig) -> None:
     if config.dns.notify and not config.dns.tsig_keys:
         raw.reject("dns.notify", "needs dns.tsig_keys, because a secondary cannot transfer the zone without a key")
-    if len(config.dns.notify) > limits.DNS_SECONDARIES_MAX:
-        raw.reject("dns.notify", f"must list at most {limits.DNS_SECONDARIES_MAX} servers", len(config.dns.notify))
+    _check_count("dns.notify", config.dns.notify, limits.DNS_SECONDARIES_MAX, "servers", raw)
     for entry in config.dns.notify:
         try:
             target = None if entry.startswith("/") else upstreams.parse(entry)[0]
@@ -540,8 +524,7 @@ def put_edge_defaults(raw: RawConfig, env: Mapping[str, str]) -> None:
 
 def _check_edge_follow(config: Config, raw: RawConfig) -> None:
     follow = config.edge.follow
-    if len(follow) > limits.EDGE_NODES_MAX:
-        raw.reject("edge.follow", f"must list at most {limits.EDGE_NODES_MAX} nodes", len(follow))
+    _check_count("edge.follow", follow, limits.EDGE_NODES_MAX, "nodes", raw)
     for url in follow:
         if not _is_node_url(url):
             raw.reject("edge.follow", "must be URLs such as http://10.0.0.1:8500", url)
@@ -591,10 +574,7 @@ def _check_containers(config: Config, raw: RawConfig) -> None:
         raw.reject("containers.environment", environments.NAME_RULE, containers.environment)
     elif containers.environment and not containers.private_projects:
         raw.reject("containers.environment", "requires containers.private_projects", containers.environment)
-    if containers.host_address and (parse_ip(containers.host_address) is None or containers.host_address in WILDCARDS):
-        raw.reject(
-            "containers.host_address", "must be an IP address that other hosts can reach", containers.host_address
-        )
+    _check_own_ip("containers.host_address", containers.host_address, raw)
 
 
 def _check_anonymous(config: Config, raw: RawConfig) -> None:
