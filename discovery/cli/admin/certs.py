@@ -44,11 +44,12 @@ _dir_option = click.option(
     metavar="DIR",
     help="Directory of the CA and the certificates",
 )
-_names_option = click.option(
-    "--dns-name", "names", multiple=True, metavar="NAME", help="Host name of the node (repeatable)"
-)
-_addresses_option = click.option(
-    "--address", "addresses", multiple=True, metavar="IP", help="IP address of the node (repeatable)"
+_node_options = options.combined(
+    click.argument("node"),
+    _dir_option,
+    click.option("--dns-name", "names", multiple=True, metavar="NAME", help="Host name of the node (repeatable)"),
+    click.option("--address", "addresses", multiple=True, metavar="IP", help="IP address of the node (repeatable)"),
+    _days_option(default=365),
 )
 
 
@@ -88,12 +89,6 @@ class PairFiles:
         self.cert = directory / f"{name}.pem"
         self.key = directory / f"{name}-key.pem"
 
-    def read(self) -> Pair:
-        """Read the certificate and the key. Raises OSError."""
-        from discovery.security.ca import Pair
-
-        return Pair(_read_pem(self.cert), _read_pem(self.key))
-
 
 @certs.command()
 @_dir_option
@@ -115,11 +110,7 @@ def init(directory: Path, name: str, days: int) -> None:
 
 
 @certs.command()
-@click.argument("node")
-@_dir_option
-@_names_option
-@_addresses_option
-@_days_option(default=365)
+@_node_options
 def issue(node: str, directory: Path, names: tuple[str, ...], addresses: tuple[str, ...], days: int) -> None:
     """Create a key and a certificate for a node.
 
@@ -135,11 +126,7 @@ def issue(node: str, directory: Path, names: tuple[str, ...], addresses: tuple[s
 
 
 @certs.command()
-@click.argument("node")
-@_dir_option
-@_names_option
-@_addresses_option
-@_days_option(default=365)
+@_node_options
 def renew(node: str, directory: Path, names: tuple[str, ...], addresses: tuple[str, ...], days: int) -> None:
     """Replace a node's key and certificate, and keep the old pair.
 
@@ -229,7 +216,8 @@ def _issue(directory: Path, subject: Subject, days: int) -> Pair:
     files = PairFiles(directory, "ca")
     if not files.cert.exists() and not files.key.exists():
         raise InvalidInput(f"{directory} contains no CA: create one with `discovery certs init --dir {directory}`")
-    return ca.issue(files.read(), subject, days, time.time())
+    authority = ca.Pair(_read_pem(files.cert), _read_pem(files.key))
+    return ca.issue(authority, subject, days, time.time())
 
 
 def _create(files: PairFiles, pair: Pair) -> None:

@@ -394,8 +394,10 @@ visible = click.option(
     callback=lambda _context, _option, value: None if value == "node" else value,  # the API's default is not sent
     help="Wait until the change is visible in DNS on the responding node, or on all live nodes",
 )
-limit = number("--limit", help="Maximum number of entries to list")
-after = click.option("--after", metavar="LAST", help="Continue a previous listing after this entry")
+paging = combined(
+    number("--limit", help="Maximum number of entries to list"),
+    click.option("--after", metavar="LAST", help="Continue a previous listing after this entry"),
+)
 
 
 def read(client: Client, path: str, **query: object) -> Any:

@@ -18,6 +18,7 @@ from discovery.client import http
 
 @click.group(
     cls=Group,
+    commands=[overlay_openings.open_target, overlay_openings.close_target],
     epilog="""\b
 Examples:
   discovery overlay add       # on each host of a cluster that was set up with --containers
@@ -118,10 +119,6 @@ def show(as_json: bool, client: http.Client) -> None:
     if openings := [(each["target"], each["caller"]) for each in body.get("openings", ())]:
         text += "\n\n" + output.table(("TARGET", "OPEN TO"), openings)
     output.show(body, text, as_json)
-
-
-overlay.add_command(overlay_openings.open_target)
-overlay.add_command(overlay_openings.close_target)
 
 
 @overlay.command()

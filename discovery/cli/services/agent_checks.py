@@ -39,6 +39,12 @@ def _flag(name: str) -> str:
 SECTION: Final = {"Health checks": tuple(map(_flag, (*_TYPES, *_SETTINGS)))}
 
 
+tcp_option = click.option(
+    "--check-tcp",
+    multiple=True,
+    metavar="PORT",
+    help="Require a TCP connection to a port number, port name or HOST:PORT (repeatable)",
+)
 check_options = options.combined(
     click.option(
         "--check-http",
@@ -48,12 +54,7 @@ check_options = options.combined(
         "instance's address; PORT may be a port name",
     ),
     click.option("--check-https", multiple=True, metavar="URL", help="Like --check-http, over TLS"),
-    click.option(
-        "--check-tcp",
-        multiple=True,
-        metavar="PORT",
-        help="Require a TCP connection to a port number, port name or HOST:PORT (repeatable)",
-    ),
+    tcp_option,
     click.option(
         "--check-grpc",
         multiple=True,

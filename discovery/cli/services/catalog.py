@@ -57,8 +57,7 @@ def _warn_if_stale(response: http.Response, namespace: str) -> None:
 
 
 @click.command(cls=Command)
-@options.limit
-@options.after
+@options.paging
 @options.client
 def namespaces(limit: int | None, after: str | None, as_json: bool, client: http.Client) -> None:
     """List the namespaces."""
@@ -73,8 +72,7 @@ def namespaces(limit: int | None, after: str | None, as_json: bool, client: http
 @click.command(cls=Command)
 @options.namespace
 @_site
-@options.limit
-@options.after
+@options.paging
 @options.consistency
 @options.client
 def services(
@@ -150,8 +148,7 @@ To act on what it shows, see `discovery drain` and `discovery service split`."""
     metavar="KEY=VALUE",
     help="List only instances with this metadata (repeatable)",
 )
-@options.limit
-@options.after
+@options.paging
 @options.consistency
 @options.client
 def instances(

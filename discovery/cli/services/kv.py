@@ -205,8 +205,7 @@ def _delete_in_batches(prefix: str, client: http.Client) -> dict[str, Any]:
 @kv.command("list")
 @click.argument("prefix", default="")
 @kv_space.option
-@options.limit
-@options.after
+@options.paging
 @options.consistency
 @options.client
 def list_(

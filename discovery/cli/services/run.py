@@ -17,7 +17,7 @@ import click
 from discovery import validation
 from discovery.cli.common import options, targets
 from discovery.cli.common.command import CONNECTION_SECTION, Command, as_usage_error
-from discovery.cli.services import defaults, instance, run_check, run_manager
+from discovery.cli.services import agent_checks, defaults, instance, run_check, run_manager
 from discovery.cli.services.defaults import RegisteringClient
 from discovery.cli.services.run_process import TERMINATION_SIGNALS, Child, StartError
 from discovery.client.http import Client
@@ -115,19 +115,12 @@ The exit code is that of CMD, 128+N if signal N terminated it, or 126 or 127 if 
 )
 @click.option(
     "--check-http",
-    "http_checks",
     multiple=True,
     metavar="URL",
     help="Require a 2xx response to a GET request (repeatable). Give a URL, or PORT/PATH or /PATH "
     "on the instance's address; PORT may be a port name",
 )
-@click.option(
-    "--check-tcp",
-    "tcp_checks",
-    multiple=True,
-    metavar="PORT",
-    help="Require a TCP connection to a port number, port name or HOST:PORT (repeatable)",
-)
+@agent_checks.tcp_option
 @options.duration(
     "--check-interval",
     "interval_s",
@@ -151,8 +144,8 @@ def run(
     ttl: float | None,
     drain_s: float,
     grace_s: float | None,
-    http_checks: Sequence[str],
-    tcp_checks: Sequence[str],
+    check_http: Sequence[str],
+    check_tcp: Sequence[str],
     interval_s: float,
     timeout_s: float,
     rise: int,
@@ -180,7 +173,7 @@ def run(
     def checked_address(port: int) -> str:
         return sidecar.command_host(port) if sidecar else client.find_address(path)
 
-    checks = _parse_checks(http_checks, tcp_checks, checked, checked_address)
+    checks = _parse_checks(check_http, check_tcp, checked, checked_address)
     for warning in run_manager.stop_warnings(drain_s + (grace_s or 0)):
         _log(f"warning: {warning}")
     notifier = Notifier()
@@ -201,7 +194,7 @@ def run(
 
     def set_ready(is_ready: bool) -> None:
         keep_alive.set_ready(is_ready)
-        if is_ready and (http_checks or tcp_checks):  # for a command that does not notify systemd itself
+        if is_ready and (check_http or check_tcp):  # for a command that does not notify systemd itself
             notifier.send("READY=1")
 
     if checks:

@@ -105,6 +105,9 @@ _OPTION_SYNTAX: Final[Mapping[str, Mapping[str, Any]]] = {
 """The arguments of ``click.option`` for the settings whose kind does not determine them."""
 
 
+_service_options: Final = options.combined(options.service_argument("name", metavar="SERVICE"), options.namespace)
+
+
 def _flag(setting: service_settings.Setting) -> str:
     return "--" + _SINGULARS.get(setting.name, setting.name).replace("_", "-")
 
@@ -149,8 +152,7 @@ def service() -> None:
 
 
 @service.command()
-@options.service_argument("name", metavar="SERVICE")
-@options.namespace
+@_service_options
 @options.consistency
 @options.client
 def show(name: str, namespace: str, consistency: str | None, as_json: bool, client: http.Client) -> None:
@@ -171,8 +173,7 @@ def show(name: str, namespace: str, consistency: str | None, as_json: bool, clie
         **CONNECTION_SECTION,
     },
 )
-@options.service_argument("name", metavar="SERVICE")
-@options.namespace
+@_service_options
 @_setting_options
 @click.option(
     "--unset",
@@ -393,8 +394,7 @@ def _print_split(target: Service, view: Json, report: split.Report, as_json: boo
 
 
 @service.command()
-@options.service_argument("name", metavar="SERVICE")
-@options.namespace
+@_service_options
 @options.client
 def delete(name: str, namespace: str, as_json: bool, client: http.Client) -> None:
     """Delete the settings and address of an empty service.
@@ -427,8 +427,7 @@ def delete(name: str, namespace: str, as_json: bool, client: http.Client) -> Non
 
 
 @service.command()
-@options.service_argument("name", metavar="SERVICE")
-@options.namespace
+@_service_options
 @options.client
 def dismiss(name: str, namespace: str, as_json: bool, client: http.Client) -> None:
     """Stop reporting a service's lost instances and crashes.

@@ -81,14 +81,6 @@ class SourceOptions:
     cert: Path | None = None
     key: Path | None = None
 
-    def check_token_file(self) -> None:
-        """Raise SourceUnavailable if a token file is given and cannot be read."""
-        try:
-            if self.token_file is not None:
-                user_files.read_token(self.token_file)
-        except user_files.InvalidFile as error:
-            raise SourceUnavailable(f"--source-token-file {self.token_file} {error.reason}") from None
-
     def tls_context(self) -> ssl.SSLContext:
         """Return the context that verifies the source. Raises SourceUnavailable."""
         files = client_tls.PemFiles(self.ca, self.cert, self.key, "--source-ca ", "--source-cert ", password="")
@@ -164,9 +156,13 @@ def source_options(help: str, *, default: Sequence[str] = (), token_help: str = 
             parsed = SourceOptions(urls, *paths)
             if parsed.key and not parsed.cert:
                 raise click.UsageError("--source-key requires --source-cert")
-            with as_usage_error(SourceUnavailable):
-                parsed.check_token_file()
-                if parsed.ca or parsed.cert:
+            try:
+                if parsed.token_file is not None:
+                    user_files.read_token(parsed.token_file)
+            except user_files.InvalidFile as error:
+                raise click.UsageError(f"--source-token-file {parsed.token_file} {error.reason}") from None
+            if parsed.ca or parsed.cert:
+                with as_usage_error(SourceUnavailable):
                     parsed.tls_context()
             command(source=parsed, **values)
 
@@ -256,16 +252,15 @@ def run_source(
         raise click.ClickException(str(error)) from error
 
 
-def login_options(command: Callback) -> Callback:
-    """Add ``--source-user`` and ``--source-password-file``."""
-    user = click.option("--source-user", default="", metavar="NAME", help="User name for the source")
-    password = click.option(
+login_options: Final = options.combined(
+    click.option("--source-user", default="", metavar="NAME", help="User name for the source"),
+    click.option(
         "--source-password-file",
         type=options.UserPath(dir_okay=False, path_type=Path),
         metavar="FILE",
         help="File with the password of --source-user",
-    )
-    return user(password(command))
+    ),
+)
 
 
 def login_source(user: str, file: Path | None, password: str = "") -> Callable[[], tuple[str, str] | None]:

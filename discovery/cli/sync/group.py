@@ -10,7 +10,7 @@ import click
 
 from discovery import limits, model
 from discovery.cli.common import options, output
-from discovery.cli.common.command import Command, Group
+from discovery.cli.common.command import Group
 from discovery.cli.sync import cluster, consul, consul_tokens, etcd, kubernetes, zookeeper
 from discovery.client.http import API, Client
 from discovery.naming import sites
@@ -22,7 +22,23 @@ REAPPEAR_S: Final = 3.0  # a running replica restores its keys within a few poll
 _HEADINGS: Final = ("SYNC", "STATE", "REPLICAS", "CONNECTED", "INSTANCES", "STALE SINCE", "REASON")
 
 
-@click.command(cls=Command)
+_SOURCES: Final = (
+    cluster.cluster,
+    kubernetes.kubernetes,
+    consul.consul,
+    consul.handover,
+    consul_tokens.consul_tokens,
+    etcd.etcd,
+    zookeeper.zookeeper,
+)
+
+
+@click.group(cls=Group, commands=_SOURCES)
+def sync() -> None:
+    """Mirror services from another cluster or registry."""
+
+
+@sync.command()
 @options.client
 def status(as_json: bool, client: Client) -> None:
     """List the syncs, with their states and warnings."""
@@ -61,8 +77,7 @@ def _parse_sync(ctx: click.Context, param: click.Parameter, value: str) -> tuple
     return kind, name
 
 
-@click.command(
-    cls=Command,
+@sync.command(
     epilog="""\b
 Example:
   discovery sync remove consul/consul
@@ -130,21 +145,3 @@ def _revoke(client: Client, lease: str) -> None:
     response = client.write("DELETE", f"{API}leases/{lease}")
     if response.status != HTTPStatus.NOT_FOUND:
         output.require_success(response)
-
-
-COMMANDS = (
-    cluster.cluster,
-    kubernetes.kubernetes,
-    consul.consul,
-    consul.handover,
-    consul_tokens.consul_tokens,
-    etcd.etcd,
-    zookeeper.zookeeper,
-    status,
-    remove,
-)
-
-
-@click.group(cls=Group, commands=COMMANDS)
-def sync() -> None:
-    """Mirror services from another cluster or registry."""
