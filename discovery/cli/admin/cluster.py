@@ -88,12 +88,10 @@ def add(id: str, raft: str, http: str, wait_s: float, as_json: bool, client: Cli
         while not _is_voter(body, id) and time.monotonic() < deadline:
             time.sleep(POLL_INTERVAL_S)
             body = options.get_cluster(client).json()
-    if as_json:
-        output.print_json({"members": body["members"]})
-    elif _is_voter(body, id):
-        click.echo(f"{id} is now a voting member")
-    else:
-        click.echo(f"added {id} as a learner; it becomes a voter once it is running and has caught up")
+    text = f"added {id} as a learner; it becomes a voter once it is running and has caught up"
+    if _is_voter(body, id):
+        text = f"{id} is now a voting member"
+    output.show({"members": body["members"]}, text, as_json)
     if wait_s and not _is_voter(body, id):
         sys.exit(1)
 

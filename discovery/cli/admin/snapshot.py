@@ -226,9 +226,7 @@ def _open_verified(file: str) -> Iterator[tuple[IO[bytes], int, Header]]:
 
 
 def _print_header(file: str, size: int, header: Header, as_json: bool) -> None:
-    if as_json:
-        output.print_json({"file": file, "bytes": size, "format": header.format, **msgspec.to_builtins(header)})
-        return
+    document = {"file": file, "bytes": size, "format": header.format, **msgspec.to_builtins(header)}
     pairs: list[tuple[str, object]] = [
         ("file", f"{file}, {size:,} bytes, checksum valid"),
         ("format", f"{header.format}, written by {header.node} with version {header.version}"),
@@ -238,4 +236,4 @@ def _print_header(file: str, size: int, header: Header, as_json: bool) -> None:
         ("revision", header.revision),
         ("serial", header.serial),
     ]
-    click.echo(output.fields([*pairs, *header.counts.items()]))
+    output.show(document, output.fields([*pairs, *header.counts.items()]), as_json)

@@ -264,13 +264,10 @@ def join(
         output.warn(limitation)
     command = join_tokens.command(token, systemd, overlay)
     expires = output.timestamp(token.expires)
-    if as_json:
-        text = join_token.encode(token)
-        output.print_json(
-            {"name": token.name, "role": token.role, "token": text, "command": command, "expires": expires}
-        )
-    else:
-        click.echo(command)
+    text = join_token.encode(token)
+    shown = {"name": token.name, "role": token.role, "token": text, "command": command, "expires": expires}
+    output.show(shown, command, as_json)
+    if not as_json:
         click.echo(f"valid until {expires}; to end it sooner, run `discovery tokens revoke {token.name}`", err=True)
     if any(in_use) and not environment:
         names = ", ".join(filter(None, in_use))
@@ -573,13 +570,10 @@ def whoami(service: str | None, namespace: str, as_json: bool, client: Client) -
     response = client.get(path)
     hint = compat.NO_WHOAMI if response.status == HTTPStatus.NOT_FOUND else ""
     body = output.require_success(response, hint).json()
-    if as_json:
-        output.print_json(body)
-        return
     rows = [("server", response.server), ("token", body["name"] or output.token_note() or "none sent or checked")]
     if body["name"]:
         rows += [("file", options.connection_settings().token_file), ("rules", ", ".join(body["allow"]))]
         rows += [("expires", body["expires"] or "never")]
     scopes = {"everything": body["everywhere"], **body["services"]}
     rows += [(f"on {scope}", ", ".join(granted) or "no permission") for scope, granted in scopes.items()]
-    click.echo(output.fields(rows))
+    output.show(body, output.fields(rows), as_json)

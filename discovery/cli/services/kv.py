@@ -193,13 +193,11 @@ def _delete_in_batches(prefix: str, client: http.Client) -> dict[str, Any]:
     """Delete a prefix in batches. Use this only after a 413, because feature level 1 rejects ``limit``."""
     path = http.with_query(key_path(prefix), {"prefix": "true", "limit": limits.DELETIONS_PER_COMMAND_MAX})
     deleted = 0
-    more = True
-    body = {}
-    while more:
-        body = options.write(client, "DELETE", path)
+    while True:
+        body: dict[str, Any] = options.write(client, "DELETE", path)
         deleted += body["deleted"]
-        more = body.pop("more")
-    return body | {"deleted": deleted}
+        if not body.pop("more"):
+            return body | {"deleted": deleted}
 
 
 @kv.command("list")

@@ -224,6 +224,5 @@ def _write(client: http.Client, batch: Sequence[Entry], consul: bool) -> http.Re
 def _describe_error(response: http.Response, consul: bool) -> str:
     if not consul:
         return format_problem(response)
-    return (
-        f"{printable(response.body[:500].decode(errors='replace').strip())} ({response.status} from {response.server})"
-    )
+    text = response.body[:500].decode(errors="replace").strip()
+    return f"{printable(text)} ({response.status} from {response.server})"

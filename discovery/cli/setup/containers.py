@@ -12,14 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from discovery.cli.common import output
-from discovery.cli.setup import (
-    engine_setting,
-    engine_survey,
-    name_servers,
-    preflight,
-    runners,
-    toml_edit,
-)
+from discovery.cli.setup import engine_setting, engine_survey, name_servers, preflight, runners, toml_edit
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.join_tokens import CONTAINERS_HINT
 from discovery.cli.setup.layout import Layout, rewrite

@@ -55,7 +55,8 @@ class LocalDaemon:
         self.url = f"{'https' if config.http.cert else 'http'}://{dialable(config.http.listen[-1])}"
         # the clients' file may have followed a rotation that a removed node has missed
         files = filter(None, (str(layout.client_ca), config.tls.ca))
-        self._context = remote.trusting("\n".join(pem for file in files for pem in _certificates(file)))
+        pems = (pem for file in files for pem in trust.certificates(user_files.read_pem(file)))
+        self._context = remote.trusting("\n".join(pems))
 
     def client(self, token_file: Path | None = None) -> Client:
         """Return a client of this daemon. By default it uses the daemon's own token, which needs no quorum."""
@@ -223,7 +224,3 @@ class LocalDaemon:
             servers = [server_url(self.url), *previous.servers]
         profile.write(file, profile.Profile(tuple(dict.fromkeys(servers)), self.layout.client_ca, self.token_file))
         return file
-
-
-def _certificates(file: str) -> list[str]:
-    return trust.certificates(user_files.read_pem(file))

@@ -76,10 +76,9 @@ def encode(cluster: Cluster) -> str:
         "cert-lifetime": f"{cluster.cert_lifetime:.0f}",
         "dns-ttl": str(cluster.dns_ttl),
         "dns-service-ttl": "" if cluster.dns_service_ttl is None else str(cluster.dns_service_ttl),
-        **{
-            name: base64.b64encode(getattr(cluster, name).encode(errors="surrogateescape")).decode() for name in _BASE64
-        },
     }
+    for name in _BASE64:
+        fields[name] = base64.b64encode(getattr(cluster, name).encode(errors="surrogateescape")).decode()
     settings = "".join(f"{name}: {value}\n" for name, value in fields.items() if value)
     return HEADER + settings + cluster.ca + cluster.ca_key
 

@@ -36,12 +36,10 @@ class Ufw:
         # Docker and the overlay put their own iptables rules before those of ufw. Podman's are in another table.
         if traffic.is_routed and (traffic.engine == DOCKER or traffic.overlay):
             return []
-        if all(self._allows(traffic, packet) for packet in traffic.packets()):
-            return []
-        return [_command(traffic)]
-
-    def _allows(self, traffic: Traffic, packet: Packet) -> bool:
-        return any(_matches(rule, traffic, packet) for rule in self.rules)
+        for packet in traffic.packets():
+            if not any(_matches(rule, traffic, packet) for rule in self.rules):
+                return [_command(traffic)]
+        return []
 
 
 def read() -> Ufw | None:
