@@ -149,11 +149,6 @@ def parse_excluding_self(entry: str, own: Sequence[tuple[str, int]]) -> list[Tar
 
 def is_own(target: Target, own: Iterable[tuple[str, int]]) -> bool:
     """Return whether ``target`` is one of the ``own`` addresses. A wildcard matches every address of this host."""
-    return any(
-        port == target.port and (host == target.host or (_is_wildcard(host) and has_address(target.host)))
-        for host, port in own
-    )
-
-
-def _is_wildcard(host: str) -> bool:
-    return ipaddress.ip_address(host).is_unspecified
+    hosts = [host for host, port in own if port == target.port]
+    has_wildcard = any(ipaddress.ip_address(host).is_unspecified for host in hosts)
+    return target.host in hosts or (has_wildcard and has_address(target.host))

@@ -234,15 +234,11 @@ def _create(files: PairFiles, pair: Pair) -> None:
 def _replace(files: PairFiles, pair: Pair, backup: PairFiles) -> None:
     """Link the current pair to ``backup``, then replace it. At no point is a file missing or incomplete."""
     temporary = PairFiles(files.cert.parent, f".{files.cert.stem}-{os.getpid()}")
-    _create(temporary, pair)
-    try:
+    with atomic_file.staged(temporary.key, pair.key), atomic_file.staged(temporary.cert, pair.cert, atomic_file.PUBLIC):
         os.link(files.cert, backup.cert)  # the name is unique because it contains the serial number
         os.link(files.key, backup.key)
         atomic_file.publish(temporary.key, files.key, durable=False)
         atomic_file.publish(temporary.cert, files.cert, durable=False)
-    finally:
-        temporary.key.unlink(missing_ok=True)
-        temporary.cert.unlink(missing_ok=True)
     atomic_file.sync_directory(files.cert.parent)
 
 

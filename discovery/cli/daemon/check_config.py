@@ -77,11 +77,9 @@ def _values(config: Config, raw: RawConfig) -> Iterator[tuple[str, Any, str]]:
     for option in OPTIONS:
         value = value_of(config, option.key)
         origin = raw.origins.get(option.key, "default").removesuffix(f": {option.key}")
-        yield (
-            option.key,
-            list(value) if isinstance(value, tuple) else value,
-            "default (invalid value)" if option.key in invalid else origin,
-        )
+        if option.key in invalid:
+            origin = "default (invalid value)"
+        yield option.key, list(value) if isinstance(value, tuple) else value, origin
 
 
 def _row(entry: tuple[str, Any, str]) -> tuple[str, str, str]:

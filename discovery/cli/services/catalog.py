@@ -332,8 +332,8 @@ def resolve(name: str, type: str, namespace: str, client_ip: str | None, as_json
     if as_json:
         output.print_json(body)
     else:
-        for answer in body["answers"]:
-            click.echo(_format_record(answer))
+        for answer in body["answers"]:  # as in a zone file (RFC 1035 section 5.1)
+            click.echo(printable(f"{answer['name']} {answer['ttl']} IN {answer['type']} {answer['data']}"))
         if body.get("stale"):
             click.echo("warning: stale answer, because the node has no leader", err=True)
         if not body["answers"]:
@@ -370,11 +370,6 @@ def _complete_name(client: http.Client, name: str, namespace: str) -> str | None
             if response.ok and response.json()["dns"]:
                 return ".".join([*parts[:-2], response.json()["dns"][0]])
     return None
-
-
-def _format_record(answer: Mapping[str, Any]) -> str:
-    """Format a record as in a zone file (RFC 1035 section 5.1)."""
-    return printable(f"{answer['name']} {answer['ttl']} IN {answer['type']} {answer['data']}")
 
 
 def _parse_since(ctx: click.Context, param: click.Parameter, value: str | None) -> tuple[int | None, float | None]:

@@ -454,8 +454,7 @@ def setup_engine(replace: bool, yes: bool, config_dir: Path | None) -> None:
 
     layout = layout_of(config_dir)
     with running(layout) as progress:
-        if os.geteuid() != 0:
-            raise SetupError("changing the engine's setting needs root", "run this with sudo")
+        preflight.require_root("the engine's setting")
         daemon = steps.local_daemon(layout, timeout_s=1)
         if not daemon.config.containers.engines:
             hint = "repeat its `init` or `join` command with --container-network or --containers"
@@ -498,8 +497,7 @@ def setup_resolver(
         raise click.UsageError("--zone needs --name-server; the daemon of this host knows its own zone")
     layout = layout_of(config_dir)
     with running(layout) as progress:
-        if os.geteuid() != 0:
-            raise SetupError("changing the host's resolver needs root", "run this with sudo")
+        preflight.require_root("the host's resolver")
         progress.label = "configuring systemd-resolved"
         if undo:
             lines = setting.remove()

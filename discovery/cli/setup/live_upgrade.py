@@ -34,10 +34,8 @@ def replace(daemon: Daemon, before: Progress, deadline: float, report: Callable[
     try:
         os.kill(daemon.supervisor, signal.SIGUSR2)
     except PermissionError as error:
-        message = (
-            f"the supervisor (process {daemon.supervisor}) belongs to another user: run this as that user or as root"
-        )
-        raise RegistryError(message) from error
+        problem = f"the supervisor (process {daemon.supervisor}) belongs to another user"
+        raise RegistryError(f"{problem}: run this as that user or as root") from error
     except ProcessLookupError as error:
         raise NotFound(f"the supervisor (process {daemon.supervisor}) has exited") from error
     last = before

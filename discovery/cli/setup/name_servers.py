@@ -358,7 +358,8 @@ def find_second(host: str, nodes: Mapping[str, str]) -> str:
     while names and time.monotonic() < deadline:
         for name in list(names):
             try:
-                address = _first_ip(nodes[name])  # an engine accepts no host name
+                *_, socket_address = socket.getaddrinfo(nodes[name], DNS_PORT)[0]
+                address = str(socket_address[0])  # an engine accepts no host name
                 if _answers_alike(name, (address, DNS_PORT)):
                     return address
             except ConnectionRefusedError:
@@ -367,11 +368,6 @@ def find_second(host: str, nodes: Mapping[str, str]) -> str:
                 continue  # a packet may have been lost
         time.sleep(SEARCH_INTERVAL_S)
     return ""
-
-
-def _first_ip(host: str) -> str:
-    *_, socket_address = socket.getaddrinfo(host, DNS_PORT)[0]
-    return str(socket_address[0])
 
 
 def _answers_alike(node: str, server: tuple[str, int]) -> bool:

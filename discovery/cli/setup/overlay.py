@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Sequence
 from dataclasses import dataclass
 from http import HTTPStatus
@@ -11,7 +10,7 @@ import msgspec
 
 from discovery.cli.common import output
 from discovery.cli.common.progress import Progress
-from discovery.cli.setup import container_network, join_tokens, overlay_runner, runners, toml_edit
+from discovery.cli.setup import container_network, join_tokens, overlay_runner, preflight, runners, toml_edit
 from discovery.cli.setup.container_network import NetworkOptions
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import Layout, rewrite
@@ -41,12 +40,6 @@ class OverlayOptions:
     network: NetworkOptions | None = None
 
 
-def require_root() -> None:
-    """Raise SetupError unless this process runs as root."""
-    if os.geteuid() != 0:
-        raise SetupError("changing the overlay needs root", "run this with sudo")
-
-
 def _error(condition: Condition) -> SetupError:
     return SetupError(f"this host {condition.what}", condition.remedy)
 
@@ -56,7 +49,7 @@ def check(wanted: OverlayOptions, address: str, has_engines: bool, is_new_host: 
     if not has_engines:
         hint = "add --containers to `discovery init` or `discovery join`"
         raise SetupError("the overlay needs a host that registers its containers", hint)
-    require_root()
+    preflight.require_root("the overlay")
     if missing := kernel.missing_program():
         raise _error(missing)
     if obstacle := plan.obstacle(kernel.observe(), wanted.range, address, wanted.allows_public, is_new_host):

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from discovery.cli.common.progress import Progress
-from discovery.cli.setup import containers, overlay, overlay_runner, runners, steps
+from discovery.cli.setup import containers, overlay, overlay_runner, preflight, runners, steps
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import Layout
 from discovery.cli.setup.local import LocalDaemon
@@ -34,7 +34,7 @@ _FAILURES: Final = (SetupError, RegistryError, Unreachable, user_files.InvalidFi
 
 def remove(layout: Layout, timeout_s: float, progress: Progress) -> Config:
     """Remove the overlay, and return the host's configuration. Only ``layout.config_dir`` is used."""
-    overlay.require_root()
+    preflight.require_root("the overlay")
     try:
         daemon = _withdraw_addresses(steps.local_daemon(layout, timeout_s), progress)
     except _FAILURES as error:

@@ -51,6 +51,12 @@ def confirm(lines: Sequence[str], action: str, is_confirmed: bool = False) -> No
     raise SetupError("not confirmed, so nothing has changed")
 
 
+def require_root(subject: str) -> None:
+    """Raise SetupError unless this process runs as root, which it needs to change ``subject``."""
+    if os.geteuid() != 0:
+        raise SetupError(f"changing {subject} needs root", "run this with sudo")
+
+
 def check_directories(layout: Layout, own: Collection[Path] = ()) -> None:
     """Check that this user can write both directories, and that the data directory holds no other daemon's state.
 

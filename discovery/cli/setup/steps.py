@@ -343,9 +343,9 @@ def _resume(options: Options, is_edge: bool) -> LocalDaemon:
         raise SetupError(f"this host is already set up as {role}", start_over(layout))
     for flag, given, current in _comparisons(options, config):
         if given is not None and given != current:
-            remedy = (
-                f"run `discovery set-address {options.address}`" if flag == "--address" else f"edit {layout.config}"
-            )
+            remedy = f"edit {layout.config}"
+            if flag == "--address":
+                remedy = f"run `discovery set-address {options.address}`"
             raise SetupError(f"this host is already set up with another {flag}", f"omit {flag}, or {remedy}")
     if options.systemd:
         runners.check_systemd(layout)

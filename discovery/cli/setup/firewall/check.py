@@ -95,14 +95,9 @@ def _surroundings(
     urls = [split_url(member["http"]) for member in others if member.get("http")]
     endpoints = [split_address(member.get("raft") or "") for member in others]
     nodes = [host for host, _ in filter(None, endpoints)]
-    edges = []
-    for agent in agents:
-        if agent["name"] == config.id:
-            continue
-        if agent["role"] == "edge":
-            edges.append(agent["address"])
-        else:
-            nodes.append(agent["address"])
+    other_agents = [agent for agent in agents if agent["name"] != config.id]
+    nodes += [agent["address"] for agent in other_agents if agent["role"] != "edge"]
+    edges = [agent["address"] for agent in other_agents if agent["role"] == "edge"]
     return Surroundings(
         address=parse_ip(own) or parse_ip(config.agent.address) or parse_ip(advertised_host(config)),
         subnets=_subnets(),
