@@ -35,7 +35,6 @@ from discovery.text import brief
 
 if TYPE_CHECKING:
     from discovery.cli.setup.container_network import NetworkOptions
-    from discovery.cli.setup.containers import FoundEngine
     from discovery.cli.setup.local import LocalDaemon
     from discovery.cli.setup.overlay import OverlayOptions
     from discovery.cli.setup.steps import Options
@@ -595,8 +594,8 @@ def _configured_engines(layout: Layout) -> Sequence[str]:
     return config.containers.engines
 
 
-def _engines(values: Sequence[str], layout: Layout, systemd: bool) -> Sequence[FoundEngine]:
-    """Return the engines that the values of ``--containers`` name."""
+def _engines(values: Sequence[str], layout: Layout, systemd: bool) -> Sequence[str]:
+    """Return the URLs of the engines that the values of ``--containers`` name."""
     from discovery.cli.setup import containers, runners
     from discovery.config.addresses import is_engine_url
     from discovery.config.spelling import engine_url

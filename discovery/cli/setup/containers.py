@@ -7,7 +7,6 @@ import os
 import shutil
 import subprocess
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
@@ -23,7 +22,6 @@ from discovery.config.loader import load
 from discovery.config.schema import Config
 from discovery.config.upstreams import DNS_PORT
 from discovery.containers.model import resolvers
-from discovery.containers.model.releases import Release
 from discovery.errors import ConfigError
 from discovery.node.tracker_reports import STARTING
 from discovery.syntax.inputs import join_host_port
@@ -45,19 +43,6 @@ No other node of this version forwards queries for this host on port 53, so its 
 this daemon is stopped. To add a second name server, see docs/deploy/hosts.md#a-second-name-server."""
 
 
-@dataclass(frozen=True)
-class FoundEngine:
-    """An engine that responds at ``url``."""
-
-    url: str
-    release: Release
-
-    @property
-    def socket(self) -> Path | None:
-        """The engine's socket, unless it is reached over TCP."""
-        return Path(self.url.removeprefix(_UNIX)) if self.url.startswith(_UNIX) else None
-
-
 def _usual_sockets() -> list[Path]:
     """Return the sockets of this host's engines that exist, including those of the user's rootless engines."""
     paths = [engine_setting.DOCKER_SOCKET, runners.PODMAN_SOCKET]
@@ -74,8 +59,8 @@ def hint(config: Config) -> str:
     return f"This host has a container engine. To register its containers, {how}."
 
 
-def find(urls: Sequence[str], systemd: bool) -> list[FoundEngine]:
-    """Return the engines for the values of the option, where an empty one stands for all that respond.
+def find(urls: Sequence[str], systemd: bool) -> list[str]:
+    """Return the engines' URLs for the values of the option, where an empty one stands for all that respond.
 
     With ``systemd``, this enables Podman's socket. Podman has no daemon that would listen otherwise.
     """
@@ -91,8 +76,8 @@ def find(urls: Sequence[str], systemd: bool) -> list[FoundEngine]:
     failures = []
     for url in dict.fromkeys((*given, *usual)):
         try:
-            release = engine_survey.identify(url, may_start=True)  # during a boot, Docker may still wait for its turn
-            engines.append(FoundEngine(url, release))
+            engine_survey.identify(url, may_start=True)  # during a boot, Docker may still wait for its turn
+            engines.append(url)
         except ConnectionError as error:
             failures.append(str(error))
             if url in given:
@@ -105,7 +90,7 @@ def find(urls: Sequence[str], systemd: bool) -> list[FoundEngine]:
     return engines
 
 
-def configure(layout: Layout, engines: Sequence[FoundEngine], address: str, runner: runners.Runner) -> bool:
+def configure(layout: Layout, engines: Sequence[str], address: str, runner: runners.Runner) -> bool:
     """Add engines to the configuration and let the daemon use them. Return whether a running daemon must restart.
 
     Args:
@@ -114,7 +99,7 @@ def configure(layout: Layout, engines: Sequence[FoundEngine], address: str, runn
     config = load(layout.config, {}, {})
     before = user_files.read_text(layout.config)
     known = {os.path.realpath(url.removeprefix(_UNIX)) for url in config.containers.engines}
-    added = [engine.url for engine in engines if os.path.realpath(engine.socket or engine.url) not in known]
+    added = [url for url in engines if os.path.realpath(url.removeprefix(_UNIX)) not in known]
     values: dict[tuple[str, str], str | list[str]] = {}
     if added:
         values["containers", "engines"] = [*config.containers.engines, *added]
@@ -131,7 +116,7 @@ def configure(layout: Layout, engines: Sequence[FoundEngine], address: str, runn
             text = toml_edit.put(text, table, key, value)
     except ValueError as error:
         raise SetupError(f"{layout.config}: {error}", "add that line yourself, then run this command again") from error
-    has_new_access = runner.share_sockets([engine.socket for engine in engines if engine.socket])
+    has_new_access = runner.share_sockets([Path(url.removeprefix(_UNIX)) for url in engines if url.startswith(_UNIX)])
     if text != before:
         rewrite(layout.config, text)
     return has_new_access or text != before

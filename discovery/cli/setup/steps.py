@@ -76,7 +76,7 @@ class Options:
     locality: str | None = None
     restore: Path | None = None
     ca: tuple[Path, ...] = ()
-    engines: Sequence[containers.FoundEngine] = ()
+    engines: Sequence[str] = ()  # their URLs
     overlay: OverlayOptions | None = None
 
     @property
@@ -207,7 +207,7 @@ def _add_containers(
     if options.overlay and options.network:  # before any change, because the user may decline
         daemon.wait_until_ready()
         rules = repair.rules_of(*permit) if permit else None
-        approved = overlay.approve(daemon, options.overlay, [engine.url for engine in options.engines], rules)
+        approved = overlay.approve(daemon, options.overlay, options.engines, rules)
     if permit:
         repair.permit_containers(daemon, *permit)
     if approved:  # before the tracker starts, so that it registers nothing outside the environment

@@ -12,7 +12,6 @@ import pytest
 
 from discovery.access.join_token import JoinToken
 from discovery.cli.setup import containers, engine_setting, join_tokens, name_servers, preflight, runners, toml_edit
-from discovery.cli.setup.containers import FoundEngine
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import Layout
 from discovery.config.loader import load
@@ -22,8 +21,8 @@ from discovery.system import host
 from harness.containers.samples import inspection
 from harness.fakes.container_engine import FakeEngine
 
-DOCKER = FoundEngine("unix:///run/docker.sock", Release("Docker", "26.1.5"))
-PODMAN = FoundEngine("unix:///run/podman/podman.sock", Release("Podman", "5.4.2"))
+DOCKER = "unix:///run/docker.sock"
+PODMAN = "unix:///run/podman/podman.sock"
 OWN = "10.0.0.4"
 DETACHED = SimpleNamespace(share_sockets=lambda sockets: False)
 
@@ -44,7 +43,7 @@ def test_engine_name_server_and_forwarding_are_added_once(layout):
     assert not containers.configure(layout, [DOCKER], "10.0.0.4", DETACHED)
 
     config = tomllib.loads(layout.config.read_text())
-    assert config["containers"]["engines"] == [DOCKER.url]
+    assert config["containers"]["engines"] == [DOCKER]
     assert config["dns"]["listen"] == ["127.0.0.1:8600", "10.0.0.4:53"]
     assert config["dns"]["forward"] == [str(host.RESOLVER_FILE)]
     assert config["agent"]["address"] == "10.0.0.4"
@@ -58,7 +57,7 @@ def test_settings_of_the_operator_are_kept(layout):
     containers.configure(layout, [PODMAN], "10.0.0.4", DETACHED)
 
     config = tomllib.loads(layout.config.read_text())
-    assert config["containers"]["engines"] == ["tcp://127.0.0.1:2375", PODMAN.url]
+    assert config["containers"]["engines"] == ["tcp://127.0.0.1:2375", PODMAN]
     assert config["dns"] == tomllib.loads(own)["dns"]
 
 
@@ -71,7 +70,7 @@ def test_containers_are_tracked_with_a_warning_if_port_53_is_taken(layout, monke
     containers.configure(layout, [DOCKER], "10.0.0.4", DETACHED)
 
     config = tomllib.loads(layout.config.read_text())
-    assert config["containers"]["engines"] == [DOCKER.url]
+    assert config["containers"]["engines"] == [DOCKER]
     assert config["dns"] == {"listen": ["127.0.0.1:8600"]}
     assert "cannot use this host as their name server" in capsys.readouterr().err
 
@@ -138,7 +137,7 @@ def empty_host(tmp_path, monkeypatch):
 async def engine(tmp_path, layout, empty_host):
     """A running Docker with the right setting, which the configuration names."""
     async with FakeEngine(engine_setting.DOCKER_SOCKET) as engine:
-        containers.configure(layout, [FoundEngine(engine.url, DOCKER.release)], OWN, DETACHED)
+        containers.configure(layout, [engine.url], OWN, DETACHED)
         name_servers.DOCKER_PID_FILE.touch()
         name_servers.DOCKER_FILE.write_text(f'{{"dns": ["{OWN}"]}}')
         yield engine
