@@ -47,29 +47,22 @@ def combined(*decorators: Callable[[Any], Any]) -> Callable[[Callback], Callback
     return decorate
 
 
-class Duration(click.ParamType[Any]):
-    """A duration as in the API: seconds, ``10s``, ``1m30s`` or ``30d``. With ``none=True``, also the word ``none``."""
+def seconds(value: str | float) -> float:
+    """Convert a duration as in the API: seconds, ``10s``, ``1m30s`` or ``30d``."""
+    try:
+        return inputs.duration_s(value) if isinstance(value, str) else value
+    except inputs.InvalidValue as error:
+        raise click.BadParameter(f"{value!r} {error}") from error
 
-    name = "duration"
 
-    def __init__(self, none: bool = False) -> None:
-        self.none = none
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        """Return seconds as a number, or the word ``none``."""
-        if isinstance(value, int | float):
-            return value
-        if self.none and value.strip().lower() == "none":
-            return "none"
-        try:
-            return inputs.duration_s(value)
-        except inputs.InvalidValue as error:
-            self.fail(f"{value!r} {error}", param, ctx)
+def _seconds_or_none(text: str) -> float | str:
+    return "none" if text.strip().lower() == "none" else seconds(text)
 
 
 def duration(*names: str, none: bool = False, **settings: Any) -> Callable[[Callback], Callback]:
-    """Return an option whose value is a :class:`Duration`. The help shows its default, if it has one."""
-    return click.option(*names, type=Duration(none), metavar="TIME", show_default="default" in settings, **settings)
+    """Return an option in :func:`seconds`. With ``none``, it also takes that word. The help shows any default."""
+    kind = _seconds_or_none if none else seconds
+    return click.option(*names, type=kind, metavar="TIME", show_default="default" in settings, **settings)
 
 
 def number(

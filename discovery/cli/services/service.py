@@ -123,7 +123,7 @@ def _setting_options(command: Callable[..., None]) -> Callable[..., None]:
         elif setting.kind == "integer" and setting.bounds:
             syntax = {"type": click.IntRange(*setting.bounds), "metavar": "N"}
         elif setting.kind == "duration":
-            syntax = {"type": options.Duration(), "metavar": "TIME"}
+            syntax = {"type": options.seconds, "metavar": "TIME"}
         elif setting.kind == "flag":
             flags = [f"{flags[0]}/--no-{flags[0].removeprefix('--')}"]
             syntax = {"default": None}

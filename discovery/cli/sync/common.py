@@ -118,10 +118,8 @@ def _validate_ttl(ctx: click.Context, param: click.Parameter, value: float) -> f
     return value
 
 
-def _parse_keep_stale(ctx: click.Context, param: click.Parameter, value: str) -> float:
-    if value.strip().lower() == "forever":
-        return math.inf
-    return float(options.Duration().convert(value, param, ctx))
+def _parse_keep_stale(value: str) -> float:
+    return math.inf if value.strip().lower() == "forever" else float(options.seconds(value))
 
 
 def name_option(default: str) -> Decorator:
@@ -220,7 +218,7 @@ def _flags(keep_stale: str) -> list[Decorator]:
             "keep_stale_s",
             default=keep_stale,
             show_default=True,
-            callback=_parse_keep_stale,
+            type=_parse_keep_stale,
             metavar="TIME",
             help="How long to keep the last state of an unreachable source, or 'forever'",
         ),

@@ -35,9 +35,7 @@ def _validate_namespaces(ctx: click.Context, param: click.Parameter, values: Seq
     return tuple(shared.validate_label(ctx, param, name) for name in shared.split_names(ctx, param, values))
 
 
-def _secret_path(ctx: click.Context, param: click.Parameter, value: str | None) -> str:
-    if value is None:
-        return ""
+def _secret_path(value: str) -> str:
     match = re.fullmatch(r"([a-z0-9-]+)/([a-z0-9][a-z0-9.-]*)", value)
     if match is None:
         raise click.BadParameter(f"{value!r} must name a Secret as NAMESPACE/NAME")
@@ -48,9 +46,9 @@ def _with_login_file(command: shared.Callback) -> shared.Callback:
     """Turn ``--login-file`` into the client profile, before the options for the connection are resolved."""
 
     @functools.wraps(command)
-    def with_profile(login_file: Path | None, login_state: str, **values: Any) -> None:
+    def with_profile(login_file: Path | None, login_state: str | None, **values: Any) -> None:
         if login_file is not None:
-            _use_login_file(login_file, login_state, values["cluster"])
+            _use_login_file(login_file, login_state or "", values["cluster"])
         elif login_state:
             raise click.UsageError("--login-state requires --login-file")
         command(**values)
@@ -174,7 +172,7 @@ and changes only objects that it has created. They stay while the registry is un
 )
 @click.option(
     "--login-state",
-    callback=_secret_path,
+    type=_secret_path,
     metavar="NS/NAME",
     help="Existing Secret, in the pod's own cluster, that keeps the current servers and CA for the next start",
 )

@@ -148,15 +148,12 @@ def server_text(ip: str, port: int) -> str:
 
 
 def _canonical(server: str) -> str:
+    is_bare_ipv6 = server.count(":") > 1 and not server.startswith("[")
     try:
-        ip, port = (server, DNS_PORT) if _is_bare_ipv6(server) else inputs.host_port(server, DNS_PORT)
+        ip, port = (server, DNS_PORT) if is_bare_ipv6 else inputs.host_port(server, DNS_PORT)
         return server_text(str(ip_address(ip)), port)
     except ValueError:
         return server
-
-
-def _is_bare_ipv6(server: str) -> bool:
-    return server.count(":") > 1 and not server.startswith("[")
 
 
 def check(resolver: Resolver) -> None:
