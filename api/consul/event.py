@@ -29,6 +29,7 @@ RETAINED_EVENTS: Final = 256
 ATTEMPTS_MAX: Final = 64
 _TOPIC: Final[Topic] = topics.prefix(consul_names.EVENTS)
 _PATTERN_CHARS_MAX: Final = 128
+_compile: Final = lru_cache(RETAINED_EVENTS)(Regexp)
 
 
 def _events(store: Store) -> list[EventRecord]:
@@ -66,11 +67,6 @@ async def fire(request: ConsulRequest) -> web.Response:
             return request.respond_json(_event_json(event))
         await request.call.registry.barrier()
     reject("Cannot fire the event because of too many concurrent events; try again", 500)
-
-
-@lru_cache(maxsize=RETAINED_EVENTS)
-def _compile(pattern: str) -> Regexp:
-    return Regexp(pattern)
 
 
 def _filter_pattern(request: ConsulRequest, kind: str) -> str:

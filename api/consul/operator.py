@@ -11,7 +11,7 @@ from typing import Any, Final
 from aiohttp import web
 from prometheus_client.parser import text_string_to_metric_families
 
-from discovery.api.consul.protocol.request import ConsulRequest
+from discovery.api.consul.protocol.request import ConsulRequest, Handler
 from discovery.api.consul.status import VERSION
 from discovery.api.handlers.operator import METRICS_TYPE
 from discovery.api.http import read_budget
@@ -189,29 +189,20 @@ async def reload(request: ConsulRequest) -> web.StreamResponse:
 # Refusals
 
 
-async def join(request: ConsulRequest) -> web.Response:
-    """Refuse ``PUT /v1/agent/join/{address}``."""
-    reject(
-        "Joining is not supported, because there is no gossip pool: start a client host with `discovery edge "
-        "--follow URL`, or add a server with `discovery members add`",
-        _UNSUPPORTED,
-    )
+def _refusal(text: str) -> Handler:
+    async def refuse(_: ConsulRequest) -> web.Response:
+        reject(text, _UNSUPPORTED)
+
+    return refuse
 
 
-async def leave(request: ConsulRequest) -> web.Response:
-    """Refuse ``PUT /v1/agent/leave``."""
-    reject(
-        "Leaving through the API is not supported: stop the agent, and remove it with `consul force-leave NAME` once "
-        "it has failed. Remove a server with `discovery members remove`",
-        _UNSUPPORTED,
-    )
-
-
-async def remove_peer(request: ConsulRequest) -> web.Response:
-    """Refuse ``DELETE /v1/operator/raft/peer``."""
-    reject("Removing a peer through this API is not supported: use `discovery members remove`", _UNSUPPORTED)
-
-
-async def set_autopilot_configuration(request: ConsulRequest) -> web.Response:
-    """Refuse ``PUT /v1/operator/autopilot/configuration``."""
-    reject("Autopilot has no settings here: change the servers with `discovery members`", _UNSUPPORTED)
+join: Final = _refusal(
+    "Joining is not supported, because there is no gossip pool: start a client host with `discovery edge "
+    "--follow URL`, or add a server with `discovery members add`"
+)
+leave: Final = _refusal(
+    "Leaving through the API is not supported: stop the agent, and remove it with `consul force-leave NAME` once "
+    "it has failed. Remove a server with `discovery members remove`"
+)
+remove_peer: Final = _refusal("Removing a peer through this API is not supported: use `discovery members remove`")
+configure_autopilot: Final = _refusal("Autopilot has no settings here: change the servers with `discovery members`")

@@ -174,7 +174,7 @@ ROUTES: Final = (
         Fact.NEEDS_NODE,
         write="operate",
         GET=operator.autopilot_configuration,
-        PUT=operator.set_autopilot_configuration,
+        PUT=operator.configure_autopilot,
     ),
     _route(
         "snapshot",

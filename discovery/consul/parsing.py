@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import ipaddress
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Any, Final
 
 import msgspec
@@ -163,7 +163,8 @@ def _service_checks(record: ServiceRecord, fields: Mapping[str, Any], *, catalog
         _check(record.node, body, f"service:{record.id}{suffix}", record, catalog=catalog)
         for body, suffix in zip(bodies, suffixes, strict=True)
     )
-    _check_unique_ids(checks)
+    if len({check.id for check in checks}) != len(checks):
+        reject("Invalid checks: duplicate check ID")
     return checks
 
 
@@ -280,9 +281,3 @@ def _tagged_addresses(fields: Mapping[str, Any]) -> dict[str, Any]:
         port = integer_field(inner, "Port", validation.PORT_MAX, f"TaggedAddresses.{name[:60]}.")
         addresses[name] = {"Address": string_field(inner, "Address"), "Port": port}
     return addresses
-
-
-def _check_unique_ids(checks: Iterable[CheckRecord]) -> None:
-    ids = [check.id for check in checks]
-    if len(set(ids)) != len(ids):
-        reject("Invalid checks: duplicate check ID")

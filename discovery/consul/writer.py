@@ -35,6 +35,7 @@ from discovery.errors import (
 )
 from discovery.model import Lease
 from discovery.raft.protocol.types import RaftStatus
+from discovery.registry.audit import Writer
 from discovery.registry.write_locks import WriteLocks
 from discovery.reserved_keys import consul_names, core_keys
 from discovery.retry.backoff import retry_delay_s
@@ -46,7 +47,7 @@ BACKOFF_S_MAX: Final = 0.5
 T = TypeVar("T")
 
 
-class CatalogBackend(Protocol):
+class CatalogBackend(Writer, Protocol):
     """The registry below the catalog: a node's own, or the one that the API serves."""
 
     @property
@@ -65,9 +66,6 @@ class CatalogBackend(Protocol):
 
     async def barrier(self) -> None:
         """Wait until the local state includes every acknowledged write."""
-
-    async def write(self, command: Command, *, actor: str = "") -> Written | TxnDone:
-        """Apply a command through Raft."""
 
     async def renew_lease(self, id: int) -> Lease:
         """Renew a lease."""
