@@ -187,7 +187,11 @@ class WatchManager:
         fanout = watcher.fanout
         if watcher.own_store is not None:
             return InitialState(watcher.own_store(), fanout.topic, fanout.format, self.encoder)
-        return self._shared_state(fanout) or InitialState(self.store, fanout.topic, fanout.format, self.encoder)
+        store = self.store
+        shared = fanout.state  # other watchers are reading it
+        if shared is not None and shared.history == store.history and index_of(store, fanout.topic) <= shared.revision:
+            return shared
+        return InitialState(store, fanout.topic, fanout.format, self.encoder)
 
     def release_state(self, watcher: Watcher, state: InitialState) -> None:
         """Release a state after the watcher has read it or ended."""
@@ -205,13 +209,6 @@ class WatchManager:
         """Wake the first queued watcher if a slot for a large state is free. That watcher then wakes the next."""
         if self._state_queue and self._large_states < limits.WATCH_STATES_MAX:
             next(iter(self._state_queue)).wake()
-
-    def _shared_state(self, fanout: Fanout) -> InitialState | None:
-        """Return the state that other watchers are reading, if it is still current."""
-        state = fanout.state
-        if state is None or state.history != self.store.history:
-            return None
-        return state if index_of(self.store, fanout.topic) <= state.revision else None
 
     # Notifications from the registry
 

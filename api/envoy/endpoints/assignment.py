@@ -164,7 +164,7 @@ class _Assignment:
         claimants = [*sockets, *rivals]
         async for id in in_slices(claimants):
             self._selector.claim(owners, records[id])
-        if owners.is_shared():
+        if isinstance(self._layout, PolicyLayout) and owners.is_shared():
             async for id in in_slices(claimants):
                 self._layout.claim(records[id])
 

@@ -42,9 +42,6 @@ class PriorityLayout:
         """The estimated memory in bytes, besides the encodings."""
         return sum(_TIER_BYTES + tier.locality_count * _LOCALITY_BYTES for tier in self._tiers.values())
 
-    def claim(self, record: InstanceRecord) -> None:
-        """Do nothing: an instance has no effect on an endpoint that another represents."""
-
     def add(
         self, id: str, record: InstanceRecord | None, sockets: tuple[str, ...], endpoints: Iterable[Endpoint]
     ) -> Member:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 from typing import Final, Protocol
 
+import msgspec
 from msgspec.structs import replace
 
 from discovery import limits
@@ -46,17 +47,14 @@ class Subscriber(Protocol):
         """Note that a resource may have changed. ``None`` stands for the clusters, routes or aliases."""
 
 
-class Resource:
+class Resource(msgspec.Struct, eq=False):
     """The endpoints of a service under one resource name and viewpoint. It exists while it has subscribers."""
 
-    __slots__ = ("changes", "encoded", "name", "query", "subscribers")
-
-    def __init__(self, name: str, query: ResourceName) -> None:
-        self.name: Final = name
-        self.query: Final = query
-        self.encoded: EncodedAssignment | None = None
-        self.changes = 0
-        self.subscribers: Final[dict[Subscriber, None]] = {}
+    name: str
+    query: ResourceName
+    encoded: EncodedAssignment | None = None
+    changes: int = 0
+    subscribers: dict[Subscriber, None] = {}
 
 
 class ClusterSet:
