@@ -419,9 +419,8 @@ class Forwarder:
         """Finish a query that got no usable response. Use a truncated response, a stale one or an error."""
         reply = pending.truncated_reply
         if reply is not None and reply.sections[0]:
-            self._finish(
-                pending, Response(reply.rcode, reply.sections[0], authoritative=False, truncated=True), None, now
-            )
+            truncated = Response(reply.rcode, reply.sections[0], authoritative=False, truncated=True)
+            self._finish(pending, truncated, None, now)
             return
         if not pending.query_key[1]:
             self.cache.put_failure(pending.key, now)
@@ -521,9 +520,8 @@ class Forwarder:
         """Fail all pending queries, with stale data where there is any. Later queries get a response at once."""
         self._closed = True
         for pending in self._pending:
-            self._finish(
-                pending, self.cache.get_stale(pending.key, now) or self._unreachable_response(pending.key), None, now
-            )
+            stale = self.cache.get_stale(pending.key, now)
+            self._finish(pending, stale or self._unreachable_response(pending.key), None, now)
         for attempt in list(self._probes):
             self._cancel(attempt)
 

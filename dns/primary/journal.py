@@ -139,9 +139,8 @@ class JournaledZone(Zone):
         """Return whether a namespace has services other than ``keys``, and the service types that those offer."""
         label = namespace.encode()
         names, types = self._names.get(label, {}), self._types.get(label, {})
-        exists = any(
-            roster.exists() and roster.key not in keys for roster in names.values()
-        )  # failover is not transferred
+        # failover is not transferred
+        exists = any(roster.exists() and roster.key not in keys for roster in names.values())
         offered = {
             key
             for key, rosters in types.items()

@@ -236,7 +236,7 @@ def _dnssd_records(
         listing = _type_listing(zone, roster, key, names)
         yield replace(listing, owner=dnssd.type_name(key, roster.wire), ttl=ttl)
         yield listing
-    for label in _host_labels(instances):
+    for label in dict.fromkeys([label for instance in instances for label in instance.labels]):
         host = roster.hosts[label]
         owner = dnssd.instance_name(roster, key, label)
         if not dnssd.is_valid_length(owner):
@@ -252,10 +252,6 @@ def _dnssd_records(
             srv, txt, *_ = dnssd.instance_records(roster, host, key, owner, cap, zone.origin.settings.txt_meta)
             yield srv
             yield txt
-
-
-def _host_labels(instances: Iterable[PublishedInstance]) -> Iterable[bytes]:
-    return dict.fromkeys([label for instance in instances for label in instance.labels])
 
 
 def _type_listing(zone: SingleServiceZone, roster: ServiceRoster, key: ServiceType, names: Iterable[bytes]) -> RRSet:

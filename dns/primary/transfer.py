@@ -163,10 +163,8 @@ def _compute_delta(
         deleted += sorted(old - new)
         added += sorted(new - old)
     for namespace, keys in groupby(sorted(changes), itemgetter(0)):
-        current, previous = (
-            _NamespaceRecords(origin, namespace, *namespaces[namespace]),
-            _NamespaceRecords(origin, namespace, *namespaces[namespace]),
-        )
+        current = _NamespaceRecords(origin, namespace, *namespaces[namespace])
+        previous = _NamespaceRecords(origin, namespace, *namespaces[namespace])
         for key in keys:
             new = yield from current.rows(states.pop(key), key, new_loops.get(key, {}))
             old = yield from previous.rows(undone.pop(key), key, old_loops.get(key, {}))
