@@ -72,7 +72,10 @@ async def _checks_response(request: ConsulRequest, items: Iterable[dict[str, Any
             record = catalog.node(name)
             return Position(name) if record is None else nearness.node_position(record)
 
-        items = nearness.nearest_first(items, origin, lambda check: node_position(check["Node"]))
+        def position(check: Any) -> Position:
+            return node_position(check["Node"])
+
+        items = nearness.nearest_first(items, origin, position)
     return await request.respond_list(filter_items(predicate, items), index=index)
 
 
