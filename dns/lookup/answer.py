@@ -30,7 +30,6 @@ from discovery.dns.lookup.records import (
     external_cname,
     host_records,
     port_records,
-    srv_data,
 )
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.name import Kind, Labels, ParsedName
@@ -411,7 +410,8 @@ def _headless_srv(catalog: Catalog, roster: ServiceRoster, key: tuple[bytes, byt
     else:
         protocol, port_name = key
         rotation = roster.ports[protocol][port_name]
-    data, additional = port_records(roster, rotation.select_by_priority(count_max), key, ttl, count_max, srv_data)
+    instances = rotation.select_by_priority(count_max)
+    data, additional = port_records(roster, instances, key, ttl, count_max, roster.srv_data)
     return LookupResult(rrset=RRSet(codes.SRV, rotation.ttls.minimum(ttl), data), additional=additional, roster=roster)
 
 

@@ -21,7 +21,6 @@ from discovery.dns.lookup.records import (
     additional_addresses,
     address_records,
     host_records,
-    srv_data,
 )
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.name import Labels
@@ -149,7 +148,7 @@ class _Service:
         additional: list[RRSet] = []
         for index, instance in sorted(chosen, key=lambda item: item[1].spec.priority):
             target = fitting_target(rosters[sites[index]], instance, domains[index])
-            data |= srv_data(instance, key, target)
+            data |= rosters[sites[index]].srv_data(instance, key, target)
             additional += additional_addresses(instance, ttl_cap, target)
             if len(data) >= count_max:
                 break

@@ -26,7 +26,7 @@ from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.name import Labels
 from discovery.dns.protocol.sections import RRSet
 from discovery.dns.zone.catalog import CONSUL_LABELS, CONSUL_NODES, Catalog, Origin, key_of
-from discovery.dns.zone.instance import PublishedInstance, rdata, srv_rdata
+from discovery.dns.zone.instance import PublishedInstance, rdata
 from discovery.dns.zone.mirrors import SiteRoster, node_label
 from discovery.dns.zone.selector import Pool
 from discovery.dns.zone.service import ServiceRoster
@@ -260,7 +260,7 @@ def _srv_records(
             glue[target] = RRSet(_ADDRESS_TYPES[len(address) - 2], ttl, [address], target)
         priority = min(1 + spec.priority, _PRIORITY_MAX)  # Consul always uses priority 1
         number = next(instance.port_numbers(b"tcp", port)) if port else _port(spec, is_server=is_servers)
-        data[srv_rdata(priority, spec.weight, number, target)] = None
+        data[roster.srv_record(spec, priority, number, target)] = None
     return RRSet(codes.SRV, ttl, list(data)), list(glue.values())
 
 

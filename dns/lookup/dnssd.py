@@ -15,7 +15,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from discovery.dns.lookup.public_meta import public_meta
-from discovery.dns.lookup.records import NODATA, NXDOMAIN, LookupResult, additional_addresses, srv_data
+from discovery.dns.lookup.records import NODATA, NXDOMAIN, LookupResult, additional_addresses
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.name import ParsedName
 from discovery.dns.protocol.sections import RRSet
@@ -141,7 +141,7 @@ def instance_records(
     spec = instance.spec
     ttl = ttl_cap if spec.dns_ttl is None else min(spec.dns_ttl, ttl_cap)
     target = roster.target_name(instance)
-    data = list(srv_data(instance, key, target))
+    data = list(roster.srv_data(instance, key, target))
     text = RRSet(codes.TXT, ttl, [rdata(txt_rdata(public_meta(spec.meta, txt_meta)))], owner)
     return [RRSet(codes.SRV, ttl, data, owner), text, *additional_addresses(instance, ttl_cap, target)]
 

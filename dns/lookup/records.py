@@ -12,14 +12,14 @@ import msgspec
 from discovery.dns.protocol import name
 from discovery.dns.protocol.sections import RRSet
 from discovery.dns.zone.catalog import ADDRESS_SIZES, ADDRESS_TYPES
-from discovery.dns.zone.instance import Addresses, HostGroup, PublishedInstance, srv_rdata
+from discovery.dns.zone.instance import Addresses, HostGroup, PublishedInstance
 from discovery.dns.zone.service import ServiceRoster
 from discovery.dns.zone.settings import DnsSettings
 
 Instances = Callable[[], list[PublishedInstance]]
 """Returns one answer's worth of the instances that a name stands for."""
 PortEncoder = Callable[[PublishedInstance, tuple[bytes, bytes] | None, bytes], dict[bytes, None]]
-"""Returns the distinct SRV or SVCB RDATA of an instance, given a port and a target name, as :func:`srv_data` does."""
+"""Returns the distinct SRV or SVCB RDATA of an instance, given a port and a target name."""
 
 
 class LookupResult(msgspec.Struct):
@@ -120,15 +120,6 @@ def all_addresses(addresses: Addresses, ttl: int, owner: bytes) -> list[RRSet]:
     """Return all A and AAAA records in ``addresses`` at ``owner``, for the additional section."""
     families = [(rtype, addresses.of_type(rtype)) for rtype in ADDRESS_TYPES]
     return [RRSet(rtype, ttl, rotation.select(len(rotation)), owner) for rtype, rotation in families if rotation]
-
-
-def srv_data(instance: PublishedInstance, key: tuple[bytes, bytes] | None, target: bytes) -> dict[bytes, None]:
-    """Return the distinct SRV RDATA of an instance, for the port ``key`` or for all ports."""
-    spec = instance.spec
-    data: dict[bytes, None] = {}
-    for number in instance.port_numbers(*(key or (None, None))):
-        data[srv_rdata(spec.priority, spec.weight, number, target)] = None
-    return data
 
 
 def port_records(

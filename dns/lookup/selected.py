@@ -8,7 +8,7 @@ from typing import Any, Final
 import msgspec
 
 from discovery.dns.lookup import svcb
-from discovery.dns.lookup.records import LookupResult, port_records, srv_data
+from discovery.dns.lookup.records import LookupResult, port_records
 from discovery.dns.protocol import codes
 from discovery.dns.protocol.sections import RRSet
 from discovery.dns.zone.catalog import ADDRESS_TYPES
@@ -90,7 +90,7 @@ def _from_plan(
     """Return the SRV, SVCB or HTTPS records for the port ``key``, or for all ports."""
     ttl_cap = roster.ttl_cap(settings)
     ttl = plan.ttl_below(ttl_cap)
-    encode = srv_data if rtype == codes.SRV else svcb.svcb_data
+    encode = roster.srv_data if rtype == codes.SRV else svcb.svcb_data
 
     def build(group: Group[PublishedInstance], instances: Sequence[PublishedInstance]) -> tuple[RRSet, list[RRSet]]:
         data, additional = port_records(roster, instances, key, ttl_cap, settings.max_answers, encode)

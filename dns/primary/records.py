@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from discovery.dns.lookup import dnssd, svcb
 from discovery.dns.lookup.answer import resolve
-from discovery.dns.lookup.records import additional_addresses, srv_data
+from discovery.dns.lookup.records import additional_addresses
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.name import Kind, Labels, ParsedName
 from discovery.dns.protocol.sections import RRSet
@@ -281,7 +281,7 @@ def _instance_rrsets(
     key: ServiceType | None,
 ) -> Iterator[RRSet]:
     """Yield the SRV, SVCB or HTTPS records of instances, for the port ``key`` or for all ports."""
-    encode = srv_data if rtype == codes.SRV else svcb.svcb_data
+    encode = roster.srv_data if rtype == codes.SRV else svcb.svcb_data
     data: Iterator[bytes] = (item for each in instances for item in encode(each, key, roster.target_name(each)))
     if roster.addresses.aliases:  # instances with the same alias and port make one record
         data = _distinct(data)

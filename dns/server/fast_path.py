@@ -26,7 +26,7 @@ from discovery.dns.protocol.name import LABEL_BYTES_MAX, NAME_BYTES_MAX, NS_LABE
 from discovery.dns.server.cache import ROTATIONS_MAX, TAGGED, ResponseCache, cookie_reserve, set_size
 from discovery.dns.server.nxdomain_cache import NxdomainCache
 from discovery.dns.zone.catalog import ADDRESS_SIZES, NEGATIVE_TTL_S, Catalog, Origin, has_namespace
-from discovery.dns.zone.instance import ENTIRE_SERVICE, Addresses, Dependency, PublishedInstance, srv_rdata
+from discovery.dns.zone.instance import ENTIRE_SERVICE, Addresses, Dependency, PublishedInstance
 from discovery.dns.zone.plan import Group, Plan
 from discovery.dns.zone.selector import Pool
 from discovery.dns.zone.service import ServiceRoster
@@ -456,7 +456,7 @@ class FastPath:
             target = roster.target(instance)
             owner = bytes((len(target),)) + target
             spec = instance.spec
-            data.append(srv_rdata(spec.priority, spec.weight, numbers[0], owner + roster.wire))
+            data.append(roster.srv_record(spec, spec.priority, numbers[0], owner + roster.wire))
             ttl = ttl_cap if spec.dns_ttl is None else min(spec.dns_ttl, ttl_cap)
             glue.append((owner + service, ttl, instance.addresses))
             size += _RECORD_HEAD_BYTES + len(data[-1])

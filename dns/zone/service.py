@@ -33,6 +33,7 @@ from discovery.dns.zone.instance import (
     address_rdata,
     dependencies,
     intern_ports,
+    srv_rdata,
 )
 from discovery.dns.zone.instance_index import ByPort, InstanceIndex
 from discovery.dns.zone.priority import PriorityRoundRobin
@@ -370,6 +371,18 @@ class ServiceRoster:
             return instance.alias
         label = self.target(instance)
         return bytes((len(label),)) + label + self.wire
+
+    def srv_record(self, spec: Instance, priority: int, port: int, target: bytes) -> bytes:
+        """Return the RDATA of one SRV record of an instance. All zones, the fast path and transfers get it here."""
+        return srv_rdata(priority, spec.weight, port, target)
+
+    def srv_data(self, instance: PublishedInstance, key: ServiceType | None, target: bytes) -> dict[bytes, None]:
+        """Return the distinct SRV RDATA of an instance, for the port ``key`` or for all ports."""
+        spec = instance.spec
+        data: dict[bytes, None] = {}
+        for number in instance.port_numbers(*(key or (None, None))):
+            data[self.srv_record(spec, spec.priority, number, target)] = None
+        return data
 
     def instance(self, instance_id: str) -> Instance | None:
         """Return an instance, published or not."""
