@@ -449,8 +449,11 @@ def record(level, overrides):
 
 if __name__ == "__main__":
     level = int(sys.argv[1])
+    path = Path(__file__).with_name(f"{level}.msgpack.xz")
+    if path.exists():
+        sys.exit(f"level {level} is already recorded. If no release has it, delete {path} first; see the README there.")
     small = SMALL_LIMITS | (SMALL_QUOTAS if level >= feature_levels.QUOTAS else {})
     small |= SMALL_AGENT_LIMITS if level >= feature_levels.AGENTS else {}
     small |= SMALL_POLICY_LIMITS if level >= feature_levels.POLICIES else {}
     small |= SMALL_AUDIT_LIMITS if level >= feature_levels.AUDIT else {}
-    level_log.write(Path(__file__).with_name(f"{level}.msgpack.xz"), [record(level, {}), record(level, small)])
+    level_log.write(path, [record(level, {}), record(level, small)])

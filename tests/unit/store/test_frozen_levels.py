@@ -28,7 +28,7 @@ def test_frozen_log_replays_to_the_stored_digest(level, number, restarts, monkey
     for entry in log.entries:
         outcome = store.apply(entry.command, entry.meta)
         assert level_log.fingerprint(outcome) == entry.outcome, (
-            f"apply changed at {entry.meta}; gate the change on a new level: {command.decode(entry.command)}"
+            f"apply changed at {entry.meta}; see tests/data/levels/README.md: {command.decode(entry.command)}"
         )
         if restarts and entry.meta.index % restart_interval == 0:
             store = Store.load(store.snapshot().chunks())
