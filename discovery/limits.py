@@ -2,7 +2,7 @@
 
 ``docs/reference/limits.md`` describes those that a user can act on, and every other one has a comment here. A bound
 that concerns a single module may be a constant of that module. The names are exported and stay as they are.
-docs/concepts.md defines the terms brake, edge, feed and history.
+docs/reference/glossary.md defines the terms brake, edge, feed and history.
 """
 
 from __future__ import annotations

@@ -1,5 +1,6 @@
-"""The Consul-compatible HTTP API (``docs/guides/consul.md``). It translates requests for :mod:`discovery.consul`.
+"""The Consul-compatible HTTP API. It translates requests for :mod:`discovery.consul`.
 
 :mod:`.routes` names the handler of each path; there is one module of handlers for each part of ``/v1/``. They reach
-the catalog through :mod:`.catalog_access`. :mod:`.protocol` has the wire format.
+the catalog through :mod:`.catalog_access`. :mod:`.protocol` has the wire format. See
+``docs/integrations/consul/guide.md``.
 """

@@ -91,5 +91,5 @@ async def refuse_mesh(request: ConsulRequest) -> web.Response:
     """Refuse a request that only a service mesh can serve. The status is not 5xx, on which clients would retry."""
     reject(
         "This endpoint is not supported: Consul's service mesh, peering, namespaces and partitions are not "
-        "implemented; look services up through /v1/health/service/NAME or DNS, or see docs/guides/mesh.md"
+        "implemented; look services up through /v1/health/service/NAME or DNS, or see docs/integrations/mesh/guide.md"
     )

@@ -1,4 +1,4 @@
-"""Everything that is served to Envoy and to gRPC clients without a proxy. See ``docs/guides/envoy.md``.
+"""Everything that is served to Envoy and to gRPC clients without a proxy. See ``docs/integrations/envoy/guide.md``.
 
 :mod:`.endpoints` encodes the endpoints of a service. :mod:`.rest` serves them to clients that poll, and :mod:`.xds`
 streams them, with clusters, routes and listeners. :mod:`.bootstrap` generates the files that connect a client to the

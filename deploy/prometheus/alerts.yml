@@ -146,7 +146,7 @@ groups:
         annotations:
           summary: "The cluster uses {{ $value | humanizePercentage }} of its {{ $labels.resource }} quota"
           action: Remove data that is no longer needed. At the limit, writes that need more capacity fail.
-          page: docs/reference/quotas.md#monitoring
+          page: docs/reference/limits.md#monitoring
 
       - alert: DiscoveryTokenQuotaNearlyFull
         expr: max by (job, resource) (discovery_quota_token_usage_ratio) >= 0.8
@@ -155,7 +155,7 @@ groups:
         annotations:
           summary: "A token uses {{ $value | humanizePercentage }} of its share of {{ $labels.resource }}"
           action: Run `discovery status` as an operator to see which token. Remove its data, or give its clients separate tokens.
-          page: docs/reference/quotas.md#monitoring
+          page: docs/reference/limits.md#monitoring
 
       # Registrations
 
@@ -294,7 +294,7 @@ groups:
         annotations:
           summary: "No replica of the sync at {{ $labels.instance }} reaches its source"
           action: Run `discovery sync status` for the reason. The mirrored instances are removed after `--keep-stale`.
-          page: docs/guides/sync.md#stale-data
+          page: docs/integrations/syncs/guide.md#stale-data
 
       - alert: DiscoverySyncIncomplete
         expr: >-
@@ -305,7 +305,7 @@ groups:
         annotations:
           summary: "The sync at {{ $labels.instance }} cannot write some services"
           action: Its log names the services and the reasons.
-          page: docs/guides/sync.md#failures
+          page: docs/integrations/syncs/guide.md#failures
 
   # Every node exports the same services and hosts. These rules use only the node with the newest state, so that each
   # alert fires once, continues through an election, and ignores a node that is cut off.

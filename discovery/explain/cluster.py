@@ -4,7 +4,7 @@ Each rule inspects all reports and yields findings; :data:`RULES` gives the orde
 needs action now, and *advice* can wait. A remedy must be usable without the manual, which may not be installed.
 
 A node's ``history`` is the id of its sequence of revisions; it is empty until the cluster is bootstrapped. The other
-terms (eviction brake, feature level) are defined in docs/concepts.md.
+terms (eviction brake, feature level) are defined in docs/reference/glossary.md.
 """
 
 from __future__ import annotations
@@ -688,7 +688,7 @@ def _check_quotas(facts: ClusterFacts) -> Iterator[Finding]:
         action = (
             "reduce the rate of writes" if resource.startswith("idempotency") else "remove what is no longer needed"
         )
-        remedy = f"{action}; writes that exceed the quota fail (docs/reference/quotas.md)"
+        remedy = f"{action}; writes that exceed the quota fail (docs/reference/limits.md)"
         used = quota["used"]
         limit = quota["limit"]
         if (percent := 100 * used // limit) >= QUOTA_PERCENT_ADVICE:

@@ -9,7 +9,7 @@ from harness.consul import differential
 from harness.consul.deployment import deployment
 from harness.waiting import eventually
 
-MANUAL = Path(__file__).parents[2] / "docs/reference/consul.md"
+MANUAL = Path(__file__).parents[2] / "docs/integrations/consul/reference.md"
 FAILURES_MAX = int(os.environ.get("DIFFERENTIAL_FAILURES_MAX", "5"))
 TIMEOUT_S = float(os.environ.get("DIFFERENTIAL_TIMEOUT_S", "30"))
 

@@ -24,7 +24,7 @@ from harness.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
-GUIDE = Page("guides/etcd-zookeeper.md").text
+GUIDE = Page("integrations/etcd-zookeeper/migration.md").text
 ADDRESSES = {f"x{number}": f"127.79.0.{number}" for number in (1, 2, 3)}
 PICKS = 10_000  # a share is then within 0.03 with a certainty of six standard deviations
 WAIT_S = 60

@@ -23,7 +23,7 @@ from harness.waiting import eventually, throughout
 
 pytestmark = [pytest.mark.long, pytest.mark.system, pytest.mark.timeout(900)]
 
-GUIDE = Page("guides/eureka.md")
+GUIDE = Page("integrations/eureka/guide.md")
 HOSTS = ("app", EDGE)
 SERVICES = ("orders", "stock")
 HEARTBEAT_S, TTL_S, QUIET_S = 30, 90, 600

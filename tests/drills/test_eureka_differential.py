@@ -84,6 +84,6 @@ def test_responses_agree_except_for_the_listed_differences(operator):
 
 
 def test_reference_states_each_difference():
-    text = " ".join(Page("reference/eureka.md").text.split())
+    text = " ".join(Page("integrations/eureka/reference.md").text.split())
 
     assert [known.statement for known in DIFFERENCES if known.statement not in text] == []

@@ -18,8 +18,8 @@ from harness.waiting import eventually, throughout
 
 pytestmark = [pytest.mark.long, pytest.mark.system, pytest.mark.timeout(900)]
 
-GUIDE = Page("guides/eureka.md")
-MIGRATION = Page("guides/eureka-migration.md")
+GUIDE = Page("integrations/eureka/guide.md")
+MIGRATION = Page("integrations/eureka/migration.md")
 SERVICES = ("orders", "stock")
 OLD_URL = f"http://{EDGE}:{SERVER_PORT}/eureka/"
 FETCH_S = 30

@@ -13,9 +13,9 @@ from harness.dev.tree import ROOT
 from harness.guides import Page
 
 pytestmark = pytest.mark.timeout(600)
-ENVOY = Page("guides/envoy.md")
-MESH = Page("guides/mesh.md")
-XDS = Page("reference/xds.md")
+ENVOY = Page("integrations/envoy/guide.md")
+MESH = Page("integrations/mesh/guide.md")
+XDS = Page("integrations/envoy/reference.md")
 EXAMPLES = ROOT / "docs/examples"
 
 

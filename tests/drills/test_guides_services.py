@@ -81,7 +81,7 @@ def test_commands_guide(operator: Operator) -> None:
     require_client("consul")
     *_, namespaces = operator.follow(COMMANDS, "Other HTTP clients")
     assert json.loads(namespaces) == {"namespaces": ["default"]}
-    operator.follow(Page("guides/consul.md"), "Example", "Connect an application")
+    operator.follow(Page("integrations/consul/guide.md"), "Example", "Connect an application")
     operator.run("export CONSUL_HTTP_TOKEN=$(discovery tokens create keys --allow 'register:key:consul/kv/*')")
     operator.run("consul kv put shape round")
     operator.follow(COMMANDS, "Keys")
@@ -100,7 +100,7 @@ def test_commands_write_at_an_edge_only_with_a_token_from_a_node(tmp_path: Path)
 
 
 def test_consul_guide(operator: Operator) -> None:
-    page = Page("guides/consul.md")
+    page = Page("integrations/consul/guide.md")
     require_client("consul")
     operator.follow(COMMANDS, "Other HTTP clients")
     _, _, passing, answer = operator.follow(page, "Example")

@@ -33,7 +33,7 @@ def etcd(operator: Operator, tmp_path: Path):
 
 
 def test_sync_guide(operator: Operator, etcd: Etcd) -> None:
-    page = Page("guides/sync.md")
+    page = Page("integrations/syncs/guide.md")
     operator.replacements["http://10.0.0.5:2379"] = etcd.url
     etcd.write({"/skydns/local/skydns/api/x1": {"host": "10.9.0.7", "port": 8080}})
 
@@ -63,7 +63,7 @@ def test_etcd_and_zookeeper_guide(operator: Operator, etcd: Etcd, tmp_path: Path
         stack.callback(zookeeper.stop)
         zookeeper.start()
         stack.enter_context(zookeeper.curator("web", 8081, {"z1": "10.9.0.8"}))
-        *_, srv = operator.follow(Page("guides/etcd-zookeeper.md"), "Example")
+        *_, srv = operator.follow(Page("integrations/etcd-zookeeper/migration.md"), "Example")
         assert srv == f"0 1 8081 z1.{WEB}."
         operator.resolves(WEB, "10.0.0.7", "10.9.0.8")
 
@@ -72,7 +72,7 @@ def test_consul_sync_guide(operator: Operator, tmp_path: Path) -> None:
     with operator.inside(), running_consul(tmp_path) as consul:
         operator.replacements |= {f"10.0.0.{number}": consul.url for number in (1, 2, 3)}
         consul.call("PUT", "/v1/agent/service/register", {"Name": "web", "Address": "10.9.0.7", "Port": 80})
-        *_, answer = operator.follow(Page("guides/consul-sync.md"), "Example")
+        *_, answer = operator.follow(Page("integrations/consul/sync.md"), "Example")
         assert answer == "10.9.0.7"
 
         operator.run("discovery register db --address 10.9.0.8 --port 5432 --ttl none")
@@ -81,7 +81,7 @@ def test_consul_sync_guide(operator: Operator, tmp_path: Path) -> None:
 
 
 def test_kubernetes_guide(operator: Operator, tmp_path: Path) -> None:
-    page = Page("guides/kubernetes.md")
+    page = Page("integrations/kubernetes/guide.md")
     with operator.inside(), running_api_server(tmp_path / "kubernetes") as server:
         operator.write(".kube/config", json.dumps(server.config()).replace('"test"', '"blue"'))
         operator.replacements["./web"] = "sleep infinity"
@@ -102,8 +102,8 @@ def test_sites_guide(host: str, tmp_path: Path) -> None:
     with operating(tmp_path, host, others=["east"], init="--datacenter west") as operator:
         operator.run("discovery init --datacenter east", "east")
         operator.replacements["10.1.0.1"] = operator.machines["east"].address
-        operator.follow(Page("guides/sites.md"), "Example")
+        operator.follow(Page("integrations/syncs/sites.md"), "Example")
 
         operator.run("kill $!; wait $!")
-        operator.follow(Page("guides/sync.md"), "One source per name")
+        operator.follow(Page("integrations/syncs/guide.md"), "One source per name")
         assert "/source" not in operator.run("discovery kv list sync/")

@@ -1,4 +1,4 @@
-"""Real kubelets and a systemd host in one registry, with the commands of docs/deploy/kubernetes-and-hosts.md.
+"""Real kubelets and a systemd host in one registry, with the commands of docs/integrations/kubernetes/hosts.md.
 
 Each class has its own host and its own release, which its tests share.
 """
@@ -29,7 +29,7 @@ from harness.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(2400)]
 
-HOSTS_PAGE = "deploy/kubernetes-and-hosts.md"
+HOSTS_PAGE = "integrations/kubernetes/hosts.md"
 RECOVERY_PAGE = "deploy/kubernetes-recovery.md"
 CHART_ZONE = "discovery.internal"
 FIRST_CHART = "0.9.0"

@@ -30,7 +30,7 @@ from harness.consul.server import Consul, running_consul
 from harness.guides import Page, Terminal, commands
 from harness.waiting import HOLD_POLL_S, eventually
 
-PAGE = Page("guides/migration.md").text
+PAGE = Page("integrations/consul/migration.md").text
 SERVICES = ("web", "api")
 
 

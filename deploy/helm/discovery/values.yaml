@@ -72,7 +72,7 @@ login:
   allow:
     - "register:{kubernetes.io/namespace}/{kubernetes.io/serviceaccount/name}"
 
-# The sync mirrors the Services of this cluster; see docs/guides/kubernetes.md.
+# The sync mirrors the Services of this cluster; see docs/integrations/kubernetes/guide.md.
 sync:
   enabled: true
   cluster: kubernetes # must be unique among the clusters that share a registry

@@ -65,7 +65,7 @@ Examples:
 
 Consul's services appear in the namespace default, with their node, ID and health. In the other direction, the services
 of the node web1 appear in Consul on the node web1-discovery. For high availability, run two copies with the same
-options. See docs/guides/migration.md.""",
+options. See docs/integrations/consul/migration.md.""",
     option_sections={
         **SOURCE_SECTION,
         "What to copy": ("--direction", "--service", "--exclude", "--tag", "--kv", "--remove"),
@@ -145,7 +145,7 @@ Examples:
 
 Run it on a host while its Consul agent and its discovery agent both run, and while `discovery sync consul` runs
 anywhere. When it succeeds, the old agent can stop without a gap for clients on other hosts. It is safe to repeat. See
-docs/guides/migration.md.""",
+docs/integrations/consul/migration.md.""",
     option_sections={**SOURCE_SECTION, **CONNECTION_SECTION},
 )
 @shared.source_options("URL or HOST[:PORT] of this host's Consul agent (required)", token_help=_TOKEN_HELP)

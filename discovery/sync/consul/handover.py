@@ -28,7 +28,7 @@ from discovery.sync.engine.model import SourceUnavailable
 POLL_INTERVAL_S: Final = 0.2
 _HANDOVER_CHECK: Final = "_handover"  # on a released instance, until the sync has written it
 _ANY_SERVICE: Final = "consul-handover-probe"  # only a token that may read all services may read this one
-_ACL_REMEDY: Final = "use a token with the rules in docs/guides/consul-sync.md"
+_ACL_REMEDY: Final = "use a token with the rules in docs/integrations/consul/sync.md"
 
 _T = TypeVar("_T")
 
@@ -167,7 +167,8 @@ class Handover:
             names = ", ".join(sorted(session.get("Name") or session["ID"] for session in sessions))
             raise HandoverError(
                 f"the {self._old.system} agent has sessions, which do not move: {names}. Their locks could get a "
-                "second holder. Stop their users or point them at a server first; see docs/guides/migration.md"
+                "second holder. Stop their users or point them at a server first; "
+                "see docs/integrations/consul/migration.md"
             )
 
     def require_applied_files(self) -> None:

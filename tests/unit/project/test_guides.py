@@ -10,7 +10,11 @@ import pytest
 from harness.dev.tree import ROOT
 from harness.guides import Page
 
-PAGES = [*sorted(f"guides/{path.name}" for path in (ROOT / "docs/guides").glob("*.md")), "drill.md", "operations.md"]
+DOCS = ROOT / "docs"
+FILES = sorted(
+    [*DOCS.glob("guides/*.md"), *DOCS.glob("integrations/*/*.md"), DOCS / "drill.md", DOCS / "operations.md"]
+)
+PAGES = [str(file.relative_to(DOCS)) for file in FILES if file.name != "reference.md"]
 SECURED = re.compile(r"^from harness\.cluster\.(walkthrough|secured|debian_hosts) import|discovery init", re.M)
 
 

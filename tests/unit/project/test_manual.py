@@ -37,7 +37,7 @@ def format_limit(name, value):
 
 
 def listed_limits():
-    return re.findall(r"^\| `([^`]+)` \| ([^|]+) \|", text_of(DOCS / "reference/limits.md"), re.M)
+    return re.findall(r"^\| `([A-Z][^`]+)` \| ([^|]+) \|", text_of(DOCS / "reference/limits.md"), re.M)
 
 
 def test_limits_page_has_the_current_values():

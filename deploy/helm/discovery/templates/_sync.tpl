@@ -91,5 +91,5 @@ Pods find the registry's services as Services in these namespaces: {{ join ", " 
 {{- else }}
 Pods cannot find the registry's services until you list their namespaces in sync.export.
 {{- end }}
-See "Nodes outside Kubernetes" in docs/guides/kubernetes.md.
+See "Nodes outside Kubernetes" in docs/integrations/kubernetes/guide.md.
 {{- end }}

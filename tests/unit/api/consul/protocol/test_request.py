@@ -116,7 +116,7 @@ async def test_wan_members_have_datacenter_suffix(client: Any) -> None:
 
 
 def test_every_route_is_documented() -> None:
-    page = (Path(__file__).parents[5] / "docs/reference/consul.md").read_text()
+    page = (Path(__file__).parents[5] / "docs/integrations/consul/reference.md").read_text()
     assert [route.pattern for route in ROUTES if f"`{route.pattern}`" not in page] == []
 
 
