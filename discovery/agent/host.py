@@ -31,7 +31,7 @@ from discovery.agent.view import HostView
 from discovery.checks.subjects import Declared, Key
 from discovery.conditions import Condition
 from discovery.errors import RegistryError
-from discovery.model import Group, Lease, PortFinding
+from discovery.model import ChangeSet, Lease, PortFinding
 from discovery.raft.protocol.status import RaftStatus
 from discovery.registry.agent_directory import AgentDirectory
 from discovery.registry.waiters import ChangeNotifier
@@ -182,11 +182,11 @@ class Host:
             is_loopback(each) or (hosts.own is not None and hosts.of_caller(each) is hosts.own) for each in added
         )
 
-    def applied(self, group: Group) -> None:
+    def applied(self, change_set: ChangeSet) -> None:
         """Copy the changes of one revision into the record."""
-        self.record.applied(self.state.store, group, self._now())
+        self.record.applied(self.state.store, change_set, self._now())
         self.changed()
-        self.publisher.applied(group)
+        self.publisher.applied(change_set)
 
     def replaced(self) -> None:
         """Compare everything again after the store was replaced."""

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from discovery.agent import entries
 from discovery.agent.entries import Location
-from discovery.model import Group, InstanceRecord, PortFinding
+from discovery.model import ChangeSet, InstanceRecord, PortFinding
 from discovery.store import Store
 from discovery.traffic import marks
 
@@ -31,12 +31,13 @@ class HostMarks(NamedTuple):
     def _suspects_in_doubt(self, store: Store) -> bool:
         return self.is_stale or self.agent in store.suspect_hosts
 
-    def may_change_with(self, store: Store, group: Group) -> bool:
+    def may_change_with(self, store: Store, change_set: ChangeSet) -> bool:
         """Return whether a revision may have changed the result of :meth:`remarked`."""
         if store.suspects and self._suspects_in_doubt(store):
             return True
-        findings = self.findings
-        return bool(findings and any((each.namespace, each.service, each.name) in findings for each in group.changes))
+        if not self.findings:
+            return False
+        return any((each.namespace, each.service, each.name) in self.findings for each in change_set.changes)
 
     def remarked(self, store: Store, without: Container[Location]) -> list[InstanceRecord]:
         """Return the stored instances that have other marks on this host, with those marks."""

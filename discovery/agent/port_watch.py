@@ -22,7 +22,7 @@ from discovery.checks.accept_queues import AcceptQueues
 from discovery.command import PortState
 from discovery.conditions import Condition
 from discovery.errors import RegistryError
-from discovery.model import Doubt, Group, InstanceRecord, PortFinding
+from discovery.model import ChangeSet, Doubt, InstanceRecord, PortFinding
 from discovery.reserved_keys.agents import stored_settings
 from discovery.system import listeners, netlink
 from discovery.traffic.marks import REASONS, host_of
@@ -89,9 +89,9 @@ class PortWatch:
 
     # Change notifications
 
-    def applied(self, group: Group) -> None:
+    def applied(self, change_set: ChangeSet) -> None:
         """Note the instances of this host that a revision changes."""
-        for change in group.changes:
+        for change in change_set.changes:
             record = change.record
             location = (change.namespace, change.service, change.name)
             is_here = isinstance(record, InstanceRecord) and host_of(record.spec) == self._host.record.agent

@@ -18,7 +18,7 @@ from discovery.agent.view import HostView
 from discovery.checks.results import ConsulCheck
 from discovery.checks.subjects import Declared, Key, consul_key
 from discovery.consul import check_definition
-from discovery.model import Group, Instance, InstanceRecord, PortFinding
+from discovery.model import ChangeSet, Instance, InstanceRecord, PortFinding
 from discovery.reserved_keys.consul_records import CheckRecord
 from discovery.store import Store
 from discovery.traffic import marks
@@ -75,9 +75,9 @@ class Publisher:
         """Whether a change in the store may change what it shows."""
         return bool(self._host.record.unsettled or self._view.edition or self._exited)
 
-    def applied(self, group: Group) -> None:
+    def applied(self, change_set: ChangeSet) -> None:
         """Publish again if a revision may call for that."""
-        if self.is_in_use or self._marks.may_change_with(self._host.store, group):
+        if self.is_in_use or self._marks.may_change_with(self._host.store, change_set):
             self.publish_soon()
 
     def tick(self) -> None:

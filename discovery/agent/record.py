@@ -27,7 +27,7 @@ from discovery.agent.permission import Proof
 from discovery.agent.results import NATIVE
 from discovery.agent.slot import FOREVER, NEVER, Situation, Slot
 from discovery.checks.subjects import Key, consul_key
-from discovery.model import Change, Group, InstanceRecord
+from discovery.model import Change, ChangeSet, InstanceRecord
 from discovery.reserved_keys import agents, consul_names, consul_records, core_keys
 from discovery.reserved_keys.consul_records import LIVENESS, CheckRecord
 from discovery.store import Store
@@ -258,13 +258,13 @@ class HostRecord:
                 if not slot.is_distrusted:  # its lease was alive when the restore came
                     self.put(transitions.renewed(slot, 0, self._lost_s, situation) or slot)
 
-    def applied(self, store: Store, group: Group, now: float) -> None:
+    def applied(self, store: Store, change_set: ChangeSet, now: float) -> None:
         """Copy the changes of one revision. After a restore, ignore them: :meth:`regain_contact` compares all."""
-        if store.history != self.history or group.revision <= self.revision:
+        if store.history != self.history or change_set.revision <= self.revision:
             return
-        self.revision = group.revision
+        self.revision = change_set.revision
         reasons: dict[Name, str] = {}
-        for change in group.changes:
+        for change in change_set.changes:
             if change.name in self._own_keys:
                 self._review_agent(store, now)
             for name in self._affected(store, change):

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from discovery.agent import entries
 from discovery.agent.entries import Entry, Location
 from discovery.mappings import changed_keys
-from discovery.model import Change, Group, Instance, InstanceRecord, KeyRecord
+from discovery.model import Change, ChangeSet, Instance, InstanceRecord, KeyRecord
 from discovery.registry.waiters import ChangeNotifier
 from discovery.reserved_keys import consul_names, consul_records, core_keys
 from discovery.reserved_keys.consul_records import CheckRecord
@@ -256,11 +256,11 @@ class HostView:
         changes = [self.change_at(location) for location, ended in self._former.items() if ended >= revision]
         return [change for change in changes if change.record is None or change.record.mod_revision <= revision]
 
-    def applied(self, group: Group) -> None:
+    def applied(self, change_set: ChangeSet) -> None:
         """Make the next :meth:`show` compare the instances that a revision has changed."""
         self._has_store_changed = True
         if self._shown:
-            self._outdated.update(self._shown.keys() & map(_subject, group.changes))
+            self._outdated.update(self._shown.keys() & map(_subject, change_set.changes))
 
     def replaced(self) -> None:
         """Let go of a store that was replaced, and make the next :meth:`show` compare all instances."""
