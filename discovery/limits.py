@@ -2,7 +2,7 @@
 
 ``docs/reference/limits.md`` describes those that a user can act on, and every other one has a comment here. A bound
 that concerns a single module may be a constant of that module. The names are exported and stay as they are.
-docs/reference/glossary.md defines the terms brake, edge, feed and history.
+docs/how-it-works.md defines the term edge, and docs/reference/glossary.md the terms brake, feed and history.
 """
 
 from __future__ import annotations
