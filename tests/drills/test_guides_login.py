@@ -47,7 +47,7 @@ def read(host, token):
 
 
 def follow_example(folder):
-    _, add, listing = GUIDE.steps("Example")  # the first step gets the keys from Kubernetes
+    _, add, listing = GUIDE.steps("Trust an issuer")  # the first step gets the keys from Kubernetes
     (folder / "jwks.json").write_text(SIGNER.jwks)
     with contextlib.chdir(folder):
         run_cli(*shlex.split(add.command)[1:])

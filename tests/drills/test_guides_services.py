@@ -197,12 +197,12 @@ def test_python_guide(operator: Operator) -> None:
 def test_profiles_guide(tmp_path: Path) -> None:
     with operating(tmp_path, "laptop", nodes=3, others=["laptop"]) as operator:
         operator.replacements["/home/alice"] = str(operator.path(""))
-        *_, status = operator.follow(Page("guides/profiles.md"), "Example")
+        *_, status = operator.follow(Page("guides/profiles.md"), "Log in from a laptop")
         assert "healthy" in status
 
 
 def test_audit_guide(operator: Operator) -> None:
-    listing, search = Page("guides/audit.md").steps("Example")
+    listing, search = Page("guides/audit.md").steps("Find out who changed something")
     operator.run("discovery tokens create web --allow register:default/web")
     [title, *records] = operator.run(listing.command).splitlines()
     assert title.split() == listing.output[0].split()

@@ -97,7 +97,7 @@ def test_cname_loop_through_coredns_ends(k1: Host) -> None:
 
 
 def test_pod_registers_only_its_own_service_with_its_projected_token(k1: Host) -> None:
-    trust = code_blocks(LOGIN_GUIDE, "Example")[0].replace("--audience", f"--ttl {LIFETIME_S} --audience")
+    trust = code_blocks(LOGIN_GUIDE, "Trust an issuer")[0].replace("--audience", f"--ttl {LIFETIME_S} --audience")
     k1.output(f"{OPERATOR_COMMAND}\n{trust}")
     manifest = code_blocks(LOGIN_GUIDE, "Kubernetes", "yaml")[0].replace("image: discovery", f"image: {IMAGE}")
     manifest = re.sub(r".*ca\.pem.*\n", "", manifest).replace("https://", "http://")
