@@ -19,7 +19,7 @@ from harness.waiting import eventually
 pytestmark = [pytest.mark.system, pytest.mark.long, pytest.mark.timeout(900)]
 
 DIRECTORY = f"{EXAMPLE}/multi-host"
-GUIDE = image.ROOT / "docs/guides/compose.md"
+GUIDE = image.ROOT / "docs/deploy/docker.md"
 TIMEOUT_S = 120
 
 

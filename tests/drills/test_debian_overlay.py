@@ -43,7 +43,7 @@ def cluster(tmp_path_factory):
     with debian_hosts(tmp_path_factory.mktemp("overlay"), list(LAYERS), LAYERS) as hosts:
         for host in hosts:
             host.install()
-        set_up(hosts, code_blocks(GUIDE, "Example")[0])
+        set_up(hosts, code_blocks(GUIDE, "Call a container on another host")[0])
         yield hosts
 
 
@@ -88,7 +88,7 @@ def wait_for_problem(hosts, pattern):
 
 def test_example_of_the_guide(hosts):
     node, edge = hosts
-    _, serve, request = code_blocks(GUIDE, "Example")
+    _, serve, request = code_blocks(GUIDE, "Call a container on another host")
     for host in hosts:
         host.import_busybox(host.engine)
 
@@ -511,7 +511,7 @@ def test_host_adopts_the_container_network_and_goes_back(hosts):
 
 def test_example_of_the_readme(tmp_path):
     init, _ = code_blocks("../README.md", "A Compose project on two hosts")
-    _, serve, request = code_blocks("guides/overlay.md", "Example")
+    _, serve, request = code_blocks("guides/overlay.md", "Call a container on another host")
     with debian_hosts(tmp_path, ["first", "second"], [ENGINES]) as hosts:
         first, second = hosts
         site = Site("docker", hosts)

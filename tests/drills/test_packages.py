@@ -444,7 +444,7 @@ class TestInstalledPackage:
         assert sorted(line for line in passed if not line.startswith("DISCOVERY_")) == given
 
     def test_oci_hook_registers_a_container(self, host: Host) -> None:
-        hooks = json.loads(code_blocks("guides/hooks.md", "Example", "json")[0])["hooks"]
+        hooks = json.loads(code_blocks("guides/hooks.md", "Register a bundle", "json")[0])["hooks"]
         container = "systemd-run --unit box --property PrivateNetwork=yes sleep 100000"
         host.output(container)
         annotations = {"discovery.service": "box", "discovery.address": ADDRESS}

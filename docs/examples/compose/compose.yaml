@@ -1,4 +1,4 @@
-# A Compose project whose containers find each other through discovery. See docs/guides/compose.md.
+# A Compose project whose containers find each other through discovery. See docs/deploy/docker.md.
 #
 #     docker compose up
 #

@@ -38,3 +38,13 @@ def test_guide_has_a_test_on_a_secured_cluster(page: str) -> None:
 def test_every_section_with_commands_is_followed(page: str) -> None:
     titles = [title for title, blocks in Page(page).sections if any(block.steps() for block in blocks)]
     assert [title for title in titles if f'"{title}"' not in readers_of(page)] == []
+
+
+def test_compose_guide_starts_with_the_example_of_the_readme() -> None:
+    """``tests/drills/test_debian_projects.py`` runs only the README's copy."""
+    readme, guide = (ROOT / "README.md").read_text(), (DOCS / "guides/compose.md").read_text()
+    [file] = re.findall(r"^```yaml\nname: shop\n.*?^```$", readme, re.M | re.S)
+    commands = re.findall(r"^(docker compose .*?) +#", readme, re.M)
+    assert file in guide
+    assert commands
+    assert [command for command in commands if f"$ {command}\n" not in guide] == []

@@ -1,5 +1,5 @@
 # Additions to compose.yaml for a cluster with HTTPS and tokens, such as one that `discovery init` created.
-# docs/guides/compose.md shows how to create the three files.
+# docs/deploy/docker.md shows how to create the three files.
 #
 #     docker compose --file compose.yaml --file compose.secure.yaml up
 services:

@@ -1,4 +1,4 @@
-# The same project on several hosts, with one edge on each. It needs a running cluster. See docs/guides/compose.md.
+# The same project on several hosts, with one edge on each. It needs a running cluster. See docs/deploy/docker.md.
 # On each host, add these lines to .env with that host's values, and run `docker compose up`:
 #
 #     HOST_NAME=worker-1

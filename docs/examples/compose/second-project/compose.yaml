@@ -1,5 +1,5 @@
 # Another project on the same host, which uses the name server and the agent of ../compose.yaml. Start that one first.
-# Its service `web` is web.billing, and the other project's is web.shop. See docs/guides/compose.md.
+# Its service `web` is web.billing, and the other project's is web.shop. See docs/deploy/docker.md.
 services:
   web:
     image: busybox:1.37
