@@ -25,7 +25,7 @@ def test_forwarding_guide(operator: Operator) -> None:
         upstream(answering("wiki.corp.example. 60 A 10.9.0.1"), "10.1.0.1", 53),
         upstream(answering("www.outside.org. 60 A 10.9.0.2"), "10.1.0.2", 53),
     ):
-        *_, answer = operator.follow(Page("guides/dns-forwarding.md"), "Example")
+        *_, answer = operator.follow(Page("guides/dns-forwarding.md"), "Turn on forwarding")
         assert answer == "10.9.0.1"
         operator.resolves("www.outside.org", "10.9.0.2")
 
@@ -33,10 +33,10 @@ def test_forwarding_guide(operator: Operator) -> None:
 def test_names_guide(operator: Operator) -> None:
     page = Page("guides/names.md")
     if operator.is_edge:
-        operator.write(CONFIG, page.blocks("Example", "toml")[0].text, "n1")
+        operator.write(CONFIG, page.blocks("Give a service another name", "toml")[0].text, "n1")
         operator.run("systemctl reload discovery", "n1")
     operator.write("/etc/hosts", "127.0.0.1 localhost\n10.9.0.9 printer.lan\n")
-    *_, answer = operator.follow(page, "Example")
+    *_, answer = operator.follow(page, "Give a service another name")
     assert answer == operator.localize("10.0.0.7")
     operator.resolves("printer.lan", "10.9.0.9")
 
@@ -46,13 +46,14 @@ def test_secondary_servers_guide(tmp_path: Path, require_tool) -> None:
     page = Page("guides/dns-servers.md")
     with operating(tmp_path, "n1") as operator:
         operator.replacements["tsig-keygen"] = require_tool("tsig-keygen", "bind9")
-        operator.follow(page, "Example")
-        operator.expect(page.steps("Example")[-1].command, "…SOA…discovery.system.svc.cluster.local…XFR size…")
+        operator.follow(page, "Allow zone transfers")
+        transfer = page.steps("Allow zone transfers")[-1].command
+        operator.expect(transfer, "…SOA…discovery.system.svc.cluster.local…XFR size…")
 
-        [options] = page.blocks("Options", "toml")
+        [options] = page.blocks("Set up a secondary", "toml")
         operator.write(CONFIG, options.text)
         operator.run("systemctl restart discovery")
-        operator.expect(page.steps("Example")[-1].command, "…XFR size…")
+        operator.expect(transfer, "…XFR size…")
 
 
 def test_dynamic_updates_guide(tmp_path: Path, require_tool) -> None:
@@ -60,12 +61,17 @@ def test_dynamic_updates_guide(tmp_path: Path, require_tool) -> None:
     page = Page("guides/dns-updates.md")
     with operating(tmp_path, "n1") as operator:
         operator.replacements["tsig-keygen"] = require_tool("tsig-keygen", "bind9")
-        operator.follow(page, "Example")
-        [update] = page.steps("Register an instance")
+        operator.follow(page, "Allow updates")
+        update, listing = page.steps("Register an instance")
         operator.expect(f"{update.command}\necho exit $?", "exit 0")  # repeats until the reload has finished
+        operator.step(listing)
         operator.resolves(
             "_http._tcp.web.default.svc.cluster.local SRV", "0 1 8080 web-0.web.default.svc.cluster.local."
         )
+
+
+def test_clients_guide_shows_each_kind_of_name(operator: Operator) -> None:
+    operator.follow(Page("guides/clients.md"), "Look up a service")
 
 
 def test_clients_guide(host: str, tmp_path: Path, require_tool) -> None:
@@ -73,7 +79,7 @@ def test_clients_guide(host: str, tmp_path: Path, require_tool) -> None:
     with operating(tmp_path, host, init="--dns-port 53") as operator:
         operator.run("discovery register web --address 10.9.0.7 --port metrics=9100 --ttl none")
         operator.run("discovery register web --namespace shop --address 10.9.0.8 --ttl none")
-        [resolver] = page.blocks("Example")
+        [resolver] = page.blocks("Set up a resolver")
         operator.write("/etc/resolv.conf", resolver.text)
         operator.expect("getent hosts web", "10.9.0.7 …")
         operator.expect("getent hosts web.shop", "10.9.0.8 …")

@@ -157,9 +157,10 @@ def test_run_guide(operator: Operator) -> None:
 def test_python_guide(operator: Operator) -> None:
     page = Page("guides/python.md")
     operator.run("discovery register db --address 10.9.0.7 --port sql=5432 --tag primary --ttl none")
-    for name, program in zip(("provider.py", "caller.py"), page.blocks("Example", "python"), strict=True):
+    programs = page.blocks("Register and call a service", "python")
+    for name, program in zip(("provider.py", "caller.py"), programs, strict=True):
         operator.write(name, program.text)
-    token, first, second, call = page.steps("Example")
+    token, first, second, call = page.steps("Register and call a service")
     operator.step(token)
     operator.run(f"{first.command} first=$!")
     operator.run(second.command)

@@ -38,7 +38,7 @@ from harness.waiting import eventually
 ROOT = Path(__file__).parents[2]
 TIMEOUT_S = 100
 CLIENT = "discovery-registry-client"
-GUIDE = Page("guides/python.md")
+PROVIDER, CALLER = Page("guides/python.md").blocks("Register and call a service", "python")
 REFERENCE = Page("reference/python.md")
 REQUESTS = "requests certifi charset_normalizer idna urllib3"
 HTTPX = "httpx anyio certifi h11 httpcore idna typing_extensions.py"
@@ -318,7 +318,7 @@ def test_client_without_extras_can_be_imported_whole_and_documented(installed_cl
 @contextlib.contextmanager
 def providing(environment: Path, folder: Path, variables: dict[str, str]) -> Iterator[subprocess.Popen[bytes]]:
     """Run the guide's provider, and wait until it has registered."""
-    command = [environment / "bin/python", "-c", GUIDE.blocks("Example", "python")[0].text]
+    command = [environment / "bin/python", "-c", PROVIDER.text]
     with Client() as client, client.watch("orders") as orders:
         before = {instance.id for instance in client.instances("orders")}
         with subprocess.Popen(command, cwd=folder, env=variables) as provider:
@@ -342,7 +342,7 @@ def test_first_example_runs_with_the_client_wheel_and_requests(
     role: str, installed_client: Path, secured: SecuredCluster, tmp_path: Path
 ) -> None:
     variables = application(getattr(secured, role), tmp_path, "register:default/orders", "read:default/orders")
-    caller, libraries = GUIDE.blocks("Example", "python")[1].text, lend(tmp_path / "libraries", REQUESTS)
+    caller, libraries = CALLER.text, lend(tmp_path / "libraries", REQUESTS)
     with providing(installed_client, tmp_path, variables):
         output = run(installed_client / "bin/python", "-c", caller, folder=tmp_path, PYTHONPATH=libraries, **variables)
     assert output.startswith("hello from port")
