@@ -155,7 +155,7 @@ groups:
         annotations:
           summary: "A token uses {{ $value | humanizePercentage }} of its share of {{ $labels.resource }}"
           action: Run `discovery status` as an operator to see which token. Remove its data, or give its clients separate tokens.
-          page: docs/reference/limits.md#monitoring
+          page: docs/reference/limits.md#a-tokens-share
 
       # Registrations
 

@@ -688,7 +688,7 @@ def _check_quotas(facts: ClusterFacts) -> Iterator[Finding]:
         action = (
             "reduce the rate of writes" if resource.startswith("idempotency") else "remove what is no longer needed"
         )
-        remedy = f"{action}; writes that exceed the quota fail (docs/reference/limits.md)"
+        remedy = f"{action}; writes that exceed the quota fail (docs/reference/limits.md#quotas)"
         used = quota["used"]
         limit = quota["limit"]
         if (percent := 100 * used // limit) >= QUOTA_PERCENT_ADVICE:

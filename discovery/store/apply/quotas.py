@@ -1,4 +1,4 @@
-"""Quotas: the limits of the whole state, and each token's share of them (docs/reference/limits.md).
+"""Quotas: the limits of the whole state, and each token's share of them (docs/reference/limits.md#quotas).
 
 A command is checked once, before its first change, on its net growth. A resource that does not grow is not checked, so
 deletions and status changes succeed even when the state is above a limit.
@@ -147,7 +147,7 @@ class Growth:
             return None
         text = (
             f"quota exceeded: token {owner} would hold {owned + amount} {description}, and its share is {allowed}: "
-            "remove some first (docs/reference/limits.md)"
+            "remove some first (docs/reference/limits.md#quotas)"
         )
         return Failure("overloaded", text, description)
 
