@@ -33,7 +33,7 @@ def wait_until_deregistered(operator: Operator) -> None:
 def test_service_files_guide(operator: Operator) -> None:
     page, address = Page("guides/service-files.md"), operator.host.address
     serve_http(operator)
-    operator.follow(page, "Example")
+    operator.follow(page, "Register a service from a file")
     operator.resolves(f"v2._tag.{WEB}", address)
 
     operator.run("systemctl restart discovery")
@@ -42,7 +42,7 @@ def test_service_files_guide(operator: Operator) -> None:
     wait_until_deregistered(operator)
 
     operator.replacements["TOKEN"] = operator.run("discovery tokens create hcl --allow register:default/web")
-    [definition] = page.blocks("Consul's files", "hcl")
+    [definition] = page.blocks("Keep Consul's files", "hcl")
     operator.write(f"{SERVICES}/web.hcl", definition.text)
     operator.resolves(WEB, address)
 
@@ -52,7 +52,7 @@ def test_service_files_guide(operator: Operator) -> None:
 
 def test_service_of_an_invalid_file_stays_across_a_restart(operator: Operator) -> None:
     serve_http(operator)
-    operator.follow(Page("guides/service-files.md"), "Example")
+    operator.follow(Page("guides/service-files.md"), "Register a service from a file")
     operator.resolves(WEB, operator.host.address)
 
     operator.run(f"echo '= =' >> {SERVICES}/web.toml; systemctl restart discovery")
@@ -67,14 +67,14 @@ def test_service_of_an_invalid_file_stays_across_a_restart(operator: Operator) -
 
 def test_commands_guide(operator: Operator) -> None:
     serve_http(operator)
-    _, listed, srv, events, _ = operator.follow(COMMANDS, "Example")
+    _, listed, srv, events, _ = operator.follow(COMMANDS, "Register an instance")
     assert operator.host.address in listed
     assert "8080" in srv
     assert "registered" in events
 
     operator.run("discovery register web --id web-0 --address 10.0.0.7 --tag v1 --ttl none")
-    assert "v1" in operator.follow(COMMANDS, "Find out why a service is down")[0]
-    *_, shown = operator.follow(COMMANDS, "Drain and maintenance", "Service settings")
+    assert "v1" in operator.follow(COMMANDS, "Find instances")[1]
+    *_, shown = operator.follow(COMMANDS, "Drain and maintenance", "Change a service's settings")
     assert "v1=90" in shown
     operator.resolves(WEB, "10.0.0.7")
 
@@ -84,7 +84,7 @@ def test_commands_guide(operator: Operator) -> None:
     operator.follow(Page("integrations/consul/guide.md"), "Example", "Connect an application")
     operator.run("export CONSUL_HTTP_TOKEN=$(discovery tokens create keys --allow 'register:key:consul/kv/*')")
     operator.run("consul kv put shape round")
-    operator.follow(COMMANDS, "Keys")
+    operator.follow(COMMANDS, "Store keys")
     assert operator.run("consul kv get config/color") == "green"
     operator.run("discovery kv put config/color blue")
     operator.follow(COMMANDS, "Export and import keys")
@@ -119,7 +119,7 @@ def test_checks_guide(operator: Operator) -> None:
     operator.replacements["10.0.0.7"] = address = operator.host.address
     serve_http(operator)
     operator.follow(COMMANDS, "Other HTTP clients")
-    operator.follow(Page("guides/checks.md"), "Example")
+    operator.follow(Page("guides/checks.md"), "Add a check")
     operator.resolves(WEB, address)
     operator.resolves("api.service.consul", address)
 
@@ -146,7 +146,7 @@ def test_agents_guide(host: str, tmp_path: Path) -> None:
 
 
 def test_run_guide(operator: Operator) -> None:
-    token, run = Page("guides/run.md").steps("Example")
+    token, run = Page("guides/run.md").steps("Run a server")
     operator.step(token)
     operator.run(f"{run.command} &")
     operator.resolves(WEB, operator.host.address)
@@ -216,22 +216,31 @@ def test_audit_guide(operator: Operator) -> None:
 
 def test_explain_guide(operator: Operator) -> None:
     address = operator.host.address
-    operator.replacements |= {"10.0.0.1": address, "10.0.0.1   http": f"{address}  http"}  # it is one digit longer
+    operator.replacements["10.0.0.1"] = address
     if operator.is_edge:
         operator.replacements["https://127.0.0.1"] = "http://127.0.0.1"
     operator.run("discovery register web --id web-0 --port http=8080 --check-http /healthz --check-interval 1s")
-    operator.follow(Page("guides/explain.md"), "Example")
+    operator.follow(Page("guides/explain.md"), "Find out why a name does not resolve")
+
+
+def test_traffic_page(operator: Operator) -> None:
+    operator.replacements["10.0.0."] = "10.0.0."  # longer addresses would move the columns, and nothing calls these
+    operator.run("discovery register web --id web-0 --address 10.0.0.7 --port http=8080 --ttl none")
+    operator.run("discovery register web --id web-1 --address 10.0.0.8 --port http=8080 --ttl none")
+    operator.run("discovery drain web web-1")
+    operator.follow(Page("traffic.md"), "Ask why an instance gets no traffic")
+    operator.resolves(WEB, "10.0.0.7", "10.0.0.8")
 
 
 def test_traffic_guide(operator: Operator) -> None:
     page = Page("guides/traffic.md")
-    *_, explanation = operator.follow(page, "Example")
-    assert "90" in explanation
+    operator.follow(page, "Send some traffic to a canary")
+    assert "90% as v1" in operator.run("discovery explain web")
 
-    operator.follow(page, "Standbys")
+    operator.follow(page, "Keep a standby")
     operator.resolves("db.default.svc.cluster.local", "10.0.0.7")
 
-    operator.follow(page, "Locality", "Failover")
+    operator.follow(page, "Prefer nearby instances", "Fail over to another site")
     operator.expect("discovery instances web --json", '…"eu-west/a"…')
     service = json.loads(operator.run("discovery service show web --json"))
     assert service["prefer"] == ["host", "zone", "region"]
