@@ -37,10 +37,15 @@ def command_for(noun: str, verb: str) -> str:
     return commands[_VERBS[verb]] if commands and verb in _VERBS else ""
 
 
+def is_reading_verb(word: str) -> bool:
+    """Return whether a word asks to list or to get objects."""
+    return word in _VERBS and _VERBS[word] != _VERBS["delete"]
+
+
 def expand(words: Sequence[str], *, is_terminal: bool) -> list[str]:
     """Replace a leading noun and verb, in either order, with the command that they stand for.
 
-    In a script, the last word of ``instances list`` remains the name of a service.
+    In a script, the last word of ``instances list`` may be the name of a service, so the command decides that.
     """
     first, second, third, *_ = *words, "", "", ""
     if first in _TAKE_A_NAME and not is_terminal and third[:1] in ("", "-"):

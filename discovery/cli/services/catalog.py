@@ -12,7 +12,7 @@ from typing import Any, Final
 import click
 
 from discovery import limits
-from discovery.cli.common import options, output, targets
+from discovery.cli.common import aliases, options, output, targets
 from discovery.cli.common.command import Command, is_given
 from discovery.cli.services import listing
 from discovery.client import http
@@ -35,6 +35,13 @@ def _parse_site(ctx: click.Context, param: click.Parameter, value: str | None) -
 _site: Final = click.option(
     "--site", metavar="SITE", callback=_parse_site, help="List what is mirrored from this site (NAMESPACE@SITE)"
 )
+
+
+def _is_verb(client: http.Client, word: str, namespace: str | None) -> bool:
+    """Return whether the argument SERVICE is a verb, as in ``instances list``, because no service has that name."""
+    if not aliases.is_reading_verb(word):
+        return False
+    return client.get(targets.service(word, namespace).path()).status == HTTPStatus.NOT_FOUND
 
 
 def _at_site(client: http.Client, namespace: str, site: str) -> str:
@@ -186,7 +193,7 @@ def instances(
     if status in ("warning", "critical", "drained"):
         narrowing["impaired"] = "true"
     target = None
-    if service:
+    if service and not _is_verb(client, service, namespace):
         target, instance_id = targets.instance_or_service(service, instance_id, namespace)
         target = target._replace(namespace=_at_site(client, target.namespace, site))
         if instance_id:
@@ -213,9 +220,7 @@ def instances(
         return
     listing.add_reasons(client, body["instances"])
     click.echo(_instance_table(_with_origins(client, body["instances"])))
-    if service in ("list", "ls") and not body["instances"]:
-        output.hint(f"{service} was taken for a service; to list all instances, run `discovery instances`")
-    elif target and not body["instances"]:
+    if target and not body["instances"]:
         listing.hint_if_unknown(client, target)
     elif is_given("namespace") and not body["instances"]:
         others = listing.environment_hint(client, namespace) or "`discovery namespaces` lists the others"
@@ -424,6 +429,10 @@ def events(
     revision, start = since
     query = {"namespace": namespace, "service": service, "since": revision}
     body = options.read_narrowed(client, http.path("events"), {"marks": "true"}, **query)
+    # A service of that name may be gone, or in another namespace. Its events show that.
+    if target and not body["events"] and _is_verb(client, target, namespace):
+        query["service"] = None
+        body = options.read_narrowed(client, http.path("events"), {"marks": "true"}, **query)
     selected = [
         event
         for event in body["events"]

@@ -200,5 +200,19 @@ def test_script_can_still_list_a_service_named_list(cli, server) -> None:
 
     cli("instances", "list", "--json")
 
-    [request] = server.requests
-    assert request.path.startswith("/api/v1/namespaces/default/services/list/instances?")
+    assert server.requests[-1].path.startswith("/api/v1/namespaces/default/services/list/instances?")
+
+
+@pytest.mark.parametrize("verb", ["list", "ls", "get", "show"])
+@pytest.mark.parametrize("noun", ["instances", "events"])
+def test_verb_in_a_pipe_lists_everything_if_no_service_has_its_name(cli, server, noun, verb):
+    everything = (200, {"instances": [], "events": []})
+    server.respond_with(everything)
+    cli(noun, "--json")
+    expected = server.requests[-1].path
+    no_events = [everything] if noun == "events" else []
+    server.respond_with(*no_events, (404, {"detail": "no such service"}), everything)
+
+    assert cli(noun, verb, "--json").exit_code == 0
+
+    assert server.requests[-1].path == expected
