@@ -84,7 +84,7 @@ COMMANDS: Final = {
         "kv": ("services.kv:kv", "Read and write the key-value store."),
     },
     "Containers": {
-        "agent": ("daemon.agent:agent", "Register Docker and Podman containers by their labels."),
+        "track": ("daemon.track:track", "Register Docker and Podman containers by their labels."),
         "overlay": ("daemon.overlay:overlay", "Let containers on different hosts call each other."),
         "oci-hook": ("attend:hook", "Report a container from an OCI runtime hook."),
         "attend": ("attend:attend", "Run the attendant for OCI hooks and the CNI plugin."),
@@ -116,6 +116,7 @@ COMMANDS: Final = {
         "health": ("daemon.health:health", "Check that the node on this host is alive."),
     },
     "Other": {
+        "agent": ("daemon.track:agent", "Run `track` under its earlier name."),
         "completion": ("admin.about:completion", "Print the completion script for a shell."),
         "manual": ("admin.manual:manual", "Print the man page or a reference in Markdown."),
         "version": ("admin.about:version", "Show the version of this program."),
@@ -124,7 +125,7 @@ COMMANDS: Final = {
 }
 # The other commands only send requests or read files, and also work on other Unix systems.
 LINUX_COMMANDS: Final = frozenset(
-    (*COMMANDS["Setup"], *COMMANDS["Daemon"], "dev", "run", "agent", "oci-hook", "attend", "recover", "drill")
+    (*COMMANDS["Setup"], *COMMANDS["Daemon"], "dev", "run", "track", "agent", "oci-hook", "attend", "recover", "drill")
 )
 
 _LOCATIONS: Final = {name: place for section in COMMANDS.values() for name, (place, _) in section.items()}

@@ -298,7 +298,7 @@ def test_failing_deregistration_gives_up_when_lease_expires(records: RecordDirec
 @pytest.mark.parametrize(
     ("labels", "reason"),
     [
-        ({"discovery.address": "published"}, "is only supported by `discovery agent`"),
+        ({"discovery.address": "published"}, "is only supported by `discovery track`"),
         ({"discovery.address": "host"}, "set discovery.address"),
         ({}, "no address yet"),
     ],

@@ -141,11 +141,11 @@ def test_systemd_page_override_matches_agent_unit() -> None:
 
 
 def test_agent_unit_accepts_documented_options() -> None:
-    from discovery.cli.daemon.agent import agent
+    from discovery.cli.daemon.track import track
 
-    line = re.search(r"^ExecStart=\S+ agent (.*)$", (ROOT / "deploy/systemd/discovery-agent.service").read_text(), re.M)
+    line = re.search(r"^ExecStart=\S+ track (.*)$", (ROOT / "deploy/systemd/discovery-agent.service").read_text(), re.M)
     options = re.search(r"^AGENT_OPTIONS=(.*)$", SYSTEMD_PAGE, re.M)
     assert line
     assert options
-    context: click.Context = agent.make_context("agent", shlex.split(line[1].replace("$AGENT_OPTIONS", options[1])))
+    context: click.Context = track.make_context("track", shlex.split(line[1].replace("$AGENT_OPTIONS", options[1])))
     assert "10.0.0.9" in map(str, context.params.values())

@@ -210,7 +210,7 @@ class TrackedContainer:
     def _find_addresses(self, spec: labels.ServiceSpec) -> tuple[list[str], str]:
         """Return the addresses to register, and the reason to report if there are none."""
         if spec.address_mode == labels.PUBLISHED:
-            return [], "discovery.address=published is only supported by `discovery agent`"
+            return [], "discovery.address=published is only supported by `discovery track`"
         explicit = list(spec.addresses) or ([] if spec.address_mode else list(self.record.addresses))
         if explicit:
             return explicit, ""

@@ -1,4 +1,4 @@
-"""The container tracker's settings, shared by ``discovery agent`` and the node's supervisor. No I/O."""
+"""The container tracker's settings, shared by ``discovery track`` and the node's supervisor. No I/O."""
 
 from __future__ import annotations
 

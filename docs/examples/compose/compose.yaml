@@ -38,7 +38,7 @@ services:
   agent:
     <<: *daemon
     command: >-
-      agent --engine unix:///var/run/docker.sock --server http://172.28.54.2:8500
+      track --engine unix:///var/run/docker.sock --server http://172.28.54.2:8500
       --compose --network discovery-apps --ttl 1m --listen 127.0.0.1:8501
     # Access to this socket gives control of the host. Root owns it, so user 0 needs no capability and no group id.
     volumes: ["/var/run/docker.sock:/var/run/docker.sock"]

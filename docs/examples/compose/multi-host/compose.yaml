@@ -38,7 +38,7 @@ services:
   agent:
     <<: *daemon
     command: >-
-      agent --engine unix:///var/run/docker.sock --host ${HOST_NAME} --host-address ${HOST_ADDRESS}
+      track --engine unix:///var/run/docker.sock --host ${HOST_NAME} --host-address ${HOST_ADDRESS}
       --compose --ttl 30s --listen 127.0.0.1:8501
     environment: { DISCOVERY_SERVER: "${NODES}" }
     # Access to this socket gives control of the host. Root owns it, so user 0 needs no capability and no group id.

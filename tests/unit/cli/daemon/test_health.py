@@ -104,6 +104,7 @@ def check_container() -> tuple[int, str]:
         ("python3 -m discovery agent --listen=:80 --listen=:81", "http://127.0.0.1:81: 200 /healthz"),
         ("docker-init -- discovery sync kubernetes --listen [::]:81", "http://[::1]:81: 200 /healthz"),
         ("discovery --server serve --timeout=5 agent --listen localhost:81", "http://127.0.0.1:81: 200 /healthz"),
+        ("discovery track --listen :81", "http://127.0.0.1:81: 200 /healthz"),
         ("discovery agent --engine unix:///run/docker.sock", "discovery agent: running"),
         ("discovery sync kubernetes --listen 127.0.0.1:0", "discovery sync: running"),
         ("discovery run agent -- server --listen :81", "discovery run: running"),

@@ -152,6 +152,7 @@ def test_long_names_stay_distinct() -> None:
     [
         ({"Entrypoint": ["discovery"], "Cmd": ["serve"]}, True),
         ({"Cmd": ["sh", "-c", "exec /opt/discovery/bin/discovery agent --compose"]}, True),
+        ({"Cmd": ["sh", "-c", "exec /opt/discovery/bin/discovery track --compose"]}, True),
         ({"Entrypoint": "discovery", "Cmd": ["edge"]}, True),
         ({"Cmd": ["my-discovery", "serve"]}, False),
         ({"Cmd": ["discovery", "run", "--", "app"]}, False),

@@ -13,7 +13,7 @@ import aiohttp
 import pytest
 from click.testing import CliRunner
 
-from discovery.cli.daemon.agent import default_host
+from discovery.cli.daemon.track import default_host
 from discovery.cli.root import group
 from discovery.containers.model.settings import TrackerSettings
 from discovery.containers.model.settings_rules import validate_settings
@@ -151,7 +151,7 @@ def test_invalid_option_is_a_usage_error(options: list[str], expected: str) -> N
 def test_options_become_settings_and_token_stays_in_its_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     token, captured = tmp_path / "token", list[TrackerSettings]()
     token.write_text("web.secret")
-    monkeypatch.setattr("discovery.cli.daemon.agent.log.setup", lambda *_, **__: None)
+    monkeypatch.setattr("discovery.cli.daemon.track.log.setup", lambda *_, **__: None)
     monkeypatch.setattr("discovery.containers.tracker.main.run", lambda settings, ready: captured.append(settings))
     arguments = ["--engine", "unix:///d", "--host", "h", "--token-file", str(token), "--log-format", "json"]
     result = CliRunner().invoke(group, ["agent", *arguments, "--log-level", "error"])
@@ -164,7 +164,7 @@ def test_options_become_settings_and_token_stays_in_its_file(tmp_path: Path, mon
 @pytest.mark.parametrize("flag", ["compose", "registrator", "registrator_internal", "registrator_strict"])
 def test_source_option_is_off_by_default_and_becomes_a_setting(flag: str, monkeypatch: pytest.MonkeyPatch) -> None:
     captured = list[TrackerSettings]()
-    monkeypatch.setattr("discovery.cli.daemon.agent.log.setup", lambda *_, **__: None)
+    monkeypatch.setattr("discovery.cli.daemon.track.log.setup", lambda *_, **__: None)
     monkeypatch.setattr("discovery.containers.tracker.main.run", lambda settings, ready: captured.append(settings))
     for options in ([], [f"--{flag.replace('_', '-')}"]):
         assert CliRunner().invoke(group, ["agent", "--engine", "tcp://[::1]:2375/", *options]).exit_code == 0
@@ -183,8 +183,8 @@ def test_default_host_distinguishes_machines_with_same_hostname(
     names = []
     for machine in ("a", "b"):
         (tmp_path / machine).write_text(machine)
-        monkeypatch.setattr("discovery.cli.daemon.agent.MACHINE_ID", tmp_path / machine)
+        monkeypatch.setattr("discovery.cli.daemon.track.MACHINE_ID", tmp_path / machine)
         names.append(default_host())
-    monkeypatch.setattr("discovery.cli.daemon.agent.MACHINE_ID", tmp_path / "none")
+    monkeypatch.setattr("discovery.cli.daemon.track.MACHINE_ID", tmp_path / "none")
     assert len({*names, default_host()}) == 3
     assert all(name.startswith(default_host()) for name in names)

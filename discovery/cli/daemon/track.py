@@ -1,7 +1,8 @@
-"""``discovery agent``: register this host's containers while they are running."""
+"""``discovery track``: register this host's containers while they are running."""
 
 from __future__ import annotations
 
+import copy
 import hashlib
 import socket
 import sys
@@ -45,7 +46,7 @@ def _parse(flag: str, parser: Callable[[str], str], text: str) -> str:
     cls=Command,
     epilog="""\b
 Examples:
-  discovery agent --engine unix:///var/run/docker.sock --host-address 10.0.0.9 \\
+  discovery track --engine unix:///var/run/docker.sock --host-address 10.0.0.9 \\
       --server http://10.0.0.1:8500 --server http://10.0.0.2:8500
   docker run -d --label discovery.service=web --label discovery.port.http=8080 my/web
 
@@ -90,7 +91,7 @@ takes them over, or their leases expire.""",
 @options.log_format
 @options.log_level()
 @options.servers_with_token_file
-def agent(
+def track(
     engines: Sequence[str],
     host: str | None,
     host_address: str,
@@ -135,3 +136,10 @@ def agent(
         click.echo(line)
 
     sys.exit(main.run(settings, ready))
+
+
+# Units and Compose files use this name. It misleads, because an agent is a node or an edge.
+agent = copy.copy(track)
+agent.name = "agent"
+agent.help = "Run `track` under its earlier name."
+agent.epilog = None
