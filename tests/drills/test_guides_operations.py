@@ -76,7 +76,7 @@ def test_maintenance_of_an_edge_and_of_the_leader_fails_no_call(tmp_path: Path) 
             operator.run(f"scp web.token {host}:")
             start_web(operator, host, instance)
         operator.resolves(WEB, *sorted(operator.machines[host].address for host in instances))
-        operator.run(f"{CALLER} > calls.log &")
+        operator.run(f"({CALLER} > calls.log) &")
 
         take_down_and_bring_back(operator, EDGE, "web-0")
         operator.run("discovery leader --to n1")
