@@ -36,7 +36,7 @@ class Site:
     def __init__(self, operator: Operator) -> None:
         self.operator = operator
         name_hosts(list(operator.machines.values()))
-        for step in GUIDE.blocks("Example", "sh")[0].steps():
+        for step in GUIDE.blocks("Connect a Spring application", "sh")[0].steps():
             operator.step(step)
         self._tokens = {"orders": operator.path("orders.token").read_text().strip()}
         self.apps = [self.spring(host, "orders", 8080) for host in HOSTS]
@@ -52,7 +52,8 @@ class Site:
         return self._tokens[service]
 
     def urls(self, host: str, service: str) -> str:
-        [block] = GUIDE.blocks("On an edge" if host == EDGE else "Example", "properties")
+        title = "Connect through an edge" if host == EDGE else "Connect a Spring application"
+        [block] = GUIDE.blocks(title, "properties")
         joined = re.sub(r"\\\n *", "", block.text)
         [urls] = re.findall(r"defaultZone=(.+)", joined)
         return self.operator.localize(urls).replace("${TOKEN}", self.token(service))

@@ -33,8 +33,8 @@ def test_example(tmp_path):
         name_hosts(list(operator.machines.values()))
         operator.path("orders.jar").symlink_to(require_client("eureka-client.jar"))
         operator.run("export SPRING_APPLICATION_NAME=orders")
-        [properties] = GUIDE.blocks("Example", "properties")
-        *steps, query = GUIDE.steps("Example")
+        [properties] = GUIDE.blocks("Connect a Spring application", "properties")
+        *steps, query = GUIDE.steps("Connect a Spring application")
 
         operator.write(properties.file, properties.text)
         for step in steps:

@@ -29,7 +29,7 @@ def operator(tmp_path_factory):
 
 def url_for(operator, service, template):
     """Return a base URL with a token from the command of the guide."""
-    [create] = Page("integrations/eureka/guide.md").steps("Node.js")
+    [create] = Page("integrations/eureka/guide.md").steps("Connect from Node.js")
     operator.run(create.command.replace("cart", service))
     token = operator.path(f"{service}.token").read_text().strip()
     return operator.localize(template).format(token=token)
@@ -61,7 +61,7 @@ def test_node_applications_with_a_placeholder_are_called_from_other_hosts(operat
 @pytest.fixture
 def node_example_in_an_outage():
     """The finished process of the guide's example, whose server answers the right token with 503."""
-    [example] = Page("integrations/eureka/guide.md").blocks("Node.js", "js")
+    [example] = Page("integrations/eureka/guide.md").blocks("Connect from Node.js", "js")
     script = f"""
         const {{ Eureka }} = require({str(require_npm("eureka-js-client"))!r});
         const token = "cart.secret";

@@ -20,7 +20,7 @@ EXAMPLES = ROOT / "docs/examples"
 
 
 def serve_xds(operator: Operator) -> None:
-    [block] = ENVOY.blocks("Example", "toml")
+    [block] = ENVOY.blocks("Start Envoy", "toml")
     operator.write(block.file, block.text)
     operator.run("systemctl restart discovery")
 
@@ -28,7 +28,7 @@ def serve_xds(operator: Operator) -> None:
 @pytest.mark.parametrize("host", ["n1", pytest.param(EDGE, marks=pytest.mark.long)], ids=["node", "edge"])
 def test_envoy_guide(operator: Operator) -> None:
     require_client("envoy")
-    *_, response = operator.follow(ENVOY, "Example")
+    *_, response = operator.follow(ENVOY, "Start Envoy")
     assert "Directory listing" in response
 
     operator.run("kill $!; wait $!; true")
@@ -98,9 +98,9 @@ def test_mesh_call_from_grpc(operator: Operator) -> None:
     operator.run("kill $(jobs -p); wait")
     server = f"{python} {EXAMPLES}/grpc_server.py 127.0.0.1:50051"
     operator.run(f"discovery run api --token-file api.token --mesh --port grpc=50051 -- {server} &")
-    [channel] = MESH.blocks("gRPC", "python")
+    [channel] = MESH.blocks("Call from gRPC", "python")
     call = "print(channel.unary_unary('/example.Web/Who')(b'', timeout=60, wait_for_ready=True).decode())"
     operator.write("web.py", f"import grpc\n{channel.text}{call}\n")
     operator.replacements["./web"] = f"{python} web.py"
-    *_, response = operator.follow(MESH, "gRPC")
+    *_, response = operator.follow(MESH, "Call from gRPC")
     assert json.loads(response)["who"] == "127.0.0.1:50051"

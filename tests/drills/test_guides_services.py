@@ -81,7 +81,7 @@ def test_commands_guide(operator: Operator) -> None:
     require_client("consul")
     *_, namespaces = operator.follow(COMMANDS, "Other HTTP clients")
     assert json.loads(namespaces) == {"namespaces": ["default"]}
-    operator.follow(Page("integrations/consul/guide.md"), "Example", "Connect an application")
+    operator.follow(Page("integrations/consul/guide.md"), "Register a Consul service", "Connect an application")
     operator.run("export CONSUL_HTTP_TOKEN=$(discovery tokens create keys --allow 'register:key:consul/kv/*')")
     operator.run("consul kv put shape round")
     operator.follow(COMMANDS, "Store keys")
@@ -103,7 +103,7 @@ def test_consul_guide(operator: Operator) -> None:
     page = Page("integrations/consul/guide.md")
     require_client("consul")
     operator.follow(COMMANDS, "Other HTTP clients")
-    _, _, passing, answer = operator.follow(page, "Example")
+    _, _, passing, answer = operator.follow(page, "Register a Consul service")
     assert [entry["Service"]["ID"] for entry in json.loads(passing)] == ["web-1"]
     assert answer == operator.localize("10.0.0.7")
 

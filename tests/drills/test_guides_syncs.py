@@ -37,7 +37,7 @@ def test_sync_guide(operator: Operator, etcd: Etcd) -> None:
     operator.replacements["http://10.0.0.5:2379"] = etcd.url
     etcd.write({"/skydns/local/skydns/api/x1": {"host": "10.9.0.7", "port": 8080}})
 
-    *_, dry_run, _, _ = operator.follow(page, "Example")
+    *_, dry_run, _, _ = operator.follow(page, "Start a sync")
     assert dry_run == "register default/api/x1 10.9.0.7 8080 ready"
     operator.resolves("api.default.svc.cluster.local", "10.9.0.7")
     operator.expect("discovery sync status", "…etcd/etcd  current…")
@@ -47,7 +47,7 @@ def test_sync_guide(operator: Operator, etcd: Etcd) -> None:
     operator.run(register)
     eventually(lambda: "withholding mirrored instance" in operator.logs(), 60, "the warning")
     operator.resolves("api.default.svc.cluster.local")
-    operator.follow(page, "Rollback")
+    operator.follow(page, "Roll back a takeover")
     operator.resolves("api.default.svc.cluster.local", "10.9.0.7")
 
     operator.run("kill $!; wait $!")
@@ -63,7 +63,7 @@ def test_etcd_and_zookeeper_guide(operator: Operator, etcd: Etcd, tmp_path: Path
         stack.callback(zookeeper.stop)
         zookeeper.start()
         stack.enter_context(zookeeper.curator("web", 8081, {"z1": "10.9.0.8"}))
-        *_, srv = operator.follow(Page("integrations/etcd-zookeeper/migration.md"), "Example")
+        *_, srv = operator.follow(Page("integrations/etcd-zookeeper/migration.md"), "Try the syncs")
         assert srv == f"0 1 8081 z1.{WEB}."
         operator.resolves(WEB, "10.0.0.7", "10.9.0.8")
 
@@ -72,7 +72,7 @@ def test_consul_sync_guide(operator: Operator, tmp_path: Path) -> None:
     with operator.inside(), running_consul(tmp_path) as consul:
         operator.replacements |= {f"10.0.0.{number}": consul.url for number in (1, 2, 3)}
         consul.call("PUT", "/v1/agent/service/register", {"Name": "web", "Address": "10.9.0.7", "Port": 80})
-        *_, answer = operator.follow(Page("integrations/consul/sync.md"), "Example")
+        *_, answer = operator.follow(Page("integrations/consul/sync.md"), "Mirror Consul's services")
         assert answer == "10.9.0.7"
 
         operator.run("discovery register db --address 10.9.0.8 --port 5432 --ttl none")
@@ -92,7 +92,7 @@ def test_kubernetes_guide(operator: Operator, tmp_path: Path) -> None:
         server.service("cart", "shop", ports=[{"name": "http", "port": 80}])
         server.slice("cart", pod("cart-0", "10.9.0.7"), namespace="shop")
         operator.replacements["web.shop"] = "cart.shop"
-        *_, answer = operator.follow(page, "Example")
+        *_, answer = operator.follow(page, "Import Services")
         assert answer == "10.9.0.7"
         operator.expect("discovery sync status", "…kubernetes/blue…current…")
 
@@ -102,8 +102,8 @@ def test_sites_guide(host: str, tmp_path: Path) -> None:
     with operating(tmp_path, host, others=["east"], init="--datacenter west") as operator:
         operator.run("discovery init --datacenter east", "east")
         operator.replacements["10.1.0.1"] = operator.machines["east"].address
-        operator.follow(Page("integrations/syncs/sites.md"), "Example")
+        operator.follow(Page("integrations/syncs/sites.md"), "Mirror a site", "Fail over to another site")
 
         operator.run("kill $!; wait $!")
-        operator.follow(Page("integrations/syncs/guide.md"), "One source per name")
+        operator.follow(Page("integrations/syncs/guide.md"), "Change the source")
         assert "/source" not in operator.run("discovery kv list sync/")

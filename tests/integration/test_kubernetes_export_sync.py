@@ -204,7 +204,7 @@ def test_copied_and_taken_over_services_stay(export: Export) -> None:
 @pytest.mark.parametrize("addresses", [["10.1.0.1"], ["fd00::1"], ["10.1.0.1", "fd00::1"]], ids="+".join)
 @pytest.mark.parametrize("port", ["http", None])
 def test_guide_replaces_an_exported_service(export: Export, addresses: list[str], port: str | None) -> None:
-    manifest, command = Page("integrations/kubernetes/guide.md").blocks("Ownership")
+    manifest, command = Page("integrations/kubernetes/guide.md").blocks("Move a service into Kubernetes")
     file = export.folder / manifest.file
     file.write_text(manifest.text.replace("shop", export.ns))
     _, *arguments = command.text.replace("shop", export.ns).replace(manifest.file, str(file)).split()
