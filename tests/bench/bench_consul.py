@@ -90,7 +90,7 @@ class Bench:
         self.numbers = itertools.count(1)
         report.table(RATES, "request", "server", "rate", "CPU per request, 3 members", "p50", "p99")
         report.table(OTHER, "measurement", "discovery", "Consul")
-        self._memory("memory, empty")
+        self._memory("memory of one member, empty")
         for cluster in self.all:
             fill(cluster, agent_registration, "known", KNOWN)
 
@@ -161,7 +161,7 @@ class Bench:
         """List all services, each time after a new service was registered."""
         for cluster in self.all:
             fill(cluster, catalog_registration, "many", MANY)
-        self._memory(f"memory, {MANY:,} instances")
+        self._memory(f"memory of one member, {MANY:,} instances")
         self._latency(f"catalog/services, {MANY:,} instances", lambda cluster: list_s(cluster, self.numbers), 1.0)
 
     def _writes(self, title: str, write: Registration, stored: Lookup, clients: int, goal: float | None) -> None:

@@ -80,6 +80,8 @@ GOALS = {  # row: (label, the highest acceptable ratio of CPU time to that of ea
     "random case": ("A, random letter case", {"NSD": 1.0}),
     "NXDOMAIN flood": ("NXDOMAIN, random names", {"NSD": 1.0}),
 }
+WORKER = "one worker"  # the two setups, which the rows of the performance page name
+NODE = "whole node"
 LONE_A, BATCHED_A, BATCHED_NXDOMAIN = "lone A query", "A query, batched", "NXDOMAIN flood, batched"
 COMPARED = {"A": BATCHED_A, "NXDOMAIN flood": BATCHED_NXDOMAIN}  # row: its name in the table of comparisons
 WORKERS_MAX, CHANGES_MAX, HTTP_MAX, TCP_MAX = 1.1, 1.3, 2.0, 3.0
@@ -237,7 +239,8 @@ class Bench:
         dropped = _dropped(self.feed)
         if title in COMPARED and not dropped:
             for peer in self.peers:
-                self._compare_cpu(COMPARED[title], peer.name, ours, results[peer.name], headline=title == "A")
+                name = f"{WORKER}: {COMPARED[title]}"
+                self._compare_cpu(name, peer.name, ours, results[peer.name], headline=title == "A")
         for peer, goal in goals.items():
             if peer in results:
                 self.report.check_goal(
@@ -263,7 +266,7 @@ class Bench:
         ours = results.pop(worker.name)
         self._row(LONE_A, ours, results)
         for peer, theirs in results.items():
-            self._compare_cpu(LONE_A, peer, ours, theirs, headline=True)
+            self._compare_cpu(f"{WORKER}: {LONE_A}", peer, ours, theirs, headline=True)
 
     def _compare_cpu(self, name: str, peer: str, ours: Result, theirs: Result, *, headline: bool) -> None:
         figures = f"{ours.median_us:.1f} us", f"{theirs.median_us:.1f} us"
@@ -303,7 +306,7 @@ class Bench:
         if label == SERVER_COOKIE:  # the resolvers ignore the cookie, so they do another job
             return
         for name, result in others.items():
-            self._compare_cpu(f"{label}, batched", name, ours, result, headline=label == CONTAINER_MIX)
+            self._compare_cpu(f"{WORKER}: {label}, batched", name, ours, result, headline=label == CONTAINER_MIX)
 
     def forwarded_and_cookies(self, title: str) -> None:
         """Compare cached forwarded names and cookies with a plain cache hit, and with the resolvers."""
@@ -376,8 +379,8 @@ class Bench:
         for peer in (dns_coredns.UNCACHED, dns_coredns.CACHED):
             # A ratio would measure the cache's TTL, or else this script's polling and etcd's JSON gateway.
             figures = f"{delay_ms[dns_coredns.OURS]:,.1f} ms", f"{delay_ms[peer]:,.1f} ms"
-            self.report.compare("delay of a change", peer, figures, None)
-        self._compare_costs("memory, 5,000 instances", memory_mib, "{:.0f} MiB")
+            self.report.compare(f"{NODE}: delay of a change", peer, figures, None)
+        self._compare_costs(f"{NODE}: memory, 5,000 instances", memory_mib, "{:.0f} MiB")
         with ExitStack() as stack:
             servers = [stack.enter_context(self._registry(name)).server for name in dns_coredns.REGISTRIES]
             self._registry_rows(LONE_A, "A", LONE, servers)
@@ -413,7 +416,7 @@ class Bench:
             cells = f"{result.median_us:.1f} us", f"{statistics.median(result.rates[1:]):,.0f}/s"
             self.report.row(REGISTRY_CPU, label, name, *cells, NONE if name == dns_coredns.OURS else str(ratio))
             if name != dns_coredns.OURS:
-                self._compare_cpu(label, name, results[dns_coredns.OURS], result, headline=load == "A")
+                self._compare_cpu(f"{NODE}: {label}", name, results[dns_coredns.OURS], result, headline=load == "A")
 
     def _compare_costs(self, name: str, costs: dict[str, float], form: str) -> None:
         """Compare our cost with that of each other server. ``form`` formats a cost."""
@@ -427,7 +430,7 @@ class Bench:
         for name, mib in memory_mib.items():
             self.report.row(MEMORY, f"{name}, {state}", f"{mib:.0f}")
         progress(title, " | ".join(f"{name} {mib:.0f} MiB" for name, mib in memory_mib.items()))
-        self._compare_costs(f"worker memory {state}", memory_mib, "{:.0f} MiB")
+        self._compare_costs(f"{WORKER}: memory {state}", memory_mib, "{:.0f} MiB")
         label = f"worker memory with 100,000 instances, {state}"
         self.report.check_goal(label, Range.of([memory_mib["discovery"]]), goal_mib, " MiB")
 
@@ -493,7 +496,7 @@ class Bench:
         cases = [Case(contender.name, contender.server.port) for contender in self.all]
         rounds_us = self._latencies(f"{title}, {rate / 1000:.0f}k/s", cases, self.loads["mixed"], rate)
         p99_us = {case.name: statistics.median(us) for case, us in zip(cases, rounds_us, strict=True)}
-        self._compare_costs("p99 latency at half load", p99_us, "{:,.0f} us")
+        self._compare_costs(f"{WORKER}: p99 latency at half load", p99_us, "{:,.0f} us")
 
     def tcp(self, title: str) -> None:
         """Compare UDP latency with and without many idle and slow TCP connections."""

@@ -167,7 +167,7 @@ class Bench:
         empty_mib = [cluster.memory_mib() for cluster in self.all]
         for cluster, mib in zip(self.all, empty_mib, strict=True):
             report.row(MEMORY, "empty", cluster.name, f"{mib:.0f}")
-        self._compare_costs("memory, empty", *empty_mib, "{:.0f} MiB")
+        self._compare_costs("memory of one member, empty", *empty_mib, "{:.0f} MiB")
         for cluster in self.all:
             fill(cluster, range(KNOWN))
 
@@ -350,7 +350,7 @@ class Bench:
                 run_load(cluster.protocol, cluster.leader(), batches, BULK_CLIENTS, FILL_S_MAX, once=True)
             mib = self._record_memory(cluster)
         self.report.check_goal(f"node memory, {MANY:,} instances", Range.of([mib]), MEMORY_MAX_MIB, " MiB")
-        self._compare_costs(f"memory, {MANY:,} leases", mib, etcd_mib, "{:.0f} MiB")
+        self._compare_costs(f"memory of one member, {MANY:,} leases", mib, etcd_mib, "{:.0f} MiB")
 
     def _record_memory(self, cluster: ClusterUnderTest) -> float:
         mib = cluster.memory_mib()
