@@ -1,5 +1,5 @@
 # Envoy discovers the service `web` through EDS over REST and listens on 127.0.0.1:8004.
-# Replace TOKEN, and on a node add TLS as in docs/integrations/envoy/guide.md. Run: envoy -c envoy-eds.yaml
+# Replace TOKEN, and on a node add TLS as in docs/integrations/envoy/reference.md. Run: envoy -c envoy-eds.yaml
 node: {id: envoy-1, cluster: edge}
 static_resources:
   listeners:

@@ -1,6 +1,6 @@
 # Envoy receives all services through xDS, and has its own route from 127.0.0.1:8004 to the service "web".
 # To route to every service by host name, use the output of `discovery xds bootstrap` instead.
-# Add the token and TLS from docs/integrations/envoy/guide.md, and run next to an agent that serves xDS: envoy -c envoy-xds.yaml
+# Add the token and TLS from docs/integrations/envoy/reference.md, and run next to an agent that serves xDS: envoy -c envoy-xds.yaml
 node: {id: envoy-1, cluster: edge}
 dynamic_resources: # one stream delivers a cluster per service, named SERVICE.NAMESPACE, and its endpoints
   cds_config: {resource_api_version: V3, ads: {}}
