@@ -194,6 +194,8 @@ def report(facts: Facts, instance: Json) -> InstanceReport:
         reason += "; it is still served"
         if facts.target.host or facts.target.instance:
             reason += " under its own name"
+    if is_candidate and instance.get("weight") == 0 and any(each.get("weight") for each in candidates(facts)):
+        reason = _join_reasons(reason, "has weight 0, so callers that use weights choose the others")
     if result.get("undelivered"):
         cause = cause or "undelivered"
         reason = _join_reasons(reason, "is declared on this host, but not delivered to the cluster yet")
