@@ -17,5 +17,5 @@ register only once, so the agent must repair the registry if a fault makes it lo
 - :mod:`.port_watch` reports the instances whose ports fail. :mod:`.closed_ports` decides which have closed.
 - :mod:`.loop` keeps the agent itself registered.
 
-See ``docs/guides/agents.md`` and ``docs/guides/service-files.md``.
+See ``docs/edge.md`` and ``docs/guides/service-files.md``.
 """

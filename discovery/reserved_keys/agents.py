@@ -1,7 +1,7 @@
 """Host agents, the clients that call them, and the cluster setting that scopes Consul IDs to them. No I/O.
 
 Every node and every edge is an *agent*: a Consul node with a name, an address and a liveness lease. Its records are
-keys under ``consul/``. See ``docs/guides/agents.md``.
+keys under ``consul/``. See ``docs/edge.md``.
 """
 
 from __future__ import annotations

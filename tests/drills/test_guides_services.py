@@ -129,19 +129,20 @@ def test_checks_guide(operator: Operator) -> None:
 
 
 def test_agents_guide(host: str, tmp_path: Path) -> None:
-    page = Page("guides/agents.md")
-    with operating(tmp_path, host, others=["web1"]) as operator:
-        _, instances, members = operator.follow(page, "Example")
-        assert operator.host.address in instances
-        assert host in members
+    page = Page("edge.md")
+    with operating(tmp_path, host, others=["web1", "web2"]) as operator:
+        operator.follow(page, "Add an edge", "Register a service at the agent")
+        assert operator.host.address in operator.run("discovery instances web")
+        operator.expect("discovery members", "…web1…")
+        assert host in operator.run("discovery members")
 
         operator.replacements["10.1.0.0/16"] = operator.localize("10.0.0.0/24")
         operator.replacements["eth1"] = "eth0"
-        join, register = page.steps("Hosts with several networks")
-        operator.step(join._replace(host="web1"))
+        join, register = page.steps("Choose one of several networks")
+        operator.step(join._replace(host="web2"))
         operator.step(register)
-        operator.expect("discovery members", "…web1…")
-        operator.follow(page, "Removing an agent")
+        operator.expect("discovery members", "…web2…")
+        operator.follow(page, "Run an edge without `join`", "Remove an edge")
         assert "web1" not in operator.run("discovery members")
 
 

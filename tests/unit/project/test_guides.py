@@ -11,7 +11,7 @@ from harness.dev.tree import ROOT
 from harness.guides import Page
 
 DOCS = ROOT / "docs"
-TOP_LEVEL_GUIDES = [DOCS / "drill.md", DOCS / "operations.md", DOCS / "traffic.md"]
+TOP_LEVEL_GUIDES = [DOCS / "drill.md", DOCS / "edge.md", DOCS / "operations.md", DOCS / "traffic.md"]
 FILES = sorted([*DOCS.glob("guides/*.md"), *DOCS.glob("integrations/*/*.md"), *TOP_LEVEL_GUIDES])
 PAGES = [str(file.relative_to(DOCS)) for file in FILES if file.name != "reference.md"]
 SECURED = re.compile(r"^from harness\.cluster\.(walkthrough|secured|debian_hosts) import|discovery init", re.M)
