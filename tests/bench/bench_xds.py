@@ -2,7 +2,6 @@
 
 Each release runs as one node. The figure is the CPU time of its node process for the write and for the response that
 shows it to one client. A second table compares a service under a policy with one without.
-docs/internals/benchmarks.md describes the method.
 
     bench_xds.py                              run everything (under half a minute) and print the tables
     bench_xds.py grpc                         run only the rows with these prefixes
