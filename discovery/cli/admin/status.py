@@ -486,7 +486,7 @@ def _format_holds(facts: ClusterFacts) -> list[str]:
         command = holds.end_command("host_maintenance", {"host": hosts[0]["name"]})
     else:
         command = holds.end_command(instances[0]["holds"][0], instances[0])
-    return ["\n".join([*lines, output.row([f"-> `{command}` ends the first"])])]
+    return ["\n".join([*lines, output.row([f"-> to end the hold in the first row, run `{command}`"])])]
 
 
 def _format_failed_hosts(facts: ClusterFacts) -> list[str]:
