@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import itertools
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine
@@ -275,8 +274,11 @@ class DrillContext:
             else:
                 self.progress(f"  {undo} {node}, as a precaution")
             del self._active_faults[node]
-            with contextlib.suppress(ClusterError):
+            try:
                 await self.target.wait_ready(node, wait_s)
+            except ClusterError as error:
+                remedy = f"if it stays so, {undo} it yourself"
+                self.progress(f"{node} is not ready after the {undo} command; {remedy}: {error}")
             self._record_outage(fault, since)
 
     def _record_outage(self, fault: Fault, since: float) -> None:
