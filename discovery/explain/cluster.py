@@ -407,6 +407,7 @@ def _silent_members(facts: ClusterFacts) -> set[str]:
 def _check_reachability(facts: ClusterFacts) -> Iterator[Finding]:
     alive = {member["id"] for member in facts.members if member["alive"]} - _silent_members(facts)
     pods = {member["id"] for member in facts.members if _is_pod(member)}
+    in_maintenance = {agent["name"] for agent in facts.agents if agent.get("in_maintenance")}
     for node in facts.nodes:
         is_only_missed_by_balancer = node.is_missed and node.id in alive
         if not node.error or is_only_missed_by_balancer:
@@ -430,6 +431,9 @@ def _check_reachability(facts: ClusterFacts) -> Iterator[Finding]:
                     f"own certificates, `discovery certs renew {node.id} --address IP`"
                 )
             yield Finding("advice", node.id, what, remedy)
+        elif node.id in in_maintenance:
+            remedy = "its host is in maintenance; start it when the work is done"
+            yield Finding("problem", node.id, f"is down: {node.error}", remedy)
         elif node.id in pods:
             yield Finding("problem", node.id, f"is down: {node.error}", _POD_REMEDY)
         else:
@@ -641,6 +645,11 @@ def _check_versions(facts: ClusterFacts) -> Iterator[Finding]:
         what = "runs several versions: " + ", ".join(f"{id} {version}" for id, version in versions.items() if version)
         remedy = "install the same version everywhere and run `discovery upgrade` on one node at a time"
         yield Finding("advice", "", what, remedy)
+    elif version := max(versions.values(), default=""):
+        edges = [agent for agent in facts.agents if agent["role"] == "edge" and agent["status"] == "alive"]
+        if others := [edge["name"] for edge in edges if edge.get("version", "") not in ("", version)]:
+            what = f"has edges whose version is not that of the nodes ({version}): {brief(others)}"
+            yield Finding("advice", "", what, "install that version on their hosts, and run `discovery upgrade` there")
     levels = {str(member["id"]): int(member.get("level") or 0) for member in facts.members}
     highest = max(levels.values(), default=0)
     if facts.cluster.get("level") is not None and facts.cluster["level"] < highest:

@@ -481,3 +481,21 @@ def test_healthy_nodes_do_not_hide_an_edge_that_refuses_them():
     report = node("w1", {"history": "old", "conditions": [msgspec.to_builtins(refusal)]}, readiness_failures=NO_CONTACT)
     assert report.is_refusing_edge
     assert diagnose_with(refusing_edge=report) == [Finding("problem", "w1", refusal.what, refusal.remedy)]
+
+
+def test_node_that_is_down_in_maintenance_is_not_to_be_replaced():
+    facts = facts_with(member("n3", alive=False), n3=node("n3", error="Connection refused"))
+    agent = edge("n3", role="node", status="failed", in_maintenance=True)
+    facts = msgspec.structs.replace(facts, agents=[agent])
+
+    down = next(finding for finding in diagnose(facts) if finding.node == "n3")
+
+    assert down.kind == "problem"
+    assert down.remedy == "its host is in maintenance; start it when the work is done"
+
+
+def test_edge_that_was_left_out_of_an_upgrade_is_advice():
+    [finding] = diagnose_with(agents=[edge("e1", version="0"), edge("e2", version="1")])
+
+    assert finding.kind == "advice"
+    assert finding.what == "has edges whose version is not that of the nodes (1): e1"
