@@ -156,7 +156,8 @@ def find(data_dir: Path) -> Daemon:
     except PermissionError as error:
         raise RegistryError(f"{error.filename}: not readable by this user; run this as the daemon's user") from error
     except (OSError, ValueError, KeyError, IndexError, TypeError) as error:
-        raise NotFound(f"no node is running on the data directory {data_dir.absolute()}") from error
+        remedy = "start it, or name its directory with --data-dir"
+        raise NotFound(f"no node is running on the data directory {data_dir.absolute()}; {remedy}") from error
 
 
 def _local_http_url(settings: dict[str, Any]) -> str:

@@ -145,7 +145,7 @@ def _lease(report: InstanceReport) -> str:
     if report.cause == "braked" or report.remaining_s == 0:
         return "expired"
     if report.last_heartbeat_s is None:
-        return "time left unknown at this server (ask a node that has a leader)"
+        return "time left is known only at nodes that have a leader"
     return f"last heartbeat {report.last_heartbeat_s:.1f} s ago, {report.remaining_s:.1f} s left"
 
 
