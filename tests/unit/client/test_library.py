@@ -342,6 +342,7 @@ def test_client_needs_no_unix_or_server_module_and_deregisters_at_exit(server: A
             "system",
             "system.atomic_file",
             "system.host",
+            "system.proc_sockets",
             "system.syscalls",
             "system.user_files",
             "text",
