@@ -1,0 +1,134 @@
+"""Upgrade the packages of a secured 0.10.0 cluster with the overlay under traffic, and adopt the container network.
+
+The tests run in order, on one cluster.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import shutil
+
+import pytest
+
+from harness.cluster.container_site import TIMEOUT_S
+from harness.cluster.debian_hosts import DOCKER_28, ENGINES, PODMAN, code_blocks
+from harness.cluster.dns_query import query_dns
+from harness.containers.platform import packaged_hosts, set_up
+from harness.containers.projects import CALLS, PORT, REFUSED, Container, Project, answers, stand_in
+from harness.containers.workloads import GLIBC, start, steady_calls
+from harness.dev.tree import ROOT
+from harness.waiting import eventually
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
+
+LAYERS = {"n1": [DOCKER_28], "n2": [ENGINES], "n3": [PODMAN], "worker": [DOCKER_28]}
+PRIVATE_PORT = 8001
+API_LABELS = {"discovery.service": "api", "discovery.port": str(PORT)}
+SHOP = {"api": stand_in(PORT, PRIVATE_PORT, labels=API_LABELS), "db": stand_in(), "client": stand_in()}
+CALLS_MIN = 100
+
+
+@pytest.fixture(scope="module")
+def hosts(tmp_path_factory):
+    """Three nodes and an edge of 0.10.0. Each host has a labeled container, and the first a published one too."""
+    with packaged_hosts(tmp_path_factory.mktemp("upgrade"), LAYERS, "0.10.0") as hosts:
+        set_up("discovery init --systemd --containers --overlay", hosts[:-1], hosts[-1:])
+        for host in hosts:
+            start(host, f"on-{host.name}", "--label discovery.port=80", service=f"on-{host.name}")
+        start(hosts[0], "published", "--publish 8080:80 --label discovery.address=published", service="published")
+        for host in hosts:
+            for other in hosts:
+                Container(host, f"on-{host.name}").wait_for(f"on-{other.name}", f"on-{other.name}", port=80)
+        yield hosts
+
+
+@pytest.fixture(scope="module")
+def shop(hosts):
+    """A Compose project on two hosts, in which only `api` has labels."""
+    n1, _, _, worker = hosts
+    shop = Project("shop", SHOP)
+    shop.up(n1, "api", "db")
+    shop.up(worker, "client")
+    shop.container(worker, "client").wait_for("api", "api.shop@n1")
+    return shop
+
+
+@contextlib.contextmanager
+def no_failed_call(hosts):
+    """Call between the hosts during the block, and check that the right container has answered each call."""
+    n1, n2, n3, worker = hosts
+    calls = [
+        (n1, "on-n2", "on-n2", {"image": GLIBC}),
+        (n1, "on-n1", "on-n1", {}),
+        (n2, "on-n3", "on-n3", {}),
+        (n2, "on-worker", "on-worker", {"options": "--network host"}),
+        (n3, "on-worker", "on-worker", {}),
+        (n3, "published", "published", {"port": 8080}),
+        (worker, "on-n1", "on-n1", {"image": GLIBC}),
+        (worker, "api", "api.shop@n1", {"port": PORT}),
+    ]
+    results = {}
+    with contextlib.ExitStack() as callers:
+        for host, name, identity, settings in calls:
+            results[host.name, identity] = callers.enter_context(steady_calls(host, name, **settings))
+        yield
+    print(f"\ncalls: {results}")
+    for (_, identity), counts in results.items():
+        assert set(counts) == {identity}, results
+        assert counts[identity] >= CALLS_MIN
+
+
+def dns_answers(hosts):
+    """Return the records of each service, with their TTLs, as each host answers them."""
+    found = {}
+    for host in hosts:
+        for service in ["api", "published", *(f"on-{name}" for name in LAYERS)]:
+            for kind in ("A", "SRV"):
+                with host.network.inside():
+                    response = query_dns((host.address, 53), f"{service}.default.svc.cluster.local.", kind)
+                assert response.answers, f"no {kind} record of {service} at {host.name}"
+                found[host.name, service, kind] = sorted(map(str, [*response.message.rr, *response.message.ar]))
+    return found
+
+
+def wait_until_healthy(host):
+    return eventually(functools.partial(host.output, "discovery status"), TIMEOUT_S, f"a healthy {host.name}")
+
+
+def test_upgrade_fails_no_call_and_keeps_the_answers(hosts, shop):
+    n1 = hosts[0]
+    install, _ = code_blocks("upgrade.md", "Upgrade the package")[0].splitlines()
+    for package in (ROOT / "dist").glob("*.deb"):
+        shutil.copy(package, n1.mounts["/share"])
+    before = dns_answers(hosts)
+
+    with no_failed_call(hosts):
+        n1.output("discovery snapshot save last.snapshot")
+        for host in hosts:
+            host.output(f"cd /share; {install}")
+            wait_until_healthy(host)
+        eventually(lambda: "level     15" in wait_until_healthy(n1), TIMEOUT_S, "the new feature level")
+
+    assert dns_answers(hosts) == before
+    for host in hosts:
+        assert "0.10.0" not in wait_until_healthy(host)
+
+
+def test_running_project_spans_hosts_after_the_adoption(hosts, shop):
+    _, n2, _, worker = hosts
+    client = shop.container(worker, "client")
+    stranger = Container(n2, "on-n2")
+    assert answers(client.call("db")) == set()
+
+    with no_failed_call(hosts):
+        for host in hosts:
+            host.output("discovery overlay add --container-network --yes")
+            wait_until_healthy(host)
+        client.wait_for("db", "db.shop@n1")
+
+    assert client.call("api", PRIVATE_PORT, count=CALLS) == {"api.shop@n1": CALLS}
+    assert client.call("on-n3.default", 80, count=CALLS) == {"on-n3": CALLS}
+    assert stranger.call("api", count=CALLS) == {"api.shop@n1": CALLS}
+    assert stranger.call("api", PRIVATE_PORT) == {REFUSED: 1}
+    assert stranger.call("db.shop") == {REFUSED: 1}
