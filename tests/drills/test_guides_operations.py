@@ -29,8 +29,9 @@ done"""  # an empty answer fails too, because the caller's host has no web serve
 
 def test_operations_page(operator: Operator, require_tool) -> None:
     page, prometheus = Page("operations.md"), require_tool("prometheus", "prometheus")
+    operator.replacements["healthy"] = "healthy, with 1 piece of advice"
     [status] = operator.follow(page, "Check a cluster")
-    assert "healthy" in status
+    assert "the cluster has a single node" in status
 
     operator.write(CONFIG, '[dns]\nextra_zones = ["corp.internal"]\n')
     operator.follow(page, "Change the configuration")
