@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
 import re
-import socket
 import threading
 import time
 from collections import Counter, defaultdict
@@ -19,6 +17,7 @@ from discovery import limits
 from discovery.checks import runner
 from harness.cluster.edges import running_edge
 from harness.cluster.nodes import Cluster, Node, running_cluster
+from harness.fakes.tcp_server import TcpServer
 from harness.waiting import eventually
 
 INSTANCES = 12
@@ -215,10 +214,9 @@ def probe_count(node: Node) -> float:
 def test_probe_rate_is_limited_under_overload(tmp_path: Path, print_result: Callable[[str], None]) -> None:
     """The limit leaves the node time for heartbeats, which took 0.1 s each at 2,400 probes per second."""
     max_rate = runner.PROBES_PER_ROUND / runner.ROUND_INTERVAL_S
-    with running_cluster(tmp_path, size=1) as cluster, socket.create_server(("127.0.0.1", 0), backlog=4096) as server:
-        threading.Thread(target=accept, args=(server,), daemon=True).start()
+    with running_cluster(tmp_path, size=1) as cluster, TcpServer("127.0.0.1") as server:
         [node] = cluster.nodes
-        check = {"type": "tcp", "port": server.getsockname()[1], "interval": 1}
+        check = {"type": "tcp", "port": server.port, "interval": 1}
         for number in range(int(2 * max_rate / 8)):
             assert node.register("flood", f"i{number}", "127.0.0.1", ttl=600, checks=[check] * 8).status == 201
         before, start = probe_count(node), time.monotonic()
@@ -227,10 +225,3 @@ def test_probe_rate_is_limited_under_overload(tmp_path: Path, print_result: Call
         rate = count / (time.monotonic() - start)
     print_result(f"{rate:.0f} probes per second, of {2 * max_rate:.0f} that were due")
     assert 0 < rate < 1.1 * max_rate + limits.CHECKS_OPEN_MAX / 3
-
-
-def accept(server: socket.socket) -> None:
-    """Accept and close connections until the listening socket is closed."""
-    with contextlib.suppress(OSError):
-        while True:
-            server.accept()[0].close()

@@ -7,7 +7,6 @@ import json
 import os
 import shlex
 import signal
-import socket
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
@@ -22,6 +21,7 @@ from harness.containers import busybox, relay
 from harness.containers.agents import Agent, ContainerEnv, running_agent
 from harness.containers.engine_base import IMAGE, Container, Engine
 from harness.containers.engines import docker, podman
+from harness.fakes.tcp_server import TcpServer
 from harness.waiting import eventually
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(300), pytest.mark.serve(size=1)]
@@ -128,8 +128,8 @@ def test_registrator_service_keeps_its_name_tags_and_check(nodes: Cluster, engin
         return [(entry["Service"]["Service"], entry["Service"]["Tags"]) for entry in entries]
 
     # The engine has its own network, so this socket stands in for the published port.
-    with socket.create_server(("127.0.0.1", 0)) as port, running_agent(nodes, engine, tmp_path, OPTIONS) as env:
-        bindings = {"80/tcp": [{"HostIp": "127.0.0.1", "HostPort": str(port.getsockname()[1])}]}
+    with TcpServer("127.0.0.1") as server, running_agent(nodes, engine, tmp_path, OPTIONS) as env:
+        bindings = {"80/tcp": [{"HostIp": "127.0.0.1", "HostPort": str(server.port)}]}
         variables = ["NAME=Shop.API", f"TAGS={rule}", "CHECK_TCP=true", "CHECK_INTERVAL=1s"]
         variables = [f"SERVICE_{variable}" for variable in variables]
         engine.run("shop", host={"PortBindings": bindings}, Env=variables, ExposedPorts={"80/tcp": {}})
@@ -139,7 +139,7 @@ def test_registrator_service_keeps_its_name_tags_and_check(nodes: Cluster, engin
         env.agent.start()
         eventually(lambda: env.agent.has_logged("updated"), TIMEOUT_S, "the adoption")
         assert "not_ready" not in node.request("GET", "events").body.decode()
-        port.close()
+        server.close()
         eventually(lambda: not passing(), TIMEOUT_S, "the failed check")
 
 
@@ -149,8 +149,8 @@ def test_strict_agent_serves_no_registrator_service_unchecked(nodes: Cluster, en
         entries = nodes.running[0].request("GET", f"/v1/health/service/{name}?passing").json()
         return [entry["Service"]["Address"] for entry in entries]
 
-    with socket.create_server(("127.0.0.1", 0)) as port, running_agent(nodes, engine, tmp_path, OPTIONS) as env:
-        for name, check, host_port in (("script", "SCRIPT", free_port()), ("nat", "TCP", port.getsockname()[1])):
+    with TcpServer("127.0.0.1") as server, running_agent(nodes, engine, tmp_path, OPTIONS) as env:
+        for name, check, host_port in (("script", "SCRIPT", free_port()), ("nat", "TCP", server.port)):
             engine.run(
                 name, labels={"discovery.address": "127.0.0.9"}, ExposedPorts={"80/tcp": {}},
                 host={"PortBindings": {"80/tcp": [{"HostIp": "127.0.0.1", "HostPort": str(host_port)}]}},
@@ -158,7 +158,7 @@ def test_strict_agent_serves_no_registrator_service_unchecked(nodes: Cluster, en
             )  # fmt: skip
         eventually(lambda: passing("script") and passing("nat"), TIMEOUT_S, "both services without the option")
         assert passing("nat") == ["127.0.0.9"]
-        port.close()
+        server.close()
         eventually(lambda: not passing("nat"), TIMEOUT_S, "the failed check")
         env.agent.kill()
         with running_agent(nodes, engine, tmp_path, [*OPTIONS, "--registrator-strict"]) as strict:

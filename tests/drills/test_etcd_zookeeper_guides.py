@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import socket
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
@@ -16,6 +15,7 @@ from harness.cluster.mirrors import instances
 from harness.cluster.nodes import Node, free_port, querying
 from harness.cluster.requirements import require_tool
 from harness.cluster.secured import secured_cluster
+from harness.fakes.tcp_server import TcpServer
 from harness.guides import Page, Terminal, commands
 from harness.sources.etcd import Etcd, running_coredns
 from harness.sources.following import running_sync
@@ -61,7 +61,7 @@ class Migration:
             stack.callback(self.hosts[id].close)
 
     def listen(self, id):
-        self.listeners[id] = self._stack.enter_context(socket.create_server((ADDRESSES[id], self.port), backlog=4096))
+        self.listeners[id] = self._stack.enter_context(TcpServer(ADDRESSES[id], self.port))
 
     def follow(self, title, terminal=None):
         for step in commands(self.page, title):

@@ -7,7 +7,6 @@ import os
 import re
 import shutil
 import signal
-import socket
 import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -20,6 +19,7 @@ from harness.cluster.edges import Edge, running_edge
 from harness.cluster.link import Link
 from harness.cluster.nodes import HOST, Node, bearer, free_port, running_cluster, running_node
 from harness.cluster.requirements import PROGRAM
+from harness.fakes.tcp_server import TcpServer
 from harness.fleet.site import Host, empty_site
 from harness.waiting import eventually, throughout
 
@@ -55,12 +55,12 @@ def status_of(node: Node, agent: str, **options: object) -> str:
 
 
 @pytest.fixture
-def port() -> Iterator[socket.socket]:
-    with socket.create_server((HOST, free_port()), backlog=1024) as listener:
+def backend() -> Iterator[TcpServer]:
+    with TcpServer(HOST, free_port()) as listener:
         yield listener
 
 
-def test_cut_edge_of_a_closed_cluster_speaks_only_for_its_clients(tmp_path: Path, port: socket.socket) -> None:
+def test_cut_edge_of_a_closed_cluster_speaks_only_for_its_clients(tmp_path: Path, backend: TcpServer) -> None:
     with contextlib.ExitStack() as stack:
         node = stack.enter_context(running_node(tmp_path / "nodes", options=["--http-anonymous", "read"]))
         operator = node.operator
@@ -75,7 +75,7 @@ def test_cut_edge_of_a_closed_cluster_speaks_only_for_its_clients(tmp_path: Path
 
         reaped = {"TTL": "10m", "Status": "passing", "DeregisterCriticalServiceAfter": "1s"}
         probed = {"address": "10.0.0.4", "ttl": 2, "checks": [{"type": "tcp", "target": HOST, "interval": "1s"}]}
-        probed["port"] = port.getsockname()[1]
+        probed["port"] = backend.port
         assert put(REGISTER, {"Name": "reaped", "Check": reaped | {"TTL": "6s"}}) == 200
         assert put(REGISTER, {"Name": "quiet", "Check": reaped}) == 200
         assert put(REGISTER, {"Name": "failing", "Check": {"TTL": "10m", "Status": "passing"}}) == 200
@@ -130,7 +130,7 @@ def test_cut_edge_of_a_closed_cluster_speaks_only_for_its_clients(tmp_path: Path
 
 @pytest.mark.long
 def test_only_live_services_return_with_a_failed_agent(
-    tmp_path: Path, port: socket.socket, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, backend: TcpServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with contextlib.ExitStack() as stack:
         node = stack.enter_context(running_node(tmp_path / "nodes"))
@@ -140,9 +140,9 @@ def test_only_live_services_return_with_a_failed_agent(
             return stack.enter_context(running_edge(tmp_path / "edges", [node.url], f"e{number}", options=options))
 
         rebooted, recreated, replaced = edges = [start(number) for number in (1, 2, 3)]
-        doomed = stack.enter_context(socket.create_server((HOST, free_port()), backlog=1024))
-        for name, listener in (("dead", doomed), ("live", port)):
-            check = {"TCP": f"{HOST}:{listener.getsockname()[1]}", "Interval": "10s", "FailuresBeforeCritical": 3}
+        doomed = stack.enter_context(TcpServer(HOST, free_port()))
+        for name, listener in (("dead", doomed), ("live", backend)):
+            check = {"TCP": f"{HOST}:{listener.port}", "Interval": "10s", "FailuresBeforeCritical": 3}
             assert rebooted.request("PUT", REGISTER, {"Name": name, "Check": check}).status == 200
         silent = {"Name": "silent", "Check": {"TTL": "10m", "Status": "passing"}}
         assert rebooted.request("PUT", REGISTER, silent).status == 200
@@ -219,9 +219,9 @@ def test_restore_keeps_what_the_host_did_since_the_backup(tmp_path: Path, role: 
         assert is_listed(node, "static"), "a permanent instance is the operator's, so the restore brings it back"
 
 
-def test_checks_decide_at_the_end_of_maintenance(tmp_path: Path, port: socket.socket) -> None:
+def test_checks_decide_at_the_end_of_maintenance(tmp_path: Path, backend: TcpServer) -> None:
     with running_node(tmp_path) as node:
-        for name, number in (("dead", free_port()), ("live", port.getsockname()[1])):
+        for name, number in (("dead", free_port()), ("live", backend.port)):
             checks = [{"type": "tcp", "interval": "1h"}]
             assert node.register(name, name, HOST, port=number, status="not_ready", checks=checks).status == 201
         eventually(lambda: resolves(node, "live"), what="the first probe")
@@ -266,12 +266,12 @@ def test_crash_does_not_undo_what_an_agent_has_acknowledged(tmp_path: Path, role
 
 
 @pytest.mark.long
-def test_cut_edge_delivers_a_new_service_with_an_active_check(tmp_path: Path, port: socket.socket) -> None:
+def test_cut_edge_delivers_a_new_service_with_an_active_check(tmp_path: Path, backend: TcpServer) -> None:
     with contextlib.ExitStack() as stack:
         node = stack.enter_context(running_node(tmp_path / "nodes"))
         link = stack.enter_context(contextlib.closing(Link(node.http_port)))
         edge = stack.enter_context(running_edge(tmp_path / "edges", [link.url]))
-        check = {"TCP": f"{HOST}:{port.getsockname()[1]}", "Interval": "1s", "Status": "passing"}
+        check = {"TCP": f"{HOST}:{backend.port}", "Interval": "1s", "Status": "passing"}
         assert edge.request("PUT", REGISTER, {"Name": "db"}).status == 200  # shows the edge that no token is needed
         link.cut()
         eventually(lambda: edge.request("GET", "/readyz").status == 503, what="the edge to notice the cut")
@@ -368,7 +368,7 @@ def test_dns_of_a_cut_edge_follows_the_check_of_discovery_run(tmp_path: Path) ->
         link = stack.enter_context(contextlib.closing(Link(node.http_port)))
         edge = stack.enter_context(running_edge(tmp_path / "edges", [link.url]))
         address = (HOST, free_port())
-        server = stack.enter_context(socket.create_server(address))
+        server = stack.enter_context(TcpServer(*address))
         options = ["--server", edge.url, "--address", HOST, "--check-tcp", str(address[1]), "--check-interval", "1"]
         command = [PROGRAM, "run", "web", *options, "--", "sleep", "600"]
         stack.enter_context(registered_run(command, tmp_path / "run.log"))
@@ -379,7 +379,7 @@ def test_dns_of_a_cut_edge_follows_the_check_of_discovery_run(tmp_path: Path) ->
         server.close()
         eventually(lambda: not resolves(edge, "web"), 40, "the failure")
 
-        stack.enter_context(socket.create_server(address))
+        stack.enter_context(TcpServer(*address))
         eventually(lambda: resolves(edge, "web"), 60, "the recovery")
 
 
@@ -395,7 +395,7 @@ def test_node_restores_the_instance_of_a_remote_client_only_after_a_local_regist
         node, machine = site["n1"], site["n4"]  # the latter has no agent
         operator = node.operator_token
         with node.inside():
-            stack.enter_context(socket.create_server((node.address, 9000), backlog=1024))
+            stack.enter_context(TcpServer(node.address, 9000))
         backup = node.request("GET", "/api/v1/snapshot", token=operator).body
 
         def register(client: Host, service: str) -> None:

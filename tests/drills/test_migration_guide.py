@@ -10,7 +10,6 @@ import contextlib
 import json
 import shlex
 import shutil
-import socket
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -27,6 +26,7 @@ from harness.cluster.nodes import Node, free_port
 from harness.cluster.requirements import require_tool
 from harness.cluster.secured import secured_cluster
 from harness.consul.server import Consul, running_consul
+from harness.fakes.tcp_server import TcpServer
 from harness.guides import Page, Terminal, commands
 from harness.waiting import HOLD_POLL_S, eventually
 
@@ -42,8 +42,8 @@ class Host:
         name, self.address = f"web{number}", f"127.78.0.1{number}"
         folder = self.folder = root / name
         (folder / "consul.d").mkdir(parents=True)
-        listener = stack.enter_context(socket.create_server((self.address, 0), backlog=4096))
-        self.port = listener.getsockname()[1]
+        listener = stack.enter_context(TcpServer(self.address))
+        self.port = listener.port
         check = {"tcp": f"{self.address}:{self.port}", "interval": "2s"}
         web = {"name": "web", "port": 80, "tags": ["v1"], "weights": {"passing": number}, "check": check}
         web["token"] = token

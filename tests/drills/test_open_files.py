@@ -17,6 +17,7 @@ from harness.cluster.cli import run_cli
 from harness.cluster.installations import Host
 from harness.cluster.nodes import HOST, bearer, free_port, request
 from harness.cluster.requirements import require_client
+from harness.fakes.tcp_server import TcpServer
 from harness.waiting import eventually, throughout
 
 SERVICES = 2_000
@@ -36,8 +37,8 @@ def file_limit(host: Host, limit: int) -> Iterator[None]:
 @pytest.fixture
 def checked(agent: Host) -> Iterator[str]:
     """Register a healthy service that a single failed probe takes out of DNS, and return its name."""
-    with socket.create_server((HOST, free_port()), backlog=1024) as listener:
-        name, check = f"web-{agent.id}", {"TCP": f"{HOST}:{listener.getsockname()[1]}", "Interval": "1s"}
+    with TcpServer(HOST, free_port()) as listener:
+        name, check = f"web-{agent.id}", {"TCP": f"{HOST}:{listener.port}", "Interval": "1s"}
         assert agent.request("PUT", "/v1/agent/service/register", {"Name": name, "Check": check}).status == 200
         eventually(lambda: agent.query(f"{name}.default").answers, what="the first probe")
         yield f"{name}.default"

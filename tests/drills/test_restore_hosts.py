@@ -15,14 +15,15 @@ from harness.cluster.cli import run_cli
 from harness.cluster.installations import Host
 from harness.cluster.nodes import HOST, Node, bearer, free_port
 from harness.cluster.secured import SecuredCluster, secured_cluster
+from harness.fakes.tcp_server import TcpServer
 from harness.waiting import eventually
 
 REGISTER = "/v1/agent/service/register"
 
 
 @pytest.fixture
-def listener() -> Iterator[socket.socket]:
-    with socket.create_server((HOST, free_port()), backlog=1024) as listener:
+def listener() -> Iterator[TcpServer]:
+    with TcpServer(HOST, free_port()) as listener:
         yield listener
 
 
@@ -65,11 +66,11 @@ def test_restore_undoes_only_a_deregistration_from_another_host(
     mistaken, moved, stopped, own, dead = (
         f"{name}-{agent.id}" for name in ("mistaken", "moved", "stopped", "own", "dead")
     )
-    check = {"TCP": f"{HOST}:{listener.getsockname()[1]}", "Interval": "1s"}
+    check = {"TCP": f"{HOST}:{listener.port}", "Interval": "1s"}
     for service in (mistaken, moved, stopped, own):
         register(agent, service, token, Port=80, Check=check)
-    with socket.create_server((HOST, free_port())) as doomed:
-        register(agent, dead, token, Check={"TCP": f"{HOST}:{doomed.getsockname()[1]}", "Interval": "1s"})
+    with TcpServer(HOST, free_port()) as doomed:
+        register(agent, dead, token, Check={"TCP": f"{HOST}:{doomed.port}", "Interval": "1s"})
         eventually(lambda: node.query(f"{dead}.default").answers)
         backup = node.request("GET", "snapshot").body
         register(agent, moved, token, Port=81, Check=check)

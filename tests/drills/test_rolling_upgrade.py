@@ -12,7 +12,6 @@ import itertools
 import os
 import re
 import signal
-import socket
 import threading
 import time
 from contextlib import ExitStack, contextmanager
@@ -26,6 +25,7 @@ from harness.cluster.nodes import HOST, free_port
 from harness.cluster.releases import EARLIER_RELEASES, source_of
 from harness.cluster.site import probing
 from harness.dev.tree import ROOT
+from harness.fakes.tcp_server import TcpServer
 from harness.waiting import eventually
 
 LEVELS = {"0.1.0": EXACT, "0.7.0": SITES, "0.8.0": CONVERGENCE, "0.9.0": CONTAINERS, "0.10.0": DECLARATIONS}
@@ -296,8 +296,8 @@ class Upgrade:
 
     def write_data(self):
         data, node = self.data, self.nodes[0]
-        self.backend = self.stack.enter_context(socket.create_server((HOST, free_port()), backlog=4096))
-        data.write_instances(node, self.backend.getsockname()[1])
+        self.backend = self.stack.enter_context(TcpServer(HOST, free_port()))
+        data.write_instances(node, self.backend.port)
         data.write_keys_and_tokens(node)
         data.write_consul(node)
         for number, host in enumerate(self.hosts if self.has_agents else self.nodes):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import socket
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -15,6 +14,7 @@ from harness.cluster.installations import Host
 from harness.cluster.link import Link
 from harness.cluster.nodes import HOST, HttpResponse, free_port
 from harness.cluster.secured import SecuredCluster
+from harness.fakes.tcp_server import TcpServer
 from harness.waiting import eventually
 
 TTL_S = 6
@@ -99,7 +99,7 @@ def test_only_services_that_have_crashed_are_in_a_crash_loop(tmp_path: Path) -> 
         node.options = ["--http-advertise", link_url]  # otherwise the edge would learn a way around the link
         edge = secured.start().join(options=["--follow", link_url])
         token = node.create_token("app", "register:default")
-        open_port = stack.enter_context(socket.create_server((HOST, free_port()), backlog=4096)).getsockname()[1]
+        open_port = stack.enter_context(TcpServer(HOST, free_port())).port
         local = [Provider(kind, f"local-{kind}", edge, token, open_port) for kind in KINDS]
         remote = [Provider(kind, f"remote-{kind}", node, token, open_port) for kind in ("leased", "eureka")]
         crashing = [Provider(kind, f"crashing-{kind}", node, token, free_port()) for kind in KINDS]
