@@ -27,9 +27,11 @@ class Result(msgspec.Struct, frozen=True, omit_defaults=True):
     """The last known result of a check. It is a stored format.
 
     Args:
+        at_s: when its TTL began.
         ttl_s: 0 for an active check.
         stored, revision: the status that the registry has, and the revision of that.
         probed_revision: the revision for which the host has last asked for a new probe.
+        heard_s: when the request or probe began that gave this process the result; 0 if none did.
     """
 
     status: CheckStatus
@@ -40,6 +42,7 @@ class Result(msgspec.Struct, frozen=True, omit_defaults=True):
     stored: CheckStatus = "critical"
     revision: int = 0
     probed_revision: int = -1
+    heard_s: float = 0.0
 
     @property
     def is_unreported_failure(self) -> bool:
@@ -58,15 +61,18 @@ Results = dict[str, Result]
 def of(entry: Entry, agent: str, now: float, source: Source = "store") -> Results:
     """Return the results that an entry itself has for the checks that its host maintains."""
     record = entry.instance
+    heard_s = 0.0 if source == "store" else now
     if record is not None and record.spec.checks is not None:
         own_status = "not_ready" if holds.own(record.spec).status == "not_ready" else "ready"
         status = health.as_check(own_status, record.spec.warning)
-        return {NATIVE: Result(status, "", source, now, stored=status, revision=record.mod_revision)}
+        return {NATIVE: Result(status, "", source, now, stored=status, revision=record.mod_revision, heard_s=heard_s)}
     found = {}
     for check in entry.checks:
         if consul_records.is_maintained_by(check, agent):
             ttl_s = check.ttl_ms / 1000 if check.kind == "ttl" else 0.0
-            found[check.id] = Result(check.status, check.output, source, now, ttl_s, check.status, check.modify)
+            found[check.id] = Result(
+                check.status, check.output, source, now, ttl_s, check.status, check.modify, heard_s=heard_s
+            )
     return found
 
 
@@ -95,7 +101,7 @@ def unproven(result: Result, now: float) -> Result:
     """Return a result that is critical until its check passes again."""
     if result.status == "critical":
         return result
-    return replace(result, status="critical", output=UNPROVEN, source="host", at_s=now, probed_revision=-1)
+    return replace(result, status="critical", output=UNPROVEN, source="host", at_s=now, probed_revision=-1, heard_s=0.0)
 
 
 def expired(results: Results, entry: Entry, now: float) -> Results:

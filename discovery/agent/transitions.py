@@ -139,7 +139,7 @@ def restarted(slot: Slot, situation: Situation, *, is_upgrade: bool) -> Slot:
     is_file = slot.declared is not None and slot.declared.is_from_file  # it may have changed
     if is_file or slot.is_left_to_client:
         slot = undeclared(slot, situation)
-    timed = {id: replace(result, at_s=now, probed_revision=-1) for id, result in slot.results.items()}
+    timed = {id: replace(result, at_s=now, probed_revision=-1, heard_s=0.0) for id, result in slot.results.items()}
     slot = replace(slot, results=timed, is_doubted=True, is_presumed=False, changed_s=NEVER, stored_s=NEVER)
     is_served = slot.is_served and slot.declared is not None
     slot = replace(slot, is_served=is_served, renewed_s=now if is_served else NEVER)
@@ -321,10 +321,9 @@ def _merged_result(slot: Slot, stored: Entry, own: Result | None, new: Result, s
 def with_result(slot: Slot, id: str, status: CheckStatus, output: str, source: Source, at_s: float) -> Slot:
     """Note a probe or a report, unless a later one has overtaken it."""
     old = slot.results[id]
-    is_from_host = old.source != "store" and old.output != UNPROVEN
-    if is_from_host and old.at_s > at_s:
+    if old.heard_s > at_s:
         return slot
-    result = replace(old, status=status, output=output, source=source, at_s=at_s)
+    result = replace(old, status=status, output=output, source=source, at_s=at_s, heard_s=at_s)
     return replace(slot, results=slot.results | {id: result})
 
 

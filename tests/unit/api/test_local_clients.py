@@ -205,6 +205,28 @@ async def test_slow_report_survives_a_correction_that_overtakes_it(
     assert (started_s, agent.status("web")) == ([], status)
 
 
+@pytest.mark.parametrize("is_corrected_first", [False, True])
+async def test_slow_failure_counts_although_a_restore_has_met_its_request(
+    agent: Agent, is_corrected_first: bool
+) -> None:
+    assert await agent.put(REGISTER, {"Name": "web", "Check": {"TTL": "1h", "Status": "critical"}}) == 200
+    backup = await agent.backup()
+    assert await agent.put("/v1/agent/service/deregister/web") == 200
+    assert await agent.put(REGISTER, WEB) == 200
+    await agent.run_for(1)
+    started_s = agent.now
+    await agent.run_for(1)
+
+    await agent.restore(backup)
+    agent.host.regain_contact(agent.now)
+    if is_corrected_first:
+        await agent.run_for(1)
+    assert await client_requests.accept_report(agent.host, "service:web", "critical", "", "", started_s)
+    await agent.run_for(3)
+
+    assert agent.status("web") == "not_ready"
+
+
 async def run_out_during_a_cut(agent: Agent) -> None:
     assert await agent.put(REGISTER, {"Name": "web", "Check": {"TTL": "10s", "Status": "passing"}}) == 200
     agent.cut()
