@@ -39,6 +39,7 @@ REPLICA: Final = "replica"
 """Answers HTTP and UDP on port 80, and gRPC on port 9000, with ``$IDENTITY``. It stops gracefully."""
 CALLERS: Final = "callers"
 """Debian's nginx, HAProxy and Java, and the programs that :mod:`harness.containers.callers` runs."""
+FAILURES_SHOWN: Final = 5
 ERROR: Final = "error: "
 """The start of the result of each failed call."""
 NO_ADDRESS: Final = f"{ERROR}no address"
@@ -200,5 +201,8 @@ def steady_calls(
         count = len(finished_calls())
         eventually(lambda: len(finished_calls()) > count, TIMEOUT_S, "the call that was under way")
         results.update(finished_calls())
+        failures = host.shell(f"{engine} logs --timestamps {caller} | grep '{ERROR}'").stdout
+        for line in failures.splitlines()[:FAILURES_SHOWN]:  # the times lead to the cause in the journals
+            print(f"{host.name} calls {name}: {line}")
     finally:
         host.shell(f"{engine} rm --force {caller}")
