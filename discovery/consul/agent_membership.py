@@ -32,7 +32,7 @@ from discovery.reserved_keys.agents import (
     is_loopback,
     liveness_key,
 )
-from discovery.reserved_keys.compat import NAME_TAKEN, SAME_ID, storable
+from discovery.reserved_keys.compat import NAME_TAKEN, SAME_ID, reports_network, storable
 from discovery.reserved_keys.consul_records import NodeRecord, encode, find_node
 from discovery.store import Store
 from discovery.traffic import placement
@@ -213,8 +213,8 @@ async def register(
     holder = find(registry.store, node.name)
     gone = None
     network = storable(agent, status.level).network
-    if network is None and holder is not None and (holder.id, holder.version) == (id, agent.version):
-        network = holder.network  # a restarted edge registers before it has learned the feature level
+    if network is None and holder is not None and holder.id == id and reports_network(agent.version):
+        network = holder.network  # a restarted or upgraded edge registers before it has learned the feature level
     node = replace(node, network=network)
     if is_gone and holder and may_be_copy(node, holder) and not refusal(node, holder, alive=True, members=members):
         if not await is_gone(holder):

@@ -42,6 +42,11 @@ def learns_members(version: str) -> bool:
     return not version.startswith("0.7.")  # the first release whose edges register
 
 
+def reports_network(version: str) -> bool:
+    """Return whether an agent of this release describes the network of its host, once the cluster can store it."""
+    return not version.startswith(("0.7.", "0.8.", "0.9."))
+
+
 def storable(agent: AgentInfo, level: int) -> AgentInfo:
     """Return the description that a cluster at this feature level can store."""
     if level >= feature_levels.SERVICE_ADDRESSES or agent.network is None:

@@ -97,19 +97,23 @@ def wait_until_healthy(host):
 
 
 def test_upgrade_fails_no_call_and_keeps_the_answers(hosts, shop):
-    n1 = hosts[0]
+    n1, _, _, worker = hosts
     install, _ = code_blocks("upgrade.md", "Upgrade the package")[0].splitlines()
     for package in (ROOT / "dist").glob("*.deb"):
         shutil.copy(package, n1.mounts["/share"])
     before = dns_answers(hosts)
 
-    with no_failed_call(hosts):
+    # musl also asks the second name server, so this caller sees a wrong answer of either that lasts for a moment.
+    lookups = steady_calls(worker, "on-n2", protocol="lookup", pause_ms=10)
+
+    with no_failed_call(hosts), lookups as addresses:
         n1.output("discovery snapshot save last.snapshot")
         for host in hosts:
             host.output(f"cd /share; {install}")
             wait_until_healthy(host)
         eventually(lambda: "level     15" in wait_until_healthy(n1), TIMEOUT_S, "the new feature level")
 
+    assert len(addresses) == 1, addresses
     assert dns_answers(hosts) == before
     for host in hosts:
         assert "0.10.0" not in wait_until_healthy(host)
