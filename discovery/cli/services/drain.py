@@ -210,7 +210,9 @@ def _change(
     if kind != "weight" and not resume:
         effect = _fetch_effect(client, selection, is_host_maintenance) if supports_holds else None
         if dry_run:
-            _show_effect(effect, as_json, may_be_empty=is_host_maintenance and _is_agent(client, selection.host or ""))
+            if is_host_maintenance and effect == []:
+                _require_agent(client, selection.host or "")
+            _show_effect(effect, as_json, may_be_empty=is_host_maintenance)
             return
         _warn_of_effect(effect)
     if is_host_maintenance and held:
@@ -286,10 +288,14 @@ def _warn_of_effect(effect: Sequence[Mapping[str, Any]] | None) -> None:
         output.warn(message)
 
 
-def _is_agent(client: http.Client, host: str) -> bool:
-    """Return whether a host can be in maintenance although it has no instance."""
+def _require_agent(client: http.Client, host: str) -> None:
+    """Fail unless a host can be in maintenance although it has no instance."""
+    name = host.strip().lower()
     listed = options.read_optional(client, http.path("agents")) or {"agents": []}
-    return any(agent["name"] == host.strip().lower() for agent in listed["agents"])
+    if all(agent["name"] != name for agent in listed["agents"]):
+        output.fail(
+            f"no agent or instance has the host {name}", hint="see `discovery members` and `discovery instances`"
+        )
 
 
 def _show_effect(effect: Sequence[Mapping[str, Any]] | None, as_json: bool, *, may_be_empty: bool) -> None:

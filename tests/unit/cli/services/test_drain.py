@@ -91,10 +91,12 @@ async def test_dry_run_shows_the_effect_and_changes_nothing(api, registry):
     assert registry.store.revision == revision
 
 
-async def test_maintenance_of_an_address_does_not_cover_instances_that_name_their_host(api):
-    result = await run(api, "maintenance on --host 10.0.0.1 --dry-run", code=1)
+@pytest.mark.parametrize("host", ["h11", "10.0.0.1"])
+@pytest.mark.parametrize("flags", ["", "--dry-run"])
+async def test_maintenance_needs_the_name_of_a_known_host(api, host, flags):
+    result = await run(api, f"maintenance on --host {host} {flags}", code=1)
 
-    assert "no instance matches" in result.stderr
+    assert f"no agent or instance has the host {host}" in result.stderr
 
 
 async def test_dry_run_of_a_maintenance_succeeds_for_a_host_without_instances(api):
