@@ -116,6 +116,16 @@ def dropped(fault: Fault) -> list[tuple[str, str]]:
     return outbound + [(other, fault.host) for other in others if fault.kind is not FaultKind.MUTE]
 
 
+def healthy_nodes(faults: Sequence[Fault]) -> list[str]:
+    """Return the nodes without a fault. The first reaches the leader, unless the quorum is lost."""
+
+    def lost_links(name: str) -> tuple[bool, bool]:
+        others = {fault.host for fault in faults if fault.peer == name}
+        return not others.isdisjoint(NODES), bool(others)
+
+    return sorted((name for name in NODES if all(fault.host != name for fault in faults)), key=lost_links)
+
+
 def disturbed(faults: Sequence[Fault]) -> Collection[str]:
     """Return the hosts whose agents may be unable to write during some faults."""
     hosts = {fault.host for fault in faults}

@@ -38,6 +38,7 @@ from harness.fleet.plan import (
     Plan,
     Round,
     disturbed,
+    healthy_nodes,
 )
 from harness.fleet.site import Host, Site, empty_site
 from harness.waiting import eventually
@@ -338,9 +339,8 @@ class Fleet:
         self._injector.end(fault)
 
     def healthy(self, faults: Sequence[Fault]) -> list[Host]:
-        """Return the nodes without a fault, first those that have all their links."""
-        names = [name for name in NODES if all(fault.host != name for fault in faults)]
-        return [self.hosts[name] for name in sorted(names, key=lambda name: any(f.peer == name for f in faults))]
+        """Return the hosts of :func:`healthy_nodes`."""
+        return [self.hosts[name] for name in healthy_nodes(faults)]
 
     def _back_up(self) -> bytes:
         backup = self._insist(self.hosts[NODES[0]], "GET", "/api/v1/snapshot?consistency=strong")

@@ -59,6 +59,7 @@ from harness.fleet.plan import (
     Setback,
     disturbed,
     generate_for_simulator,
+    healthy_nodes,
 )
 from harness.sim.agent_clients import OUTSIDE, Client, Sender
 from harness.sim.event_loop import SimLoop
@@ -77,6 +78,7 @@ KINDS: Final = frozenset(FaultKind) - {
 }  # fmt: skip
 """The faults that the simulated hosts can have. Of a reverted disk, only the agent's record goes back."""
 _CHANGES: Final = 6
+_ROUND_S_MAX: Final = 600.0
 _NOTICE_S: Final = 5.0  # until an agent knows that it cannot write
 _LONG_STOP_S: Final = 20.0
 _OPERATION_GAP_S: Final = (0.0, 0.1)
@@ -95,6 +97,15 @@ class Report(msgspec.Struct, frozen=True):
     corrections: int
     heal_s: float
     digest: str
+
+
+def _awaited_by(coroutine: Any) -> str:
+    """Return the chain of calls in which a coroutine waits."""
+    calls = []
+    while frame := getattr(coroutine, "cr_frame", None):
+        calls.append(f"{coroutine.__qualname__}:{frame.f_lineno}")
+        coroutine = coroutine.cr_await
+    return " > ".join(calls)
 
 
 class AgentSimulation:
@@ -142,6 +153,10 @@ class AgentSimulation:
                     self.world.run_until(self.world.now + POLL_S)
                     for machine in self._machines.values():
                         self._observe(machine, always=True)
+                    if self.world.now - self._started > _ROUND_S_MAX * (len(self.plan.rounds) + 1):
+                        self.violate(f"the plan is stuck in {_awaited_by(script.get_coro())}")
+                if script.done() and (error := script.exception()):
+                    self.violate(f"the plan ended early: {error!r}")
             finally:
                 for agent in self.agents.values():
                     agent.kill(power=False)
@@ -450,7 +465,7 @@ class AgentSimulation:
     async def _fail(self, faults: Sequence[Fault]) -> None:
         """Wait until the cluster has noticed the faults, and the TTLs of the hosts' silent clients have passed."""
         failing = {fault.host: fault.kind for fault in faults if fault.kind in FAILING}
-        observers = self._healthy(faults)
+        observers = healthy_nodes(faults)
 
         def alive() -> list[str]:
             return [name for name in failing if all(self._is_alive(name, observer) for observer in observers)]
@@ -498,11 +513,6 @@ class AgentSimulation:
             await self._perform(Operation(Action.START, entry) for entry in fault.restarted)
         agent.start()
 
-    def _healthy(self, faults: Sequence[Fault]) -> list[str]:
-        """Return the nodes without a fault, first those that have all their links."""
-        names = [name for name in NODES if all(fault.host != name for fault in faults)]
-        return sorted(names, key=lambda name: any(fault.peer == name for fault in faults))
-
     async def _back_up(self) -> bytes:
         answer = await self._operator.insist(NODES[0], "GET", "/api/v1/snapshot?consistency=strong")
         assert answer.status == 200, answer
@@ -511,7 +521,7 @@ class AgentSimulation:
         return answer.body
 
     async def _restore(self, backup: bytes, faults: Sequence[Fault]) -> None:
-        host = self._healthy(faults)[0]
+        host = healthy_nodes(faults)[0]
         self.model.restore([fault.host for fault in faults])
         self.log(f"RESTORE at {host}")
         answer = await self._operator.insist(host, "PUT", "/api/v1/snapshot?force=true", backup)

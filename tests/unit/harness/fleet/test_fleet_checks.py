@@ -8,7 +8,16 @@ import pytest
 
 from harness.fleet.freshness import GRACE_S, Ledger, Revocation
 from harness.fleet.model import Action, Entry, Kind, Model
-from harness.fleet.plan import NAMES, NODES, Fault, FaultKind, Interruption, generate, generate_for_simulator
+from harness.fleet.plan import (
+    NAMES,
+    NODES,
+    Fault,
+    FaultKind,
+    Interruption,
+    generate,
+    generate_for_simulator,
+    healthy_nodes,
+)
 from harness.fleet.rollout_plan import ONE_PER_API, Change, generate_rollouts
 from harness.fleet.symptoms import is_reported
 from harness.fleet.views import View, Watcher, differences
@@ -207,3 +216,8 @@ def test_status_must_report_the_condition_as_a_problem_of_its_host(kind, node, c
         "agents": [{"name": "n4", "conditions": [{"name": condition, "what": "is 12 s behind"}]}],
     }
     assert is_reported(status, Fault(FaultKind.SLOW, "n4")) is expected
+
+
+def test_first_healthy_node_has_its_links_to_the_other_nodes():
+    faults = [Fault(FaultKind.LINK, "n1", "n2"), Fault(FaultKind.LINK, "n5", "n3")]
+    assert healthy_nodes(faults) == ["n3", "n2"]
