@@ -102,7 +102,7 @@ def _wrappers(fact: Fact, route: Route, at_node: Endpoint) -> list[Wrapper]:
             return [partial(_report, verb)]
         case Fact.SETS_MAINTENANCE:
             # It gets no 200, because the agent's return puts the service into DNS again just before this is delivered.
-            return [_set_maintenance, _save, declaring(service_of=_service_in_path)]
+            return [_set_maintenance, _save, declaring(service_of=_service_in_path, is_amendment=True)]
         case Fact.REMOVES_SERVICE:
             return [_deregister_service, partial(_note_deregistration, _named_by_service_id), _save]
         case Fact.REMOVES_FROM_CATALOG:

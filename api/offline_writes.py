@@ -60,11 +60,13 @@ class Write(NamedTuple):
         at_node: the handler of a node.
         service_of: returns the Consul service that a request names. Native commands name their own instances.
         when_saved: responds to a request that only this host has.
+        is_amendment: a request changes a part of its entry, so it cannot replace an undelivered registration.
     """
 
     at_node: Handler
     service_of: Callable[[Call], Awaitable[Name | None]] | None = None
     when_saved: Callable[[Host, Call], Awaitable[web.StreamResponse]] = _queued
+    is_amendment: bool = False
 
 
 class _Declared(NamedTuple):
@@ -124,7 +126,7 @@ async def declaring(write: Write, host: Host, handler: Handler, call: Call) -> w
 
     try:
         if declared:
-            response = await _send_in_order(host, handler, call, declared)
+            response = await _send_in_order(attempt, handler)
         else:
             with IfSlow(host.slow_requests, partial(_declare_while_waiting, attempt)):
                 response = await handler(call)
@@ -164,13 +166,15 @@ def _must_not_wait(declared: _Declared) -> bool:
     return declared.after.name.kind == "service" or commands.is_tracked(entry)
 
 
-async def _send_in_order(host: Host, handler: Handler, call: Call, declared: list[_Declared]) -> web.StreamResponse:
-    """Keep the delivery of an earlier declaration from overtaking a request."""
+async def _send_in_order(attempt: _Attempt, handler: Handler) -> web.StreamResponse:
+    """Keep a request and the delivery of an earlier declaration from overtaking each other."""
     async with contextlib.AsyncExitStack() as stack:
-        for each in declared:
-            if not each.after.is_withdrawn:  # otherwise the request waits for that removal
-                await stack.enter_async_context(client_requests.requesting(host, each.after.name))
-        return await handler(call)
+        for each in attempt.declared:
+            if attempt.write.is_amendment and each.before.is_owed:
+                await client_requests.finish_delivery(attempt.host, each.after.name)
+            elif not each.after.is_withdrawn:  # otherwise the request waits for that removal
+                await stack.enter_async_context(client_requests.requesting(attempt.host, each.after.name))
+        return await handler(attempt.call)
 
 
 async def _stays_queued(attempt: _Attempt, status: int) -> bool:

@@ -197,6 +197,13 @@ async def finish_removal(host: Host, name: Name) -> None:
         raise NotApplied(f"this agent has not delivered the earlier deregistration of {name} yet; retry")
 
 
+async def finish_delivery(host: Host, name: Name) -> None:
+    """Wait until the registry has all that the host has accepted for an entry. Raises NotApplied."""
+    await _wait_for_correction(host, name, lambda: not host.record.slot(name).is_owed)
+    if host.record.slot(name).is_owed:
+        raise NotApplied(f"this agent has not delivered the earlier change of {name} yet; retry")
+
+
 # TTL reports
 
 

@@ -227,6 +227,27 @@ async def test_slow_failure_counts_although_a_restore_has_met_its_request(
     assert agent.status("web") == "not_ready"
 
 
+@pytest.mark.parametrize("is_deregistered_first", [False, True])
+async def test_maintenance_does_not_overtake_a_registration_from_a_cut(
+    agent: Agent, is_deregistered_first: bool
+) -> None:
+    maintenance = "/v1/agent/service/maintenance/web?enable=true"
+    assert await agent.put(REGISTER, WEB | {"Port": 80}) == 200
+    agent.cut()
+    await agent.run_for(5)
+    if is_deregistered_first:
+        assert await agent.put("/v1/agent/service/deregister/web") == 200
+    assert await agent.put(REGISTER, WEB | {"Port": 81}) == 200
+
+    agent.heal()
+    await agent.put(maintenance)
+    await agent.run_for(3)
+
+    assert agent.status("web") == "maintenance"
+    assert [port.port for port in agent.registry.store.instance("default", "web", "web").spec.ports] == [81]
+    assert await agent.put(maintenance) == 200
+
+
 async def run_out_during_a_cut(agent: Agent) -> None:
     assert await agent.put(REGISTER, {"Name": "web", "Check": {"TTL": "10s", "Status": "passing"}}) == 200
     agent.cut()
