@@ -228,6 +228,7 @@ class _Saved:
     registrations: int = 0
     maintained: bool = False
     paused: bool = False
+    may_be_missing: bool = False  # it was registered, but may have expired
 
 
 @dataclass
@@ -306,7 +307,14 @@ class Model:
     def back_up(self) -> None:
         """Record a backup."""
         self._backup = {
-            entry.id: _Saved(entry.registered, entry.held, entry.registrations, entry.maintained, entry.paused)
+            entry.id: _Saved(
+                entry.registered,
+                entry.held,
+                entry.registrations,
+                entry.maintained,
+                entry.paused,
+                may_be_missing=entry.listed(expired=False) is None,
+            )
             for entry in self
         }
 
@@ -326,6 +334,7 @@ class Model:
                 entry.operated, entry.pinned = True, False
                 entry.report_unknown |= entry.kind is Kind.REPORTED  # its agent asks for a new result
                 entry.unknown |= entry.kind in EXPIRING - UNRECORDED and entry.host in faulty
+                entry.unknown |= saved.may_be_missing
             if entry.kind in UNRECORDED:
                 entry.registered = saved.registered
                 entry.held = saved.held or is_still_held
