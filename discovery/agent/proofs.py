@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Final
 from weakref import WeakValueDictionary
@@ -19,6 +20,8 @@ from discovery.errors import ClientError, Forbidden
 from discovery.model import Token
 from discovery.registry.token_index import TokenIndex, token_of_voucher
 from discovery.store import Store
+
+RECENT_VOUCHERS_MAX: Final = 256
 
 
 def _is_local(token: str) -> bool:
@@ -46,6 +49,8 @@ class Proofs:
         self._own_token: Final = own_token
         self._index: Final = TokenIndex(lambda: store().token_table)
         self._in_use: Final[WeakValueDictionary[str, Proof]] = WeakValueDictionary()
+        # An application that has stopped may start again during a cut, when no node can give the edge a voucher.
+        self._recent: Final[deque[Proof]] = deque(maxlen=RECENT_VOUCHERS_MAX)
         self._requesting: Final = asyncio.Lock()
 
     def load(self, saved: str) -> Proof:
@@ -105,6 +110,7 @@ class Proofs:
             proof.voucher = await self.request_voucher(proof.token)
         except ClientError:
             return
+        self._recent.append(proof)
         is_operator = any(rule.startswith("operate") for rule in secret.rules)
         proof.saved = token_lifecycle.voucher_subject(secret) if is_operator else proof.voucher
 

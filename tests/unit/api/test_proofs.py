@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import json
 from pathlib import Path
 from unittest import mock
@@ -418,3 +419,17 @@ def test_process_that_0_9_has_saved_as_stopped_stays_stopped(registry, tmp_path)
 
     assert migrated.overrides["stopped"] is None
     assert ("instance", "default/stopped/stopped") in migrated.undelivered()
+
+
+async def test_edge_keeps_the_voucher_of_an_application_that_has_stopped_before_a_cut(edge, tmp_path):
+    headers = new_token(edge)
+    await put(edge.client, REGISTER, WEB, headers)
+    await put(edge.client, DEREGISTER, None, headers)
+    await edge.run_for(3)
+    gc.collect()
+    edge.cut()
+
+    await put(edge.client, REGISTER, WEB, headers)
+
+    [slot] = json.loads((tmp_path / FILE).read_bytes())["contents"]["slots"]
+    assert slot["write_proof"].endswith("signature")
