@@ -44,6 +44,7 @@ class Process:
         self._listener: socket.socket | None = None
         self._beats: threading.Thread | None = None
         self._stopping = threading.Event()
+        self._renewed_s = 0.0  # when the last successful heartbeat was sent
 
     def change(self, wave: int) -> None:
         """Make the provider's change of a wave."""
@@ -69,6 +70,12 @@ class Process:
             self._stopping.clear()
             self._beats = threading.Thread(target=self._beat)
             self._beats.start()
+
+    def await_heartbeat(self) -> None:
+        """Wait until a heartbeat that is sent from now on has succeeded, if this provider sends any."""
+        now = time.monotonic()
+        if self._beats is not None:
+            eventually(lambda: self._renewed_s > now, 90, f"a heartbeat of {self._provider.id}")
 
     def repeat(self) -> None:
         """Repeat the last request of the outage until it is answered, if this provider does so."""
@@ -132,8 +139,11 @@ class Process:
         last_status = 200
         due = time.monotonic()
         while not self._stopping.wait(due - time.monotonic()):
-            due = time.monotonic() + BEAT_S
+            sent_s = time.monotonic()
+            due = sent_s + BEAT_S
             response = attempt(self._host, "PUT", path, timeout_s=BEAT_TIMEOUT_S)
+            if response and response.status < 300:
+                self._renewed_s = sent_s
             if response and response.status != last_status:
                 last_status = response.status
                 self._log(f"heartbeats of {provider.id} get {last_status}")

@@ -49,6 +49,8 @@ class _Player:
         first, last = WAVES
         self._change(0)
         fleet.wait("all hosts to offer the first providers", partial(self._differences_anywhere, 0))
+        # An instance that registered after the last heartbeat of another would count as its replacement, not a loss.
+        self._in_all_processes(Process.await_heartbeat)
 
         began = time.monotonic()
         fleet.inject(faults)
