@@ -158,11 +158,9 @@ def test_clone_that_advertises_the_same_address_is_refused(tmp_path: Path) -> No
 @pytest.mark.parametrize("version", ["0.7.0", "0.8.0"])
 def test_clone_of_an_earlier_release_is_refused(tmp_path: Path, version: str) -> None:
     with machines(tmp_path, ["n1", "w1", "clone"]) as (n1, w1, clone):
-        set_up([n1], w1, clone)
-        w1.output(f"{STOP}; rm /var/lib/discovery/edge.*")
         for host in (w1, clone):
             host.install(source_of(version))
-        start(w1)
+        set_up([n1], w1, clone)
         eventually(lambda: version in n1.output("discovery members"), 60, "the earlier release")
         eventually(lambda: put(w1, "/v1/agent/service/register", WEB) == 200, 60, "the API")
         serve_web(w1)
