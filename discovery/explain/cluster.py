@@ -355,7 +355,8 @@ def _cut_off(edge: NodeReport, facts: ClusterFacts) -> Finding:
         what += f"; {', '.join(refusing)} {verb} this host's token"
     rebuild = lost_data.rebuild_remedy(member.get("raft", "") for member in facts.members)
     remedy = (
-        "check its network, see its log, and run `discovery status` on a node. "
+        "check its network, see its log, and run `discovery status` on a node "
+        "(docs/troubleshooting.md, An edge is cut off). "
         f"If all nodes have lost their data, {rebuild}. If the nodes refuse its token, or have new addresses, "
         "run `discovery tokens join --edge` on a node, and the printed command on this edge's host"
     )

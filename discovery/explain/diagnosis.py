@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -48,7 +49,7 @@ _CAUSES: Final = {
     "draining": ("draining", "Run: discovery undrain {instance}"),
     "maintenance": ("in maintenance", "Run: discovery maintenance off {instance}"),
     "host_maintenance": ("on a host in maintenance", "Run: discovery maintenance off --host HOST"),
-    "consul_maintenance": ("in maintenance", "On its host, run: consul maint -disable -service=SERVICE_ID"),
+    "consul_maintenance": ("in maintenance", "On its host, run: consul maint -disable -service={consul_id}"),
     "node_maintenance": ("on a node in maintenance", "On that host, run: consul maint -disable"),
     "agent_failed": ("on a failed agent", "Start the node or edge on that host. discovery status lists the agents."),
     **{
@@ -523,7 +524,9 @@ def _about_instances(facts: Facts, reports: list[InstanceReport], resolves: bool
         phrase, remedy = _CAUSES[cause]
         at_least = "At least " if len(reports) == instances.LISTED_MAX else ""
         message = f"{at_least}{count} instances are {phrase}." if count > 1 else f"Instance {first.id} {first.reason}"
-        remedy = remedy.format(instance=f"{facts.target.path}/{first.id}")
+        in_consul = facts.results.get(first.id, {}).get("consul") or {}
+        consul_id = shlex.quote(in_consul.get("id", first.id))
+        remedy = remedy.format(instance=f"{facts.target.path}/{first.id}", consul_id=consul_id)
         instance = next(each for each in facts.instances if each["id"] == first.id)
         if kinds := [kind for kind in instance.get("holds", ()) if kind != "weight"]:
             remedy = "Run: " + " && ".join(holds.end_command(kind, instance) for kind in kinds)

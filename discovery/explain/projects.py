@@ -73,8 +73,9 @@ def diagnose(facts: Facts) -> Iterator[Finding]:
 
 def _about_privacy(facts: Facts, private: PrivateContainer) -> Finding:
     openings = _openings(facts)
-    message = f"The project {private.group.project} is private: other containers reach "
-    message += f"{_reached(None, private, openings)}, and other hosts {_reached('host', private, openings)}."
+    message = f"The project {private.group.project} is private: "
+    message += f"containers outside it reach {_reached(None, private, openings)}, "
+    message += f"and processes on other hosts reach {_reached('host', private, openings)}."
     callers = sorted({*private.open_to, *(opening.caller for opening in openings)} - {EVERY})
     if opened := [caller for caller in callers if private.is_open_to(caller, openings)]:
         message += f" Every port is open to {brief(opened)}."

@@ -402,11 +402,18 @@ def _format_status(facts: ClusterFacts, findings: Sequence[Finding], firewall_co
         parts.append("\n".join(map(_format_finding, findings)))
     if firewall_commands:
         parts.append("\n  ".join(["For this host's firewall, run:", *firewall_commands]))
-    parts += [*_format_failed_hosts(facts), *_format_holds(facts), _node_table(facts), *edge_table(facts.agents)]
+    parts += [*_format_failed_hosts(facts), *_format_holds(facts), *_node_table(facts), *edge_table(facts.agents)]
 
     cluster = facts.cluster
-    pairs = [(name, cluster[name]) for name in ("node", "leader", "term", "revision", "history")]
-    pairs += [("level", cluster.get("level")), ("backup", _newest_backup(facts))]
+    pairs = [
+        ("node", cluster["node"]),
+        ("leader", cluster["leader"]),
+        ("term", cluster["term"] or None),  # an edge reports 0 for the term and the level until it reaches a node
+        ("revision", cluster["revision"]),
+        ("history", cluster["history"]),
+        ("level", cluster.get("level") or None),
+        ("backup", _newest_backup(facts)),
+    ]
     return "\n\n".join([*parts, output.fields(pairs)])
 
 
@@ -511,10 +518,11 @@ HEADINGS: Final = ("NODE", "ROLE", "READY", "REVISION", "VERSION", "API")
 SERVICE_HEADINGS: Final = ("SERVICE", "STATE", "READY", "SUSPECT", "NOT READY", "LOST")
 
 
-def _node_table(facts: ClusterFacts) -> str:
+def _node_table(facts: ClusterFacts) -> list[str]:
     """Format a row for each member. The server that responded may not be one, for example if it is an edge."""
     reports = {node.id: node for node in facts.nodes}
-    return output.table(HEADINGS, [_row(member, reports[member["id"]]) for member in facts.members])
+    rows = [_row(member, reports[member["id"]]) for member in facts.members]
+    return [output.table(HEADINGS, rows)] if rows else []
 
 
 def _row(member: Mapping[str, Any], node: NodeReport) -> tuple[object, ...]:

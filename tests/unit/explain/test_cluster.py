@@ -301,6 +301,7 @@ def test_cut_off_edge_gets_no_advice_to_recover_the_cluster(members, report, cau
     [finding] = diagnose(facts)
     assert (finding.kind, finding.node) == ("problem", "w1")
     assert (cause if members else "no contact") in finding.what
+    assert "docs/troubleshooting.md, An edge is cut off" in finding.remedy
     assert "refuse its token" in finding.remedy
     assert "discovery tokens join --edge" in finding.remedy
     assert "discovery recover" not in finding.remedy

@@ -123,6 +123,14 @@ def test_verdict_names_why_the_only_instance_is_out_of_dns(member, checks, code,
     assert phrase in explanation.verdict
 
 
+def test_remedy_of_a_consul_maintenance_has_the_quoted_service_id():
+    result = {"checks": [check("maintenance")], "consul": {"service": "web", "id": "web {1}", "node": "n1"}}
+
+    [finding] = diagnose(facts_of(instance(status="maintenance"), results={"a": result})).findings
+
+    assert finding.remedy == "On its host, run: consul maint -disable -service='web {1}'"
+
+
 @pytest.mark.parametrize(
     ("type", "text"),
     [("ttl", "no output"), ("script", "no output"), ("external", "no output"), ("http", "no result yet")],

@@ -162,7 +162,7 @@ async def test_private_service_gets_one_note_and_no_advice_about_ports(site):
 
     [note] = [each for each in (await site.explain("web.shop"))["findings"] if each["code"] == "private_project"]
 
-    assert "other containers reach only 80/tcp, and other hosts only 80/tcp, 9090/tcp" in note["message"]
+    assert "outside it reach only 80/tcp, and processes on other hosts reach only 80/tcp, 9090/tcp" in note["message"]
     assert "Every port is open to proxy" in note["message"]
     assert "no_cluster_ports" not in codes(await site.explain("worker.shop"))
     assert await site.status() == before

@@ -257,6 +257,16 @@ def test_cut_off_edge_is_asked_nothing_that_it_would_forward(
     assert {each.path for each in server.requests} == {"/api/v1/cluster", "/readyz", "/metrics", "/api/v1/holds"}
 
 
+def test_edge_that_restarted_during_a_cut_shows_no_term_level_or_nodes(cli, server, cluster_status):
+    queue_cut_off_edge(server, cluster_status, "http://127.0.0.1:1", members=[], term=0, level=0)
+
+    lines = [line.split() for line in cli("status").stdout.splitlines()]
+
+    assert ["term", "-"] in lines
+    assert ["level", "-"] in lines
+    assert list(status.HEADINGS) not in lines
+
+
 @pytest.mark.parametrize(("conditions", "probed"), [([], ["e1"]), ([{"name": "lag"}], ["n1", "e1"])])
 def test_silent_nodes_get_their_full_timeout_only_behind_a_slow_link(
     cli, server, cluster_status, silent_url, monkeypatch, conditions, probed
