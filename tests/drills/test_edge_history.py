@@ -106,8 +106,10 @@ def test_edge_names_the_restore_after_a_second_init_and_needs_no_join(tmp_path: 
         status = run_cli("status", code=1, env=on_edge).stdout
         assert "`discovery snapshot restore last.snapshot --force`" in status
         assert "tokens join" not in status
-        for_operator = run_cli("status", code=1, env=site.environment(site.edge)).stdout
-        assert "restore a backup" in for_operator
+        # The edge does not know the operator's new token, and so shows only its readiness, which takes seconds to end.
+        as_operator = site.environment(site.edge)
+        eventually(lambda: run_cli("status", code=None, env=as_operator).exit_code == 1, 60, "the loss of contact")
+        assert "restore a backup" in run_cli("status", code=1, env=as_operator).stdout
 
         [join] = join_commands(run_cli("tokens", "join", "--edge").stdout)
         refused = run_cli(*join.split()[1:], *site.edge.set_up_flags(), code=1, env=on_edge)

@@ -55,8 +55,15 @@ def _state(stat: Path) -> str:
 
 
 def alive(pid: int) -> bool:
-    """Return whether a process exists and is not a zombie."""
-    return _state(Path(f"/proc/{pid}/stat")) not in "ZX"
+    """Return whether a process has a thread that is not a zombie.
+
+    The main thread can exit first, and the process keeps its ports and locks until the last one has.
+    """
+    try:
+        threads = list(Path(f"/proc/{pid}/task").iterdir())
+    except OSError:
+        return False
+    return any(_state(thread / "stat") not in "ZX" for thread in threads)
 
 
 def freeze(pid: int) -> None:
