@@ -142,7 +142,7 @@ def test_stopped_engine_is_a_problem_and_loses_no_container(site: Site) -> None:
         for host in hosts:
             settings = json.loads(host.output("cat /etc/docker/daemon.json")) | {"live-restore": True}
             host.write("/etc/docker/daemon.json", json.dumps(settings))
-            host.output("systemctl restart docker")
+            host.restart("docker")
 
     with no_container_lost(site):
         for host in hosts:
@@ -150,10 +150,10 @@ def test_stopped_engine_is_a_problem_and_loses_no_container(site: Site) -> None:
             site.wait_for_problem(rf".*{host.name} cannot reach .*{site.engine}\.sock")
         throughout(lambda: site.hosts[0].shell("discovery status").returncode == 1, LEASE_TTL_S, "the problem")
         for host in hosts:
-            host.output(f"systemctl start {units}")
+            host.restart(units)
         site.wait_until_healthy()
         for host in hosts:
-            host.output(f"systemctl restart {units}")
+            host.restart(units)
             site.start(host, f"later-{host.name}")
 
 

@@ -357,7 +357,7 @@ def test_routed_subnets_of_docker_28_as_the_manual_says(tmp_path: Path) -> None:
         server.output("iptables -D DOCKER-USER 1")
 
         server.write("/etc/docker/daemon.json", '{"allow-direct-routing": true}')
-        server.output("systemctl restart docker")
+        server.restart("docker")
         eventually(lambda: call(client, None, "10.77.9.2") == {"plain": 1}, TIMEOUT_S, "the published port")
         assert call(client, None, "10.77.9.2", port=81) == {"error: timed out": 1}
 

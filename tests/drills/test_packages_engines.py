@@ -56,7 +56,7 @@ def test_example_of_the_readme_with_docker_20_10(tmp_path):
 def test_restarts_of_the_daemon_add_no_mount_with_docker_20_10(tmp_path):
     with installed(tmp_path, ["n1"], PLAIN_BOOKWORM) as (host,):
         host.write("/etc/docker/daemon.json", '{"debug": true}')  # logs each request
-        host.output("systemctl restart docker")
+        host.restart("docker")
         # The tracker's advice about its name server shows when the tracker has examined the container.
         host.output(f"docker run --detach --name exporter --dns 192.0.2.1 --volume /:/host:ro,rslave {SERVE}")
         pid = host.output("docker inspect --format '{{.State.Pid}}' exporter").strip()

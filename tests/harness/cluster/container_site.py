@@ -49,7 +49,7 @@ class Site:
         assert match, printed
         host.write(match[1], textwrap.dedent(match[2]))
         if self.engine == "docker":
-            host.output("systemctl restart docker")
+            host.restart("docker")
 
     def start(self, host: Host, service: str, options: str = "") -> list[str]:
         """Start a labeled container, wait until every host resolves it, and return its addresses."""

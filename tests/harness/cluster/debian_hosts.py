@@ -253,6 +253,10 @@ class Host(Systemd):
         file.write_text(text)
         file.chmod(mode)
 
+    def restart(self, units: str) -> None:
+        """Restart units, although Docker's allow only three starts a minute."""
+        self.output(f"systemctl reset-failed {units}; systemctl restart {units}")
+
     def log(self, unit: str = "discovery*") -> str:
         """Return the journal of the units that match a pattern, or the output of a boot that failed."""
         if not self.running:
