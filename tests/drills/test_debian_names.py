@@ -248,12 +248,13 @@ class TestThreeEngines:
         finally:
             host.output("systemctl start discovery")
 
-    def test_repeated_init_gives_the_first_host_a_second_name_server(self, cluster: Cluster) -> None:
+    def test_repeated_init_offers_the_first_host_a_second_name_server(self, cluster: Cluster) -> None:
         first, *others = cluster.hosts.values()
         wait_until_healthy(first)
-        [setting] = re.findall(r"(?m)^  (\{.*\})$", first.output("discovery init --systemd --containers"))
-        own, second = json.loads(setting)["dns"]
-        assert own == first.address
+
+        printed = first.output("discovery init --systemd --containers")
+
+        [second] = re.findall(r"To add (\S+) as .* second name server, run `discovery setup-engine --replace`", printed)
         assert second in [host.address for host in others]
 
     def test_repeated_init_keeps_the_dns_port_open_while_it_restarts_the_daemon(self, cluster: Cluster) -> None:
