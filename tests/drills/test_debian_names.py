@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 import pytest
 
+from discovery.cli.setup.name_servers import OPTIONS_FOR_ONE_SERVER
 from harness.cluster.container_site import TIMEOUT_S, Site
 from harness.cluster.debian_hosts import (
     DOCKER_28,
@@ -41,6 +42,7 @@ CALLERS = {f"{image}-{name}": (image, option) for image in (MUSL, GLIBC) for nam
 PORT = 8080
 CALLS = 5
 RESTARTS = 10
+DOCKER_SETTINGS = "/etc/docker/daemon.json"
 
 
 class Cluster(NamedTuple):
@@ -251,8 +253,13 @@ class TestThreeEngines:
     def test_repeated_init_offers_the_first_host_a_second_name_server(self, cluster: Cluster) -> None:
         first, *others = cluster.hosts.values()
         wait_until_healthy(first)
-
-        printed = first.output("discovery init --systemd --containers")
+        applied = first.output(f"cat {DOCKER_SETTINGS}")
+        of_a_lone_node = json.loads(applied) | {"dns": [first.address], "dns-opts": OPTIONS_FOR_ONE_SERVER}
+        first.write(DOCKER_SETTINGS, json.dumps(of_a_lone_node))
+        try:
+            printed = first.output("discovery init --systemd --containers")
+        finally:
+            first.write(DOCKER_SETTINGS, applied)
 
         [second] = re.findall(r"To add (\S+) as .* second name server, run `discovery setup-engine --replace`", printed)
         assert second in [host.address for host in others]
@@ -357,7 +364,7 @@ def test_routed_subnets_of_docker_28_as_the_manual_says(tmp_path: Path) -> None:
         assert call(client, None, "10.77.9.2") == {"error: timed out": 1}
         server.output("iptables -D DOCKER-USER 1")
 
-        server.write("/etc/docker/daemon.json", '{"allow-direct-routing": true}')
+        server.write(DOCKER_SETTINGS, '{"allow-direct-routing": true}')
         server.restart("docker")
         eventually(lambda: call(client, None, "10.77.9.2") == {"plain": 1}, TIMEOUT_S, "the published port")
         assert call(client, None, "10.77.9.2", port=81) == {"error: timed out": 1}
