@@ -5,8 +5,8 @@ the checks of ranges and feature levels, and the audit trail are derived from it
 field in :class:`Service` or :class:`Policy`. CONTRIBUTING.md shows how to add one.
 """
 
-from __future__ import annotations
-
+# Annotations are not postponed here. A view in another module inherits from PlainSettingsView, and from Python 3.14 on,
+# msgspec would look up the names of its types in that module.
 from typing import Any, Final, Literal, TypedDict
 
 import msgspec

@@ -246,7 +246,6 @@ def test_installed_wheel_serves_and_resolves(installed: Path, tmp_path: Path) ->
 
 @pytest.mark.system
 @pytest.mark.timeout(600)
-@pytest.mark.long
 def test_installed_wheel_serves_and_resolves_on_newest_python(wheel: Path, tmp_path: Path) -> None:
     """This Python is from conda-forge, whose builds lack some system calls."""
     folder = new_environment(tmp_path / "env", newest_python())
