@@ -103,6 +103,9 @@ def following(consul: Consul, token: str = MANAGEMENT_TOKEN, **selection: Any) -
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Consul]:
     with running_consul(tmp_path_factory.mktemp("consul"), acl=True) as consul:
+        # Seconds after its start, the agent adds its addresses to its node. That write would count as a test's change.
+        own_node = f"/v1/catalog/node/{consul.id}"
+        eventually(lambda: consul.call("GET", own_node)["Node"]["TaggedAddresses"], WAIT_S, "the agent's first sync")
         yield consul
 
 
