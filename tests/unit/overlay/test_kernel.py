@@ -70,6 +70,7 @@ def programs(monkeypatch):
     monkeypatch.setattr(kernel, "_find", lambda program: "/nowhere/xtables-nft-multi")
     monkeypatch.setattr(routing, "observe", lambda: programs.state)
     monkeypatch.setattr(nftables, "counters", lambda: programs.counters)
+    monkeypatch.setattr(nftables, "delete_service_table", lambda: None)
     monkeypatch.setattr(conntrack, "forget_stale_flows", lambda plan: programs.run(FORGET_FLOWS))
     return programs
 
