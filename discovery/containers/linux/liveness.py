@@ -29,7 +29,9 @@ def start_time(pid: int) -> int | None:
         if error.errno in _RESOURCE_ERRORS:
             raise
         return None
-    return None if state in (b"Z", b"X") else int(fields[18])
+    threads, started = int(fields[16]), int(fields[18])
+    has_exited = state in (b"Z", b"X") and threads <= 1  # the state is that of the main thread, which may end first
+    return None if has_exited else started
 
 
 def open_pidfd(pid: int, expected_start: int | None = None) -> int | None:

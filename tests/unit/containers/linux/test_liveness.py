@@ -8,6 +8,7 @@ import select
 import subprocess
 import sys
 import threading
+from pathlib import Path
 
 import pytest
 
@@ -25,6 +26,17 @@ def test_start_time_is_stable_and_none_after_exit() -> None:
     eventually(lambda: liveness.start_time(process.pid) is None, 30)  # already as a zombie
     process.wait()
     assert liveness.start_time(process.pid) is None
+
+
+def test_process_runs_until_its_last_thread_ends() -> None:
+    script = "threading.Thread(target=time.sleep, args=[600]).start(); ctypes.CDLL(None).pthread_exit(None)"
+    with subprocess.Popen([sys.executable, "-c", f"import ctypes, threading, time; {script}"]) as process:
+        try:
+            eventually(lambda: "(zombie)" in Path(f"/proc/{process.pid}/status").read_text(), 30, "the main thread")
+            assert liveness.start_time(process.pid) is not None
+        finally:
+            process.kill()
+        eventually(lambda: liveness.start_time(process.pid) is None, 30, "the other thread")
 
 
 def test_pidfd_requires_matching_start_time_and_signals_exit() -> None:
