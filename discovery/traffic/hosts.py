@@ -78,6 +78,12 @@ class HostNetwork(msgspec.Struct, frozen=True, omit_defaults=True):
         """Whether the host is set up to run containers."""
         return bool(self.bridges) or self.has_overlay or self.tracks_containers
 
+    @property
+    def serves_containers(self) -> bool:
+        """Whether its daemon can be the name server of its containers. They use only port 53, and not on loopback."""
+        servers = (server.rpartition(":") for server in self.name_servers)
+        return any(port == "53" and not reach.is_within(ip.strip("[]"), reach.LOOPBACK) for ip, _, port in servers)
+
 
 class AddressState(msgspec.Struct, frozen=True, omit_defaults=True):
     """What a daemon knows about service addresses, besides their records.

@@ -36,7 +36,7 @@ ENVIRONMENT: Final = "container.environment"
 HEADER: Final = "X-Registry-Viewpoint"
 """A request with this header asks for the client's viewpoint. The response has it in the same header."""
 
-_LOOPBACK: Final = ("127.0.0.0/8", "::1/128")
+LOOPBACK: Final = ("127.0.0.0/8", "::1/128")
 _PORT: Final = re.compile(r"([1-9][0-9]{0,4})/(?:tcp|udp|sctp)")
 
 Reason = Literal["registered", "overlay", "published", "bridge", "loopback", "environment"]
@@ -68,7 +68,7 @@ class Viewpoint(NamedTuple):
 
     def is_here(self, address: str) -> bool:
         """Return whether an address is that of this machine or of one of its containers."""
-        return address in self.addresses or is_within(address, _LOOPBACK) or is_within(address, self.bridges)
+        return address in self.addresses or is_within(address, LOOPBACK) or is_within(address, self.bridges)
 
     def to_header(self) -> str:
         """Return the value of :data:`HEADER`."""
@@ -142,7 +142,7 @@ def decide(
     is_first_withheld = addresses[0] not in kept
     if is_first_withheld and is_canonical(published) and not viewpoint.is_here(published):
         return Reach((published,), "published")
-    return Reach(kept, "loopback" if is_within(addresses[0], _LOOPBACK) else "bridge")
+    return Reach(kept, "loopback" if is_within(addresses[0], LOOPBACK) else "bridge")
 
 
 def _is_elsewhere(viewpoint: Viewpoint, meta: Mapping[str, str], host: str) -> bool:
@@ -155,7 +155,7 @@ def _is_elsewhere(viewpoint: Viewpoint, meta: Mapping[str, str], host: str) -> b
 
 def _usable_for_container(viewpoint: Viewpoint, addresses: tuple[str, ...]) -> tuple[str, ...]:
     """Return the addresses of another host's container that do not lead to the caller's own host."""
-    own_ranges = viewpoint.bridges + _LOOPBACK
+    own_ranges = viewpoint.bridges + LOOPBACK
     kept = [address for address in addresses if not is_within(address, own_ranges)]
     if addresses and addresses[0] not in kept:
         # Its further networks are meant for its neighbors, so only the other address family can replace the first.

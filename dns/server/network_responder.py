@@ -32,6 +32,10 @@ class NetworkResponder(Responder):
     """A responder that selects the catalog and the cache tag of the client's audience before each query.
 
     Either every cache key has a tag or none does, so no query can imitate another audience's key.
+
+    Attributes:
+        bridges_by_tag: the bridges of each audience that also asks its own daemon. See :mod:`.second_server`.
+        batch_tags: the tag of each client in the latest batch of slots, if tags are used.
     """
 
     def __init__(
@@ -50,6 +54,8 @@ class NetworkResponder(Responder):
         self._tags: dict[int | bytes, bytes] = {}  # keyed by client address; an IPv4 address may be an integer
         self._by_audience: dict[Audience, bytes] = {}
         self._by_tag: dict[bytes, Catalog] = {}
+        self.bridges_by_tag: Final[dict[bytes, tuple[str, ...]]] = {}
+        self.batch_tags: Sequence[bytes] = ()
 
     def install(self, catalog: Catalog | None) -> None:
         """Serve from ``catalog``, filtered for each audience."""
@@ -62,6 +68,7 @@ class NetworkResponder(Responder):
         self._tags.clear()
         self._by_audience.clear()
         self._by_tag.clear()
+        self.bridges_by_tag.clear()
         self._has_many_audiences = False
 
     def _needs_tags(self) -> bool:
@@ -101,11 +108,19 @@ class NetworkResponder(Responder):
                 self._by_tag[tag] = seen_in(audience.environment, catalog)
             if audience.environment is not None:
                 self._nxdomain_cache.exempt_tags.add(tag)
+            if audience.bridges_of_own_daemon:
+                self.bridges_by_tag[tag] = audience.bridges_of_own_daemon
             self._has_many_audiences = len(self._by_tag) > limits.DNS_AUDIENCES_MAX
 
         tag = self._by_audience[audience]
         self._tags[key] = tag
         return tag
+
+    def bridges_of_own_daemon(self, client: bytes) -> tuple[str, ...]:
+        """Return the container bridges of a client's host, if this server is the second name server there."""
+        if not self._uses_tags:
+            return ()
+        return self.bridges_by_tag.get(self._tags.get(client) or self._classify(client, client), ())
 
     def _select_tag(self, tag: bytes) -> None:
         self._key_prefix = tag
@@ -132,9 +147,10 @@ class NetworkResponder(Responder):
             clients = list(map(slots.client, range(count)))
         try:
             # `itemgetter` looks up all clients in one call, but returns no tuple for a single one.
-            return [self._tags[clients[0]]] if count == 1 else itemgetter(*clients)(self._tags)
+            self.batch_tags = [self._tags[clients[0]]] if count == 1 else itemgetter(*clients)(self._tags)
         except KeyError:
-            return self._classify_slots(slots, clients)
+            self.batch_tags = self._classify_slots(slots, clients)
+        return self.batch_tags
 
     def _classify_slots(self, slots: Slots, clients: Sequence[int | bytes]) -> list[bytes]:
         return [self._tags.get(key) or self._classify(slots.client(slot), key) for slot, key in enumerate(clients)]

@@ -172,6 +172,33 @@ class TestWithoutOverlay(Faults):
             provider.output(f"docker {ending} orders; docker start billing")
             wait_for_calls([provider], "billing")
 
+    def test_second_name_server_that_is_behind_misdirects_no_call(self, hosts):
+        second, provider, _ = hosts
+        self.start_pair(provider, hosts)
+        [old_address] = call(provider, "caller", "orders", protocol="lookup")
+        provider.output("iptables --insert OUTPUT --protocol tcp --dport 8500 --jump DROP")
+        try:
+            provider.output("docker kill orders billing; docker start billing; docker start orders")
+            results = call(provider, "caller", "orders", count=500)
+            outdated = provider.output(f"dig +short @{second.address} orders.{DOMAIN}")
+        finally:
+            provider.output("iptables --delete OUTPUT --protocol tcp --dport 8500 --jump DROP")
+        assert wrong_answers(results, "orders") == {}
+        assert outdated.split() == [old_address]
+        assert results["orders"] > 0
+
+    def test_second_name_server_gives_bridge_addresses_while_the_daemon_is_stopped(self, hosts):
+        provider = hosts[1]
+        start(provider, "orders")
+        start(provider, "glibc-caller", image=GLIBC)
+        wait_for_calls([provider], "orders")
+        provider.output("systemctl stop discovery")
+        try:
+            assert call(provider, "caller", "orders") == {"orders": 1}
+            assert call(provider, "glibc-caller", f"orders.{DOMAIN}.") == {"orders": 1}
+        finally:
+            provider.output("systemctl start discovery")
+
     def test_port_that_is_published_under_its_number_is_called_at_the_host(self, hosts):
         n1, n2, _ = hosts
         start(n2, "billing")

@@ -1,0 +1,105 @@
+"""Let a host's own daemon answer first with the addresses of that host's containers. No I/O.
+
+Containers have a second name server on another host, and musl takes the first response of either. An engine gives the
+address of a stopped container to the next one. The host's own daemon knows that at once, but this server learns it
+late after a crash or a cut, and cannot tell when it is behind. So it delays every response with such an address.
+
+The check reads the encoded response, because the caches, the fast path and the forwarder all produce their own.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable
+from ipaddress import ip_address
+from typing import Any, Final
+
+from discovery import limits
+from discovery.dns.protocol import message
+from discovery.dns.server.edns_options import packed_address
+from discovery.dns.server.network_responder import NetworkResponder
+from discovery.dns.transport.mmsg import Slots, decode_sender
+from discovery.dns.transport.udp import Server
+from discovery.dns.zone.catalog import ADDRESS_SIZES
+from discovery.traffic import reach
+
+DELAY_S: Final = 0.5  # enough for the daemon of a busy host, and below the shortest timeout of a resolver, 1 s
+
+SendTo = Callable[[bytes, Any], None]
+"""Sends a response to the sender of a datagram, from the socket that received it."""
+
+
+class DelayedResponses:
+    """The responses that a worker sends later. ``clock`` returns monotonic seconds."""
+
+    def __init__(self, responder: NetworkResponder, clock: Callable[[], float]) -> None:
+        self.responder: Final = responder
+        self._clock: Final = clock
+        self._queue: Final[deque[tuple[float, SendTo, bytes, Any]]] = deque()
+
+    def must_wait(self, reply: bytes, client: bytes) -> bool:
+        """Return whether a response has an address that the client's own daemon knows better."""
+        bridges = self.responder.bridges_of_own_daemon(client)
+        if not bridges:
+            return False
+        records = (record for record in message.records(reply) if record.rtype in ADDRESS_SIZES)
+        addresses = (ip_address(reply[record.data_at : record.end]) for record in records)
+        subnets = reach.parse_subnets(bridges)
+        return any(address in subnet for address in addresses for subnet in subnets)
+
+    def add(self, send: SendTo, reply: bytes, sender: Any) -> None:
+        """Queue a response. If the queue is full, drop it: the client's own daemon answers, or the client repeats."""
+        if len(self._queue) < limits.DNS_DELAYED_RESPONSES_MAX:
+            self._queue.append((self._clock() + DELAY_S, send, reply, sender))
+        else:
+            self.responder.dropped += 1
+
+    def tick(self) -> float:
+        """Send the responses that are due. Return the seconds until the next one."""
+        while self._queue:
+            due_s, send, reply, sender = self._queue[0]
+            wait_s = due_s - self._clock()
+            if wait_s > 0:
+                return wait_s
+            self._queue.popleft()
+            send(reply, sender)
+        return math.inf
+
+
+class DelayingServer:
+    """A UDP server that takes the responses that must wait out of the batches of another."""
+
+    def __init__(self, server: Server, delayed: DelayedResponses, send: SendTo) -> None:
+        self._server: Final = server
+        self._delayed: Final = delayed
+        self._send: Final = send
+        self._responder: Final = delayed.responder
+
+    def serve(self, batch: list[tuple[bytes, Any]]) -> list[tuple[bytes, Any]]:
+        """Return the responses to send now, each with its destination."""
+        replies = self._server.serve(batch)
+        if not self._responder.bridges_by_tag:
+            return replies
+        immediate = []
+        for reply, sender in replies:
+            if self._delayed.must_wait(reply, packed_address(sender)):
+                self._delayed.add(self._send, reply, sender)
+            else:
+                immediate.append((reply, sender))
+        return immediate
+
+    def serve_slots(self, slots: Slots, count: int) -> int:
+        """Like :meth:`serve`, for a ``recvmmsg`` buffer with one datagram per slot. Return how many got no response."""
+        unanswered = self._server.serve_slots(slots, count)
+        bridges_by_tag = self._responder.bridges_by_tag
+        if not bridges_by_tag or bridges_by_tag.keys().isdisjoint(self._responder.batch_tags):
+            return unanswered
+        for slot in range(count):
+            start = slots.starts[slot] - 2  # with the ID
+            reply = slots.memory[start : start + slots.lengths[slot]]
+            if reply and self._delayed.must_wait(reply, slots.client(slot)):
+                self._delayed.add(self._send, reply, decode_sender(*slots.sender(slot)))
+                slots.lengths[slot] = 0
+                unanswered += 1
+        return unanswered
