@@ -341,6 +341,7 @@ DNS_AUDIENCES_MAX: Final = 4096  # combinations of host and network that a worke
 DNS_AUDIENCE_INSTANCES_MAX: Final = 100_000  # per worker; the copies of instances for those combinations
 DNS_WAITING_QUERIES_MAX: Final = 1024  # that wait for a service address; further ones get the instances
 DNS_DELAYED_RESPONSES_MAX: Final = 16_384  # that a worker delays as a second name server; further ones are dropped
+DNS_FORMER_NAMES_MAX: Final = 8192  # of services that have recently ceased to exist; a worker then forgets the oldest
 DNS_ASKERS_MAX: Final = 16_384  # clients whose network, cookie and permission to forward a worker caches
 DNS_RATE_COUNTS_MAX: Final = 65_536  # client networks that a worker counts separately per second
 DNS_RATE_MAX: Final = 1_000_000  # the largest dns.rate_limit, dns.rate_slip and dns.query_log

@@ -244,6 +244,8 @@ class Worker:
             self._stopping = True
 
         self.tcp.tick()
+        if self.feed.zone is not None:
+            self.feed.zone.former_names.tick(time.monotonic())
         self._follow_site_clients()
         if self._query_log is not None:
             self._query_log.admit(0)  # reports what was skipped before a pause

@@ -233,7 +233,7 @@ class ForwardHandler:
         return b""
 
     def _answer_short_name(self, query: Query, packet: bytes, host: str, send: Send) -> bytes | None:
-        """Respond as to the full name, or return ``None`` if that does not exist or the name is not completed.
+        """Respond as to the full name, or return ``None`` if the name is not completed or is left to the upstreams.
 
         The response is never cached, because its addresses depend on the client.
         """
@@ -252,7 +252,10 @@ class ForwardHandler:
             return None
         if may_be_outside_name and zone.hosts.of_caller(host) is None:
             return None
-        return self._answer_as(labels, query, packet, host, send, short_names.denial(zone.hosts, query.labels, host))
+        reply = self._answer_as(labels, query, packet, host, send, short_names.denial(zone.hosts, query.labels, host))
+        if reply is None and short_names.is_denied_for_good(zone, labels, host):
+            return self.responder.encode(query, Response(rcode=codes.NXDOMAIN))
+        return reply
 
     def _answer_as(
         self, labels: Labels, query: Query, packet: bytes, host: str, send: Send, denial: int | None = None

@@ -55,7 +55,7 @@ def complete(zone: Zone, labels: Labels) -> Labels | None:
 
 
 def _is_namespace(zone: Zone, label: bytes) -> bool:
-    if zone.has_namespace(label) or zone.service_addresses.has_namespace(label):
+    if zone.has_namespace(label) or zone.service_addresses.has_namespace(label) or zone.former_names.has(label):
         return True
     return any(label in zone.hosts.container_names(name).namespaces for name in zone.hosts.private_environments)
 
@@ -64,6 +64,19 @@ def full_name(zone: Zone, labels: Labels) -> Labels | None:
     """Return the name in the zone for one that ends with a namespace, or ``None`` if it would be too long."""
     full = (*labels, b"svc", *zone.origin.labels)
     return full if len(name.to_wire(full)) <= name.NAME_BYTES_MAX else None
+
+
+def is_denied_for_good(zone: Zone, full: Labels, client: str) -> bool:
+    """Return whether a full name that does not exist must be denied at once and with authority.
+
+    The client's second name server may not know yet that the instances are gone, and another container may have their
+    address. Its answer would win while a slow upstream is asked, and Docker 20.10 asks it after any other denial.
+    """
+    relative = full[: -zone.origin.label_count - 1]
+    if len(relative) < 2 or zone.hosts.own is None or zone.hosts.of_caller(client) is not zone.hosts.own:
+        return False
+    service, namespace = relative[-2:]
+    return zone.former_names.has(namespace, service) or zone.find(namespace, service) is not None
 
 
 def denial(hosts: Hosts, labels: Labels, client: str) -> int | None:

@@ -25,6 +25,7 @@ from discovery.dns.protocol.name import Labels
 from discovery.dns.zone import reverse
 from discovery.dns.zone.aliases import Aliases, AliasTable, top_label
 from discovery.dns.zone.budget import IndexBudget
+from discovery.dns.zone.former_names import FormerNames
 from discovery.dns.zone.instance import Addresses, address_rdata, rdata
 from discovery.dns.zone.mirrors import Mirrors, MirrorTable, SiteRoster, may_fail_over, without_unused_origin
 from discovery.dns.zone.ptr_index import PtrIndex
@@ -315,6 +316,7 @@ class Zone:
         self.hosts: Final = Hosts()
         self.offers: Offers | None = None  # a client without an audience is on no known host
         self.service_addresses: Final = AddressTable()
+        self.former_names: Final = FormerNames()
         self.aliases: Final = AliasTable(origin.zones, origin.static_labels)
         self.budget: Final = IndexBudget(index_bytes_max)
         self.mirrors: Final = MirrorTable(self.budget)
@@ -718,8 +720,10 @@ class Zone:
             self._names.setdefault(namespace, {})[roster.name] = roster
             self.service_addresses.note_new_name(roster)
             return
-        if services is not None and services.pop(roster.name, None) is not None and not services:
-            del self._names[namespace]
+        if services is not None and services.pop(roster.name, None) is not None:
+            self.former_names.add(namespace, roster.name)
+            if not services:
+                del self._names[namespace]
         if not roster.is_empty():
             self._absent[namespace, roster.name] = roster
 

@@ -175,22 +175,26 @@ class TestWithoutOverlay(Faults):
     def test_second_name_server_that_is_behind_misdirects_no_call(self, hosts):
         second, provider, _ = hosts
         self.start_pair(provider, hosts)
+        provider.output("docker network create behind")
+        workloads.start(provider, "glibc-caller", image=GLIBC)
+        workloads.start(provider, "project-caller", "--network behind")
         [old_address] = call(provider, "caller", "orders", protocol="lookup")
-        provider.output("iptables --insert OUTPUT --protocol tcp --dport 8500 --jump DROP")
+        cut_of_the_api = f"OUTPUT --destination {second.address} --protocol tcp --dport 8500 --jump DROP"
+        provider.output(f"iptables --insert {cut_of_the_api}")
         try:
             provider.output("docker kill orders billing; docker start billing; docker start orders")
-            results = call(provider, "caller", "orders", count=500)
-            outdated = provider.output(f"dig +short @{second.address} orders.{DOMAIN}")
+            assert provider.output(f"dig +short @{second.address} orders.{DOMAIN}").split() == [old_address]
+            assert wrong_answers(call(provider, "caller", "orders", count=500), "orders") == {}
+            provider.output("docker kill orders")
+            for caller in ("caller", "glibc-caller", "project-caller"):
+                assert old_address not in call(provider, caller, "orders", protocol="lookup", count=5), caller
         finally:
-            provider.output("iptables --delete OUTPUT --protocol tcp --dport 8500 --jump DROP")
-        assert wrong_answers(results, "orders") == {}
-        assert outdated.split() == [old_address]
-        assert results["orders"] > 0
+            provider.output(f"iptables --delete {cut_of_the_api}")
 
     def test_second_name_server_gives_bridge_addresses_while_the_daemon_is_stopped(self, hosts):
         provider = hosts[1]
         start(provider, "orders")
-        start(provider, "glibc-caller", image=GLIBC)
+        workloads.start(provider, "glibc-caller", image=GLIBC)
         wait_for_calls([provider], "orders")
         provider.output("systemctl stop discovery")
         try:

@@ -40,6 +40,7 @@ class Server:
         self.forwarded: list[str] = []
         self.replies: list[tuple[bytes, Any]] = []
         self.has_upstream = True
+        self.is_authoritative = False  # the last response
 
     def start(self, attempt: Any) -> bool:
         if self.has_upstream:
@@ -68,6 +69,7 @@ class Server:
             return "held"
         [(reply, _)] = self.replies
         message = dnslib.DNSRecord.parse(reply)
+        self.is_authoritative = bool(message.header.aa)
         if not message.rr:
             return str(dnslib.RCODE[message.header.rcode])
         assert message.rr[0].rname == name

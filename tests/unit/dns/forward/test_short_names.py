@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from discovery import limits
+from discovery.dns.zone.former_names import PERIOD_S
 from discovery.traffic.hosts import FROM_HOST, Host, HostNetwork
 from harness.fakes.dns_case import instance
 from harness.fakes.forwarding_worker import CONTAINER, MEMBER, NETWORK, STRANGER, Server
@@ -47,6 +49,59 @@ def test_cached_denial_does_not_hide_a_new_service(server, name, namespace):
         assert server.ask(name) == "NXDOMAIN"
     server.zone.put_instance(instance("new", "a", "10.1.0.3", namespace=namespace))
     assert server.ask(name) == "10.1.0.3"
+
+
+@pytest.mark.parametrize("name", ["web", "web.default", "a.web.default", "web.dns.discovery"])
+@pytest.mark.parametrize("is_in_registry", [False, True], ids=["deregistered", "hidden by its host"])
+def test_own_daemon_denies_a_lost_service_at_once_and_with_authority(server, name, is_in_registry):
+    if is_in_registry:
+        server.zone.override(("default", "web", "a"), None)
+    else:
+        server.zone.drop_instance("default", "web", "a")
+
+    assert server.ask(name) == "NXDOMAIN"
+    assert server.is_authoritative
+    assert server.forwarded == []
+
+
+def test_own_daemon_denies_a_lost_instance_with_authority(server):
+    assert server.ask("b.web.default") == "NXDOMAIN"
+    assert server.is_authoritative
+
+
+def test_lost_service_in_another_namespace_is_denied_with_authority_after_the_upstream(server):
+    server.zone.put_instance(instance("real", "a", "10.1.0.3", namespace="shop"))
+    server.zone.drop_instance("shop", "real", "a")
+    server.zone.drop_instance("shop", "cart", "a")
+    for _ in range(3):
+        assert server.ask("cart.shop") == "NXDOMAIN"
+        assert server.is_authoritative
+    assert server.ask("real.shop") == "192.0.2.1"
+
+
+def test_lost_service_gives_its_name_back_to_the_upstreams(server):
+    former_names = server.zone.former_names
+    server.zone.put_instance(instance("nas", "a", "10.1.0.3"))
+    server.zone.drop_instance("default", "nas", "a")
+    assert server.ask("nas", MEMBER) == "192.0.2.2"
+
+    former_names.tick(0)
+    former_names.tick(PERIOD_S)
+    assert server.ask("nas") == "NXDOMAIN"
+
+    former_names.tick(2 * PERIOD_S)
+    assert server.ask("nas") == "192.0.2.2"
+
+
+def test_oldest_of_too_many_lost_services_is_forgotten(server, monkeypatch):
+    monkeypatch.setattr(limits, "DNS_FORMER_NAMES_MAX", 4)
+    for name in ("nas", "b", "c", "d"):
+        server.zone.put_instance(instance(name, "a", "10.1.0.3"))
+        server.zone.drop_instance("default", name, "a")
+
+    assert server.ask("d") == "NXDOMAIN"
+    assert server.forwarded == []
+    assert server.ask("nas") == "192.0.2.2"
 
 
 def test_service_hides_no_outside_name(server):

@@ -1,0 +1,42 @@
+"""The names of services that have recently ceased to exist. No I/O."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from discovery import limits
+
+PERIOD_S: Final = 300.0  # a name is remembered for one to two periods
+_NAMESPACE: Final = b""  # in place of a service, stands for its namespace
+
+
+class FormerNames:
+    """The services, and their namespaces, that have lost their name in this period or the previous one."""
+
+    def __init__(self) -> None:
+        self._current: set[tuple[bytes, bytes]] = set()
+        self._previous: set[tuple[bytes, bytes]] = set()
+        self._period_end_s: float | None = None
+
+    def add(self, namespace: bytes, service: bytes) -> None:
+        """Remember a service. With too many, forget the older ones early."""
+        if len(self._current) >= limits.DNS_FORMER_NAMES_MAX // 2:
+            self._start_period()
+        self._current.update([(namespace, service), (namespace, _NAMESPACE)])
+
+    def has(self, namespace: bytes, service: bytes = _NAMESPACE) -> bool:
+        """Return whether a service is remembered, or without one, whether any service of the namespace is."""
+        name = (namespace, service)
+        return name in self._current or name in self._previous
+
+    def tick(self, now_s: float) -> None:
+        """Let time pass."""
+        if self._period_end_s is None:
+            self._period_end_s = now_s + PERIOD_S
+        elif now_s >= self._period_end_s:
+            self._start_period()
+            self._period_end_s = now_s + PERIOD_S
+
+    def _start_period(self) -> None:
+        self._previous = self._current
+        self._current = set()
