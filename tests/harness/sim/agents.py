@@ -213,12 +213,15 @@ class AgentSimulation:
         for _ in range(_CHANGES // 2):
             await applications.change()
         backup = await self._back_up() if outage.restore else b""
+        before = applications.running
 
         isolated = [name for name in NODES if name != host][:2] if outage.loses_quorum else [host]
         cuts = [Fault(FaultKind.CUT, name) for name in isolated]
         self._inject(cuts)
         await asyncio.sleep(_NOTICE_S)
-        for _ in range(_CHANGES):
+        changes = 0
+        while changes < _CHANGES or applications.running == before:  # otherwise the agent has nothing to deliver
+            changes += 1
             request = applications.change()
             await asyncio.sleep(1)
             for difference in await applications.differences(self._machines[host]):

@@ -37,6 +37,11 @@ class Applications:
         self._addresses: dict[str, str] = {}
         self._starts = 0
 
+    @property
+    def running(self) -> dict[str, str]:
+        """The address of each running application, by its API."""
+        return dict(self._addresses)
+
     def change(self) -> asyncio.Task[None]:
         """Start, move or stop a random application, and return its request."""
         machine = self._machine
