@@ -101,7 +101,8 @@ class HostRecord:
         """Continue from the disk. ``absent_s`` is how long ago the previous process stopped; infinite after a reboot.
 
         An engine gives a stopped container's address to the next one. After a reboot or a long stop, every container
-        is therefore distrusted. After a short stop, that would fail calls, so the host's DNS waits for the tracker.
+        is therefore distrusted. After a short stop, that would fail calls. Except after a reboot, the host's DNS waits
+        for the tracker.
         """
         self.history = saved.history
         self.revision = saved.revision
@@ -137,9 +138,9 @@ class HostRecord:
         return len(self.slots) - len(self._vacant) < limits.HOST_ENTRIES_MAX
 
     @property
-    def trusts_containers(self) -> bool:
-        """Whether it has containers that count as running."""
-        return any(slot.is_container and not slot.is_distrusted for slot in self.slots.values())
+    def expects_containers(self) -> bool:
+        """Whether it has containers that may still be running. After a reboot, the engine starts after the daemon."""
+        return self._distrust != "reboot" and any(slot.is_container for slot in self.slots.values())
 
     def put(self, slot: Slot) -> None:
         """Replace a slot."""

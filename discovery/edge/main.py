@@ -343,7 +343,9 @@ class Edge:
             fallback = self._frontend.agent.address
             tracking = agent.track_address(self._feed_client.servers, fallback, self._set_address, self._replica)
             self._cluster_tasks.spawn("address", tracking)
-        await self._frontend.start_feed(self._control, self._reload, awaits_tracker=self._host.record.trusts_containers)
+        await self._frontend.start_feed(
+            self._control, self._reload, awaits_tracker=self._host.record.expects_containers
+        )
         await self._state_file.load(self._replica)
         self._feed_client.needs_snapshot = self._state_file.needs_snapshot or not self._replica.has_right_keys
         # Report liveness only from here on, because loading the state has no time limit.

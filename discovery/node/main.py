@@ -220,7 +220,9 @@ class Node:
 
     async def _start(self) -> None:
         """Start the feed, Raft and the API, in that order."""
-        await self._frontend.start_feed(self._control, self._reload, awaits_tracker=self._host.record.trusts_containers)
+        await self._frontend.start_feed(
+            self._control, self._reload, awaits_tracker=self._host.record.expects_containers
+        )
 
         for reloader in self._cert_reloaders():
             self._tasks.spawn("certificate", reloader.run())

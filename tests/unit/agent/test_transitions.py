@@ -14,7 +14,7 @@ from discovery import feature_levels
 from discovery.agent import commands, decisions, entries, transitions
 from discovery.agent.entries import Name
 from discovery.agent.proofs import Proofs
-from discovery.agent.record import Contents, HostRecord
+from discovery.agent.record import ABSENCE_S, Contents, HostRecord
 from discovery.command import Deregister, Evict, Failure, Meta, SetHold, Stage, StartHistory, Switch, encode
 from discovery.consul import parsing
 from discovery.consul.planner import CatalogPlan
@@ -292,6 +292,17 @@ def test_row_of_the_table(row):
 
     assert [correction.action for correction in scene.corrections()] == actions
     assert scene.state() == next_state
+
+
+@pytest.mark.parametrize(("absent_s", "is_expected"), [(1, True), (ABSENCE_S + 1, True), (math.inf, False)])
+def test_dns_waits_for_the_tracker_after_any_stop_but_not_after_a_reboot(absent_s, is_expected):
+    scene = Scene(is_consul=False)
+    assert not scene.record.expects_containers
+    register(scene)
+
+    scene.start(scene.record.contents(), absent_s)
+
+    assert scene.record.expects_containers is is_expected
 
 
 def test_restore_into_a_running_cluster_loses_no_hold():
