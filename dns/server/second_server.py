@@ -1,8 +1,11 @@
-"""Let a host's own daemon answer first with the addresses of that host's containers. No I/O.
+"""Let a host's own daemon answer first where it knows that host's containers better. No I/O.
 
-Containers have a second name server on another host, and musl takes the first response of either. An engine gives the
-address of a stopped container to the next one. The host's own daemon knows that at once, but this server learns it
-late after a crash or a cut, and cannot tell when it is behind. So it delays every response with such an address.
+Containers have a second name server on another host, and musl takes the first response of either. After a crash or a
+cut, this server is behind the host's own daemon, and cannot tell that. So it delays two kinds of responses:
+
+- An address on the host's bridges, because an engine gives the address of a stopped container to the next one.
+- A denial, because the containers of a host that is cut off expire here, but still run there. Only clients without EDNS
+  wait for it. That includes musl, and spares tools and caching resolvers.
 
 The check reads the encoded response, because the caches, the fast path and the forwarder all produce their own.
 """
@@ -16,7 +19,7 @@ from ipaddress import ip_address
 from typing import Any, Final
 
 from discovery import limits
-from discovery.dns.protocol import message
+from discovery.dns.protocol import codes, message
 from discovery.dns.server.edns_options import packed_address
 from discovery.dns.server.network_responder import NetworkResponder
 from discovery.dns.transport.mmsg import Slots, decode_sender
@@ -39,12 +42,16 @@ class DelayedResponses:
         self._queue: Final[deque[tuple[float, SendTo, bytes, Any]]] = deque()
 
     def must_wait(self, reply: bytes, client: bytes) -> bool:
-        """Return whether a response has an address that the client's own daemon knows better."""
+        """Return whether the client's own daemon may have a better response."""
         bridges = self.responder.bridges_of_own_daemon(client)
         if not bridges:
             return False
-        records = (record for record in message.records(reply) if record.rtype in ADDRESS_SIZES)
-        addresses = (ip_address(reply[record.data_at : record.end]) for record in records)
+        records = list(message.records(reply))
+        _, flags, _, answers, _, _ = message.HEADER.unpack_from(reply)
+        is_denial = not answers and flags & 0xF in (codes.NOERROR, codes.NXDOMAIN)
+        if is_denial:
+            return not any(record.rtype == codes.OPT for record in records)
+        addresses = (ip_address(reply[each.data_at : each.end]) for each in records if each.rtype in ADDRESS_SIZES)
         subnets = reach.parse_subnets(bridges)
         return any(address in subnet for address in addresses for subnet in subnets)
 

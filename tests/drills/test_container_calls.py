@@ -64,6 +64,17 @@ def wrong_answers(results, name):
     return {result: count for result, count in results.items() if result != name and not result.startswith(ERROR)}
 
 
+@contextlib.contextmanager
+def only_dns_reaches(node, edge):
+    """Cut an edge off from the API of the only node, which is also its second name server."""
+    rule = f"OUTPUT --destination {node.address} --protocol tcp --dport 8500 --jump DROP"
+    edge.output(f"iptables --insert {rule}")
+    try:
+        yield
+    finally:
+        edge.output(f"iptables --delete {rule}")
+
+
 class Faults:
     """The faults through which no call may reach a wrong container."""
 
@@ -179,17 +190,23 @@ class TestWithoutOverlay(Faults):
         workloads.start(provider, "glibc-caller", image=GLIBC)
         workloads.start(provider, "project-caller", "--network behind")
         [old_address] = call(provider, "caller", "orders", protocol="lookup")
-        cut_of_the_api = f"OUTPUT --destination {second.address} --protocol tcp --dport 8500 --jump DROP"
-        provider.output(f"iptables --insert {cut_of_the_api}")
-        try:
+        with only_dns_reaches(second, provider):
             provider.output("docker kill orders billing; docker start billing; docker start orders")
             assert provider.output(f"dig +short @{second.address} orders.{DOMAIN}").split() == [old_address]
             assert wrong_answers(call(provider, "caller", "orders", count=500), "orders") == {}
             provider.output("docker kill orders")
             for caller in ("caller", "glibc-caller", "project-caller"):
                 assert old_address not in call(provider, caller, "orders", protocol="lookup", count=5), caller
-        finally:
-            provider.output(f"iptables --delete {cut_of_the_api}")
+
+    def test_second_name_server_hides_no_container_of_a_host_that_is_cut_off(self, hosts):
+        second, provider, _ = hosts
+        start(provider, "orders")
+        wait_for_calls([provider], "orders")
+        with only_dns_reaches(second, provider):
+            ask_second = f"dig @{second.address} orders.{DOMAIN}"
+            eventually(lambda: "status: NXDOMAIN" in provider.output(ask_second), TIMEOUT_S, "the expiry")
+            for name in ("orders", "orders.default", f"orders.{DOMAIN}"):
+                assert call(provider, "caller", name, count=200) == {"orders": 200}, name
 
     def test_second_name_server_gives_bridge_addresses_while_the_daemon_is_stopped(self, hosts):
         provider = hosts[1]

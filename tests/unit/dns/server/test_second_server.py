@@ -1,4 +1,4 @@
-"""As the second name server of a host, a worker delays the responses that have addresses on that host's bridges."""
+"""As the second name server of a host, a worker delays its denials and the addresses on that host's bridges."""
 
 import math
 import random
@@ -79,8 +79,8 @@ class Client:
         self._worker = worker
         self._sock = sock
 
-    def send(self, name=WEB, rtype="A"):
-        self._sock.sendto(query_packet(name, rtype, rd=True), self._worker.sock.getsockname())
+    def send(self, name=WEB, rtype="A", **options):
+        self._sock.sendto(query_packet(name, rtype, rd=True, **options), self._worker.sock.getsockname())
 
     def addresses(self):
         """Return the addresses in each response that has arrived. A last datagram proves that none is under way."""
@@ -89,8 +89,8 @@ class Client:
         types = (dnslib.QTYPE.A, dnslib.QTYPE.AAAA)
         return [[str(record.rdata) for record in each.rr + each.ar if record.rtype in types] for each in messages]
 
-    def ask(self, name=WEB, rtype="A"):
-        self.send(name, rtype)
+    def ask(self, name=WEB, rtype="A", **options):
+        self.send(name, rtype, **options)
         self._worker.serve()
         return self.addresses()
 
@@ -147,12 +147,29 @@ def test_other_responses_of_the_same_batch_are_sent_at_once(worker, on_h2, stran
     on_h2.send()
     stranger.send()
     on_h2.send("db.default.svc.cluster.local")
-    on_h2.send("missing.default.svc.cluster.local")
+    stranger.send("missing.default.svc.cluster.local")
 
     worker.serve(4)
 
-    assert stranger.addresses() == [[ON_BRIDGE]]
-    assert on_h2.addresses() == [["10.1.0.1"], []]
+    assert stranger.addresses() == [[ON_BRIDGE], []]
+    assert on_h2.addresses() == [["10.1.0.1"]]
+
+
+@pytest.mark.parametrize(
+    ("name", "rtype"),
+    [
+        ("missing.default.svc.cluster.local", "A"),
+        ("db.default.svc.cluster.local", "AAAA"),
+        ("missing.dns.discovery", "A"),
+        ("missing.shop", "A"),
+    ],
+)
+def test_denial_is_delayed_unless_the_client_uses_edns(worker, on_h2, name, rtype):
+    for _ in range(3):  # the later responses come from a cache
+        assert on_h2.ask(name, rtype) == []
+        worker.wait(DELAY_S)
+        assert on_h2.addresses() == [[]]
+        assert on_h2.ask(name, rtype, edns=1232) == [[]]
 
 
 def test_cluster_address_is_sent_at_once(worker, on_h2):
