@@ -217,12 +217,13 @@ class TestThreeEngines:
         assert call(host, "site-app-1", "door", port=PORT + 1) == {NO_ADDRESS: 1}
 
     def test_addresses_swapped_during_a_short_stop_are_never_served(self, cluster: Cluster) -> None:
-        host = cluster.hosts["n1"]  # it has no second name server, which would still have the old addresses
+        host = cluster.hosts["n1"]
+        only_own_daemon = f"--dns {host.address}"  # a second name server would still have the old addresses
         for name in "left", "right":
             start(host, name, service=name)
         eventually(lambda: call(host, "left", "right") == {"right": 1}, TIMEOUT_S, "the registrations")
         old_address = call(host, "left", "left", protocol="lookup")
-        with steady_calls(host, "left", image=GLIBC) as results:
+        with steady_calls(host, "left", only_own_daemon, image=GLIBC) as results:
             host.output("systemctl stop discovery; docker kill left right; docker start right; docker start left")
             # A slow engine keeps the tracker from being first by chance.
             host.output("systemctl kill --kill-whom=main --signal=STOP docker; systemctl start --no-block discovery")
