@@ -570,6 +570,8 @@ class Zone:
             stored[instance_id] = self._marked.get(key) or roster.instance(instance_id)
         if self.undelivered.note(key, spec):
             self._report_undelivered()
+        if spec is None:  # after a crash, other hosts may have an instance that this zone has never served
+            self.former_names.add(namespace.encode(), service.encode())
         self._serve_or_withdraw(key, spec)
 
     def end_override(self, key: InstanceKey) -> None:

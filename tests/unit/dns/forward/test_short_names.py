@@ -64,6 +64,14 @@ def test_own_daemon_denies_a_lost_service_at_once_and_with_authority(server, nam
     assert server.forwarded == []
 
 
+def test_own_daemon_denies_a_service_that_it_has_hidden_before_it_learned_of_it(server):
+    server.zone.override(("default", "new", "a"), None)  # after a crash, the host's record is ahead of its store
+    server.zone.put_instance(instance("new", "a", "172.17.0.2"))
+
+    assert server.ask("new") == "NXDOMAIN"
+    assert server.forwarded == []
+
+
 def test_own_daemon_denies_a_lost_instance_with_authority(server):
     assert server.ask("b.web.default") == "NXDOMAIN"
     assert server.is_authoritative
