@@ -5,7 +5,7 @@ stream of changes on a Unix socket. Each connection to the feed starts with a fu
 
 With ``--join first``, a worker binds its ports after the first sync. If that takes too long, it binds them anyway and
 responds with SERVFAIL. With ``--join synced`` (all other workers, and replacements), it binds them only when it is as
-current as the workers that already serve. After a quick restart, both kinds also wait for the container tracker.
+current as the workers that already serve. Except after a reboot, both kinds also wait for the container tracker.
 
 A worker exits with its parent. On SIGTERM it first responds to the queries that it has already received.
 

@@ -101,8 +101,8 @@ class HostRecord:
         """Continue from the disk. ``absent_s`` is how long ago the previous process stopped; infinite after a reboot.
 
         An engine gives a stopped container's address to the next one. After a reboot or a long stop, every container
-        is therefore distrusted. After a short stop, that would fail calls. Except after a reboot, the host's DNS waits
-        for the tracker.
+        is therefore distrusted. After a short stop, that would fail calls. After any stop without a reboot, the host's
+        DNS waits for the tracker.
         """
         self.history = saved.history
         self.revision = saved.revision

@@ -253,7 +253,7 @@ class ForwardHandler:
         if may_be_outside_name and zone.hosts.of_caller(host) is None:
             return None
         reply = self._answer_as(labels, query, packet, host, send, short_names.denial(zone.hosts, query.labels, host))
-        if reply is None and short_names.is_denied_for_good(zone, labels, host):
+        if reply is None and short_names.needs_final_denial(zone, labels, host):
             return self.responder.encode(query, Response(rcode=codes.NXDOMAIN))
         return reply
 

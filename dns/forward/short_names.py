@@ -66,7 +66,7 @@ def full_name(zone: Zone, labels: Labels) -> Labels | None:
     return full if len(name.to_wire(full)) <= name.NAME_BYTES_MAX else None
 
 
-def is_denied_for_good(zone: Zone, full: Labels, client: str) -> bool:
+def needs_final_denial(zone: Zone, full: Labels, client: str) -> bool:
     """Return whether a full name that does not exist must be denied at once and with authority.
 
     The client's second name server may not know yet that the instances are gone, and another container may have their

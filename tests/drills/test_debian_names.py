@@ -169,7 +169,7 @@ class TestThreeEngines:
                 check_no_answer()
                 for caller in None, f"{MUSL}-default", f"{GLIBC}-default":
                     assert call(host, caller, name, port=PORT, count=CALLS) == {"web-n1-0": CALLS}, caller
-                if host.name != "n1":  # it has no second name server
+                if host.name != "n1":  # `init` prints no second name server
                     host.output("systemctl stop discovery")
                     [result] = call(host, f"{MUSL}-both", name, protocol="lookup")
                     assert result.startswith(ERROR)
