@@ -34,8 +34,9 @@ class NetworkResponder(Responder):
     Either every cache key has a tag or none does, so no query can imitate another audience's key.
 
     Attributes:
-        bridges_by_tag: the bridges of each audience that also asks its own daemon. See :mod:`.second_server`.
-        batch_tags: the tag of each client in the latest batch of slots, if tags are used.
+        uses_tags: whether the responses can depend on the client.
+        is_second_server_of_batch: whether a client in the latest batch of slots also asks its own daemon. See
+            :mod:`.second_server`.
     """
 
     def __init__(
@@ -47,28 +48,28 @@ class NetworkResponder(Responder):
     ) -> None:
         super().__init__(settings, version, cookies, wall_clock)
         self._zone: Zone | None = None
-        self._uses_tags = False
+        self.uses_tags = False
         self._has_many_audiences = False
         self._hosts_version = 0
         self._rosters = AudienceRosters()
         self._tags: dict[int | bytes, bytes] = {}  # keyed by client address; an IPv4 address may be an integer
         self._by_audience: dict[Audience, bytes] = {}
         self._by_tag: dict[bytes, Catalog] = {}
-        self.bridges_by_tag: Final[dict[bytes, tuple[str, ...]]] = {}
-        self.batch_tags: Sequence[bytes] = ()
+        self._bridges_by_tag: dict[bytes, tuple[str, ...]] = {}
+        self.is_second_server_of_batch = False
 
     def install(self, catalog: Catalog | None) -> None:
         """Serve from ``catalog``, filtered for each audience."""
         super().install(catalog)
         self._zone = catalog if isinstance(catalog, Zone) else None
-        self._uses_tags = self._needs_tags()
+        self.uses_tags = self._needs_tags()
         self._hosts_version = 0 if self._zone is None else self._zone.hosts.version
         self._key_prefix = b""
         self._rosters.clear()
         self._tags.clear()
         self._by_audience.clear()
         self._by_tag.clear()
-        self.bridges_by_tag.clear()
+        self._bridges_by_tag.clear()
         self._has_many_audiences = False
 
     def _needs_tags(self) -> bool:
@@ -85,9 +86,9 @@ class NetworkResponder(Responder):
             # The exception is the undelivered instances, which change in place.
             self._hosts_version = zone.hosts.version
             self._tags.clear()
-            if self._uses_tags != self._needs_tags() or zone.hosts.have_undelivered:
+            if self.uses_tags != self._needs_tags() or zone.hosts.have_undelivered:
                 self.install(zone)
-        if self._uses_tags and (self._rosters.is_full or self._has_many_audiences):
+        if self.uses_tags and (self._rosters.is_full or self._has_many_audiences):
             self.install(zone)
 
     def _classify(self, client: bytes, key: int | bytes) -> bytes:
@@ -108,19 +109,19 @@ class NetworkResponder(Responder):
                 self._by_tag[tag] = seen_in(audience.environment, catalog)
             if audience.environment is not None:
                 self._nxdomain_cache.exempt_tags.add(tag)
-            if audience.bridges_of_own_daemon:
-                self.bridges_by_tag[tag] = audience.bridges_of_own_daemon
+            if audience.bridges_of_own_daemon is not None:
+                self._bridges_by_tag[tag] = audience.bridges_of_own_daemon
             self._has_many_audiences = len(self._by_tag) > limits.DNS_AUDIENCES_MAX
 
         tag = self._by_audience[audience]
         self._tags[key] = tag
         return tag
 
-    def bridges_of_own_daemon(self, client: bytes) -> tuple[str, ...]:
-        """Return the container bridges of a client's host, if this server is the second name server there."""
-        if not self._uses_tags:
-            return ()
-        return self.bridges_by_tag.get(self._tags.get(client) or self._classify(client, client), ())
+    def bridges_of_own_daemon(self, client: bytes) -> tuple[str, ...] | None:
+        """Return the container bridges of a client's host, or ``None`` if this is not the second name server there."""
+        if not self.uses_tags:
+            return None
+        return self._bridges_by_tag.get(self._tags.get(client) or self._classify(client, client))
 
     def _select_tag(self, tag: bytes) -> None:
         self._key_prefix = tag
@@ -128,17 +129,18 @@ class NetworkResponder(Responder):
 
     def _select_client(self, client: bytes) -> None:
         self._follow_hosts()
-        if self._uses_tags:
+        if self.uses_tags:
             self._select_tag(self._tags.get(client) or self._classify(client, client))
 
     def _start_slots(self, slots: Slots, count: int) -> Sequence[bytes] | None:
+        self.is_second_server_of_batch = False
         zone = self._zone
         if zone is None:
             return super()._start_slots(slots, count)
         if zone.hosts.version != self._hosts_version or self._rosters.is_full or self._has_many_audiences:
             self._follow_hosts()
         self._fast_path.refresh(zone)
-        if not self._uses_tags or not count:
+        if not self.uses_tags or not count:
             return None
         clients: Sequence[int | bytes]
         if slots.address_bytes == _V4_BYTES:
@@ -147,10 +149,12 @@ class NetworkResponder(Responder):
             clients = list(map(slots.client, range(count)))
         try:
             # `itemgetter` looks up all clients in one call, but returns no tuple for a single one.
-            self.batch_tags = [self._tags[clients[0]]] if count == 1 else itemgetter(*clients)(self._tags)
+            tags = [self._tags[clients[0]]] if count == 1 else itemgetter(*clients)(self._tags)
         except KeyError:
-            self.batch_tags = self._classify_slots(slots, clients)
-        return self.batch_tags
+            tags = self._classify_slots(slots, clients)
+        if self._bridges_by_tag:  # decide now, because a later query of the batch can reassign the tags
+            self.is_second_server_of_batch = not self._bridges_by_tag.keys().isdisjoint(tags)
+        return tags
 
     def _classify_slots(self, slots: Slots, clients: Sequence[int | bytes]) -> list[bytes]:
         return [self._tags.get(key) or self._classify(slots.client(slot), key) for slot, key in enumerate(clients)]
@@ -158,7 +162,7 @@ class NetworkResponder(Responder):
     def handle_datagram(self, packet: bytes) -> bytes | None:
         """Return the response to a datagram, or ``None``. Never raises."""
         has_new_hosts = self._zone is not None and self._zone.hosts.version != self._hosts_version
-        if self._uses_tags or has_new_hosts:
+        if self.uses_tags or has_new_hosts:
             self._select_client(self._address_of(self._sender))
         return super().handle_datagram(packet)
 

@@ -44,7 +44,7 @@ class DelayedResponses:
     def must_wait(self, reply: bytes, client: bytes) -> bool:
         """Return whether the client's own daemon may have a better response."""
         bridges = self.responder.bridges_of_own_daemon(client)
-        if not bridges:
+        if bridges is None:
             return False
         records = list(message.records(reply))
         _, flags, _, answers, _, _ = message.HEADER.unpack_from(reply)
@@ -86,7 +86,7 @@ class DelayingServer:
     def serve(self, batch: list[tuple[bytes, Any]]) -> list[tuple[bytes, Any]]:
         """Return the responses to send now, each with its destination."""
         replies = self._server.serve(batch)
-        if not self._responder.bridges_by_tag:
+        if not self._responder.uses_tags:
             return replies
         immediate = []
         for reply, sender in replies:
@@ -99,8 +99,7 @@ class DelayingServer:
     def serve_slots(self, slots: Slots, count: int) -> int:
         """Like :meth:`serve`, for a ``recvmmsg`` buffer with one datagram per slot. Return how many got no response."""
         unanswered = self._server.serve_slots(slots, count)
-        bridges_by_tag = self._responder.bridges_by_tag
-        if not bridges_by_tag or bridges_by_tag.keys().isdisjoint(self._responder.batch_tags):
+        if not self._responder.is_second_server_of_batch:
             return unanswered
         for slot in range(count):
             start = slots.starts[slot] - 2  # with the ID

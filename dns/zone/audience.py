@@ -26,7 +26,8 @@ class Audience(NamedTuple):
         hidden: the instances of which they get the committed version, because they are on another host.
         balancer: who balances their service addresses, if they get those.
         environment: that of their host, if it has one.
-        bridges_of_own_daemon: the container bridges of their host, if it is another one and has a name server for them.
+        bridges_of_own_daemon: the container bridges of their host, if it is another one and has a name server for its
+            containers, or else ``None``. Containers on the host's network need no bridge.
     """
 
     network: str | None = None
@@ -35,7 +36,7 @@ class Audience(NamedTuple):
     hidden: Undelivered | None = None
     balancer: Balancer = ""
     environment: Environment | None = None
-    bridges_of_own_daemon: tuple[str, ...] = ()
+    bridges_of_own_daemon: tuple[str, ...] | None = None
 
     def sees(self, spec: Instance) -> Instance | None:
         """Like :func:`discovery.traffic.hosts.seen_from`. The instance keeps its name, even if an address gave it."""
@@ -59,7 +60,7 @@ def audience_of(client: bytes, network: str | None, hosts: Hosts, undelivered: U
     is_second_server = host is not hosts.own and host.network.tracks_containers
     position = Position(host.name, host.locality) if is_second_server else None
     environment = hosts.container_names(host.network.environment).environment if host.network.environment else None
-    bridges = host.network.bridges if is_second_server and host.network.serves_containers else ()
+    bridges = host.network.bridges if is_second_server and host.network.serves_containers else None
     return Audience(network, hosts.viewpoint(host), position, hidden, hosts.balancer(host), environment, bridges)
 
 

@@ -25,9 +25,9 @@ H2, STRANGER = "127.0.0.2", "127.0.0.9"
 SETTINGS = DnsSettings(node="h1", consul_zone="consul", forward=("192.0.2.53",), subnets_host="h1")
 
 
-def h2(**fields):
+def h2(bridges=(DOCKER, "fd00:17::/64"), **fields):
     defaults = {"tracks_containers": True, "name_servers": ("127.0.0.1:53", "10.0.0.2:53")}
-    return Host("h2", H2, HostNetwork((H2,), (DOCKER, "fd00:17::/64"), **defaults | fields))
+    return Host("h2", H2, HostNetwork((H2,), bridges, **defaults | fields))
 
 
 class Worker:
@@ -170,6 +170,30 @@ def test_denial_is_delayed_unless_the_client_uses_edns(worker, on_h2, name, rtyp
         worker.wait(DELAY_S)
         assert on_h2.addresses() == [[]]
         assert on_h2.ask(name, rtype, edns=1232) == [[]]
+
+
+def test_denial_is_delayed_for_a_host_whose_containers_all_use_its_network(worker, on_h2):
+    worker.zone.hosts.put("h2", h2(bridges=()))
+
+    assert on_h2.ask("missing.default.svc.cluster.local") == []
+    worker.wait(DELAY_S)
+    assert on_h2.addresses() == [[]]
+    assert on_h2.ask("db.default.svc.cluster.local") == [["10.1.0.1"]]
+
+
+def test_address_is_delayed_although_a_later_query_of_its_batch_clears_the_audiences(
+    worker, on_h2, stranger, monkeypatch
+):
+    monkeypatch.setattr(limits, "DNS_AUDIENCES_MAX", 1)
+    on_h2.send()
+    stranger.send()
+    stranger.send("db.dns.discovery")
+
+    worker.serve(3)
+
+    assert on_h2.addresses() == []
+    worker.wait(DELAY_S)
+    assert on_h2.addresses() == [[ON_BRIDGE]]
 
 
 def test_cluster_address_is_sent_at_once(worker, on_h2):
