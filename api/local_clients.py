@@ -34,7 +34,7 @@ from discovery.api.http.body import read_body
 from discovery.api.http.raw_response import body_of
 from discovery.api.http.server import connection_of
 from discovery.api.offline_writes import Write
-from discovery.api.request.context import CLIENT, Call
+from discovery.api.request.context import CLIENT, VIEW, Call
 from discovery.api.request.facts import Fact
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec
@@ -109,6 +109,8 @@ def _wrappers(fact: Fact, route: Route, at_node: Endpoint) -> list[Wrapper]:
             return [partial(_note_deregistration, _named_in_catalog_request), _save]
         case Fact.REMOVES_IN_TRANSACTION:
             return [partial(_note_deregistration, _named_in_transaction), _save]
+        case Fact.LISTS_ALL_INSTANCES:
+            return [_list_for_tracker]
     return []
 
 
@@ -392,6 +394,15 @@ async def _deregister_service(host: Host, handler: Handler, call: Call) -> web.S
 def _location(call: Call) -> Location:
     parameters = call.parameters
     return codec.ascii_lower(parameters["namespace"]), codec.ascii_lower(parameters["service"]), parameters["id"]
+
+
+def _list_for_tracker(host: Host, handler: Handler, call: Call) -> Awaitable[web.StreamResponse]:
+    """Give a tracker that starts the leases and revisions that its writes must name, even if a crash has lost them."""
+    wants_committed = call.request.headers.get(VIEW) == "off"
+    if wants_committed and host.record.is_ahead_of(host.store) and _is_local(call):
+        call.fixed_store = host.record.with_own_containers(host.store)
+        call.with_etag = False
+    return handler(call)
 
 
 async def _hide_exited_container(host: Host, handler: Handler, call: Call) -> web.StreamResponse:

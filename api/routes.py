@@ -317,7 +317,7 @@ _API_ROUTES: Final = (
             responses={200: overview.AllInstances},
             permission="read",
             scope="each",
-            facts=[Fact.SHOWS_INSTANCES],
+            facts=[Fact.SHOWS_INSTANCES, Fact.LISTS_ALL_INSTANCES],
         ),
     ),
     Route.of(

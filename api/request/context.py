@@ -327,6 +327,7 @@ class Call:
         "body",
         "edition",
         "facts",
+        "fixed_store",
         "forwarded",
         "log_denial",
         "parameters",
@@ -354,6 +355,7 @@ class Call:
         self.facts: Collection[Fact] = ()
         self.edition = 0  # that of the host's view, if the request reads it
         self.viewed_services: Sequence[tuple[str, str]] = ()  # those that it reads in the view; empty for all
+        self.fixed_store: Store | None = None  # what it reads in place of the current state
         self.topics: tuple[Topic, ...] = ()  # what it reads, for the index in the view
         self.strong = False
         self.with_etag = False
@@ -367,7 +369,9 @@ class Call:
     @property
     def store(self) -> Store:
         """The current state machine. A snapshot from the leader can replace it, so do not keep it across a wait."""
-        return self.app.view.store_of(self.viewed_services) if self.edition else self.registry.store
+        if self.edition:
+            return self.app.view.store_of(self.viewed_services)
+        return self.registry.store if self.fixed_store is None else self.fixed_store
 
     @property
     def view_index(self) -> int:

@@ -30,6 +30,7 @@ class Fact(Enum):
     NAMES_CONSUL_SERVICE = auto()  # in the path parameter "name"
     SERVES_PROXIES = auto()  # X-Forwarded-For can name a client on another host
     SHOWS_KEYS = auto()
+    LISTS_ALL_INSTANCES = auto()  # as a tracker does when it starts
 
     # Where it is served
     NEEDS_NODE = auto()  # an edge lacks the data, although the request needs no permission to write

@@ -248,6 +248,21 @@ class HostRecord:
         """Return whether the record is newer than the store, as after a crash until the store has caught up."""
         return store.history == self.history and store.revision < self.revision
 
+    def with_own_containers(self, store: Store) -> Store:
+        """Return a store that is older than the record, with this host's containers as last committed."""
+        changes = []
+        ttls_ms = {}
+        for slot in self.slots.values():
+            if slot.location is None or not slot.created:
+                continue
+            stored = entries.read(store, self.agent, slot.name)
+            if slot.copy is not None and slot.copy.is_container:
+                changes.append(Change("put", "instance", *slot.location, slot.copy.instance))
+                ttls_ms[slot.copy.lease] = slot.copy.ttl_ms
+            elif slot.copy is None and stored is not None and stored.is_container:
+                changes.append(Change("delete", "instance", *slot.location, None))
+        return store.layered(changes, ttls_ms)
+
     def replaced(self, store: Store, now: float) -> None:
         """Put every slot in doubt, because a snapshot or a restore has replaced the store."""
         self._needs_scan = True
