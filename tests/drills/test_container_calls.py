@@ -14,7 +14,7 @@ from harness.cluster.container_site import LEASE_TTL_S, TIMEOUT_S
 from harness.cluster.debian_hosts import DOCKER_28, PODMAN, code_blocks
 from harness.containers import workloads
 from harness.containers.platform import packaged_hosts, set_up
-from harness.containers.workloads import ERROR, GLIBC, NGINX, NO_ADDRESS, REDIS, call, steady_calls
+from harness.containers.workloads import ERROR, GLIBC, MUSL, NGINX, NO_ADDRESS, REDIS, call, steady_calls
 from harness.waiting import eventually, throughout
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
@@ -23,6 +23,17 @@ PAGE = "guides/containers.md"
 LAYERS = {"n1": [DOCKER_28], "n2": [DOCKER_28], "n3": [PODMAN]}
 DOMAIN = "default.svc.cluster.local"
 RESTARTS = 10
+EDGE_STATE = "/var/lib/discovery/edge.state2"
+QUADLET = f"""\
+[Container]
+Image={MUSL}
+Environment=IDENTITY=orders
+Label=discovery.service=orders
+StopSignal=SIGKILL
+
+[Install]
+WantedBy=multi-user.target
+"""
 COUNT_VISITS = """#!/bin/sh
 printf 'Content-Type: text/plain\\r\\n\\r\\n'
 echo "visit $(redis-cli -h "$REDIS_HOST" incr visits), served by $(hostname)"
@@ -219,6 +230,36 @@ class TestWithoutOverlay(Faults):
             assert call(provider, "glibc-caller", f"orders.{DOMAIN}.") == {"orders": 1}
         finally:
             provider.output("systemctl start discovery")
+
+    def test_container_that_started_just_before_a_crash_resolves_during_a_cut(self, hosts):
+        provider = hosts[1]
+        provider.output(f"cp --preserve {EDGE_STATE} /root/before")
+        start(provider, "orders", "--restart always")
+        wait_for_calls([provider], "orders")
+        provider.network.isolate(provider.number)
+        provider.output(f"systemctl stop discovery; mv /root/before {EDGE_STATE}")  # as if it had not been saved yet
+
+        provider.crash()
+        provider.boot()
+
+        eventually(lambda: provider.output("docker start caller"), TIMEOUT_S, "Docker")
+        wait_for_calls([provider], "orders")
+
+    def test_quadlet_starts_after_the_daemon(self, hosts):
+        provider = hosts[2]
+        quadlet = "/etc/containers/systemd/orders.container"
+        provider.write(quadlet, QUADLET)
+        try:
+            provider.reboot()
+            eventually(lambda: provider.output("systemctl is-active orders"), TIMEOUT_S, "the container")
+            show = "systemctl show --value --property"
+            daemon_ready = int(provider.output(f"{show} ActiveEnterTimestampMonotonic discovery"))
+            container_starting = int(provider.output(f"{show} InactiveExitTimestampMonotonic orders"))
+            assert 0 < daemon_ready <= container_starting
+            provider.output("podman start caller")
+            wait_for_calls([provider], "orders")
+        finally:
+            provider.output(f"systemctl stop orders; rm {quadlet}; systemctl daemon-reload")
 
     def test_port_that_is_published_under_its_number_is_called_at_the_host(self, hosts):
         n1, n2, _ = hosts

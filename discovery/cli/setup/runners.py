@@ -38,6 +38,7 @@ DROP_IN: Final = Path(f"{UNIT}.d/client-files.conf")
 ENGINE_DROP_IN: Final = Path(f"{UNIT}.d/containers.conf")
 PODMAN_SOCKET: Final = Path("/run/podman/podman.sock")
 PODMAN_DROP_IN: Final = UNIT.with_name("podman.socket.d") / "discovery.conf"
+QUADLET_DROP_IN: Final = Path("/etc/containers/systemd/container.d/discovery.conf")  # for all Quadlets, from Podman 5
 MANAGED_DIR: Final = "managed"
 USER: Final = "discovery"
 HIDDEN_FROM_UNIT: Final = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")  # noqa: S108 -- ProtectHome, PrivateTmp
@@ -54,6 +55,11 @@ Before=docker.service podman-restart.service
 FileDescriptorStoreMax=64
 # The container tracker watches processes of other users.
 ProtectProc=default
+"""
+_FOR_QUADLETS: Final = f"""\
+[Unit]
+# After a reboot, a container's second name server may still have the addresses from before.
+After={UNIT.name}
 """
 
 
@@ -195,7 +201,7 @@ class Systemd:
         self._installed = False
         self._previous_unit: Path | None = None
         self._missing_drop_ins = [
-            path for path in (COMMAND_DROP_IN, ENGINE_DROP_IN, PODMAN_DROP_IN) if not path.exists()
+            path for path in (COMMAND_DROP_IN, ENGINE_DROP_IN, PODMAN_DROP_IN, QUADLET_DROP_IN) if not path.exists()
         ]
 
     def start(self) -> None:
@@ -259,6 +265,9 @@ class Systemd:
         text = _FOR_CONTAINERS + "".join(f"SupplementaryGroups={name}\n" for name in sorted(groups))
         ENGINE_DROP_IN.parent.mkdir(exist_ok=True)
         write(ENGINE_DROP_IN, text, PUBLIC)
+        if PODMAN_SOCKET in map(Path.resolve, sockets):
+            QUADLET_DROP_IN.parent.mkdir(parents=True, exist_ok=True)
+            write(QUADLET_DROP_IN, _FOR_QUADLETS, PUBLIC)
         run_command("systemctl", "daemon-reload")
         return text != before
 
