@@ -424,7 +424,8 @@ def _no_instances(facts: Facts, guess: str) -> Finding:
     reason, remedy = {
         "expired": (
             "expired without a heartbeat",
-            "Keep it registered with discovery run or discovery heartbeat. "
+            "If it is a container, or its host may have failed, run discovery status. "
+            "Otherwise keep it registered with discovery run or discovery heartbeat. "
             "If it cannot send heartbeats, register it with --ttl none --check-tcp PORT. "
             "If a sync mirrored it, start that sync or read its log.",
         ),

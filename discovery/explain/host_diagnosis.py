@@ -30,7 +30,10 @@ def diagnose(facts: Facts) -> Iterator[Finding]:
         return
     for server, reason in host.dns_failures:
         message = f"The name server {server.host} does not answer this host at {server.address}: {reason}."
-        remedy = f"Allow UDP and TCP port {server.port} in the firewalls, and run `discovery status` on {server.host}."
+        remedy = (
+            f"Run `discovery status` on {server.host}. "
+            f"If its daemon is running, allow UDP and TCP port {server.port} in the firewalls."
+        )
         yield Finding("warning", "resolver_unanswered", message, remedy)
     zone = facts.target.consul_zone or facts.zone
     ours = _our_addresses(facts)
