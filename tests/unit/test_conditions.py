@@ -98,6 +98,18 @@ def test_tracker_logs_each_new_reason_for_an_outage_once(caplog):
     ]
 
 
+def test_tracker_logs_alternating_reasons_once_per_outage(caplog):
+    tracker = Telemetry()
+    caplog.set_level(logging.WARNING)
+
+    for _ in range(2):
+        for reason in 3 * ["503 no leader", "504 queued"]:
+            tracker.registry_unreachable(reason)
+        tracker.registry_reachable()
+
+    assert [record.args[0] for record in caplog.records] == 2 * ["503 no leader", "504 queued"]
+
+
 def test_outage_of_the_registry_is_a_condition_only_while_it_lasts():
     clock = Clock()
     tracker = Telemetry(clock)

@@ -26,6 +26,7 @@ logger: Final = logging.getLogger(__name__)
 NOTICES_PER_CONTAINER_MAX: Final = 32
 OUTAGE_S_MIN: Final = 5.0  # an election or a restart of the daemon is not a condition
 RETRY_S_MAX: Final = 20.0  # a failed request is repeated within this time, unless it is no longer needed
+_LOGGED_ERRORS_MAX: Final = 16
 _REJECTED_REMEDY: Final = (
     "check the container's labels, such as discovery.namespace. To let an edge use other namespaces, run `discovery "
     "tokens join --edge --containers` on a node, with --namespace for each one or without it for all, and then the "
@@ -51,6 +52,7 @@ class Telemetry:
         self._notices: dict[str, set[str]] = {}
         self._engine_errors: dict[str, str] = {}
         self._registry_error = ""
+        self._logged_errors: deque[str] = deque(maxlen=_LOGGED_ERRORS_MAX)  # those of the current outage
         self._failing_since = self._failed_at = 0.0
         self._registry = CollectorRegistry()
 
@@ -185,15 +187,17 @@ class Telemetry:
         if self._registry_error:
             logger.info("registry is reachable again")
         self._registry_error = ""
+        self._logged_errors.clear()
 
     def registry_unreachable(self, detail: str) -> None:
-        """Record that no server responded. Each change of the reason is logged."""
+        """Record that no server responded. Each reason is logged once per outage."""
         self._registry_failures.inc()
         self._reachable.set(0)
         now = self._clock()
         if not self._registry_error or now - self._failed_at >= RETRY_S_MAX:
             self._failing_since = now
-        if detail != self._registry_error:
+        if detail not in self._logged_errors:
+            self._logged_errors.append(detail)
             logger.warning("registry is unreachable: %s", detail)
             self._add_event("registry_away", detail=detail)
         self._registry_error, self._failed_at = detail, now
