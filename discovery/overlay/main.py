@@ -13,6 +13,7 @@ import contextlib
 import logging
 import math
 import signal
+import socket
 import time
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -36,6 +37,7 @@ from discovery.overlay.probes import Probes
 from discovery.overlay.rules import ALLOWED_MARK
 from discovery.overlay.settings import SettingsFile
 from discovery.overlay.targets import Caller, Inspected, Target, callers_of, target_of
+from discovery.system import process
 from discovery.system.state_file import StateFile, follow_directory
 from discovery.system.tasks import wait_for_event
 from discovery.traffic.projects import CallerGroup, GroupAddress
@@ -48,6 +50,8 @@ RETRY_S: Final = 1.0
 ENGINE_WAIT_S: Final = 15.0
 FAILING_S_MAX: Final = 5.0  # a command may fail while a firewall reloads
 DROPS_REPORTED_S: Final = 60.0
+_STOP_SIGNALS: Final = frozenset({signal.SIGTERM, signal.SIGINT})
+_SIGNALS_MAX: Final = 4096
 KERNEL_REMEDY: Final = "compare its kernel and programs with what the overlay needs (docs/guides/overlay.md#limits)"
 FIREWALL_DROPS: Final = Condition(
     "overlay_firewall",
@@ -295,26 +299,42 @@ def _options(settings: Containers) -> Options:
     return Options("local", address.Options(network=settings.network, host="local"), sources=Sources.of(settings))
 
 
-async def run(settings: SettingsFile) -> bool:
+def run(settings: SettingsFile) -> bool:
     """Run until a signal, or until the settings change. Return whether to start again, as after SIGHUP."""
     # The tracker already logs what happens to each container.
     logging.getLogger("discovery.containers").setLevel(logging.ERROR)
     logger.info("overlay process started", extra={"version": __version__})
-    outcomes: asyncio.Queue[bool] = asyncio.Queue()
-    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-        is_restart = number == signal.SIGHUP
-        asyncio.get_running_loop().add_signal_handler(number, outcomes.put_nowait, is_restart)
+    with process.signal_pipe((*_STOP_SIGNALS, signal.SIGHUP)) as signals:
+        asyncio.run(serve(settings, signals))
+        # A request to stop may arrive while the tasks end for a restart. From here on, one ends the process at once.
+        for number in _STOP_SIGNALS:
+            signal.signal(number, signal.SIG_DFL)
+        try:
+            received = signals.recv(_SIGNALS_MAX)
+        except BlockingIOError:
+            received = b""
+    return _STOP_SIGNALS.isdisjoint(received)
+
+
+async def serve(settings: SettingsFile, signals: socket.socket) -> None:
+    """Run until the settings change, or until ``signals`` is readable. Read nothing from it."""
+    loop = asyncio.get_running_loop()
+    must_end = asyncio.Event()
+
+    def on_signal() -> None:
+        loop.remove_reader(signals)
+        must_end.set()
 
     async def watch_settings() -> None:
         while not settings.is_outdated():  # noqa: ASYNC110 -- a file has no event
             await asyncio.sleep(CHECK_INTERVAL_S)
-        outcomes.put_nowait(True)
+        must_end.set()
 
+    loop.add_reader(signals, on_signal)
     with contextlib.closing(TrackerTasks()) as tasks:
         tasks.spawn("main", Overlay(settings.config.containers, settings.directory, tasks).run())
         tasks.spawn("main", watch_settings())
         async with asyncio.TaskGroup() as group:
             failure = group.create_task(tasks.wait_for_failure())
-            starts_again = await outcomes.get()
+            await must_end.wait()
             failure.cancel()
-    return starts_again

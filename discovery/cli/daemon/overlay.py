@@ -136,8 +136,6 @@ def run(file: Path) -> None:
     It needs CAP_NET_ADMIN, CAP_NET_RAW and the engines' sockets. The tunnel and the rules stay when it exits. It
     executes itself again on SIGHUP, and when the section [containers] changes.
     """
-    import asyncio
-
     from discovery.cli.setup import overlay_runner
     from discovery.overlay import lock, main
     from discovery.overlay.settings import SettingsFile
@@ -155,7 +153,7 @@ def run(file: Path) -> None:
     except OSError as error:
         output.fail(str(error), hint="start the daemon first, and run this as root")
 
-    must_restart = asyncio.run(main.run(settings))
+    must_restart = main.run(settings)
     if must_restart:
         arguments = overlay_runner.command(file)
         os.execv(arguments[0], arguments)  # noqa: S606

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import signal
+import socket
 from functools import partial
 from ipaddress import IPv4Network
 from types import SimpleNamespace
@@ -371,25 +372,51 @@ async def test_exit_that_the_engine_has_not_reported_ends_the_mapping(running, m
     await until(lambda: not running.kernel.plans[-1].targets)
 
 
-@pytest.mark.parametrize(("event", "starts_again"), [(signal.SIGTERM, False), (signal.SIGHUP, True), ("edit", True)])
-async def test_process_leaves_the_tunnel_when_it_stops_or_restarts(host, monkeypatch, caplog, event, starts_again):
-    caplog.set_level("ERROR", "discovery.containers")  # restores the level that the process sets
+@pytest.mark.parametrize("event", ["signal", "edit"])
+async def test_process_leaves_the_tunnel_when_it_stops_or_restarts(host, event):
     edited = asyncio.Event()
-    triggers = {"edit": edited.set}
-
-    def add_signal_handler(number, *callback):
-        triggers[number] = partial(*callback)
-
-    monkeypatch.setattr(asyncio.get_running_loop(), "add_signal_handler", add_signal_handler)
+    signals, sender = socket.socketpair()
     config = SimpleNamespace(containers=Containers(overlay=RANGE))
     settings = SimpleNamespace(config=config, directory=host.directory, is_outdated=edited.is_set)
-    process = asyncio.create_task(main.run(settings))
-    await until(lambda: host.report().block)
+    triggers = {"edit": edited.set, "signal": partial(sender.send, bytes([signal.SIGTERM]))}
+    with signals, sender:
+        process = asyncio.create_task(main.serve(settings, signals))
+        await until(lambda: host.report().block)
 
-    triggers[event]()
+        triggers[event]()
+        await process
 
-    assert await process == starts_again
     assert host.kernel.has_tunnel
+
+
+@pytest.mark.parametrize(
+    ("first", "while_ending", "starts_again"),
+    [
+        (signal.SIGTERM, None, False),
+        (signal.SIGINT, None, False),
+        (signal.SIGHUP, None, True),
+        ("edit", None, True),
+        ("edit", signal.SIGTERM, False),
+        (signal.SIGHUP, signal.SIGTERM, False),
+        (signal.SIGTERM, signal.SIGHUP, False),
+    ],
+)
+def test_request_to_stop_wins_over_a_restart(monkeypatch, caplog, first, while_ending, starts_again):
+    async def run_overlay():
+        if first != "edit":
+            signal.raise_signal(first)
+        try:
+            await asyncio.Event().wait()
+        finally:
+            if while_ending:
+                signal.raise_signal(while_ending)
+
+    caplog.set_level("ERROR", "discovery.containers")  # restores the level that the process sets
+    monkeypatch.setattr(main, "Overlay", lambda *_: SimpleNamespace(run=run_overlay))
+    config = SimpleNamespace(containers=None)
+    settings = SimpleNamespace(config=config, directory=None, is_outdated=lambda: first == "edit")
+
+    assert main.run(settings) == starts_again
 
 
 def want_service(host, version, address, **fields):
