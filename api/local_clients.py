@@ -397,7 +397,10 @@ def _location(call: Call) -> Location:
 
 
 def _list_for_tracker(host: Host, handler: Handler, call: Call) -> Awaitable[web.StreamResponse]:
-    """Give a tracker that starts the leases and revisions that its writes must name, even if a crash has lost them."""
+    """List the host's containers as the record has them, if a crash has left the store older than the record.
+
+    A tracker takes its leases and revisions from this list. During a cut, the agent compares them with the record.
+    """
     wants_committed = call.request.headers.get(VIEW) == "off"
     if wants_committed and host.record.is_ahead_of(host.store) and _is_local(call):
         call.fixed_store = host.record.with_own_containers(host.store)

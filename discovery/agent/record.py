@@ -249,7 +249,7 @@ class HostRecord:
         return store.history == self.history and store.revision < self.revision
 
     def with_own_containers(self, store: Store) -> Store:
-        """Return a store that is older than the record, with this host's containers as last committed."""
+        """Return a read-only copy of an older store, in which this host's containers are as last committed."""
         changes = []
         ttls_ms = {}
         for slot in self.slots.values():
