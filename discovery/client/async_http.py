@@ -9,8 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import json
+import socket
 import ssl
+import weakref
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from http import HTTPStatus
@@ -105,6 +108,27 @@ async def _read_lines(response: aiohttp.ClientResponse, stream: Stream) -> None:
                     return
 
 
+def _create_socket(sockets: weakref.WeakSet[socket.socket], address: aiohttp.AddrInfoType) -> socket.socket:
+    family, kind, proto, _, _ = address
+    created = socket.socket(family, kind, proto)
+    sockets.add(created)
+    return created
+
+
+async def _end_connections(sockets: weakref.WeakSet[socket.socket]) -> None:
+    """End the connections that aiohttp has begun to close, such as those of cancelled requests.
+
+    Each would wait for the server's close_notify, and thus outlive an event loop that ends with the client.
+    """
+    for each in sockets:
+        with contextlib.suppress(OSError):  # it is closed already
+            each.shutdown(socket.SHUT_RDWR)
+    for _ in range(LOOP_TURNS):
+        if all(each.fileno() == -1 for each in sockets):
+            return
+        await asyncio.sleep(0)  # the loop closes a socket once it has read its end
+
+
 class AsyncClient:
     """An asynchronous context manager that tries its servers in the order of a :class:`ServerList`.
 
@@ -130,6 +154,7 @@ class AsyncClient:
         self._token_file = token_file
         self._tls_context = tls_context
         self._session: aiohttp.ClientSession | None = None
+        self._sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
         self.reachable = False
 
     async def __aenter__(self) -> Self:
@@ -143,13 +168,16 @@ class AsyncClient:
 
     def _open(self) -> aiohttp.ClientSession:
         if self._session is None:
-            self._session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=64, ssl=self._tls_context()))
+            create_socket = functools.partial(_create_socket, self._sockets)
+            connector = aiohttp.TCPConnector(limit=64, ssl=self._tls_context(), socket_factory=create_socket)
+            self._session = aiohttp.ClientSession(connector=connector)
         return self._session
 
     async def close(self) -> None:
-        """Close all connections."""
+        """Close all connections, so that the event loop can end."""
         if self._session is not None:
             await self._session.close()
+            await _end_connections(self._sockets)
 
     async def send(
         self,
@@ -268,13 +296,8 @@ class AsyncClient:
                 return protocol.Response(response.status, headers, await response.read(), server)
 
             timeout.reschedule(None)  # from here on, only `quiet_s` limits the stream
-            try:
-                if request.on_headers(headers):
-                    await _read_lines(response, request)
-            finally:
-                transport = None if response.connection is None else response.connection.transport
-                if transport:
-                    transport.abort()  # closing would wait for the server's close_notify, beyond the end of the loop
+            if request.on_headers(headers):
+                await _read_lines(response, request)
             return protocol.Response(response.status, headers, b"", server)
 
     async def list_instances(self, meta: str, *, follows_view: bool = False) -> list[dict[str, Any]]:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import gc
+import ssl
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -13,6 +15,8 @@ from aiohttp import web
 from discovery.client import async_http
 from discovery.client.async_http import AsyncClient, Response, Unreachable
 from discovery.client.protocol import instance_path
+from harness.cluster.certificates import Authority
+from harness.fakes import http_server
 
 CLOSED_PORT = "http://127.0.0.1:1"
 
@@ -115,6 +119,31 @@ async def test_unreachable_error_names_every_server(servers: list[Server]) -> No
         assert not client.reachable
     assert CLOSED_PORT in str(caught.value)
     assert f"{servers[0].url}: 503 no leader" in str(caught.value)
+
+
+def test_closed_client_leaves_no_socket_wherever_a_request_was_cancelled(tmp_path, recwarn):
+    """TLS closes a connection only once the server confirms, but an application ends its event loop at once."""
+    files = Authority(tmp_path).files("n1", "127.0.0.1")
+    server_context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    server_context.load_cert_chain(files.cert, files.key)
+    client_context = ssl.create_default_context(cafile=files.ca)
+
+    async def cancel_request(turns):
+        async with AsyncClient([server.url], tls_context=lambda: client_context) as client:
+            request = asyncio.create_task(client.send("GET", "/x"))
+            for _ in range(turns):
+                await asyncio.sleep(0)
+            request.cancel()
+            await asyncio.wait([request])
+
+    with http_server.server(server_context) as server, server.gate:
+        turns = 0
+        while not server.requests:
+            asyncio.run(cancel_request(turns))
+            turns += 1 + turns // 10
+    gc.collect()
+
+    assert [str(warning.message) for warning in recwarn] == []
 
 
 async def test_list_follows_pagination(servers: list[Server]) -> None:
