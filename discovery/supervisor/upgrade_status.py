@@ -177,13 +177,16 @@ def read(daemon: Daemon) -> Progress:
     """Read the supervisor's progress file.
 
     Raises:
-        Unavailable: there is no file, because the supervisor has exited or is too old to write one.
+        NotFound: the supervisor has stopped.
+        Unavailable: it has not written the file.
     """
     try:
         return msgspec.json.decode((daemon.directory / FILE).read_bytes(), type=Progress)
     except PermissionError as error:
         raise RegistryError(f"{error.filename}: not readable by this user; run this as the daemon's user") from error
     except (OSError, msgspec.MsgspecError) as error:
+        if not daemon.directory.exists():  # the supervisor removes it just before it exits
+            raise NotFound(f"the supervisor (process {daemon.supervisor}) has exited; check its log") from error
         raise Unavailable(
             f"cannot read the upgrade status of the supervisor (process {daemon.supervisor}): {error}"
         ) from error

@@ -30,7 +30,12 @@ class Busy(Unavailable):
 
 
 def replace(daemon: Daemon, before: Progress, deadline: float, report: Callable[[str], None]) -> Progress:
-    """Signal the supervisor, and return its progress once it has replaced its children. Raises RegistryError."""
+    """Signal the supervisor, and return its progress once it has replaced its children.
+
+    Raises:
+        NotFound: the daemon has stopped.
+        RegistryError: the supervisor has refused, failed or not finished in time.
+    """
     try:
         os.kill(daemon.supervisor, signal.SIGUSR2)
     except PermissionError as error:
@@ -49,7 +54,7 @@ def replace(daemon: Daemon, before: Progress, deadline: float, report: Callable[
             raise Unavailable(f"{current.error}; nothing has changed")
         if current.started > before.started and current.step == upgrade_status.STEP_IDLE:
             if current.node == before.node:
-                raise Unavailable("the daemon was stopped during the upgrade; nothing has changed")
+                raise NotFound("the daemon was stopped during the upgrade; nothing has changed")
             return current
         time.sleep(POLL_INTERVAL_S)
     step = STEP_DESCRIPTIONS.get(last.step, last.step)
@@ -72,7 +77,7 @@ def _poll(daemon: Daemon) -> Progress:
         os.kill(daemon.supervisor, 0)
         return upgrade_status.read(daemon)
     except ProcessLookupError as error:
-        raise Unavailable(f"the supervisor (process {daemon.supervisor}) has exited; check its log") from error
+        raise NotFound(f"the supervisor (process {daemon.supervisor}) has exited; check its log") from error
 
 
 def _report_changes(last: Progress, current: Progress, report: Callable[[str], None]) -> None:

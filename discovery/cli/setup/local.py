@@ -26,7 +26,7 @@ from discovery.client.servers import server_url
 from discovery.conditions import Condition
 from discovery.config.loader import load
 from discovery.config.schema import Config
-from discovery.errors import RegistryError
+from discovery.errors import NotFound, RegistryError
 from discovery.retry import server_list
 from discovery.security import client_tls
 from discovery.supervisor import upgrade_status
@@ -89,6 +89,8 @@ class LocalDaemon:
             live_upgrade.replace(running, upgrade_status.read(running), deadline, report=lambda _: None)
         except live_upgrade.Busy:
             return False
+        except NotFound as error:
+            raise self.runner.failure(f"{self.config.id} stopped while it was applying its configuration") from error
         except RegistryError as error:
             raise self.runner.failure(f"{self.config.id} cannot apply its configuration: {error.detail}") from error
         return True
