@@ -14,15 +14,19 @@ from typing import Any, Final, NoReturn
 
 import click
 
+from discovery import limits
 from discovery.cli.common import progress
 from discovery.client.http import Response
 from discovery.client.problem import format_problem
+from discovery.retry.server_list import staleness_s
 from discovery.text import printable
 
 TOKEN_NOTE: Final = "discovery.token_note"  # noqa: S105 -- a key, not a secret
 """Key in ``click.Context.meta`` for the reason why a configured token is not sent."""
 REFUSAL_NOTE: Final = "discovery.refusal_note"
 """Key in ``click.Context.meta`` for what it means if the token is refused."""
+_HAS_WARNED_OF_STALENESS: Final = "discovery.has_warned_of_staleness"
+"""Key in ``click.Context.meta``, so that a command with several requests warns once."""
 TOKEN_HINT: Final = (
     "pass a valid token with --token-file, DISCOVERY_TOKEN_FILE or DISCOVERY_TOKEN. "  # noqa: S105 -- not a secret
     "On a node's host, DATA_DIR/operator-token is valid for that node"
@@ -138,7 +142,17 @@ def require_success(response: Response, hint: str = "") -> Response:
         warn("the write succeeded, but the server that took it does not show it everywhere yet; see `discovery status`")
     if nodes := response.headers.get("x-registry-missing"):
         warn(f"the write succeeded, but is not yet visible on {nodes}")
+    _warn_if_stale(response)
     return response
+
+
+def _warn_if_stale(response: Response) -> None:
+    age_s = staleness_s(response.headers)
+    context = click.get_current_context(silent=True)
+    if age_s < limits.STALE_AFTER_S or context is None or context.meta.get(_HAS_WARNED_OF_STALENESS):
+        return
+    context.meta[_HAS_WARNED_OF_STALENESS] = True
+    warn(f"this is the state of {age_s:.0f} s ago, because the server is cut off or lags; run `discovery status`")
 
 
 def token_note() -> str:

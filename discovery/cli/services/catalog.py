@@ -339,8 +339,6 @@ def resolve(name: str, type: str, namespace: str, client_ip: str | None, as_json
     else:
         for answer in body["answers"]:  # as in a zone file (RFC 1035 section 5.1)
             click.echo(printable(f"{answer['name']} {answer['ttl']} IN {answer['type']} {answer['data']}"))
-        if body.get("stale"):
-            click.echo("warning: stale answer, because the node has no leader", err=True)
         if not body["answers"]:
             output.note(f"{name} {type.upper()}: {body['rcode']}, no answer; `discovery explain {name}` shows why")
     if body["rcode"] != "NOERROR" or not body["answers"]:

@@ -46,11 +46,6 @@ def status(as_json: bool, client: Client) -> None:
     if response.status == HTTPStatus.NOT_FOUND:
         output.fail("cannot list the syncs: the server is of an earlier release; upgrade it")
     body = output.require_success(response).json()
-    age_s = int(response.headers.get("x-registry-staleness-ms", 0)) // 1000
-    if age_s >= limits.STALE_AFTER_S:
-        output.warn(
-            f"this is the state of {age_s} s ago, because the server is cut off or lags; run `discovery status`"
-        )
     if as_json:
         output.print_json(body)
         return

@@ -86,9 +86,6 @@ ROWS: list[tuple[str, str, object, str]] = [
     ("resolve web.default.svc.cluster.local", "GET /api/v1/resolve?name=web.default.svc.cluster.local&type=A",
      {"rcode": "NOERROR", "answers": [{"name": "web.", "type": "A", "ttl": 5, "data": "10.0.0.7"}], "stale": False},
      "web. 5 IN A 10.0.0.7"),
-    ("resolve web.default.svc.cluster.local", "GET /api/v1/resolve?name=web.default.svc.cluster.local&type=A",
-     {"rcode": "NOERROR", "answers": [{"name": "web", "type": "A", "ttl": 5, "data": "10.0.0.7"}], "stale": True},
-     "warning: stale"),
     ("resolve web --from 10.1.0.2", "GET /api/v1/resolve?name=web&type=A&client=10.1.0.2",
      {"rcode": "NOERROR", "answers": [{"name": "web", "type": "A", "ttl": 5, "data": "10.1.0.7"}], "stale": False},
      "web 5 IN A 10.1.0.7"),
@@ -169,6 +166,47 @@ def test_events_come_without_marks_from_a_server_that_rejects_the_parameter(cli,
 
     assert "expired" in cli("events").stdout
     assert server.requests[-1].path == "/api/v1/events"
+
+
+STALE = {"X-Registry-Staleness-Ms": "254000"}
+STALE_WARNING = (
+    "warning: this is the state of 254 s ago, because the server is cut off or lags; run `discovery status`\n"
+)
+ANSWER = {"name": "a.", "type": "A", "ttl": 5, "data": "10.0.0.7"}
+
+
+@pytest.mark.parametrize(
+    ("line", "body"),
+    [
+        ("overlay list", {"hosts": []}),
+        ("instances web", {"instances": [INSTANCE]}),
+        ("events --json", {"events": [EVENT]}),
+        ("resolve a.", {"rcode": "NOERROR", "answers": [ANSWER], "stale": True}),
+        ("sync status", {"syncs": []}),
+    ],
+)
+def test_command_warns_if_the_server_is_stale(cli, server, line: str, body: object) -> None:
+    server.respond_with((200, body, STALE))
+
+    result = cli(*line.split())
+
+    assert result.exit_code == 0
+    assert result.stderr == STALE_WARNING
+
+
+def test_command_with_several_requests_warns_once_of_a_stale_server(cli, server) -> None:
+    server.respond_with((200, {"rcode": "NOERROR", "answers": [ANSWER], **INSTANCE}, STALE))
+
+    result = cli("resolve", "default/web")
+
+    assert len(server.requests) == 2
+    assert result.stderr == STALE_WARNING
+
+
+def test_usual_lag_gets_no_warning(cli, server) -> None:
+    server.respond_with((200, {"hosts": []}, {"X-Registry-Staleness-Ms": "1999"}))
+
+    assert cli("overlay", "list").stderr == ""
 
 
 def test_resolve_escapes_control_characters_from_an_old_server(cli, server) -> None:
