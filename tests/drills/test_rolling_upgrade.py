@@ -28,7 +28,14 @@ from harness.dev.tree import ROOT
 from harness.fakes.tcp_server import TcpServer
 from harness.waiting import eventually
 
-LEVELS = {"0.1.0": EXACT, "0.7.0": SITES, "0.8.0": CONVERGENCE, "0.9.0": CONTAINERS, "0.10.0": DECLARATIONS}
+LEVELS = {
+    "0.1.0": EXACT,
+    "0.7.0": SITES,
+    "0.8.0": CONVERGENCE,
+    "0.9.0": CONTAINERS,
+    "0.10.0": DECLARATIONS,
+    "0.11.0": OWN_KEYS,
+}
 *OLDER, LATEST = EARLIER_RELEASES
 WAIT_S = 60
 AWAY_S_MAX = 8  # an agent that is away for 9 s may fail

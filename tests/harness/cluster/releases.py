@@ -23,6 +23,7 @@ RELEASES: Final = {
     "0.8.0": "432e9e083fdcb9c4355360d20b719902f9ec4eb7",
     "0.9.0": "e4b065cfe820fe5953abe3772e98363d9e806f2c",
     "0.10.0": "5856d8c926ac0e9cfe172fc0ada9fd356e4e4597",
+    "0.11.0": "4be8610407273eb6e0a36db85ee78ecc700a37e8",
 }
 EARLIER_RELEASES: Final = [version for version in RELEASES if version != __version__]
 """The releases from which tests upgrade. They tell an upgraded host by its version, so this tree's own is left out."""
