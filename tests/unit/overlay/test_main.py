@@ -125,9 +125,17 @@ class Host:
             self.kernel.send_event()
             await until(lambda before=before: self.kernel.observations > before)
 
-    async def idle_rounds(self):
-        before = self.kernel.polls
-        await until(lambda: self.kernel.polls >= before + 10)
+    def kernel_work(self):
+        return self.kernel.observations, len(self.kernel.plans)
+
+    async def settle(self):
+        """Wait for ten idle rounds. A start lists the networks several times, and each listing causes a full round."""
+        async with asyncio.timeout(30):
+            before = None
+            while self.kernel_work() != before:
+                before = self.kernel_work()
+                polls = self.kernel.polls
+                await until(lambda polls=polls: self.kernel.polls >= polls + 10)
 
 
 @pytest.fixture
@@ -180,20 +188,13 @@ async def test_unchanged_report_shows_that_the_process_lives(running):
 
 
 async def test_idle_host_neither_reads_nor_changes_the_kernel(running):
-    async def is_idle():
-        observations = running.kernel.observations
-        plans = len(running.kernel.plans)
-        await running.idle_rounds()
-        return running.kernel.observations == observations and len(running.kernel.plans) == plans
-
-    async with asyncio.timeout(30):
-        while not await is_idle():  # the events of the start may still arrive
-            pass
+    await running.settle()  # times out unless the host becomes idle
 
     assert running.address() == ADDRESS
 
 
 async def test_repair_without_an_event_is_made(running):
+    await running.settle()
     running.kernel.needs_repair = True
     await until(lambda: not running.kernel.needs_repair)
 
@@ -429,15 +430,15 @@ async def test_change_of_a_service_touches_only_its_slots(host):
     want_service(host, 1, "10.0.0.8")
     host.start()
     await until(lambda: host.address() and host.report().services_version == 1)
-    observations, plans = host.kernel.observations, len(host.kernel.plans)
+    await host.settle()
+    before = host.kernel_work()
 
     want_service(host, 2, "10.0.0.9")
 
     await until(lambda: host.report().services_version == 2)
     assert host.report().services_revision == 7
     assert host.kernel.slot_changes[-1].slots == {"10.210.255.1": {(80, "tcp"): ("10.0.0.9",)}}
-    assert host.kernel.observations == observations
-    assert len(host.kernel.plans) == plans
+    assert host.kernel_work() == before
 
 
 async def test_refused_service_table_is_reported_and_not_acknowledged(host):
