@@ -217,4 +217,17 @@ async def serving(
         async with aiohttp.ClientSession(cookie_jar=aiohttp.DummyCookieJar()) as session:
             yield Client(session, bound.getsockname()[1], server)
     finally:
+        await _stop_accepting(runner)
         await runner.cleanup()
+
+
+async def _stop_accepting(runner: Any) -> None:
+    """Let the accepted connections reach the server. asyncio leaks those that have not when a listener closes."""
+    loop = asyncio.get_running_loop()
+    if not isinstance(loop, asyncio.SelectorEventLoop):  # uvloop, which the daemon uses, closes them
+        return
+    for site in runner.sites:
+        for listening in site.listener.sockets:
+            loop.remove_reader(listening.fileno())
+    for _ in range(3):  # asyncio creates the transport, calls connection_made, and starts aiohttp's task
+        await asyncio.sleep(0)
