@@ -30,7 +30,7 @@ LONG_load := $(call files,drills,edge_load first_use mass_expiry read_storm stal
 	$(call files,integration,disk_bound dns_floods dns_transfer dns_worker quotas raft*)
 LONG_containers := $(call files,drills,compose_hosts containers* image) $(call files,integration,engines)
 LONG_container_calls := $(call files,drills,container_calls)
-LONG_engines := $(call files,drills,debian_containers debian_container_moves)
+LONG_engines := $(call files,drills,debian_containers debian_container_moves debian_stop_tracking)
 LONG_names := $(call files,drills,debian_names)
 LONG_overlay := $(call files,drills,debian_overlay debian_service_guide debian_own_names)
 LONG_service_addresses := $(call files,drills,debian_service_addresses)
