@@ -5,8 +5,8 @@ Each node announces the highest level that it supports. The level *in force* is 
 announced a higher one, and it never decreases. Every new or changed command, log entry, peer message or snapshot
 section gets a level and is used only when that level is in force (docs/decisions/011-feature-levels.md).
 
-Release 0.1.0 supports level 6, 0.7.0 level 11, 0.8.0 level 12, 0.9.0 level 13, 0.10.0 level 14, and 0.11.0 level 15.
-The levels between the releases occur only in stored data.
+Release 0.1.0 supports level 6, 0.7.0 level 11, 0.8.0 level 12, 0.9.0 level 13, 0.10.0 level 14, 0.11.0 level 15, and
+0.12.0 level 16. The levels between the releases occur only in stored data.
 """
 
 from __future__ import annotations
@@ -119,7 +119,9 @@ AWAY: Final = 15
 """The state remembers the services whose instances were removed during the maintenance of their host."""
 SAME_PROCESS: Final = 15
 """Losses recognize a returning process as holds do. A hold can reserve the ID of an absent Consul service."""
-LEVEL: Final = 15
+CHECKED_FIRST: Final = 16
+"""An instance with a check is ready only while that check passes, unless its registration asks otherwise."""
+LEVEL: Final = 16
 """The highest level that this version supports."""
 
 _VARIABLE: Final = "DISCOVERY_TESTING_LEVEL"
