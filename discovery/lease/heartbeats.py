@@ -5,6 +5,7 @@ confirms the leader, as in ReadIndex) that starts after the renewal. Any later l
 the heartbeat (docs/guarantees.md, guarantee 5). One round serves all heartbeats received before it.
 
 A follower that knows no leader sends its batches through a peer, so that one broken link does not expire its leases.
+So does any node whose disk has stalled, even the leader: it would not hear of an election.
 
 The result of a heartbeat is a number: the TTL in milliseconds, ``PERMANENT``, ``MISSING`` or ``CONFLICT``.
 """
@@ -150,23 +151,27 @@ class HeartbeatService:
         if not items:
             return []
         term = self._leadership.term
+        was_stalled = self._raft.is_stalled()
         try:
             return await self._attempt(items, records)
         except NotApplied as error:
-            return await self._retry(items, error, term)
+            return await self._retry(items, error, term, was_stalled or self._raft.is_stalled())
 
     def _attempt(self, items: Sequence[Beat], records: Records | None = None) -> Awaitable[list[int]]:
         if self._leadership.ready:
-            return self._confirm_renewal(self._renew(items, records), len(items))
+            renewal = self._renew(items, records)  # a stalled leader may stay in office, and then these clocks count
+            if not self._raft.is_stalled():
+                return self._confirm_renewal(renewal, len(items))
         return self._forward(items)
 
-    async def _retry(self, items: Sequence[Beat], error: NotApplied, term: int) -> list[int]:
+    async def _retry(self, items: Sequence[Beat], error: NotApplied, term: int, met_stall: bool) -> list[int]:
         """Retry while a new leader takes over. It may continue the old TTLs, so a lost heartbeat could expire a lease.
 
         A node that is cut off sees no new term and fails after one pause, so that its clients can try another node.
 
         Args:
             term: the term in which the first attempt started.
+            met_stall: the disk was stalled during that attempt, so an election may be under way unseen.
         """
         deadline = self._loop.time() + limits.HEARTBEAT_TIMEOUT_S
         while self._loop.time() < deadline and self._waiting + len(items) <= limits.HEARTBEATS_WAITING_MAX:
@@ -176,7 +181,7 @@ class HeartbeatService:
             finally:
                 self._waiting -= len(items)
             is_new_term = self._leadership.term != term or self._leadership.term_age_s() <= limits.HEARTBEAT_TIMEOUT_S
-            if not is_new_term:
+            if not (is_new_term or met_stall):
                 break
             try:
                 return await self._attempt(items)
@@ -349,7 +354,7 @@ class HeartbeatService:
 
         peer = self._leadership.leader
         kind = KIND
-        if not peer:
+        if not peer or self._raft.is_stalled():
             peer = self._relay()
             kind = RELAY_KIND
         if peer is None or peer == self._leadership.node:
@@ -365,7 +370,7 @@ class HeartbeatService:
         if status.level < feature_levels.CONVERGENCE:
             return None
         peers = [member for member in status.members if member.alive and member.id != status.node]
-        if status.member_role == "voter":
+        if status.member_role == "voter" and not self._raft.is_stalled():  # a stalled node records no contact
             peers = [
                 peer for peer in peers if peer.last_contact_ms is not None and peer.last_contact_ms < RELAY_CONTACT_MS
             ]
@@ -373,8 +378,8 @@ class HeartbeatService:
 
     async def _handle_relayed(self, peer: str, payload: bytes) -> bytes:
         """Pass on the batch of a peer that knows no leader. It is never relayed twice."""
-        if self._leadership.leader is None:
-            raise NotApplied(f"{self._leadership.node} knows no leader either")
+        if self._leadership.leader in (None, peer):  # a stalled leader would only wait for its own round
+            raise NotApplied(f"{self._leadership.node} knows no other leader")
         return await self._raft.request(self._leadership.leader, KIND, payload, limits.HEARTBEAT_TIMEOUT_S)
 
     async def _receive(self, response: Awaitable[bytes], send: _Send) -> bytes:

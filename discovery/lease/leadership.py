@@ -52,6 +52,9 @@ class Consensus(Protocol):
     def is_member(self, node: str) -> bool:
         """Return whether ``node`` is in the newest configuration."""
 
+    def is_stalled(self) -> bool:
+        """Return whether Raft waits for the disk, so that it confirms no round and learns of no new leader."""
+
     def status(self) -> RaftStatus:
         """Return the cluster status as this node sees it."""
 

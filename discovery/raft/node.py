@@ -357,6 +357,10 @@ class Raft:
         """Return whether ``node`` is in the newest configuration. This is much cheaper than :meth:`status`."""
         return node in self._members.active.members
 
+    def is_stalled(self) -> bool:
+        """Return whether a sync has outlasted the rounds. The others may then elect a leader unknown to this node."""
+        return self._driver is not None and self._driver.pending_sync_s >= self._config.settings.sync_rounds_s
+
     def status(self) -> RaftStatus:
         """Return the role, term, indices and members as this node sees them."""
         certificate = status_report.certificate_status(self._config.keeper)

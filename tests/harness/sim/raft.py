@@ -13,7 +13,7 @@ from discovery.errors import InvalidInput, NotApplied, OutcomeUnknown, Unavailab
 from discovery.raft.admin import Admin
 from discovery.raft.pending_calls import PendingCalls
 from discovery.raft.protocol.messages import AppRequest, AppResponse
-from discovery.raft.protocol.types import RaftStatus
+from discovery.raft.protocol.types import RaftSettings, RaftStatus
 from discovery.raft.transport.rpc import Handler, Rpc
 from harness.sim.store_invariants import Violation
 
@@ -87,6 +87,11 @@ class SimRaft:
     def is_member(self, node: str) -> bool:
         """Return whether ``node`` is in the newest configuration."""
         return node in self._node.engine.members()[0].members
+
+    def is_stalled(self) -> bool:
+        """Return whether a sync has outlasted the rounds."""
+        started_at = self._node.sync_started_at
+        return started_at is not None and self._node.world.now - started_at >= RaftSettings().sync_rounds_s
 
     def status(self) -> RaftStatus:
         """Return the engine's status, without the member list."""

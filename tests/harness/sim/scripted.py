@@ -75,6 +75,7 @@ class ScriptedNode(VirtualTime):
         self.commit_s = 0.0
         self.round_error: Exception | None = None
         self.commit_error: Exception | None = None
+        self.stalled = False
         self.term = 0
         self.level = feature_levels.LEVEL
         self.member_role: Any = "voter"
@@ -198,6 +199,10 @@ class ScriptedNode(VirtualTime):
         """Keep the hooks for the test to call."""
         self.before_transfer = before
         self.after_transfer = after
+
+    def is_stalled(self) -> bool:
+        """Return whether the test has stalled the disk."""
+        return self.stalled
 
     def status(self) -> RaftStatus:
         """Return the status of a node that has applied every entry."""

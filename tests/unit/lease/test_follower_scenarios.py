@@ -206,14 +206,51 @@ def test_node_that_is_cut_off_fails_at_once(follower):
 def test_relayed_batch_goes_only_to_the_leader(follower, node):
     node.apply(leased("a", 10_000))
     batch = msgspec.msgpack.encode([("default", "web", "a", 0)])
+    follower.elect("n3")
     relayed = follower.receive(heartbeats.RELAY_KIND, batch)
-    assert peers(follower) == ["n2"]
+    assert peers(follower) == ["n3"]
     follower.deliver(node)
     assert msgspec.msgpack.decode(relayed.result()) == [10_000]
 
     lose_leader(follower, status("n3"))
     with pytest.raises(NotApplied):
         follower.finish(follower.receive(heartbeats.RELAY_KIND, batch))
+
+
+def test_stalled_leader_relays_until_the_others_have_a_leader(node):
+    node.apply(leased("a", 10_000))
+    node.members = (status("n2", contact_ms=5_000), status("n3", contact_ms=5_000))
+    node.wait(5)
+    node.stalled = True
+    request = node.beat("a")
+    for _ in range(5):
+        node.wait(0.1)
+        node.respond(NotApplied("knows no other leader"))
+    node.wait(0.1)
+    assert [request.kind for request in node.requests] == [heartbeats.RELAY_KIND]
+    node.respond(msgspec.msgpack.encode([10_000]))
+    assert node.finish(request).ttls == [10_000]
+
+
+def test_leader_that_outlasts_a_stall_keeps_the_heartbeats_of_that_time(node):
+    node.apply(leased("a", 10_000, new_lease=7))
+    node.wait(5)
+    node.stalled = True
+    with pytest.raises(NotApplied):
+        node.finish(node.beat("a"), limits.HEARTBEAT_TIMEOUT_S + 0.1)
+    assert node.finish(node.spawn(node.registry.remaining([7])))[7] > 9_000
+
+    request = node.beat("a")
+    node.wait(1)
+    node.stalled = False
+    assert node.finish(request, 0.2).ttls == [10_000]
+
+
+def test_relayed_batch_does_not_return_to_its_sender(follower):
+    batch = msgspec.msgpack.encode([("default", "web", "a", 0)])
+    with pytest.raises(NotApplied, match="no other leader"):
+        follower.finish(follower.receive(heartbeats.RELAY_KIND, batch))
+    assert peers(follower) == []
 
 
 # Leadership transfers
