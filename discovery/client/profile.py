@@ -115,7 +115,7 @@ def _parse(document: Mapping[str, object], directory: Path) -> Profile:
         raise ValueError("servers must be a URL or a list of URLs")
     ca_file = _parse_file(document, "ca_file", directory)
     token_file = _parse_file(document, "token_file", directory)
-    urls = tuple(map(server_url, split_servers(texts)))
+    urls = tuple(server_url(text, token_file is not None) for text in split_servers(texts))
     return Profile(urls or (DEFAULT_SERVER,), ca_file, token_file)
 
 
@@ -165,7 +165,9 @@ def resolve(
     path = find(environ)
     profile = read(path) if path else Profile((DEFAULT_SERVER,))
     entries = split_servers(servers) or split_servers(environ.get(SERVER_VARIABLE, ""))
-    urls = tuple(dict.fromkeys(_complete(entry, profile) for entry in entries)) or profile.servers
+    variables = environ.get(TOKEN_VARIABLE, ""), environ.get(TOKEN_FILE_VARIABLE), environ.get(JWT_FILE_VARIABLE)
+    has_token = any((token, token_file, jwt_file, *variables))
+    urls = tuple(dict.fromkeys(_complete(entry, profile, has_token) for entry in entries)) or profile.servers
     foreign = [url for url in urls if url not in profile.servers]
     uses_profile = len(foreign) < len(urls)
 
@@ -175,7 +177,6 @@ def resolve(
     is_login = uses_profile and _is_written_by_login(path, profile)
     settings = ConnectionSettings(urls, ca, login_profile=path if is_login else None)
 
-    variables = environ.get(TOKEN_VARIABLE, ""), environ.get(TOKEN_FILE_VARIABLE), environ.get(JWT_FILE_VARIABLE)
     for text, file, jwt in ((token, token_file, jwt_file), variables):
         if file:
             return dataclasses.replace(settings, token_file=_path(file))
@@ -202,13 +203,13 @@ def _is_written_by_login(path: Path | None, profile: Profile) -> bool:
     return os.path.realpath(profile.ca_file) == os.path.realpath(login_ca_file)
 
 
-def _complete(entry: str, profile: Profile) -> str:
+def _complete(entry: str, profile: Profile, has_token: bool) -> str:
     """Return the URL of a server, as the profile spells it if it lists that server.
 
     An entry without a scheme matches HTTPS too. ``localhost`` matches a loopback address, and on its own any port.
     Connecting to the profile's address keeps the token from another program that listens on the other IP version.
     """
-    url = server_url(entry)
+    url = server_url(entry, has_token)
     given = urlsplit(url)
     for server in profile.servers:
         listed = urlsplit(server)

@@ -7,6 +7,7 @@ msgspec checks the types, and :mod:`discovery.config.validation` checks everythi
 
 from __future__ import annotations
 
+import contextlib
 import difflib
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -19,6 +20,8 @@ import msgspec
 from discovery.config import spelling, validation
 from discovery.config.schema import BY_KEY, OPTIONS, SECTIONS, Config, Option, RawConfig, config_error
 from discovery.errors import ConfigError
+from discovery.retry.server_list import InvalidServer, server_url
+from discovery.syntax import inputs
 from discovery.syntax.inputs import InvalidValue
 from discovery.system import cpus, own_address, user_files
 
@@ -86,6 +89,8 @@ def load_with_errors(file: Path | None, env: Mapping[str, str], flags: Mapping[s
     _put_variables(raw, env)
     _put_flags(raw, flags)
     _drop_invalid_text(raw)
+    with raw.collecting_errors():
+        _require_scheme(raw)
     spelling.normalize(raw)
     _resolve_own_addresses(raw)
     raw.warnings += _misspelled_variables(env)
@@ -168,6 +173,17 @@ def _is_valid_text(value: Any) -> bool:
         return all(map(_is_valid_text, value))
     # Python decodes invalid UTF-8 in a variable as lone surrogates.
     return not isinstance(value, str) or not any(letter == "\0" or "\ud800" <= letter <= "\udfff" for letter in value)
+
+
+def _require_scheme(raw: RawConfig) -> None:
+    """Keep an edge from sending its token in plain text only because its user left out ``https://``."""
+    if not raw.values.get("edge.token_file"):
+        return
+    for entries in inputs.one_or_many(raw.values.get("edge.follow", [])):
+        for entry in inputs.comma_list(str(entries)):
+            with contextlib.suppress(InvalidServer):  # reported with the other spellings
+                if server_url(entry, has_token=True) != server_url(entry):
+                    raw.reject("edge.follow", "must start with https://, or http:// to send the token openly", entry)
 
 
 def _resolve_own_addresses(raw: RawConfig) -> None:

@@ -50,14 +50,19 @@ class InvalidServer(ValueError):
     """A server URL is invalid, or the server must not be used."""
 
 
-def server_url(text: str) -> str:
+def server_url(text: str, has_token: bool = False) -> str:
     """Return the complete URL of a server, with its scheme and port.
 
     ``HOST``, ``HOST:PORT`` and ``:PORT`` mean HTTP, port 8500 and 127.0.0.1 by default. A URL with a scheme and no
     port has the standard port of the scheme. Raises :class:`InvalidServer`.
+
+    Args:
+        has_token: a token will be sent, so another host without a scheme means HTTPS.
     """
     try:
         parts = urlsplit(inputs.server_url(text, DEFAULT_PORT))
+        if has_token and not _LOOPBACK.fullmatch(parts.hostname or ""):
+            parts = urlsplit(inputs.server_url(text, DEFAULT_PORT, "https"))
         (parts.hostname or "").encode("idna")
         port = "" if parts.port else f":{_SCHEME_PORTS[parts.scheme]}"
     except ValueError:

@@ -105,7 +105,7 @@ def _source_urls(source: shared.SourceOptions) -> list[str]:
     if not source.urls:
         raise click.UsageError("--source is required: give the URL of a node of the other cluster")
     with as_usage_error(InvalidServer, option="'--source'"):
-        urls = list(dict.fromkeys(map(server_url, source.urls)))
+        urls = list(dict.fromkeys(server_url(url, source.token_file is not None) for url in source.urls))
     if (source.ca or source.cert) and (plain := [url for url in urls if urlsplit(url).scheme == "http"]):
         raise click.UsageError(f"--source-ca and --source-cert need HTTPS, but --source is {plain[0]}; use https://")
     return urls

@@ -111,7 +111,9 @@ def _servers(value: object) -> list[str]:
     urls = inputs.comma_list(value) if isinstance(value, str) else inputs.one_or_many(value)
     if not all(isinstance(url, str) for url in urls):
         raise inputs.InvalidValue("must be URLs: http://HOST:PORT")
-    return [inputs.server_url(url) for url in urls]
+    for url in urls:
+        inputs.server_url(url)
+    return urls  # as written, because the scheme of a bare host depends on the token
 
 
 def _value(config: Mapping[str, Any], key: str, kind: type, default: Any) -> Any:

@@ -51,7 +51,7 @@ def test_written_profile_is_read_back(tmp_path: Path) -> None:
 def test_typed_profile_may_have_a_byte_order_mark_and_relative_paths(tmp_path: Path) -> None:
     (tmp_path / "p").write_bytes(b'\xef\xbb\xbf servers = " a, b:1 "\r\nca_file = "ca.pem"\r\ntoken_file = "~/t"\r\n')
     assert profile.read(tmp_path / "p") == Profile(
-        ("http://a:8500", "http://b:1"), tmp_path / "ca.pem", Path.home() / "t"
+        ("https://a:8500", "https://b:1"), tmp_path / "ca.pem", Path.home() / "t"
     )
 
 
@@ -91,11 +91,33 @@ def test_profile_token_goes_only_to_the_profile_servers(environ: dict[str, str],
 def test_arguments_precede_variables_which_precede_the_profile(environ: dict[str, str]) -> None:
     environ |= {"DISCOVERY_SERVER": "b", "DISCOVERY_TOKEN_FILE": "/b", "DISCOVERY_CA_FILE": "/b.pem"}
     assert profile.resolve(environ=environ) == profile.ConnectionSettings(
-        ("http://b:8500",), Path("/b.pem"), Path("/b")
+        ("https://b:8500",), Path("/b.pem"), Path("/b")
     )
     settings = profile.resolve("a", token="secret", ca_file="/a.pem", environ=environ)
-    assert settings == profile.ConnectionSettings(("http://a:8500",), Path("/a.pem"), None, "secret")
+    assert settings == profile.ConnectionSettings(("https://a:8500",), Path("/a.pem"), None, "secret")
     assert "secret" not in repr(settings)
+
+
+@pytest.mark.parametrize("credential", ["token", "token_file", "jwt_file"])
+@pytest.mark.parametrize(
+    ("typed", "url"),
+    [
+        ("10.0.0.9", "https://10.0.0.9:8500"),
+        ("node.example:9000", "https://node.example:9000"),
+        ("http://10.0.0.9:8500", "http://10.0.0.9:8500"),
+        ("localhost:9000", "http://localhost:9000"),
+        (":9000", "http://127.0.0.1:9000"),
+    ],
+)
+def test_token_leaves_the_host_in_plain_text_only_on_request(credential, typed, url):
+    no_profile = {profile.VARIABLE: ""}
+    assert profile.resolve(typed, **{credential: "x"}, environ=no_profile).servers == (url,)
+    variables = {**no_profile, f"DISCOVERY_{credential.upper()}": "x", "DISCOVERY_SERVER": typed}
+    assert profile.resolve(environ=variables).servers == (url,)
+
+
+def test_bare_host_without_a_token_gets_plain_http():
+    assert profile.resolve("10.0.0.9", environ={profile.VARIABLE: ""}).servers == ("http://10.0.0.9:8500",)
 
 
 def test_unreadable_profile_token_is_skipped_with_a_note(environ: dict[str, str], tmp_path: Path) -> None:

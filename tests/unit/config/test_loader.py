@@ -399,3 +399,11 @@ def test_split_address_and_join_address(text: str, parts: tuple[str, int] | None
 @pytest.mark.parametrize("blank", ["", " ", "\n"])
 def test_blank_variable_counts_as_unset(tmp_path: Path, blank: str) -> None:
     assert load(write_config(tmp_path, "[dns]\nttl = 2\n"), {"DISCOVERY_DNS_TTL": blank}).dns.ttl == 2
+
+
+def test_edge_with_a_token_needs_the_scheme_of_another_host(tmp_path):
+    (tmp_path / "token").write_text("secret\n")
+    file = tmp_path / "edge.toml"
+    file.write_text('[edge]\nfollow = ["localhost", "10.0.0.1"]\ntoken_file = "token"\n')
+    with pytest.raises(ConfigError, match=r"must start with https://.*10\.0\.0\.1"):
+        loader.load(file, {}, {})
