@@ -9,6 +9,7 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from discovery import limits
+from discovery.access import mesh
 from discovery.access.acl import permission_error
 from discovery.api.handlers import topics
 from discovery.api.request.context import Call
@@ -22,6 +23,7 @@ from discovery.registry import address_release
 from discovery.registry.topics import index_of
 from discovery.reserved_keys import service_addresses
 from discovery.store import Store
+from discovery.text import brief
 
 
 async def list_namespaces(call: Call) -> web.StreamResponse:
@@ -83,16 +85,20 @@ async def put(call: Call) -> web.StreamResponse:
     command = requests.service(namespace, name, call.body)
     spec = command.service
     if_revision = call.number("if_revision")
-    if _target(call.store, spec, spec.external_name, call.app.zone) is not None:
+    if spec.allow_from or _target(call.store, spec, spec.external_name, call.app.zone) is not None:
         await call.registry.barrier()
     _check_loop(call.store, spec, call.app.zone)
+    _check_callers(call.store, spec, if_revision)
     retained = await _check_aliases(call, spec, if_revision)
     try:
         result = await call.write(replace(command, if_revision=if_revision, retained=retained))
     except Conflict as conflict:
         raise _with_alias_owner(call, spec, conflict) from None
     view = _view(call, namespace, name, result.service)
-    if spec.dns_ttl is not None and (notes := views.ttl_notes(spec.dns_ttl, call.app.resolver.ttl_max)):
+    notes = () if spec.dns_ttl is None else views.ttl_notes(spec.dns_ttl, call.app.resolver.ttl_max)
+    if spec.allow_from and (bare := mesh.without_sidecar(call.store.instances(namespace, name))):
+        notes += (f"allow_from does not protect the instances without a sidecar: {brief(bare)}",)
+    if notes:
         view["notes"] = notes
     return await call.write_response(result, 201 if result.created else 200, view)
 
@@ -128,6 +134,31 @@ async def release_address(call: Call) -> web.StreamResponse:
     except PreconditionFailed:
         raise NotApplied(f"cannot release the address of service {name}, which has just changed; try again") from None
     return await call.write_response(result, 204)
+
+
+def _check_callers(store: Store, spec: Service, if_revision: int | None) -> None:
+    """Raise Conflict if a write adds a caller to a list that no sidecar would enforce.
+
+    Keeping or narrowing a stored list always works. So does a first sidecar among other instances, because that is how
+    a service moves into the mesh. An instance can register at any time, so ``discovery status`` reports the rest.
+    """
+    record = store.service(spec.namespace, spec.name)
+    stored, revision = ((), 0) if record is None else (record.spec.allow_from, record.mod_revision)
+    is_outdated = if_revision not in (None, revision)  # `apply` reports that, and the client reads again
+    if is_outdated or all(mesh.admitting_entry(stored, entry) for entry in spec.allow_from):
+        return
+    instances = store.instances(spec.namespace, spec.name)
+    if spec.type == "external":
+        cause = "an external service has no sidecar"
+    elif instances and len(mesh.without_sidecar(instances)) == len(instances):
+        cause = (
+            f"no instance of {spec.namespace}/{spec.name} has a sidecar: start one with `discovery run --mesh` first. "
+            "To keep other containers from a Compose project, use private projects (docs/guides/compose.md)"
+        )
+    else:
+        return
+    error = codec.field_error("allow_from", "needs an instance with a mesh port")
+    raise Conflict(f"allow_from would protect nothing, because {cause}", (error,))
 
 
 def _check_loop(store: Store, spec: Service, zone: str) -> None:

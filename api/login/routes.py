@@ -26,6 +26,7 @@ from discovery.lease.leadership import require_level
 from discovery.registry import audit
 from discovery.registry.clocks import cluster_time
 from discovery.reserved_keys.issuer_record import Issuer
+from discovery.reserved_keys.issuer_rules import protects_nothing
 
 TTL_MS_DEFAULT: Final = 3_600_000
 
@@ -134,9 +135,9 @@ def _read_issuer(call: Call) -> Issuer:
 
 
 def _check_rules(new: Issuer, old: Issuer | None) -> None:
-    """Raise InvalidInput for a bad rule. Stored ones pass, because a rotation of the keys has to repeat them."""
-    added = [rule for rule in new.allow if old is None or rule not in old.allow]
-    faults = {rule: rules.fault(rule, new.issuer) for rule in added}
+    """Raise InvalidInput for a bad rule. Stored ones that work pass, because a rotation of the keys repeats them."""
+    working = [rule for rule in old.allow if not protects_nothing(rule)] if old else []
+    faults = {rule: rules.fault(rule, new.issuer) for rule in new.allow if rule not in working}
     codec.reject_all(codec.field_error("allow", fault, rule) for rule, fault in faults.items() if fault)
 
 

@@ -1,12 +1,4 @@
-"""The rules that turn the claims of a JWT into permissions. No I/O.
-
-A rule is ``PERMISSION [as consul] [if CONDITION [and CONDITION]...]``, and ``{CLAIM}`` in its permission stands for the
-value of that claim. A claim is a JSON Pointer (RFC 6901) without the first slash, so its names can contain dots.
-A condition is ``CLAIM=VALUE`` or ``CLAIM is "VALUE"``, and a ``*`` at its end matches any suffix.
-
-Rules are stored as text, and in ``CLAIM=VALUE`` every other character is literal. New syntax must therefore be invalid
-in all earlier releases, as words between spaces are.
-"""
+"""Turn the claims of a JWT into permissions. :mod:`discovery.reserved_keys.issuer_rules` has the syntax. No I/O."""
 
 from __future__ import annotations
 
@@ -22,19 +14,20 @@ from discovery.model import NAME, is_name
 from discovery.reserved_keys import consul_names, own_keys
 from discovery.reserved_keys.agents import PERMISSION_TARGET
 from discovery.reserved_keys.consul_names import AS_CONSUL
+from discovery.reserved_keys.issuer_rules import EVERYONE, PLACEHOLDER, Condition, claims_of, parse, protects_nothing
 
 Claims = Mapping[str, Any]
 
-_PLACEHOLDER: Final = re.compile(r"\{([^{}\s]+)\}")
-_CONDITION: Final = re.compile(
-    r'(?P<claim>[^=\s]+)(?:=(?P<plain>\S+)| is "(?P<quoted>(?:[^"\\]|\\["\\])*)"(?P<star>\*)?)(?: and (?=.)|\Z)'
-)
 _BEFORE_SERVICE: Final = re.compile(r"(?:\{[^{}]*\}|[^{/])*/?")  # a slash in a claim does not end the namespace
 _SINGLE_CLAIMS: Final = ("iss", "sub")  # any other claim may be a list, and so meet two conditions
 _QUOTES: Final = "\"'\u201c\u201d\u2018\u2019"
 _SYNTAX: Final = (
     "must be PERMISSION or PERMISSION if CLAIM=VALUE and CLAIM=VALUE, with claims in the form {CLAIM}; "
     'write a value with spaces as CLAIM is "VALUE"'
+)
+_PROTECTS_NOTHING: Final = (
+    "must test or use a claim besides iss and aud, or anybody with a JWT of this issuer gets the permission; "
+    f"add a condition, as in 'if repository=acme/shop', or 'if {EVERYONE}' to admit everyone at a private issuer"
 )
 
 
@@ -51,34 +44,8 @@ class Grant(NamedTuple):
     unmet: list[str]
 
 
-class _Condition(NamedTuple):
-    claim: str
-    value: str
-    is_prefix: bool = False
-    is_quoted: bool = False
-
-    def matches(self, text: str) -> bool:
-        return text.startswith(self.value) if self.is_prefix else text == self.value
-
-
 class _UnfitClaim(Exception):
     """A claim's value cannot be part of a permission."""
-
-
-def _parse(rule: str) -> tuple[str, list[_Condition]] | None:
-    """Return the template of a rule's permission and its conditions, or ``None`` if the conditions are malformed."""
-    template, separator, rest = rule.partition(" if ")
-    conditions = []
-    while match := _CONDITION.match(rest):
-        if plain := match["plain"]:
-            conditions.append(_Condition(match["claim"], plain.removesuffix("*"), is_prefix=plain.endswith("*")))
-        else:
-            value = re.sub(r"\\(.)", r"\1", match["quoted"])
-            conditions.append(_Condition(match["claim"], value, is_prefix=bool(match["star"]), is_quoted=True))
-        rest = rest[match.end() :]
-    if rest or (separator and not conditions):
-        return None
-    return template, conditions
 
 
 def _split_mapped(template: str) -> tuple[str, str]:
@@ -94,7 +61,7 @@ def _split_mapped(template: str) -> tuple[str, str]:
 
 def level(rules: Iterable[str]) -> int:
     """Return the feature level at which every node reads these rules correctly, or 0 if every release does."""
-    for template, conditions in filter(None, map(_parse, rules)):
+    for template, conditions in filter(None, map(parse, rules)):
         if template.endswith(AS_CONSUL) or any(condition.is_quoted for condition in conditions):
             return feature_levels.LOGIN_RULES
     return 0
@@ -102,24 +69,24 @@ def level(rules: Iterable[str]) -> int:
 
 def fault(rule: str, iss: str) -> str:
     """Return what is wrong with a new rule of the issuer ``iss``, or an empty string. Stored rules need not pass."""
-    parsed = _parse(rule)
+    parsed = parse(rule)
     if parsed is None:
         return _SYNTAX
     if len(rule) > limits.TOKEN_RULE_CHARS_MAX:
         return f"must have at most {limits.TOKEN_RULE_CHARS_MAX} characters"
     template, conditions = parsed
-    claims = _PLACEHOLDER.findall(template) + [condition.claim for condition in conditions]
     faults = (
         _template_fault(template),
         *map(_condition_fault, conditions),
-        *map(_claim_fault, claims),
-        *_contradictions([_Condition("iss", iss), *conditions]),
+        *map(_claim_fault, claims_of(template, conditions)),
+        *_contradictions([Condition("iss", iss), *conditions]),
+        _PROTECTS_NOTHING if protects_nothing(rule) else "",
     )
     return next(filter(None, faults), "")
 
 
 def _template_fault(template: str) -> str:
-    sample = _PLACEHOLDER.sub("x", template)
+    sample = PLACEHOLDER.sub("x", template)
     if re.search(r"[{}\s]", sample.removesuffix(AS_CONSUL)):
         return _SYNTAX
     permission = consul_names.mapped_rule(sample)
@@ -133,7 +100,7 @@ def _template_fault(template: str) -> str:
     return ""
 
 
-def _condition_fault(condition: _Condition) -> str:
+def _condition_fault(condition: Condition) -> str:
     """Recognize the syntax of other systems, which would be compared literally."""
     claim = condition.claim
     value = condition.value
@@ -162,12 +129,12 @@ def _claim_fault(claim: str) -> str:
     corrected = "/".join(filter(None, names))
     if corrected != claim:
         return f"has a claim with an extra slash or quotes; write {corrected or 'its name'}"
-    if braced := _PLACEHOLDER.fullmatch(claim):
+    if braced := PLACEHOLDER.fullmatch(claim):
         return f"has braces around the claim of a condition; write {braced[1]}"
     return ""
 
 
-def _contradictions(conditions: list[_Condition]) -> Iterator[str]:
+def _contradictions(conditions: list[Condition]) -> Iterator[str]:
     for first, second in combinations(conditions, 2):
         overlaps = first.matches(second.value) or second.matches(first.value)
         if first.claim == second.claim and first.claim in _SINGLE_CLAIMS and not overlaps:
@@ -196,7 +163,7 @@ def _claim(claims: Claims, path: str) -> Any:
     return value
 
 
-def _holds(condition: _Condition, claims: Claims) -> bool:
+def _holds(condition: Condition, claims: Claims) -> bool:
     """Return whether a claim, or an item of it, meets a condition."""
     value = _claim(claims, condition.claim)
     items = value if isinstance(value, list) else [value]
@@ -204,9 +171,9 @@ def _holds(condition: _Condition, claims: Claims) -> bool:
     return any(map(condition.matches, texts))
 
 
-def _why_unmet(template: str, conditions: list[_Condition], claims: Claims) -> str:
+def _why_unmet(template: str, conditions: list[Condition], claims: Claims) -> str:
     """Return why a rule is not meant for a JWT, or an empty string if it is."""
-    for path in [condition.claim for condition in conditions] + _PLACEHOLDER.findall(template):
+    for path in claims_of(template, conditions):
         if _claim(claims, path) is None:
             return f"the claim {path} is missing"
     for condition in conditions:
@@ -217,9 +184,9 @@ def _why_unmet(template: str, conditions: list[_Condition], claims: Claims) -> s
 
 def _substitute(template: str, claims: Claims) -> str:
     """Return the permission of a template whose claims all exist. Raises _UnfitClaim."""
-    values = {path: _claim(claims, path) for path in _PLACEHOLDER.findall(template)}
+    values = {path: _claim(claims, path) for path in PLACEHOLDER.findall(template)}
     unmapped_part, _ = _split_mapped(template)
-    unmapped = _PLACEHOLDER.findall(unmapped_part)
+    unmapped = PLACEHOLDER.findall(unmapped_part)
     for path, value in values.items():
         text = str(value) if type(value) in (str, int) else ""  # isinstance would accept a bool
         if path in unmapped and not is_name(text):
@@ -227,7 +194,7 @@ def _substitute(template: str, claims: Claims) -> str:
         if not text or "*" in text or not text.isprintable():
             raise _UnfitClaim(f"the claim {path} is not a valid name of one Consul service")
 
-    permission = consul_names.mapped_rule(_PLACEHOLDER.sub(lambda match: str(values[match[1]]), template))
+    permission = consul_names.mapped_rule(PLACEHOLDER.sub(lambda match: str(values[match[1]]), template))
     rule = acl.parse_rule(permission)
     if rule is None or len(permission) > limits.TOKEN_RULE_CHARS_MAX or (values and _is_reserved(rule, template)):
         raise _UnfitClaim(f"the claim {' or '.join(values)} selects a name that is reserved or too long")
@@ -239,7 +206,14 @@ def grant(rules: Iterable[str], claims: Claims) -> Grant:
     permissions = []
     unfit = []
     unmet = []
-    for template, conditions in filter(None, map(_parse, rules)):
+    for rule in rules:
+        parsed = parse(rule)
+        if parsed is None:
+            continue
+        if protects_nothing(rule):
+            unfit.append("a rule tests no claim, and so admits nobody")
+            continue
+        template, conditions = parsed
         if reason := _why_unmet(template, conditions, claims):
             unmet.append(reason)
             continue
@@ -255,7 +229,7 @@ def may_have_granted(rule: str, permission: str) -> bool:
     template, _, _ = rule.partition(" if ")
     unmapped, service = _split_mapped(template)
     pattern = _pattern(unmapped, f"(?:{NAME.pattern})")
-    if _PLACEHOLDER.search(service):
+    if PLACEHOLDER.search(service):
         # A label with a digest may have lost any part of the name.
         pattern += f"(?:{_pattern(service.lower(), '.+')}|.+-[0-9a-f]{{8}})"
     elif service:
@@ -264,5 +238,5 @@ def may_have_granted(rule: str, permission: str) -> bool:
 
 
 def _pattern(template: str, claim_pattern: str) -> str:
-    literals = _PLACEHOLDER.split(template)[::2]  # the odd items are the claims
+    literals = PLACEHOLDER.split(template)[::2]  # the odd items are the claims
     return claim_pattern.join(map(re.escape, literals))

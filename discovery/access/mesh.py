@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Final
 
-from discovery.model import is_name
+from discovery.model import InstanceRecord, is_name
 
 PORT_PREFIX: Final = "mesh-"
 """A port with this prefix requires mutual TLS."""
@@ -61,6 +61,15 @@ def caller_rule(entry: str) -> str | None:
     if "@" in entry:
         return "must not be a service of another site, which has another CA"
     return "must be SERVICE, NAMESPACE/SERVICE or NAMESPACE/*"
+
+
+def without_sidecar(instances: Mapping[str, InstanceRecord]) -> list[str]:
+    """Return the sorted IDs of the instances without a mesh port. Nothing enforces ``allow_from`` for them."""
+    return sorted(
+        id
+        for id, record in instances.items()
+        if not any((port.name or "").startswith(PORT_PREFIX) for port in record.spec.ports)
+    )
 
 
 def admitting_entry(allow_from: Collection[str], caller: str) -> str | None:

@@ -621,7 +621,9 @@ def _check_conditions(facts: ClusterFacts) -> Iterator[Finding]:
     is_silence_explained = bool(facts.empty_members) and not facts.has_leader  # the lost hosts are the silent ones
     for host, raised in by_host.items():
         for condition in raised:
-            if not (condition.name == "silent_hosts" and is_silence_explained):
+            if condition.name in conditions.OF_CLUSTER:
+                yield _finding("", condition)
+            elif not (condition.name == "silent_hosts" and is_silence_explained):
                 yield _finding(host, condition)
 
 

@@ -11,6 +11,7 @@ from typing import Final
 
 from discovery import limits
 from discovery.access import mesh
+from discovery.conditions import OF_CLUSTER
 from discovery.explain import (
     addresses,
     calls,
@@ -285,7 +286,7 @@ def _about_hosts(facts: Facts, resolves: bool | None) -> list[Finding]:
         for condition in facts.conditions[host]:
             if condition["name"] in lost_data.EDGE_REFUSALS:  # see _about_server
                 continue
-            is_own_problem = host in own and condition["kind"] == "problem"
+            is_own_problem = host in own and condition["kind"] == "problem" and condition["name"] not in OF_CLUSTER
             may_explain_absence = not resolves and condition["name"] in _REGISTERING
             if is_own_problem or may_explain_absence:
                 findings.append(_about_condition(host, condition))

@@ -21,14 +21,14 @@ from discovery.reserved_keys import (
     consul_names,
     consul_records,
     core_keys,
-    edge_keys,
     openings,
     overlay_blocks,
     service_addresses,
     sync_keys,
 )
-from discovery.reserved_keys.agents import ClusterSettings
+from discovery.reserved_keys.agents import StoredSettings
 from discovery.reserved_keys.issuer_record import Issuer
+from discovery.reserved_keys.issuer_rules import protects_nothing
 from discovery.traffic.holds import Intent
 
 _DIGITS_MAX: Final = 14  # of a Unix time in milliseconds
@@ -113,7 +113,11 @@ def _is_hold(key: str, value: bytes) -> bool:
 
 def _is_issuer(key: str, value: bytes) -> bool:
     is_removed = not value
-    return is_removed or _record(Issuer, lambda key, issuer: key == core_keys.ISSUERS + issuer.name)(key, value)
+    return is_removed or _record(Issuer, _is_sound_issuer)(key, value)
+
+
+def _is_sound_issuer(key: str, issuer: Issuer) -> bool:
+    return key == core_keys.ISSUERS + issuer.name and not any(map(protects_nothing, issuer.allow))
 
 
 def _has_range(key: str, table: overlay_blocks.Table) -> bool:
@@ -180,13 +184,13 @@ def _sync(kind: str, *, is_audited: bool = False) -> Entry:
 
 TABLE: Final = (
     # The core
-    Entry(core_keys.SETTINGS, "the cluster settings", _record(ClusterSettings), "settings", has_agent_records=True),
+    Entry(core_keys.SETTINGS, "the cluster settings", _record(StoredSettings), "settings", has_agent_records=True),
     Entry(core_keys.HOLDS, "a drain, a maintenance or a weight", _is_hold, "maintenance"),
     Entry(core_keys.SUSPECTS, "the mark of a suspect host", _is_number, has_agent_records=True),
     Entry(core_keys.ISSUERS, "an issuer of JWTs", _is_issuer, "issuers"),
     Entry(core_keys.REBUILT, "the time of a rebuild", _is_number),
     Entry(host_tokens.TOMBSTONES, "the time at which a host was removed", _is_number),
-    Entry(edge_keys.MARKER, "the mark of an edge that gets no keys", _never),
+    Entry(core_keys.WITHHELD, "the mark of an edge that gets no keys", _never),
     Entry(overlay_blocks.KEY, "the blocks of the overlay", _record(overlay_blocks.Table, _has_range), "overlay"),
     Entry(openings.PREFIX, "an opening of a private project", _is_opening, "overlay open"),
     Entry(

@@ -470,6 +470,11 @@ class Store:
         """Iterate over all service settings in no particular order."""
         return (record for names in self._tables.catalog.configured if (record := self.service(*names)))
 
+    @property
+    def services_with_callers(self) -> Collection[tuple[str, str]]:
+        """A live view of the namespace and name of each service that has ``allow_from``."""
+        return self._tables.catalog.with_callers
+
     def services_with_losses(self) -> Iterator[tuple[ServiceState, Loss | None]]:
         """Yield the services with a loss, crashes or :attr:`impaired` instances, and those that are away with a host.
 

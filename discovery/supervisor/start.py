@@ -93,7 +93,8 @@ def _cookie_secret(config: Config) -> bytes:
 def _run_preflight(config: Config) -> int:
     """Return the exit code of the preflight check.
 
-    It fails if the new node process would refuse to start, which would also stop DNS, or if a package is missing.
+    It fails if the new node process would refuse to start, which would also stop DNS, if a package is missing, or if a
+    stored login rule would admit nobody.
     """
     try:
         _check_upgrade_exposure(upgrade.inherited_addresses(), config)
@@ -103,6 +104,8 @@ def _run_preflight(config: Config) -> int:
         if not config.edge.follow:
             # Imported here, because only the preflight process may import Raft.
             importlib.import_module("discovery.node.main").check_compatibility(config)
+            http_addresses = upgrade.inherited_addresses().get("http", [])
+            importlib.import_module("discovery.node.login_preflight").check(config, http_addresses)
     except (ConfigError, CorruptData) as error:
         logger.error("upgrade preflight check failed: %s", error.detail)
         standby.report_failure(error.detail)

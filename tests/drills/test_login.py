@@ -26,7 +26,10 @@ from harness.waiting import eventually, throughout, until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 LIFETIME_S = 9
-RULES = "--allow 'register:default/{sub}' --allow 'register:shop/{sub}' --allow read --allow 'register:key:locks/*'"
+RULES = (
+    "--allow 'register:default/{sub}' --allow 'register:shop/{sub}' "
+    "--allow 'read if sub=*' --allow 'register:key:locks/* if sub=*'"
+)
 SIGNER = Signer()
 NUMBERS = itertools.count()
 FORKING = """

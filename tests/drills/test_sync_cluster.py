@@ -121,6 +121,7 @@ def test_fields_and_consul_names_are_mirrored(east: Node, west: Node) -> None:
         "ports": [{"name": "dns", "port": 53, "protocol": "udp"}], "tags": ["b", "a"], "meta": {"k": "<é>"},
         "status": "draining", "locality": "us/a", "dns_ttl": 2,
     }  # fmt: skip
+    assert east.request("PUT", "namespaces/default/services/web", {"allow_from": ["db"]}).json()["allow_from"]
     path = "namespaces/default/services/web/instances/a"
     assert east.request("PUT", path, {**fields, "host": west.id, "ttl": 600}).status == 201
     service = {"ID": "pay/1", "Service": "Pay_API", "Port": 80, "Address": B}
@@ -131,8 +132,6 @@ def test_fields_and_consul_names_are_mirrored(east: Node, west: Node) -> None:
     names = {"node": "Host-1", "node_address": C, "id": "pay/1", "name": "Pay_API"}
     for query, expected in (("", None), ("?consul=true", names), ("?consul=false", None)):
         assert east.request("GET", listing + query).json()["instances"][0].get("consul") == expected
-
-    assert east.request("PUT", "namespaces/default/services/web", {"allow_from": ["db"]}).json()["allow_from"]
 
     sync_once("--source", east.url, "--server", west.url, "--site", "fields")
     for namespace in ("default", "default@fields"):

@@ -275,6 +275,8 @@ def test_chart_without_the_sync_has_no_token_or_role_for_it() -> None:
         ("login.ttl=48h", "login.ttl must be at most 24h"),
         ("dnsClusterIP=abc", "/dnsClusterIP"),
         ("login.allow={write:shop}", "/login/allow/0"),
+        ("login.allow={read}", "must test or use a claim"),
+        ("login.allow={read if aud=discovery and iss=*}", "must test or use a claim"),
         ("zone=cluster.local", "zone must differ"),
         ("tls.enabled=false", "need tls.enabled"),
         ("sync.enabled=false,sync.export={shop}", "needs sync.enabled"),

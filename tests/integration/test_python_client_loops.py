@@ -211,7 +211,7 @@ def jwt_file(node, tmp_path):
         "issuer": ISSUER,
         "audience": AUDIENCE,
         "keys": signer.jwks,
-        "allow": ["register:default/job", "register:default/kept"],
+        "allow": ["register:default/job if sub=*", "register:default/kept if sub=*"],
     }
     added = node.request("PUT", "issuers/test", issuer)
     assert added.status < 300, added.body

@@ -51,7 +51,8 @@ def issuers() -> None:
     metavar="RULE",
     help="Permission to grant (repeatable), as for a token. {CLAIM} stands for the value of a claim, and {A/B} for a "
     "nested one. Append 'as consul' to map the service's name as the Consul API does, and "
-    "'if CLAIM=VALUE and CLAIM is \"SOME VALUE\"' to limit the rule to some JWTs",
+    "'if CLAIM=VALUE and CLAIM is \"SOME VALUE\"' to limit the rule to some JWTs. A rule must test or use a "
+    "claim; 'if sub=*' admits everyone",
 )
 @options.duration("--ttl", default="1h", help="Token lifetime")
 @options.client
@@ -85,9 +86,6 @@ def add(
     output.show(view, f"trusted the issuer {view['name']}", as_json)
     for reason in view.get("ignored_keys", ()):
         output.warn(f"ignoring a key: {reason}")
-    for rule in allow:
-        if rule.startswith("operate") and " if " not in rule:
-            output.warn(f"the rule {rule} makes every JWT for this audience an operator; add 'if CLAIM=VALUE' to it")
     if view["revoked"]:
         output.warn(f"tokens revoked by this change: {view['revoked']}; restart the Nomad jobs that held them")
 

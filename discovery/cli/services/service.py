@@ -218,7 +218,6 @@ def set_(
     output.print_notes(view)
     if values["allow_from"]:
         _note_lost_callers(target, before.get("allow_from", []), view.get("allow_from", []))
-        _warn_without_mesh(client, target, view)
 
     # An older edge omits these settings from a read, so `--unset all` could not know that they needed clearing.
     overlooked = [setting for setting in _clearing(view) if setting not in before | changes]
@@ -245,19 +244,6 @@ def _await_address(client: http.Client, target: Service, view: Json) -> Json:
         view = view | {field: current.get(field) for field in ("address", "address_obstacle")}
     output.note(f"{target} has no service address yet; `discovery explain {target}` says why")
     return view
-
-
-def _warn_without_mesh(client: http.Client, target: Service, view: Json) -> None:
-    """Warn if nothing enforces allow_from, because its name suggests a firewall."""
-    page = options.read_optional(client, f"{target.path()}/instances") if view.get("instances") else {}
-    if page is None or "next" in page:
-        return
-    names = (port["name"] or "" for instance in page.get("instances", ()) for port in instance["ports"])
-    if not any(name.startswith(mesh.PORT_PREFIX) for name in names):
-        output.warn(
-            f"allow_from protects nothing, because no instance of {target} runs with `discovery run --mesh`. "
-            "To keep other containers from a Compose project, use private projects (docs/guides/compose.md)"
-        )
 
 
 def _note_lost_callers(target: Service, before: list[str], after: list[str]) -> None:

@@ -116,6 +116,7 @@ class Catalog:
         impaired: the same for those that are not ready, or have a warning or a mark.
         by_term: the instances by address, by certain metadata, and by the host names that ``hosted`` lacks.
         configured: the namespace and name of the services that have settings, as an ordered set.
+        with_callers: those of them that have ``allow_from``.
         aliases: the service of each alias. It is derived from the settings, so snapshots do not contain it.
         mirrors: for each namespace that is mirrored, its mirror namespaces by site, in sorted order.
         mirrored_nodes: for each node in the source of a sync, its instances in Consul's namespace by service and ID.
@@ -137,6 +138,7 @@ class Catalog:
         "services",
         "suspects",
         "tombstones",
+        "with_callers",
     )
 
     def __init__(self) -> None:
@@ -148,6 +150,7 @@ class Catalog:
         self.impaired: set[Names] = set()
         self.by_term = InstanceIndex()
         self.configured: dict[tuple[str, str], None] = {}
+        self.with_callers: set[tuple[str, str]] = set()
         self.aliases = AliasIndex()
         self.mirrors: dict[str, dict[str, NamespaceState]] = {}
         self.mirrored_nodes: dict[str, dict[tuple[str, str], Instance]] = {}
@@ -301,7 +304,7 @@ class Catalog:
         spec = record.spec
         self.bytes += settings_size(spec) - (self.service_size(spec.namespace, spec.name) or 0)
         state = self._touch(spec.namespace, spec.name, record.mod_revision)
-        self._unindex_aliases(state)
+        self._unindex_settings(state)
         self.index_settings(spec)
         state.record = record
 
@@ -309,10 +312,13 @@ class Catalog:
         """Record the service as configured, and as the owner of its aliases."""
         owner = (spec.namespace, spec.name)
         self.configured[owner] = None
+        if spec.allow_from:
+            self.with_callers.add(owner)
         for alias in spec.aliases:
             self.aliases.add(alias, owner)
 
-    def _unindex_aliases(self, state: ServiceState) -> None:
+    def _unindex_settings(self, state: ServiceState) -> None:
+        self.with_callers.discard((state.namespace, state.name))
         for alias in () if state.record is None else state.record.spec.aliases:
             self.aliases.remove(alias, (state.namespace, state.name))
 
@@ -325,7 +331,7 @@ class Catalog:
         """Remove the settings of a service that has them."""
         state = self._touch(namespace, service, revision)
         self.bytes -= self.service_size(namespace, service) or 0
-        self._unindex_aliases(state)
+        self._unindex_settings(state)
         del self.configured[namespace, service]
         state.record = None
         if not state.instances:

@@ -14,6 +14,12 @@
 {{- if not (regexMatch "^([1-9][0-9]{0,3}s|[1-9][0-9]{0,2}m|([1-9]|1[0-9]|2[0-4])h)$" .Values.login.ttl) }}
 {{- fail "login.ttl must be at most 24h, as one number with a unit, such as 90s, 45m or 12h" }}
 {{- end }}
+{{- range .Values.login.enabled | ternary .Values.login.allow list }}
+{{- $withoutSharedClaims := regexReplaceAll `\{(iss|aud)\}| (if|and) (iss|aud)(=\S+| is "[^"]*"\*?)` . "" }}
+{{- if not (regexMatch `\{| (if|and) ` $withoutSharedClaims) }}
+{{- fail (printf "login.allow has the rule %q, which must test or use a claim besides iss and aud: add a condition, or \"if sub=*\" to admit every service account" .) }}
+{{- end }}
+{{- end }}
 {{- if eq .Values.zone .Values.clusterDomain }}
 {{- fail "zone must differ from clusterDomain, which Kubernetes serves" }}
 {{- end }}

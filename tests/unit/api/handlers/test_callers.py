@@ -72,3 +72,33 @@ async def test_cluster_below_the_level_refuses_callers(client: Any, registry: An
     assert response.status >= 400
     assert "feature level 12" in response.json["detail"]
     assert (await client.request("PUT", API, {"allow_from": []})).status == 201
+
+
+@pytest.mark.parametrize(
+    ("body", "status"),
+    [
+        ({"allow_from": ["web", "ops/*", "db"]}, 409),
+        ({"allow_from": ["shop/*"]}, 409),
+        ({"allow_from": ["web", "ops/*"], "dns_ttl": 3}, 200),
+        ({"dns_ttl": 3}, 200),
+        ({"allow_from": ["ops/db"]}, 200),
+        ({"allow_from": []}, 200),
+    ],
+)
+async def test_service_without_a_sidecar_gains_no_caller(client: Any, body: object, status: int) -> None:
+    await client.request("PUT", API, {"allow_from": ["web", "ops/*"]})
+    await client.request("PUT", f"{API}/instances/a", {"address": "10.0.0.7", "ports": {"envoy-metrics": 9102}})
+    assert (await client.request("PUT", API, body)).status == status
+
+
+async def test_client_with_outdated_settings_is_told_to_read_again(client: Any) -> None:
+    before = (await client.request("PUT", API, {"allow_from": ["web"]})).json
+    await client.request("PUT", f"{API}/instances/a", {"address": "10.0.0.7"})
+    await client.request("PUT", API, {"allow_from": []})
+    response = await client.request("PUT", f"{API}?if_revision={before['revision']}", before | {"dns_ttl": 3})
+    assert response.status == 412
+
+
+async def test_external_service_gains_no_caller(client: Any) -> None:
+    body = {"type": "external", "external_name": "db.example.net", "allow_from": ["web"]}
+    assert (await client.request("PUT", API, body)).status == 409

@@ -11,6 +11,7 @@ import ssl
 import time
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 from aiohttp import web
 from cryptography.hazmat.primitives import serialization
@@ -188,7 +189,7 @@ async def test_issuer_whose_clock_is_slightly_ahead_is_accepted(node, operator):
 
 async def test_issuers_with_the_same_iss_are_told_apart_by_their_keys(node, operator):
     second = Signer()
-    await trust(operator, "east", keys=second.jwks, allow=["read"])
+    await trust(operator, "east", keys=second.jwks, allow=["read if sub=*"])
     assert (await log_in(node, second.sign())).json["allow"] == ["read"]
     assert "has expired" in (await log_in(node, second.sign(exp=1))).json["detail"]
     assert (await consul_login(node, second.sign(), "ci")).status == 403
@@ -269,7 +270,7 @@ async def test_static_rule_for_a_key_is_never_mapped(operator):
 
 async def test_unfit_claim_skips_its_rule_and_is_logged(node, operator, caplog):
     caplog.set_level(logging.INFO)
-    await trust(operator, allow=["read:ci", "register:{environment}"])
+    await trust(operator, allow=["read:ci if sub=*", "register:{environment}"])
     assert (await log_in(node, SIGNER.sign(environment="review/fix-1"))).json["allow"] == ["read:ci"]
     [record] = [record for record in caplog.records if record.message == "skipping rules in a login"]
     assert "the claim environment is not a valid name" in record.reason
@@ -341,6 +342,19 @@ async def test_rule_of_release_0_9_keeps_its_meaning(node, operator, registry, r
         assert (await trust(operator, allow=[rule])).status == 200
 
 
+async def test_restored_rule_that_tests_no_claim_is_listed_but_admits_nobody(node, operator, registry):
+    stored = replace(issuers.find(registry.store, "ci"), allow=("read",))
+    registry.apply(Put(issuers.PREFIX + "ci", msgspec.json.encode(stored)))
+    saved = registry.store.snapshot()
+    registry.apply(Delete(issuers.PREFIX + "ci"))
+    restore(registry, saved)
+
+    assert (await operator.request("GET", "/api/v1/issuers")).json["issuers"][0]["allow"] == ["read"]
+    assert "a rule tests no claim" in (await log_in(node)).json["detail"]
+    assert (await consul_login(node)).status == 403
+    assert (await trust(operator, allow=["read"])).status == 400
+
+
 # Key files
 
 OTHER = Signer(key_id="other")
@@ -384,7 +398,7 @@ async def test_key_that_is_left_out_has_a_reason(operator, jwk, reason):
 async def test_renewal_extends_the_same_token_with_the_current_rules(node, operator, registry, age_ms):
     first = (await log_in(node)).json
     shift_expiry(registry, first["name"], -age_ms)
-    await trust(operator, allow=["register:shop/db"])
+    await trust(operator, allow=["register:shop/db if sub=web"])
     second = (await log_in(node, token=first["token"])).json
     assert second["token"] == first["token"]
     assert second["expires_after"] > 3500
@@ -588,7 +602,7 @@ async def test_token_of_a_nomad_allocation_lasts_until_its_rule_is_removed(node,
     login = (await consul_login(node, jwt)).json
     assert "ExpirationTime" not in login
     assert (await log_in(node, jwt)).json["expires"]
-    await trust(operator, allow=[RULE, "read:other"])
+    await trust(operator, allow=[RULE, "read:other if sub=*"])
     await trust(operator, allow=[RULE], keys=Signer().jwks)
     assert await register(node, login["SecretID"]) == 201
     await trust(operator, allow=[f"{RULE} if sub=db"])
@@ -653,7 +667,7 @@ async def test_expired_token_advises_another_login(node, operator, registry):
 async def test_refused_change_of_an_issuer_revokes_nothing(node, operator):
     token = (await consul_login(node, SIGNER.sign(nomad_allocation_id="1"))).json["SecretID"]
     operator.headers["If-None-Match"] = "*"
-    assert (await trust(operator, allow=["read"])).status >= 400
+    assert (await trust(operator, allow=["read if sub=*"])).status >= 400
     assert await register(node, token) == 201
 
 
@@ -775,7 +789,7 @@ async def test_outage_keeps_the_last_keys_and_is_a_condition(node, operator, reg
     assert (
         conditions(registry)[0].what == "cannot fetch the keys of the issuer ci: the server responded with status 503"
     )
-    assert (await trust(operator, **key_server.settings, allow=["read"])).status == 200
+    assert (await trust(operator, **key_server.settings, allow=["read if sub=*"])).status == 200
     assert (await log_in(node)).json["allow"] == ["read"]
     key_server.respond = working
     await until(lambda: not conditions(registry))

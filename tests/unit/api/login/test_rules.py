@@ -7,16 +7,16 @@ import random
 import pytest
 
 from discovery.api.login import rules
-from discovery.reserved_keys import consul_names
+from discovery.reserved_keys import consul_names, issuer_rules
 from harness.jwts import ISSUER
 
-POD = {"kubernetes.io": {"namespace": "shop", "serviceaccount": {"name": "web"}}}
+POD = {"sub": "web", "kubernetes.io": {"namespace": "shop", "serviceaccount": {"name": "web"}}}
 JOB = {"repository": "acme/shop", "ref": "refs/heads/main", "groups": ["a", "b"], "protected": True, "id": 7}
 
 
 def test_nested_claims_with_dots_are_substituted():
     rule = "register:{kubernetes.io/namespace}/{kubernetes.io/serviceaccount/name}"
-    assert rules.grant([rule, "read", "read"], POD).permissions == ("register:shop/web", "read")
+    assert rules.grant([rule, "read if sub=*", "read if sub=*"], POD).permissions == ("register:shop/web", "read")
 
 
 def test_slash_in_the_name_of_a_claim_is_escaped():
@@ -24,7 +24,9 @@ def test_slash_in_the_name_of_a_claim_is_escaped():
 
 
 def test_rule_with_a_missing_claim_grants_nothing():
-    assert rules.grant(["register:default/{nomad_service}", "read:default"], POD).permissions == ("read:default",)
+    assert rules.grant(["register:default/{nomad_service}", "read:default if sub=*"], POD).permissions == (
+        "read:default",
+    )
 
 
 @pytest.mark.parametrize(
@@ -107,6 +109,20 @@ def test_quoted_value_is_literal(condition, accepted, refused):
     assert not rules.grant([rule], JOB | {"a": refused}).permissions
 
 
+@pytest.mark.parametrize(
+    "rule",
+    ["read", "read:{aud}", "read:a/B as consul", f"read if iss={ISSUER}", 'read if aud is "discovery" and iss=https:*'],
+)
+def test_rule_that_tells_no_jwts_apart_works_only_with_a_condition_for_everyone(rule):
+    claims = {"iss": ISSUER, "aud": "discovery", "sub": "anybody"}
+    assert "sub=*" in rules.fault(rule, ISSUER)
+    assert not rules.grant([rule], claims).permissions
+
+    deliberate = issuer_rules.with_condition(rule, "sub=*")
+    assert not rules.fault(deliberate, ISSUER)
+    assert rules.grant([deliberate], claims).permissions
+
+
 @pytest.mark.parametrize("namespace", ["System", "default/web", "key:a", "*"])
 def test_mapping_leaves_the_claim_of_the_namespace_strict(namespace):
     assert not rules.grant(["read:{a/b}/{c} as consul"], {"a": {"b": namespace}, "c": "web"}).permissions
@@ -114,7 +130,7 @@ def test_mapping_leaves_the_claim_of_the_namespace_strict(namespace):
 
 @pytest.mark.parametrize("service", ["{x}", "{x}-API", "v1.{x}", "my_db"])
 def test_mapped_claim_grants_at_most_the_one_service_of_that_name(service):
-    rule = f"register:default/{service} as consul"
+    rule = f"register:default/{service} as consul if x=*"
     rng = random.Random(0)
     parts = [*"aZ9-_./:@*{} \n\u00e9\ud800", " as consul", " if ", "system", "a" * 60]
     granted = 0

@@ -7,14 +7,6 @@ import pytest
 ADD = "issuers", "add", "ci", "--issuer", "https://ci.example", "--audience", "discovery"
 
 
-@pytest.mark.parametrize(("rule", "warns"), [("operate", True), ("operate if sub=admin", False), ("read", False)])
-def test_rule_that_makes_every_workload_an_operator_gets_a_warning(cli, server, rule, warns):
-    server.respond_with((201, {"name": "ci", "revoked": 0}))
-    result = cli(*ADD, "--keys", "-", "--allow", rule, input=b"{}")
-    assert result.exit_code == 0, result.output
-    assert ("makes every JWT" in result.stderr) == warns
-
-
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 def test_key_file_from_windows_is_read(cli, server, encoding):
     server.respond_with((201, {"name": "ci", "revoked": 0}))

@@ -1,0 +1,83 @@
+"""Find the stored access rules that protect nothing, for ``discovery status``.
+
+The API refuses such rules. They can still come from an earlier release or a backup, and an instance without a sidecar
+can register after ``allow_from`` was set.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from discovery import limits
+from discovery.access import mesh
+from discovery.api.login import issuers
+from discovery.conditions import Condition
+from discovery.registry.service import Registry
+from discovery.reserved_keys.issuer_record import Issuer
+from discovery.reserved_keys.issuer_rules import EVERYONE, protects_nothing, with_condition
+from discovery.text import brief
+
+_NAMES_MAX: Final = 3
+
+
+class EmptyRules:
+    """The conditions of a node's copy of the rules."""
+
+    def __init__(self, registry: Registry) -> None:
+        self._registry: Final = registry
+        self._bare: dict[tuple[str, str, str, int], str] = {}  # by history, namespace, service and its index
+
+    def conditions(self) -> Iterator[Condition]:
+        """Yield at most one condition of each kind, so that they do not displace the host's own."""
+        if condition := login_condition(issuers.find_all(self._registry.store)):
+            yield condition
+        if unprotected := self._unprotected():
+            yield Condition(
+                "allow_from",
+                f"has instances without a sidecar, which allow_from does not protect: {brief(unprotected, _NAMES_MAX)}",
+                "restart them with `discovery run --mesh`, or deregister them. "
+                "For a service outside the mesh, run `discovery service set SERVICE --unset allow-from`",
+            )
+
+    def _unprotected(self) -> list[str]:
+        """Describe each service that has callers and instances without a sidecar. Only changed ones are read again."""
+        store = self._registry.store
+        known = self._bare
+        self._bare = {}
+        for namespace, service in sorted(store.services_with_callers):
+            key = (store.history, namespace, service, store.index_of_service(namespace, service))
+            if key in known:
+                self._bare[key] = known[key]
+            else:
+                self._bare[key] = brief(mesh.without_sidecar(store.instances(namespace, service)), _NAMES_MAX)
+        return [f"{namespace}/{service} ({ids})" for (_, namespace, service, _), ids in self._bare.items() if ids]
+
+
+def login_condition(stored: Sequence[Issuer]) -> Condition | None:
+    """Return the condition of the issuers whose rules protect nothing, with the remedy for the first."""
+    faulty = [issuer for issuer in stored if any(map(protects_nothing, issuer.allow))]
+    if not faulty:
+        return None
+    names = brief((issuer.name for issuer in faulty), _NAMES_MAX)
+    what = f"has login rules that test no claim besides iss and aud (issuer {names}), so this version ignores them"
+    return Condition("login_rule", what, _remedy(faulty[0]))
+
+
+def _remedy(issuer: Issuer) -> str:
+    """Return the command that adds a condition. It repeats all settings, because it replaces them."""
+    start = ["discovery", "issuers", "add", issuer.name]
+    words = [*start, "--issuer", issuer.issuer, "--audience", issuer.audience, "--ttl", f"{issuer.ttl_ms / 1000:g}s"]
+    words += ["--keys-url", issuer.keys_url] if issuer.keys_url else ["--keys", "FILE"]
+    for rule in issuer.allow:
+        words += ["--allow", with_condition(rule, "CLAIM=VALUE") if protects_nothing(rule) else rule]
+
+    condition = f"For CLAIM=VALUE, write whom to admit, or {EVERYONE} for everyone at a private issuer"
+    remedy = f"run `{shlex.join(words)}`. {condition}"
+    if len(remedy) <= limits.CONDITION_CHARS_MAX:
+        return remedy
+    return (
+        f"repeat `{shlex.join(start)}` with the settings in `discovery issuers list`, and add 'if CLAIM=VALUE' to each "
+        f"of those rules. {condition}"
+    )

@@ -1,0 +1,64 @@
+"""The part of an upgrade's preflight check that asks the running node for its login rules."""
+
+from __future__ import annotations
+
+import logging
+import os
+import ssl
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import urlsplit
+
+from discovery.client.http import Client, Unreachable, path
+from discovery.config.schema import Config
+from discovery.errors import ConfigError, RegistryError
+from discovery.node.empty_rules import login_condition
+from discovery.reserved_keys.issuer_record import Issuer
+from discovery.security import LOCAL_TOKEN_FILE, client_tls
+from discovery.supervisor import upgrade_status
+from discovery.supervisor.sockets import dialable
+from discovery.text import printable
+
+logger: Final = logging.getLogger("discovery.node")
+
+_TIMEOUT_S: Final = 10.0
+
+
+def check(config: Config, http_addresses: Sequence[str]) -> None:
+    """Raise ConfigError if the node that listens on these addresses has a login rule that protects nothing."""
+    try:
+        stored = _fetch_issuers(config, http_addresses)
+    except (RegistryError, Unreachable) as error:  # a node that does not work may need the upgrade
+        logger.warning("cannot check the login rules before the upgrade: %s", error)
+        return
+    if condition := login_condition(stored):
+        raise ConfigError(printable(f"the cluster {condition.what}. First {condition.remedy}"))
+
+
+def _fetch_issuers(config: Config, http_addresses: Sequence[str]) -> list[Issuer]:
+    data_dir = Path(config.data_dir)
+    scheme = urlsplit(upgrade_status.find(data_dir).http).scheme  # the new configuration may have another
+    url = f"{scheme}://{dialable(http_addresses[0])}"
+    token = client_tls.read_token(data_dir / LOCAL_TOKEN_FILE, "")
+    with Client([url], token, _TIMEOUT_S, tls_context=lambda: _own_context(config)) as client:
+        response = client.get(path("issuers"))
+    if not response.ok:
+        raise Unreachable(f"the node responded with status {response.status}")
+    return [_issuer(view) for view in response.json()["issuers"]]
+
+
+def _issuer(view: dict[str, Any]) -> Issuer:
+    allow = tuple(view["allow"])
+    ttl_ms = round(view["ttl"] * 1000)
+    return Issuer(view["name"], view["issuer"], view["audience"], allow, ttl_ms, keys_url=view["keys_url"] or "")
+
+
+def _own_context(config: Config) -> ssl.SSLContext:
+    """Return a context for the daemon's own socket. Its certificate need not cover the listen address."""
+    context = client_tls.unverified_context()
+    if cert := os.environ.get(client_tls.CERT_VARIABLE):
+        context.load_cert_chain(cert, os.environ.get(client_tls.KEY_VARIABLE))
+    elif config.http.client_ca:
+        context.load_cert_chain(config.http.cert, config.http.key)
+    return context
