@@ -297,8 +297,9 @@ def _registration(record: InstanceRecord, ttl_ms: int, hold: Hold | None, old: I
         status = "ready" if old is not None and old.spec.status == "ready" else "not_ready"  # until they pass
     # Without a lease to name, a registration with a status would count as a new process.
     keeps_drain = not record.lease and old is not None and bool(holds.withholding(old.spec))
+    is_reported = spec.status_is_reported and (hold is not None or spec.status == "not_ready")
     return Register(
-        replace(spec, status=hold or status, status_is_reported=spec.status_is_reported and bool(hold)),
+        replace(spec, status=hold or status, status_is_reported=is_reported),
         status_given=not keeps_drain,
         ttl_ms=ttl_ms if record.lease else None,
         ttl_given=True,

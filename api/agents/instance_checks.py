@@ -17,6 +17,7 @@ from discovery.api.request.context import Call
 from discovery.api.request.pagination import PAGE_QUERY, SCAN_STEP, Page, names_after, page_of, take_page
 from discovery.api.schema import requests, views
 from discovery.checks import outputs, runner
+from discovery.checks.redaction import public_output
 from discovery.consul.reader import CatalogReader
 from discovery.model import Event, Instance, InstanceRecord
 from discovery.registry import topics
@@ -143,7 +144,7 @@ def _last_changes(events: Sequence[Event]) -> dict[str, Event]:
         if event.kind == "registered":
             changes.pop(event.id, None)
         elif event.kind == "check_failed" or (event.kind == "updated" and event.detail):
-            changes[event.id] = event
+            changes[event.id] = msgspec.structs.replace(event, detail=public_output(event.detail))
     return changes
 
 
@@ -164,9 +165,8 @@ def _consul_result(check: consul_records.CheckRecord) -> CheckResult:
     is_liveness = not check.label and check.id == LIVENESS_CHECK
     kind = _CONSUL_TYPES.get(consul_records.LIVENESS if is_liveness else check.kind, check.kind)
     scope: Literal["instance", "node"] = "instance" if check.label else "node"
-    return CheckResult(
-        check.id, check.name, kind, scope, check.status, check.output, check.notes, check.agent or None, None
-    )
+    output = public_output(check.output) if check.kind == "http" else check.output
+    return CheckResult(check.id, check.name, kind, scope, check.status, output, check.notes, check.agent or None, None)
 
 
 def _native_results(call: Call, record: InstanceRecord, change: Event | None) -> list[CheckResult]:

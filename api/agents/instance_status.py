@@ -20,6 +20,7 @@ from discovery.errors import Conflict, NotFound
 from discovery.model import Instance, InstanceRecord
 from discovery.reserved_keys import consul_names
 from discovery.traffic import health
+from discovery.traffic.holds import withholding
 
 
 async def put(call: Call) -> web.StreamResponse:
@@ -90,5 +91,7 @@ async def _response(call: Call, command: SetStatus, result: Written) -> web.Stre
     status = result.instance.spec.status
     if command.holder or command.status != "ready" or status == "ready":
         return await instances.status_response(call, result)
-    note = f"the status is {status}, because of its checks, its own client or its host; see `discovery explain`"
+    held = withholding(result.instance.spec)
+    cause = f"the hold {' and '.join(held)}" if held else "its checks, its own client or its host"
+    note = f"the status is {status}, because of {cause}; see `discovery explain`"
     return await instances.status_response(call, result, (note,))

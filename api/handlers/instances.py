@@ -40,6 +40,7 @@ from discovery.reserved_keys import consul_names, sync_keys
 from discovery.store import Store
 from discovery.store.tables.catalog import mirror_size
 from discovery.traffic import meta_keys, placement
+from discovery.traffic.reach import CONTAINER_ID
 
 LIST_QUERY: Final = frozenset({"status", "tag", "meta"})
 REASONS: Final[tuple[DeregisterReason, ...]] = get_args(DeregisterReason)
@@ -47,6 +48,8 @@ DELETE_QUERY: Final = frozenset({"lease", "if_revision", "reason", "detail", "pl
 _SEARCH_QUERY: Final = LIST_QUERY | PAGE_QUERY | {"consul", "host", "impaired", "address", "service_address"}
 ALL_QUERY: Final = _SEARCH_QUERY | {"namespace", "site"}
 PAGED_QUERY: Final = _SEARCH_QUERY | {"id"}  # with any of these, a list is not cached
+# The metadata of the clients whose first status already follows from their own checks.
+_SELF_CHECKING: Final = frozenset({meta_keys.CHECKED_BY, meta_keys.PROCESS_STAMP, CONTAINER_ID})
 _BATCH_ITEM_SCHEMA: Final = {"type": "array", "items": {"type": "string"}, "minItems": 3, "maxItems": 4}
 BATCH: Final = Body(
     {
@@ -123,6 +126,8 @@ async def register_command(
         require_own_targets((check.target for check in instance.checks.items), instance.addresses)
     if instance.meta:
         _authorize_other_names(call, instance)
+    if instance.status == "not_ready" and (holder or not _SELF_CHECKING.isdisjoint(dict(instance.meta))):
+        instance = msgspec.structs.replace(instance, status_is_reported=True)
 
     command = Register(
         instance=_place(call, instance, registration, is_resubmission=is_resubmission),
@@ -168,6 +173,8 @@ def registered_view(call: Call, result: Written, remaining_ms: int | None) -> vi
     assert result.instance is not None
     view = views.instance(result.instance, result.lease, remaining_ms, call.app.zone)
     notes = loopback.notes(call, view.addresses)
+    if view.checks and view.status == "not_ready":
+        notes += ("the instance is not_ready until its checks pass; `discovery explain` shows their results",)
     if view.dns_ttl is not None:
         notes += _ttl_notes(call, result.instance.spec, view.dns_ttl)
     view.notes = notes or msgspec.UNSET
@@ -194,6 +201,8 @@ async def _complete(call: Call, request: requests.Registration) -> requests.Regi
     record = call.store.instance(spec.namespace, spec.service, spec.id)
     lease = call.store.brief_lease(record.lease) if record is not None and record.lease else None
     registration = resubmission.complete(request, record, None if lease is None else lease.ttl_ms)
+    if spec.checks is not None and spec.status == "ready":  # that was the result of the checks, and is no request
+        registration = msgspec.structs.replace(registration, status_given=False)
     if record is not None and registration.instance.checks is record.spec.checks:
         return registration  # they were admitted when they were stored
     return msgspec.structs.replace(registration, instance=_admit_checks(call, registration.instance))

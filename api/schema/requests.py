@@ -188,7 +188,7 @@ INSTANCE: Final = Body(
         "dns_ttl": Field(nullable(DNS_TTL)),
         "tags": Field(list_of(TEXT, limits.CONSUL_TAGS_MAX)),
         "meta": Field(map_of(TEXT, limits.META_PAIRS_MAX)),
-        "status": Field(STATUS, "If omitted: ready for a new instance, unchanged for an existing one"),
+        "status": Field(STATUS, "If omitted: ready once any checks pass, or unchanged for an existing instance"),
         "checks": Field(
             list_of(CHECK.kind, limits.CHECKS_PER_INSTANCE_MAX),
             "Health checks run by the agent. While all pass, they renew the instance's own lease",
@@ -199,7 +199,7 @@ INSTANCE: Final = Body(
         **dict.fromkeys(("namespace", "service", "id"), _IN_PATH),
         "node": Field(TEXT, "Must be the Consul node that the instance is on"),
         **_read_only("created_revision", "revision", "dns", "notes", "consul", "local"),
-        **_read_only("holds", "own_status", "suspect", "service_address"),
+        **_read_only("holds", "own_status", "status_reported", "suspect", "service_address"),
         "warning": Field(ANYTHING, "With mirror: true if a check warns in the source. Otherwise it is ignored"),
     },
     extra_schema={
@@ -461,7 +461,7 @@ def _resubmission(fields: dict[str, Any], spec: Instance, can_complete: bool) ->
     """Return what the body repeats from a response, or ``None`` if it does not depend on the stored instance."""
     hidden = [place for place, check in enumerate(spec.checks.items) if has_hidden_values(check)] if spec.checks else ()
     if hidden and not can_complete:
-        reject(f"checks[{hidden[0]}]", f"must have the real header values and body: responses show {HIDDEN} instead")
+        reject(f"checks[{hidden[0]}]", f"must have the real query, header values and body: responses show {HIDDEN}")
     lease = fields.get("lease")
     lease_id = lease["id"] if isinstance(lease, dict) else 0
     if can_complete and (hidden or lease_id or "revision" in fields or "node" in fields):

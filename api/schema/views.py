@@ -17,7 +17,7 @@ import msgspec
 from discovery import limits, service_settings
 from discovery.api.schema.checks import CheckView, check_views
 from discovery.api.schema.codec import encode_base64, seconds
-from discovery.checks.redaction import public_value
+from discovery.checks.redaction import public_output, public_value
 from discovery.command import OpResult
 from discovery.model import (
     Event,
@@ -130,6 +130,7 @@ class InstanceView(msgspec.Struct, gc=False):
     has copied the instance. ``dns`` has the names of its service and its own, and is empty in a mirror namespace.
     ``local`` is present if a client on the host of its Consul node has registered it.
     ``holds`` is present if an operator has set any, and ``own_status`` is then the status without them.
+    ``status_reported`` is present if its client has reported its own status, so that no operator can make it ready.
     ``suspect`` is present while its ``host`` does not respond, or its ``port`` has closed.
     ``has_failed`` is present in an overview if it has been suspect for long enough to count as failed.
     ``consul`` and ``service_address`` are present only if the query parameter of that name asks for them.
@@ -162,6 +163,7 @@ class InstanceView(msgspec.Struct, gc=False):
     holds: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     own_status: str | msgspec.UnsetType = msgspec.UNSET
     suspect: Suspicion | msgspec.UnsetType = msgspec.UNSET
+    status_reported: bool | msgspec.UnsetType = msgspec.UNSET
     notes: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     consul: ConsulView | msgspec.UnsetType = msgspec.UNSET
     service_address: str | msgspec.UnsetType = msgspec.UNSET
@@ -216,6 +218,7 @@ def instance(record: InstanceRecord, attached_lease: Lease | None, remaining_ms:
         spec.declared.holds if spec.declared else msgspec.UNSET,
         spec.declared.status if spec.declared else msgspec.UNSET,
         spec.suspect or msgspec.UNSET,
+        spec.status_is_reported or msgspec.UNSET,
     )
 
 
@@ -381,7 +384,7 @@ def event(record: Event) -> EventView:
         "time": timestamp(record.time_ms),
         "actor": record.actor,
         "last_heartbeat": timestamp(record.last_heartbeat_ms),
-        "detail": record.detail,
+        "detail": public_output(record.detail),
         "planned": record.planned,
     }
     if record.kind in ("suspect", "cleared"):

@@ -21,7 +21,7 @@ from discovery.agent.slot import Slot
 from discovery.command import Batch, Deregister, Register, SetStatus
 from discovery.model import Change, Instance, InstanceRecord, KeyRecord
 from discovery.store import Store
-from discovery.traffic import health, holds, removals
+from discovery.traffic import checked, holds, removals
 
 InstanceCommand = Register | Deregister | SetStatus
 
@@ -64,8 +64,10 @@ def _register(before: Slot, command: Register, committed: InstanceRecord | None,
         return None
 
     previous = None if before.entry is None else before.entry.instance
-    if previous is not None and not command.status_given:
-        spec = replace(spec, status=holds.own(previous.spec).status)
+    old = None if previous is None else holds.own(previous.spec)
+    if old is not None and not command.status_given:
+        spec = replace(spec, status=old.status)
+    spec = checked.after_registration(spec, old, asks_for_status=command.status_given)
     copied_lease = 0 if before.copy is None else before.copy.lease
     if not ttl_ms:
         record = _new_record(spec, before.revision)
@@ -113,8 +115,7 @@ def _set_status(before: Slot, command: SetStatus) -> Slot | None:
     if entry is None or not 0 != command.holder == entry.lease or command.if_revision is not None:
         return None
     assert entry.instance is not None
-    is_hold = health.hold_of(command.status) is not None
-    spec = replace(holds.own(entry.instance.spec), status=command.status, status_is_reported=is_hold)
+    spec = replace(holds.own(entry.instance.spec), status=command.status, status_is_reported=command.status != "ready")
     results = before.results
     if command.status == "not_ready" and NATIVE in results:  # until the next probe
         results = {NATIVE: replace(results[NATIVE], status="critical")}

@@ -41,7 +41,7 @@ POLL_INTERVAL_S: Final = 0.5
 """The longest time before a change in the list of live nodes is noticed."""
 RENEW_INTERVAL_S: Final = 0.2
 BATCH_DELAY_S: Final = 0.2
-"""Status changes within this time are written in one command."""
+"""The pause after a write of status changes. Those that arise in it are written in one command."""
 RETRY_S: Final = 0.5
 SUBJECTS_PER_TURN: Final = 2_000
 """Instances loaded or reassigned per event loop iteration, which takes a few milliseconds."""
@@ -218,11 +218,11 @@ class Runner:
                 elif self._live_nodes is not None and self._live_edges.update(self._state.store, change.name):
                     self._wake.set()
             elif isinstance(change.record, InstanceRecord) and self._tracks(change.record):
-                self._put(change.record)
+                self._put(change.record, is_change=True)
             elif change.resource == "instance" and self._scheduler.subjects:
                 self._scheduler.drop((change.namespace, change.service, change.name))
         for key in consul_keys:
-            self._load_consul(key)
+            self._load_consul(key, is_change=True)
         if self._scheduler.has_results:
             self._results_ready.set()
 
@@ -236,17 +236,18 @@ class Runner:
         checks = record.spec.checks
         return checks is not None and (self._live_nodes is not None or checks.node == self._state.node_id)
 
-    def _put(self, record: InstanceRecord) -> None:
-        self._scheduler.put(record, self._ttl_ms(record), self._clock())
+    def _put(self, record: InstanceRecord, *, is_change: bool = False) -> None:
+        self._scheduler.put(record, self._ttl_ms(record), self._clock(), is_change=is_change)
         self._wake.set()
 
-    def _load_consul(self, key: str) -> None:
+    def _load_consul(self, key: str, *, is_change: bool = False) -> None:
         check = self._backend.consul.load(self._state.store, key)
         if check is not None and (
             check.agent == self._state.node_id or (self._live_nodes is not None and not check.fails_with_agent)
         ):
-            is_own = check.agent == self._state.node_id
-            self._scheduler.put_consul(self.scripts.bind(check) if is_own else check, self._clock())
+            if check.agent == self._state.node_id:
+                check = self.scripts.bind(check)
+            self._scheduler.put_consul(check, self._clock(), is_change=is_change)
             self._wake.set()
         else:
             self._scheduler.drop(consul_key(key))
@@ -371,7 +372,6 @@ class Runner:
         done = True
         while True:
             await self._results_ready.wait()
-            await asyncio.sleep(BATCH_DELAY_S)
             self._results_ready.clear()
             while self._scheduler.has_results:
                 report = self._scheduler.take_report(self._clock(), self._backend.results_max, self._brake_timeout_s)
@@ -384,6 +384,7 @@ class Runner:
                     done = False
                     await asyncio.sleep(RETRY_S)
                 self._scheduler.report_submitted(report, self._clock(), done=done)
+            await asyncio.sleep(BATCH_DELAY_S)
 
     def _brake_timeout_s(self, namespace: str, service: str) -> float:
         """Return how long the eviction brake (``min_healthy``) may keep a failing instance of this service ready."""

@@ -19,7 +19,7 @@ from discovery.checks.assignment import assigned_node, first_probe_s, next_probe
 from discovery.checks.concurrency import ProbeLimiter
 from discovery.checks.results import OUTPUT_CHARS_MAX, ConsulCheck, ConsulResult, Outcome, Renewal, Report, Status
 from discovery.checks.subjects import (
-    NEW_CHECK_PROBE_S_MAX,
+    START_S,
     CheckedConsul,
     CheckedInstance,
     Declared,
@@ -83,15 +83,16 @@ class Scheduler:
 
     # Assignment
 
-    def put(self, record: InstanceRecord, ttl_ms: int, now: float) -> None:
+    def put(self, record: InstanceRecord, ttl_ms: int, now: float, *, is_change: bool = False) -> None:
         """Add or update an instance that has checks.
 
         Args:
             ttl_ms: the TTL of the lease that its checks renew, or 0 if there is none.
+            is_change: the store has just applied it. New checks are then probed at once, instead of being staggered.
         """
         old = self.subjects.get((record.spec.namespace, record.spec.service, record.spec.id))
         if not isinstance(old, CheckedInstance) or not _same_checks(old.record, record):
-            self._add(CheckedInstance(record, ttl_ms), now)
+            self._add(CheckedInstance(record, ttl_ms), now, is_new=is_change)
             return
         new_lease = record.lease != old.record.lease or ttl_ms != old.ttl_ms
         if hold_of(old.record.spec.status) and record.spec.status == "not_ready" and old.health:
@@ -103,11 +104,11 @@ class Scheduler:
             old.unsettled = False
             self._evaluate(old, now)  # a verdict must refer to the current revision
 
-    def put_consul(self, record: ConsulCheck, now: float) -> None:
-        """Add or update a Consul check."""
+    def put_consul(self, record: ConsulCheck, now: float, *, is_change: bool = False) -> None:
+        """Add or update a Consul check, like :meth:`put`."""
         old = self.subjects.get(consul_key(record.key))
         if not isinstance(old, CheckedConsul) or not _same_definition(old.record, record):
-            self._add(CheckedConsul(record), now)
+            self._add(CheckedConsul(record), now, is_new=is_change)
             return
         old.record = record
         if old.unsettled:
@@ -129,9 +130,11 @@ class Scheduler:
             subject.declared_as = key
             subject.pinned = True
             self._declared[key] = subject
-            self._add(subject, now)
+            self._add(subject, now, is_new=True)
 
-    def _add(self, subject: Subject, now: float) -> None:
+    def _add(self, subject: Subject, now: float, *, is_new: bool) -> None:
+        if is_new:
+            subject.registered_s = now
         self.drop(subject.key)
         self.subjects[subject.key] = subject
         self.reassign((subject,), now)
@@ -194,8 +197,8 @@ class Scheduler:
     def _assign(self, subject: Subject, now: float, *, proving: bool = False) -> None:
         self.assigned[subject.key] = subject
         delay_s = subject.start(proving=proving)
-        if subject.declared_as is not None:
-            delay_s = NEW_CHECK_PROBE_S_MAX
+        if now - subject.registered_s < START_S:
+            delay_s = 0.0
         for position, check in enumerate(subject.checks):
             self._schedule(subject, position, first_probe_s(now, min(check.interval_ms / 1000, delay_s), subject.hash))
 
@@ -274,7 +277,10 @@ class Scheduler:
         self._limiter.release(*subject.owner)
         if probe.generation != subject.generation:
             return None
-        self._schedule(subject, probe.position, next_probe_s(now, probe.check.interval_ms / 1000, subject.hash))
+        due_s = next_probe_s(now, probe.check.interval_ms / 1000, subject.hash)
+        if outcome is not None and outcome.status == "critical" and subject.is_starting(probe.position, now):
+            due_s = min(due_s, subject.start_retry_s(now))
+        self._schedule(subject, probe.position, due_s)
         if outcome is None:
             return None
         subject.observe(probe.position, outcome, now)

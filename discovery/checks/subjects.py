@@ -6,6 +6,7 @@ that neither a restart nor a takeover changes it, unless the subject has to *pro
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
@@ -28,7 +29,10 @@ RENEWALS_PER_TTL: Final = 3
 OUTPUT_INTERVAL_S: Final = 60.0
 """The shortest time between two writes of a Consul check whose status stays the same."""
 NEW_CHECK_PROBE_S_MAX: Final = 0.5
-"""A new Consul check keeps its service out of DNS until its first probe, so that probe comes early."""
+"""A subject without a valid result is out of DNS until its next probe, so that probe comes early."""
+START_S: Final = 3.0
+"""How long a new subject may need to start. Many programs register just before they listen."""
+START_RETRY_S_MIN: Final = 0.1
 
 
 class Health(msgspec.Struct, frozen=True, gc=False):
@@ -80,6 +84,7 @@ class _Subject:
         health: the state of each check; empty on agents that do not run them.
         failing_since_s: since when a check has been failing, or ``None``.
         unsettled: an evaluation of the stored record has asked for a change, which may still arrive.
+        registered_s: when this agent saw its registration, or ``-inf`` if it has found it in the store.
     """
 
     key: Key
@@ -93,9 +98,19 @@ class _Subject:
     health: list[Health] = field(default_factory=list)
     failing_since_s: float | None = None
     unsettled: bool = False
+    registered_s: float = -math.inf
 
     def __post_init__(self) -> None:
         self.hash = instance_hash(*self.key)
+
+    def is_starting(self, position: int, now: float) -> bool:
+        """Return whether a check is so new that it need not pass yet."""
+        start_s = min(START_S, self.checks[position].interval_ms / 1000)
+        return now - self.registered_s < start_s and not self.health[position].passing
+
+    def start_retry_s(self, now: float) -> float:
+        """Return when to repeat the failed probe of a check that is starting. The delay doubles each time."""
+        return now + max(now - self.registered_s, START_RETRY_S_MIN)
 
     def _note_failure(self, now: float) -> None:
         if not any(health.failed(check) for health, check in zip(self.health, self.checks, strict=True)):
@@ -115,6 +130,7 @@ class CheckedInstance(_Subject):
 
     __slots__ = (
         "_is_proving",
+        "_is_unexplained",
         "_last_failure",
         "_last_warning",
         "_outputs",
@@ -136,6 +152,7 @@ class CheckedInstance(_Subject):
         self._outputs: list[str | None] = []
         self._undecided: tuple[int, ...] = ()  # the checks whose results have not reached a threshold
         self._is_proving = False
+        self._is_unexplained = holds.own(spec).status == "not_ready"  # no event may say why
 
     @property
     def revision(self) -> int:
@@ -174,7 +191,11 @@ class CheckedInstance(_Subject):
     def observe(self, position: int, outcome: Outcome, now: float) -> None:
         """Count the result of a probe."""
         check = self.checks[position]
-        health = self.health[position] = self.health[position].after(check, outcome.status)
+        if outcome.status == "critical" and self.is_starting(position, now):
+            health = Health(passing=False)
+        else:
+            health = self.health[position].after(check, outcome.status)
+        self.health[position] = health
         if self._undecided and (self._is_proving or health.failed(check) or health.passes >= check.successes):
             self._undecided = tuple(other for other in self._undecided if other != position)
         self._outputs[position] = outcome.output
@@ -199,8 +220,8 @@ class CheckedInstance(_Subject):
         if remove and self.record.spec.status != "maintenance":
             return Verdict(*self.key, self.revision, "gone", self._last_failure)
         if not all(health.passing for health in self.health):
-            ready = spec.status == "ready"
-            return Verdict(*self.key, self.revision, "not_ready", self._last_failure) if ready else None
+            is_due = spec.status == "ready" or self._must_explain()
+            return Verdict(*self.key, self.revision, "not_ready", self._last_failure) if is_due else None
         if spec.status == "not_ready" and self._undecided:  # it only repeats an older stored status
             return None
         warning = any(health.warning for health in self.health)
@@ -210,8 +231,15 @@ class CheckedInstance(_Subject):
             return Verdict(*self.key, self.revision, "warning", self._last_warning)
         return Verdict(*self.key, self.revision, "ready", PASSED)
 
+    def _must_explain(self) -> bool:
+        """Return whether a new instance fails without ever having been ready. Only an event tells other agents why."""
+        is_new = self.registered_s > -math.inf
+        return is_new and self._is_unexplained and any(health.failures for health in self.health)
+
     def submitted(self, now: float, *, done: bool) -> None:
-        """Do nothing: the stored instance shows whether a verdict had an effect."""
+        """Take note that a verdict was submitted. ``done`` is false if that failed."""
+        if done:
+            self._is_unexplained = False
 
 
 class CheckedConsul(_Subject):

@@ -57,6 +57,7 @@ from discovery.traffic.health import Hold
 AGENT_GONE: Final = "its agent was removed or replaced"
 DEREGISTRATION_TTL_MS: Final = limits.DRAIN_RETENTION_MS
 FORMER_OWNER_TTL_MS: Final = 600_000  # covers repeated deregistrations and the heartbeats that are still to come
+_TARGET_FIELDS: Final = ("http", "tcp", "grpc", "aliasnode", "aliasservice")
 
 
 class CatalogPlan:
@@ -628,7 +629,7 @@ class CatalogPlan:
             self.changes_definitions |= redefined
         elif not self._store_outputs:
             check = replace(check, notes="")
-        if old is not None and keep_status and (check.kind != "script" or check.agent):
+        if old is not None and keep_status and (check.kind != "script" or check.agent) and not _has_moved(old, check):
             # A client that registers again may have restarted, and needs time to pass. A service file shows no restart.
             restarts = old.status == "critical" and check.deregister_after_ms > 0 and not check.file_agent
             current = self._planned.current(replace(old, output=self._output(old)) if redefined or restarts else old)
@@ -826,6 +827,12 @@ def _id_key(check: CheckRecord) -> str:
 
 def _definition(check: CheckRecord) -> bytes:
     return _encoded(replace(check, status="critical", output="", lease=0, restarts=0))
+
+
+def _has_moved(old: CheckRecord, new: CheckRecord) -> bool:
+    """Return whether a check now probes another target, about which the stored result says nothing."""
+    are_active = old.kind in ACTIVE_KINDS and new.kind in ACTIVE_KINDS
+    return are_active and any(old.definition.get(key) != new.definition.get(key) for key in _TARGET_FIELDS)
 
 
 def _encoded(check: CheckRecord) -> bytes:

@@ -58,6 +58,7 @@ class Intent(msgspec.Struct, frozen=True, omit_defaults=True):
         node: the instance's Consul node, for which its ID stays reserved.
         address: that of a host.
         unscoped: a hold from before feature level 14. It may have been set for the instance or for its whole host.
+        has_named_maintenance: its maintenance was started as a hold and not as a status, so no status ends it.
     """
 
     holds: tuple[HoldKind, ...] = ()
@@ -68,16 +69,19 @@ class Intent(msgspec.Struct, frozen=True, omit_defaults=True):
     address: str = ""
     unscoped: HoldKind | None = None
     absence: Absence | None = None
+    has_named_maintenance: bool = False
 
     def adding(self, kind: HoldKind) -> Intent:
         """Return the intent with one more hold. An ``unscoped`` hold of that kind becomes an ordinary one."""
-        return replace(self.without(kind), holds=tuple(sorted({*self.holds, kind})))
+        unscoped = None if self.unscoped == kind else self.unscoped
+        return replace(self, holds=tuple(sorted({*self.holds, kind})), unscoped=unscoped)
 
     def without(self, *kinds: HoldKind) -> Intent:
         """Return the intent without these holds."""
         remaining = tuple(kind for kind in self.holds if kind not in kinds)
         unscoped = self.unscoped if self.unscoped in remaining else None
-        return replace(self, holds=remaining, unscoped=unscoped)
+        is_named = self.has_named_maintenance and "maintenance" in remaining
+        return replace(self, holds=remaining, unscoped=unscoped, has_named_maintenance=is_named)
 
     def at(self, time_ms: int) -> Intent:
         """Return what is left at a log time. Only maintenance outlasts a long absence."""

@@ -69,7 +69,7 @@ registration_options = options.combined(
     click.option(
         "--status",
         type=options.Choice(STATUSES),
-        help="Initial status. Only ready instances appear in DNS  [default: ready]",
+        help="Initial status. Only ready instances appear in DNS  [default: ready, once any checks pass]",
     ),
 )
 """The options that describe an instance."""

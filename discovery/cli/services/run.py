@@ -28,6 +28,7 @@ from discovery.client.service_names import Service
 from discovery.mesh import SidecarError
 from discovery.model import Instance, Port
 from discovery.system.sd_notify import Notifier
+from discovery.traffic import meta_keys
 
 if TYPE_CHECKING:
     from discovery.mesh.sidecar import Sidecar
@@ -188,6 +189,8 @@ def run(
     for option, value in (("--upstream", upstreams), ("--mesh-dir", mesh_dir), ("--mesh-signal", mesh_signal)):
         if value and not mesh:
             raise click.UsageError(f"{option} works only in the mesh: add --mesh")
+    if checks:
+        fields["meta"] = [*fields["meta"], (meta_keys.CHECKED_BY, "run")]
     child = _start_command(command, sidecar, notifier)
     registration = Registration(lambda: client, path, instance.registration_body(**fields), ttl, _log)
     keep_alive = KeepAlive(registration, drain_s)

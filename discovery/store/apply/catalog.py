@@ -34,7 +34,7 @@ from discovery.store.apply.context import ApplyContext, check_revision, invalid,
 from discovery.store.apply.quotas import Growth, fits_any_registration
 from discovery.store.tables.catalog import ServiceState
 from discovery.store.tables.departures import INVOLUNTARY
-from discovery.traffic import marks, placement, removals
+from discovery.traffic import checked, marks, placement, removals
 from discovery.traffic.holds import NO_INTENT, Intent, own
 
 
@@ -189,9 +189,17 @@ def resolve_spec(
         namespace = state.namespace
         service = state.name
     spec = ctx.tables.interner.instance(requested, namespace, service, errors, ctx.level)
-    if record is None:
-        return spec, errors
+    if record is not None:
+        spec = _inherit(ctx, command, spec, record)
+    if ctx.level >= feature_levels.CHECKED_FIRST and not errors and (spec.checks or (record and record.spec.checks)):
+        old = None if record is None else ctx.own(record.spec)
+        is_return = record is None and command.holder != 0  # its checks may have removed it
+        spec = checked.after_registration(spec, old, asks_for_status=command.status_given and not is_return)
+    return spec, errors
 
+
+def _inherit(ctx: ApplyContext, command: Register, spec: Instance, record: InstanceRecord) -> Instance:
+    """Return a registered instance with what it keeps of the one that it replaces."""
     if not command.status_given:
         is_takeover = record.spec.mirror is not None and spec.mirror is None  # the source's status no longer applies
         stored = ctx.own(record.spec)
@@ -209,7 +217,7 @@ def resolve_spec(
         probes_own_host = old.loopback or old.local or new.loopback or new.local
         checks = new if probes_own_host else old
         spec = msgspec.structs.replace(spec, checks=checks, warning=record.spec.warning)
-    return spec, errors
+    return spec
 
 
 def registration_refusal(

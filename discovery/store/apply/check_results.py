@@ -50,6 +50,8 @@ def _apply(ctx: ApplyContext, verdict: Verdict, record: InstanceRecord) -> None:
     if status == "ready" and verdict.to in ("ready", "warning"):
         if record.spec.warning != warning:
             _set_status(ctx, record, "ready", warning, verdict.detail)
+    elif status == verdict.to == "not_ready" and ctx.level >= feature_levels.CHECKED_FIRST:
+        _set_status(ctx, record, status, warning, verdict.detail)  # the event says why a new instance is not served
     elif status not in _APPLIES_TO[verdict.to] or (record.spec.status == "ready" and _is_braked(ctx, verdict)):
         return
     elif verdict.to == "gone":

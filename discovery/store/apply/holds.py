@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from discovery import limits, validation
+from discovery import feature_levels, limits, validation
 from discovery.command import ExpectReturn, Failure, Result, SetHold, SetHostMaintenance, SetStatus
 from discovery.errors import FieldError
 from discovery.model import HoldKind, Instance, InstanceRecord
@@ -19,7 +19,7 @@ from discovery.traffic.holds import DRAINS, NO_INTENT, STATUS_OF, Intent
 from discovery.traffic.reach import CONTAINER_ID
 
 
-def set_hold(ctx: ApplyContext, command: SetHold) -> Result:
+def set_hold(ctx: ApplyContext, command: SetHold, *, is_status: bool = False) -> Result:
     """Start or end one hold of an instance. Ending a hold that does not exist is not an error."""
     names = (command.namespace, command.service, command.id)
     if errors := validation.names(*names, ctx.level):
@@ -35,6 +35,8 @@ def set_hold(ctx: ApplyContext, command: SetHold) -> Result:
         if refusal := _start_refusal(ctx, command, record, intent):
             return refusal
         intent = _with_hold(ctx, intent, command)
+        if command.kind == "maintenance" and not is_status and ctx.level >= feature_levels.CHECKED_FIRST:
+            intent = replace(intent, has_named_maintenance=True)
 
     if record is None or record.spec.is_mirrored:  # the intent waits for a client to register
         if command.action == "expect":
@@ -128,6 +130,8 @@ def _released(ctx: ApplyContext, spec: Instance, kind: HoldKind) -> Instance:
     """
     if spec.status != STATUS_OF.get(kind) or spec.status_is_reported:
         return spec
+    if kind in ("host_drain", "host_maintenance") and ctx.level >= feature_levels.CHECKED_FIRST:
+        return spec  # the command did not name this instance
     if CONTAINER_ID in dict(spec.meta) or _is_consul_service(ctx, spec):
         return spec
     return replace(spec, status="not_ready" if spec.checks else "ready")
@@ -168,24 +172,42 @@ def set_status(ctx: ApplyContext, command: SetStatus, record: InstanceRecord) ->
     intent = intents.find(ctx.tables, names)
     is_hold = health.hold_of(command.status) is not None
     if not ctx.by_operator or spec.is_mirrored:
-        is_reported = is_hold and bool(command.holder)
-        spec = replace(spec, status=command.status, status_is_reported=is_reported)
-        return _update(ctx, record, spec, intent)
+        return _update(ctx, record, _reported(ctx, command, spec), intent)
 
     if is_hold:
         kind: HoldKind = "drain" if command.status == "draining" else "maintenance"
-        return set_hold(ctx, SetHold(*names, kind, "start"))
+        return set_hold(ctx, SetHold(*names, kind, "start"), is_status=True)
 
-    remaining = intent.without(*DRAINS, "maintenance")
+    remaining = intent.without(*_ended_by_status(ctx, intent))
     spec = _released(ctx, spec, "drain")
     spec = _released(ctx, spec, "maintenance")
     has_checks = spec.checks is not None or _is_consul_service(ctx, spec)
-    ends_hold = remaining != intent
-    # An operator's "ready" overrules neither the checks nor what the client has reported during a hold.
-    keeps_own_status = command.status == "ready" and (has_checks or ends_hold)
+    has_hold = not {*DRAINS, "maintenance"}.isdisjoint(intent.holds)
+    # An operator's "ready" overrules neither the checks nor what the client has reported.
+    is_reported = spec.status_is_reported and ctx.level >= feature_levels.CHECKED_FIRST
+    keeps_own_status = command.status == "ready" and (has_checks or has_hold or is_reported)
     if not keeps_own_status and not health.hold_of(spec.status):
         spec = replace(spec, status=command.status)
     return _update(ctx, record, spec, remaining)
+
+
+def _ended_by_status(ctx: ApplyContext, intent: Intent) -> tuple[HoldKind, ...]:
+    """Return the holds that an operator's ``ready`` or ``not_ready`` ends: those that a status may have started."""
+    if ctx.level < feature_levels.CHECKED_FIRST:
+        return (*DRAINS, "maintenance")
+    return ("drain",) if intent.has_named_maintenance else ("drain", "maintenance")
+
+
+def _reported(ctx: ApplyContext, command: SetStatus, spec: Instance) -> Instance:
+    """Return an instance with the own status that its client reports."""
+    status = command.status
+    is_reported = health.hold_of(status) is not None
+    if ctx.level >= feature_levels.CHECKED_FIRST:
+        if spec.checks is None:
+            is_reported = status != "ready"  # the client may run checks of its own
+        elif status == "ready" and spec.status != "ready":
+            status = "not_ready"  # until the checks pass
+    return replace(spec, status=status, status_is_reported=is_reported and bool(command.holder))
 
 
 def set_host_maintenance(ctx: ApplyContext, command: SetHostMaintenance) -> Result:

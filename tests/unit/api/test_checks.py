@@ -66,7 +66,7 @@ async def test_loopback_target_needs_a_client_on_the_host(client, edge, registry
     caller = client.via("e1", "127.0.0.1" if locality == "host" else "172.17.0.2", locality)
     responses = [await native(caller, "n", target=host), await consul(caller, TCP=f"{host}:80", Interval="1s")]
     assert [response.status // 100 * 100 for response in responses] == [status] * 2
-    assert ready(registry) == (status == 200)
+    assert (registry.store.instance("default", "web", "n") is not None) == (status == 200)
     assert status == 200 or all(b"register through the agent" in response.body for response in responses)
 
 
@@ -180,15 +180,15 @@ async def test_edge_cannot_report_checks_of_other_agents(client, edge, registry)
     await native(client, "theirs", ttl=60)
     await native(edge, "own", ttl=60)
     records = [registry.store.instance("default", "web", id) for id in ("theirs", "own")]
-    verdicts = [Verdict("default", "web", item.spec.id, item.mod_revision, "not_ready") for item in records]
+    verdicts = [Verdict("default", "web", item.spec.id, item.mod_revision, "ready") for item in records]
     verdicts.insert(0, msgspec.structs.replace(verdicts[1], to="gone"))
     renewals = tuple(("default", "web", item.spec.id, item.lease) for item in records)
     parts = {"verdicts": tuple(verdicts), "renewals": renewals, "consul": (result(registry, "a", "passing"),)}
     assert (await post(client, **parts)).json == {"ignored": 4}
     assert (await post(client, "n1", **parts)).status == 404
     assert [registry.store.instance("default", "web", id).spec.status for id in ("theirs", "own")] == [
-        "ready",
         "not_ready",
+        "ready",
     ]
     assert active(registry).status == "critical"
 

@@ -469,3 +469,17 @@ def test_long_outputs_are_split_into_reports_that_fit_into_a_request():
         reports.append(scheduler.take_report(100, 100, lambda *_: 0))
     assert sum(len(report.consul) for report in reports) == 100
     assert max(len(msgspec.json.encode(report)) for report in reports) <= limits.HTTP_BODY_BYTES_MAX
+
+
+def test_new_instance_is_probed_at_once_and_its_failure_is_reported_once():
+    world = World(["n1"], [])
+    world.records["a"] = new = record(status="not_ready")
+    world.schedulers["n1"].put(new, 0, world.now, is_change=True)
+    assert world.schedulers["n1"].due_s() == world.now
+
+    world.run(60, dead={"a"})
+
+    times = [when for when, _ in world.probes["a"]]
+    assert times[:5] == [0.25, 0.5, 1.0, 2.0, 4.0]
+    assert times[5] - times[4] >= CHECK.interval_ms / 2000
+    assert world.history == [(4.0, "a", "not_ready")]

@@ -281,6 +281,8 @@ class NaiveWithHolds(Naive):
     def set_held(self, key, kinds, **fields):
         name = hold_key(key)
         stored = self.keys.get(name)
+        if "maintenance" not in kinds:
+            fields["has_named_maintenance"] = False
         value = msgspec.json.encode(replace(self.intent(key), holds=tuple(sorted(kinds)), **fields))
         if stored and not kinds:
             self.drop_row(self.keys, name, (name,))
@@ -345,14 +347,15 @@ class NaiveWithHolds(Naive):
         spec = own(self.instances[key][0])
         kind = {"draining": "drain", "maintenance": "maintenance"}.get(command.status)
         if command.holder:
-            spec = replace(spec, status=command.status, status_is_reported=bool(kind))
+            spec = replace(spec, status=command.status, status_is_reported=command.status != "ready")
         elif kind:
             self.set_held(key, self.held(key) | {kind})
         else:
             stays_unready = self.held(key) - {"weight"} and spec.status == "not_ready"
             if not (stays_unready or spec.status_is_reported):
                 spec = replace(spec, status=command.status)
-            self.set_held(key, self.held(key) & {"weight"})
+            ended = {"drain"} if self.intent(key).has_named_maintenance else {"drain", "maintenance"}
+            self.set_held(key, self.held(key) - ended)
         self.serve_all({key: spec})
 
     def sethold(self, command):
@@ -363,6 +366,8 @@ class NaiveWithHolds(Naive):
             self.release({key} & set(self.instances), command.kind, command.is_unready)
             return
         fields = {"weight": command.weight} if command.kind == "weight" else {}
+        if command.kind == "maintenance":
+            fields["has_named_maintenance"] = True
         if key not in self.instances:
             if command.action == "start":
                 raise Refused("not_found")
@@ -392,7 +397,7 @@ class NaiveWithHolds(Naive):
         for key in keys if kind in HELD_STATUS else ():
             stored = self.instances[key][0]
             status = own(stored).status
-            if status == HELD_STATUS[kind] and not stored.status_is_reported:
+            if status == HELD_STATUS[kind] and not kind.startswith("host_") and not stored.status_is_reported:
                 status = "ready"
             was_held = stored.status == HELD_STATUS[kind] or (stored.declared and kind in stored.declared.holds)
             if status == "ready" and was_held and is_unready:

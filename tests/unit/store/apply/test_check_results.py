@@ -21,7 +21,7 @@ def log(new_log):
 
 
 def test_results_apply_in_one_revision_with_one_event_each(log):
-    revisions = {id: log.register(id, checks=CHECKED).revision for id in "abc"}
+    revisions = {id: log.register(id, checks=CHECKED, status="ready").revision for id in "abc"}
     verdicts = tuple(
         Verdict("default", "web", id, revision, "not_ready", "refused") for id, revision in revisions.items()
     )
@@ -71,7 +71,7 @@ def test_registration_through_other_node_keeps_checking_node(log):
 
 def test_brake_applies_to_checks_until_overdue(log):
     log(SetService(Service("default", "web", min_healthy_ppm=500_000)))
-    revisions = {id: log.register(id, checks=CHECKED).revision for id in "abcd"}
+    revisions = {id: log.register(id, checks=CHECKED, status="ready").revision for id in "abcd"}
     failed = [id for id, revision in revisions.items() if log(verdict(id, revision)).changed]
     assert failed == ["a", "b"]
     assert log(verdict("c", revisions["c"], overdue=True)).changed

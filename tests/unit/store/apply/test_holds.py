@@ -142,7 +142,9 @@ def test_event_has_the_effect_that_the_manual_states(log, row, kind):
     EVENTS[row[0]](log)
 
     spec = log.store.instance("default", "web", "web-1" if row[0] == NEIGHBOR else "web-0").spec
-    applies = row[COLUMNS[kind]] in ("stays", "covered")
+    effect = row[COLUMNS[kind]]
+    applies = effect in ("stays", "covered", "ends if that route started it")
+    applies |= effect == "only the drain ends" and kind == "host_drain"
     assert spec.status == (holds.STATUS_OF.get(kind, "ready") if applies else "ready")
     assert spec.weight == (7 if applies and kind == "weight" else 1)
 
@@ -183,7 +185,8 @@ class TestEndOfTheLastHold:
     def test_releases_an_instance_that_was_registered_with_the_status(self, log, kind, checks, expected):
         register(log, status=holds.STATUS_OF[kind], checks=checks)
         change(log, kind, "end")
-        assert status(log) == expected
+        is_for_whole_host = kind.startswith("host_")
+        assert status(log) == (holds.STATUS_OF[kind] if is_for_whole_host else expected)
 
     def test_leaves_a_stopping_or_paused_container(self, log, kind):
         register(log, status=holds.STATUS_OF[kind], meta=CONTAINER)
