@@ -28,6 +28,7 @@ class ServiceEffect(msgspec.Struct):
         selected: the IDs of the instances that the hold would cover.
         suspect_after: the suspect instances that it would not cover.
         is_emptied: no ready instance would remain.
+        emptied_tags: the tags with a share in the split that would lose their last ready instance, unless all would.
     """
 
     namespace: str
@@ -37,6 +38,7 @@ class ServiceEffect(msgspec.Struct):
     ready_after: int
     suspect_after: int
     is_emptied: bool
+    emptied_tags: list[str]
 
 
 class HoldEffect(msgspec.Struct):
@@ -61,7 +63,7 @@ async def preview(call: Call) -> web.StreamResponse:
             selected.setdefault((spec.namespace, spec.service), []).append(spec)
 
     suspects = await _count_ready_suspects(call)
-    services = [_effect(call, specs, suspects[name]) async for name, specs in in_slices(selected.items())]
+    services = [await _effect(call, specs, suspects[name]) async for name, specs in in_slices(selected.items())]
     services.sort(key=lambda effect: not effect.is_emptied)
     return call.read_response(HoldEffect(services), revision, revision)
 
@@ -97,7 +99,7 @@ async def _count_ready_suspects(call: Call) -> Counter[tuple[str, str]]:
     return counts
 
 
-def _effect(call: Call, selected: list[Instance], suspects: int) -> ServiceEffect:
+async def _effect(call: Call, selected: list[Instance], suspects: int) -> ServiceEffect:
     namespace = selected[0].namespace
     service = selected[0].service
     leaving = [spec for spec in selected if spec.status == "ready"]
@@ -114,4 +116,22 @@ def _effect(call: Call, selected: list[Instance], suspects: int) -> ServiceEffec
         ready_after=ready_after,
         suspect_after=max(suspects - leaving_suspects, 0),
         is_emptied=ready_after == 0,
+        emptied_tags=await _emptied_tags(call, namespace, service, leaving) if ready_after else [],
     )
+
+
+async def _emptied_tags(call: Call, namespace: str, service: str, leaving: list[Instance]) -> list[str]:
+    """Return the tags of the split that only the leaving instances serve."""
+    settings = call.store.service(namespace, service)
+    if settings is None or settings.spec.policy is None:
+        return []
+    tags = {tag for tag, share in settings.spec.policy.split if share and any(tag in spec.tags for spec in leaving)}
+    leaving_ids = {spec.id for spec in leaving}
+    records = map(call.store.instances(namespace, service).get, call.store.instance_ids(namespace, service))
+    async for record in in_slices(records):
+        if not tags:
+            break
+        spec = record.spec
+        if spec.status == "ready" and not spec.is_suspect and spec.id not in leaving_ids:
+            tags.difference_update(spec.tags)
+    return sorted(tags)

@@ -15,7 +15,7 @@ from discovery.cli.common.command import Command, Group, is_given
 from discovery.cli.services import compat, listing
 from discovery.client import http
 from discovery.client.service_names import Service
-from discovery.explain.holds import end_command
+from discovery.explain.holds import describe, end_command
 from discovery.model import OWN_SERVICE, HoldKind
 from discovery.naming import sites
 from discovery.traffic import reach
@@ -280,6 +280,8 @@ def _warn_of_effect(effect: Sequence[Mapping[str, Any]] | None) -> None:
     if effect is None:
         output.hint(compat.NO_EFFECT)
     for each in effect or ():
+        for tag in each.get("emptied_tags", ()):
+            output.warn(output.row([f"no ready instance with the tag {tag} is left in {_service_of(each)}"]))
         if not each["is_emptied"]:
             continue
         message = f"no ready instance is left in {_service_of(each)}"
@@ -361,7 +363,8 @@ def _set_hold(
     method = "DELETE" if resume else "PUT"
     response = client.write(method, http.with_query(path, {"visible": visible, "status": resume}))
     if response.status == HTTPStatus.NO_CONTENT:
-        return {**instance, "status": _ABSENT}
+        remaining = [other for other in instance.get("holds", ()) if other != kind]
+        return {**instance, "status": _ABSENT, "holds": remaining}
     return None if response.status == HTTPStatus.NOT_FOUND else output.require_success(response).json()
 
 
@@ -378,23 +381,32 @@ def _describe(before: Mapping[str, Any], after: Mapping[str, Any], kind: HoldKin
     name = output.instance_name(after)
     status = after["status"]
     if status == _ABSENT:
-        return output.row([f"{name}: {_ABSENT}; its hold has ended"])
-    if kind == "weight":
-        return output.row([f"{name}: weight {_transition(before['weight'], after['weight'])}"])
-    change = _transition(before["status"], status)
-    others = [other for other in STATUS_OF if other in after.get("holds", ())]
-    is_held_as_requested = status == STATUS_OF[kind] and not is_ending
-    if status not in _ENDED_BY or is_held_as_requested:
-        remedy = ""
-    elif others:
-        remedy = f"; end it with `{end_command(others[0], after)}`"
-    elif status != STATUS_OF[kind]:
-        remedy = f"; end it with `{_ENDED_BY[status]} {name}`"
-    elif status == "maintenance" and not after["lease"]:
-        remedy = "; a Consul client has set this maintenance: end it with `consul maint -disable`"
+        change = f"{_ABSENT}; its hold has ended"
+    elif kind == "weight":
+        change = f"weight {_transition(before['weight'], after['weight'])}"
     else:
-        remedy = "; its own client has set this status"
-    return output.row([f"{name}: {change}{remedy}"])
+        change = _transition(before["status"], status)
+    is_as_requested = not is_ending and (kind == "weight" or status == STATUS_OF[kind])
+    obstacle = "" if is_as_requested else _obstacle(after, kind)
+    return output.row([f"{name}: {change}; {obstacle}" if obstacle else f"{name}: {change}"])
+
+
+def _obstacle(instance: Mapping[str, Any], kind: HoldKind) -> str:
+    """Say what keeps an instance out of service after a change of one hold, and how to end that."""
+    status = instance["status"]
+    remaining = [other for other in STATUS_OF if other in instance.get("holds", ())]
+    if remaining:
+        commands = " and ".join(f"`{end_command(other, instance)}`" for other in remaining)
+        return f"still held by {describe({'holds': remaining})}; end that with {commands}"
+    if kind == "weight" or status not in _ENDED_BY:
+        return ""
+    if instance.get("status_reported"):
+        return "its own client has set this status"
+    if status != STATUS_OF[kind] or kind in ("host_drain", "host_maintenance"):
+        return f"end it with `{_ENDED_BY[status]} {output.instance_name(instance)}`"
+    if status == "maintenance" and not instance["lease"]:
+        return "a Consul client has set this maintenance: end it with `consul maint -disable`"
+    return "its own client has set this status"
 
 
 def _transition(before: object, after: object) -> str:
@@ -414,8 +426,6 @@ def _parse_selection(
     host: str | None,
 ) -> Selection:
     """Return what the arguments select. Raises UsageError unless they do so in exactly one way."""
-    if any(isinstance(place, str) and not place.strip() for place in (address, host)):
-        raise click.UsageError("--host and --address must not be empty")
     has_place = address is not None or host is not None
     if service is None:
         if not has_place or select_all:
