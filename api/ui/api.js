@@ -111,10 +111,3 @@ export const servicePathOf = (namespace, service) =>
   `api/v1/namespaces/${encodeURIComponent(namespace)}/services/${encodeURIComponent(service)}`;
 
 export const pathOf = (instance) => `${servicePathOf(instance.namespace, instance.service)}/instances/${encodeURIComponent(instance.id)}`;
-
-/** Set the status of an instance if it still has its revision. An edge may forward this to an older node, which rejects the condition. */
-export function setStatus(instance, status) {
-  const send = (query) => fetchJson(`${pathOf(instance)}/status${query}`, { method: "PUT", body: { status } });
-  return send(`?if_revision=${instance.revision}`).catch((error) =>
-    (error.status === 400 && /^if_revision/i.test(error.message) ? send("") : Promise.reject(error)));
-}

@@ -1,34 +1,39 @@
-// The dialog of a change. It shows the effect before the user confirms, and never overwrites a state that it has not shown.
+// The dialog of a change. It shows the effect, computes it again when the user confirms, and asks again if it has changed.
 
+import { ApiError } from "./api.js";
 import { $, button, protect, showError, showToast, submit } from "./controls.js";
 import { element, printable, setText } from "./text.js";
 
 const TYPING_PAUSE_MS = 250;
+const CHANGED = "Not done, because something has changed in the meantime. Review the effect again.";
 
 /** Invalid text in the field. */
 export class InputError extends Error {}
 
-let session = null; // the open `change`, the `base` state that it applies to, and the `initial` text
+let session = null; // the open `change`, the `base` state that it applies to, the `initial` text, and the stamp of what is `shown`
 let previews = 0; // only the latest is displayed
 let timer = 0;
 
 /**
- * Open the dialog. Besides its `title`, the `label` of its button and the `field` and `help` of its text, `change` has:
+ * Open the dialog. Besides its `title`, its `help`, the `label` of its button and the `field` of its text, `change` has:
  *
  * - `load()`: a promise of the current state, and `textOf(state)`, the text that stands for it;
- * - `preview(state, text)`: a promise of `{ head, rows, warnings, notes, isEmpty }`;
+ * - `preview(state, text)`: the effect as `{ head, rows, warnings, notes, isEmpty }`, or a promise of it;
+ * - `versionOf(state)`: what else must not have changed, if the effect does not show it;
  * - `save(state, text, isCanceled)`: a promise of the message of success. It fails with the status 412 if the state is outdated.
  */
 export function openChange(change) {
-  session = { change, base: null, initial: "" };
+  session = { change: { load: () => ({}), preview: () => ({}), ...change }, base: null, initial: "", shown: "" };
   setText($("change-title"), change.title);
   setText($("change-label"), change.field ?? "");
   setText($("change-help"), change.help);
   setText($("change-conflict"), "");
   setText($("change-save"), change.label);
+  $("change-save").className = change.danger ? "danger" : "primary";
   $("change-field").hidden = !change.field;
   Object.assign($("change-text"), { value: "", readOnly: true, rows: change.rows ?? 4 });
   $("change").showModal();
+  if (!change.field) $("change-cancel").focus();
   preview();
 }
 
@@ -41,6 +46,8 @@ function invalidate() {
   return ++previews;
 }
 
+const stampOf = (change, base, effect) => JSON.stringify([change.versionOf?.(base), effect]);
+
 async function preview() {
   const [number, current] = [invalidate(), session];
   try {
@@ -48,7 +55,9 @@ async function preview() {
     if (number !== previews) return;
     if (!current.base) adopt(base);
     const effect = await current.change.preview(base, $("change-text").value);
-    if (number === previews) drawEffect(effect);
+    if (number !== previews) return;
+    current.shown = stampOf(current.change, base, effect);
+    drawEffect(effect);
   } catch (error) {
     if (number !== previews) return;
     $("change-effect").replaceChildren();
@@ -66,7 +75,7 @@ function adopt(base) {
   else if (session.change.field) $("change-conflict").append(` The current value is: ${printable(text.replaceAll("\n", ", "), 4000) || "none"}. Your text is kept.`);
 }
 
-function drawEffect({ head, rows, warnings = [], notes = [], isEmpty = false }) {
+function drawEffect({ head, rows = [], warnings = [], notes = [], isEmpty = false }) {
   const rowOf = (tag, cells) => element("tr", ...cells.map((text) => element(tag, printable(text))));
   $("change-effect").replaceChildren(
     ...warnings.map((text) => element("p.warning", printable(text, 4000))),
@@ -76,17 +85,31 @@ function drawEffect({ head, rows, warnings = [], notes = [], isEmpty = false }) 
   $("change-save").disabled = isEmpty;
 }
 
+/** Return the current state. Fails with the status 412 unless its effect is the one that the user has seen. */
+async function recheck({ change, shown }, text) {
+  try {
+    const base = await change.load();
+    if (stampOf(change, base, await change.preview(base, text)) !== shown) throw new ApiError(412, {});
+    return base;
+  } catch (error) {
+    throw error instanceof ApiError ? error : new ApiError(503, { detail: "The node is not responding, so nothing was changed." });
+  }
+}
+
 async function save() {
   const current = session;
+  const text = $("change-text").value;
   $("change-text").readOnly = true; // text typed meanwhile would be lost
   try {
-    showToast(await current.change.save(current.base, $("change-text").value, () => current !== session));
+    const base = await recheck(current, text);
+    if (current !== session) return;
+    showToast(await current.change.save(base, text, () => current !== session));
     if (current === session) close();
   } catch (error) {
     if (current !== session) return showToast(`${current.change.title}: the change was not confirmed. Check the current state.`);
     $("change-text").readOnly = false;
     if (error.status !== 412) throw error;
-    setText($("change-conflict"), error.conflict ?? "Not saved: it was changed in the meantime. Review the effect again.");
+    setText($("change-conflict"), error.conflict ?? CHANGED);
     current.base = null;
     await preview();
     $(current.change.field ? "change-text" : "change-cancel").focus();

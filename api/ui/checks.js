@@ -29,11 +29,19 @@ export async function loadResults(instance, maxAgeMs) {
   instance.results = { checks: [], ...results, at: performance.now() };
 }
 
+/** Say why the own status of an instance is not ready, or return "". `discovery run` probes by itself, and reports only the status. */
+export function whyNotReady({ status, own_status: own = status, checks, node, mirror, meta = {} }) {
+  if (own !== "not_ready" || mirror) return "";
+  if (checks || meta["discovery.checked"]) return "a check fails, or has not passed yet";
+  if (node) return "a check fails, or it was set to not ready";
+  return "it was reported as not ready";
+}
+
 /** Describe in one line the mark or the worst check of an instance, or return "" if it has no problem. */
 export function problemOf(instance) {
   if (instance.suspect && instance.status === "ready") return MARKS[instance.suspect];
   const [worst, ...others] = bySeverity(instance.results?.checks ?? []).filter((check) => check.status === "critical" || check.status === "warning");
-  if (!worst) return instance.status === "not_ready" && !(instance.checks || instance.consul || instance.mirror) ? "reported as not ready" : "";
+  if (!worst) return whyNotReady(instance);
   const output = (worst.output || worst.notes || worst.status).trim().split("\n")[0];
   // The output of a native check starts with its target, which would push the cause out of a narrow column.
   const cause = instance.results.consul ? `${worst.name || worst.id}: ${output}` : output.replace(/^(\w+) \S+: /, "$1 check: ");

@@ -1,4 +1,4 @@
-// Building blocks of the dialogs: buttons, lists of facts, error messages, confirmation and token entry.
+// Building blocks of the dialogs: buttons, lists of facts, error messages and token entry.
 
 import { ApiError, token } from "./api.js";
 import { element, printable, printableLines, setText } from "./text.js";
@@ -67,20 +67,6 @@ export async function submit(control, errors, run) {
   } finally {
     control.ariaDisabled = null;
   }
-}
-
-/** Ask for confirmation, then call `run`. The dialog stays open if that fails. */
-export function confirmAction({ title, text, label, danger = false, run }) {
-  setText($("confirm-title"), title);
-  setText($("confirm-text"), text);
-  setText($("confirm-error"), "");
-  const control = button(label, () => submit(control, $("confirm-error"), async () => {
-    await run();
-    if (control.isConnected) $("confirm").close();
-  }), danger);
-  $("confirm-actions").replaceChildren($("confirm-cancel"), control);
-  $("confirm").showModal();
-  $("confirm-cancel").focus();
 }
 
 /** Keep a dialog open, and warn before the page is left, while `isUnsaved()`. `blocked` is called after an attempt to close it. */

@@ -3,30 +3,25 @@
 import { whoami } from "./access.js";
 import { ApiError, fetchAll, fetchJson } from "./api.js";
 import { openChange } from "./change.js";
-import { changeHold, fetchHolds, maintenancePathOf } from "./holds.js";
+import { changeHold, effectOfEnding, effectOfLeaving, fetchEffect } from "./holds.js";
 import { serviceKeyOf } from "./registry.js";
 import { isMirrored, siteOf } from "./syncs.js";
 import { count, many, printable } from "./text.js";
 
 export const DRAIN = {
   label: "Drain",
-  command: "drain",
   method: "PUT",
-  done: "drained",
   applies: () => true,
   help: "The host's instances are removed from DNS immediately. They stay registered, and open connections are not affected. A drain ends at a reboot.",
 };
 export const UNDRAIN = {
   label: "Undrain",
-  command: "undrain",
   method: "DELETE",
-  done: "no longer drained",
-  applies: ({ status, holds }) => status === "draining" || holds?.includes("host_drain"),
-  help: "This ends the host's drain. An instance stays out of DNS if it has another hold, is stopping, or is not ready.",
+  applies: ({ holds }) => holds?.includes("host_drain"),
+  help: "This ends only the host's drain. Other holds stay, and so do the results of checks.",
 };
 export const START_MAINTENANCE = {
   label: "Start maintenance",
-  command: "maintenance on",
   isMaintenance: true,
   method: "PUT",
   done: "in maintenance",
@@ -35,12 +30,11 @@ export const START_MAINTENANCE = {
 };
 export const END_MAINTENANCE = {
   label: "End maintenance",
-  command: "maintenance off",
   isMaintenance: true,
   method: "DELETE",
   done: "no longer in maintenance",
-  applies: ({ status }) => status === "maintenance",
-  help: "This ends the host's maintenance. An instance stays out of DNS if it has another hold, is stopping, or is not ready.",
+  applies: ({ holds }) => holds?.includes("host_maintenance"),
+  help: "This ends only the host's maintenance. Other holds stay, and so do the results of checks.",
 };
 
 const nameOf = (instance) => `${serviceKeyOf(instance)}/${instance.id}`;
@@ -52,48 +46,28 @@ export const isDrainable = (instance) => serviceKeyOf(instance) !== "system/disc
 /** Return the instances that a drain of a host name or an address can concern. */
 const fetchInstances = async (host) => (await fetchAll("api/v1/instances", "instances", { host, consistency: "strong" })).filter(isDrainable);
 
-/** Return the server's preview of a hold, for each service on the host. During an upgrade, a node may lack that route. */
-async function fetchEffect(host, action) {
-  const tooOld = new ApiError(409, { detail: `Until all nodes are upgraded, use discovery ${action.command} --host instead.` });
-  if (!(await fetchHolds()).is_supported) throw tooOld;
-  const query = new URLSearchParams({ host: host.name, host_maintenance: Boolean(action.isMaintenance), consistency: "strong" });
-  try {
-    return (await fetchJson(`api/v1/holds/effect?${query}`)).services;
-  } catch (error) {
-    throw error.status === 404 ? tooOld : error;
-  }
-}
-
 /** Return the instances to change (`targets`), those on the host that are `left` as they are, and the effect on `services`. */
 async function loadPlan(host, action) {
-  const effect = await fetchEffect(host, action);
+  const services = await fetchEffect({ host: host.name, host_maintenance: Boolean(action.isMaintenance) });
   const onHost = await fetchInstances(host.name);
   const names = new Set(onHost.map(nameOf));
   const atAddress = host.address ? await fetchInstances(host.address) : [];
   const isTarget = (each) => !isMirrored(each) && action.applies(each);
   const targets = onHost.filter(isTarget);
-  const byService = Map.groupBy(targets, serviceKeyOf);
-  const services = effect.filter((each) => byService.has(serviceKeyOf(each))).map((each) => ({ ...each, changed: byService.get(serviceKeyOf(each)) }));
   const whyLeft = (each) => (isMirrored(each) ? "mirrored" : each.status.replace("_", " "));
   const left = [
     ...onHost.filter((each) => !isTarget(each)).map((each) => `${nameOf(each)} (${whyLeft(each)})`),
     ...atAddress.filter((each) => !names.has(nameOf(each))).map((each) => `${nameOf(each)} (only shares its address)`),
   ];
-  const emptied = isStart(action) ? effect.filter((each) => each.is_emptied) : [];
-  return { targets, left, services, down: emptied.map(describeEmptied) };
+  return { targets, left, services };
 }
 
-const describeEmptied = (each) => `${serviceKeyOf(each)}${each.suspect_after ? ` (apart from ${count(each.suspect_after)} suspect)` : ""}`;
-
-async function previewPlan(action, { targets, left, services, down }) {
+async function previewPlan(action, { targets, left, services }) {
   const readsAll = (await whoami()).everywhere.includes("read");
-  const afterOf = (each) => (isStart(action) ? each.ready_after : each.ready + each.changed.length);
-  const rowOf = (each) => [serviceKeyOf(each), each.changed.map(({ id }) => id).join(", "), count(each.ready), count(afterOf(each))];
-  const none = action.isMaintenance ? "No instance changes now." : `There is no instance to ${action.command}.`;
+  const kind = action.isMaintenance ? "host_maintenance" : "host_drain";
+  const none = action.isMaintenance ? "No instance changes now." : `There is no instance to ${action.label.toLowerCase()}.`;
   return {
-    head: ["Service", "Instances", "Ready now", isStart(action) ? "Afterward" : "Afterward, at most"],
-    rows: services.map(rowOf),
-    warnings: down.length ? [`No ready instance is left in ${down.join(", ")}.`] : [],
+    ...(isStart(action) ? effectOfLeaving(services) : effectOfEnding(kind, targets, services)),
     notes: [
       !targets.length && none,
       left.length && `Not changed: ${left.join(", ")}.`,
@@ -103,38 +77,32 @@ async function previewPlan(action, { targets, left, services, down }) {
   };
 }
 
-/** Change a host's maintenance, unless that would now leave other services down than the user has seen. */
-async function applyMaintenance(host, action, seen) {
-  const { down } = await loadPlan(host, action);
-  if (down.join() !== seen.down.join()) throw new ApiError(412, {});
-  await fetchJson(maintenancePathOf(host.name), { method: action.method });
+async function applyMaintenance(host, action) {
+  await fetchJson(`api/v1/hosts/${encodeURIComponent(host.name)}/maintenance`, { method: action.method });
   return `${printable(host.name)} is ${action.done}.`;
 }
 
-/** Apply the drain that the user has seen, unless it would now change other instances or leave other services down. */
-async function applyDrain(host, action, seen, isCanceled) {
-  const stampOf = ({ targets, down }) => JSON.stringify([targets.map((each) => [nameOf(each), each.created_revision, each.lease?.id, each.status]), down]);
-  const plan = await loadPlan(host, action);
+/** Change the instances one by one, and stop at the first that has changed since the plan. */
+async function applyDrain(host, action, plan, isCanceled) {
   let done = 0;
   try {
-    if (stampOf(plan) !== stampOf(seen)) throw new ApiError(412, {});
     for (const each of plan.targets) {
       if (isCanceled()) return `Canceled: ${count(done)} of ${many(plan.targets.length, "instance")} changed.`;
       await changeHold(each, "host_drain", action.method);
       done += 1;
     }
   } catch (error) {
-    const progress = `${count(done)} of ${many(seen.targets.length, "instance")} changed.`;
+    const progress = `${count(done)} of ${many(plan.targets.length, "instance")} changed.`;
     if (error.status === 404) error.status = 412; // it was deregistered
     error.conflict = `Stopped, because the instances have changed in the meantime: ${progress} Review the effect again.`;
     if (error instanceof ApiError) error.message = `${progress} ${error.message}`;
     throw error;
   }
-  return `${many(done, "instance")} on ${printable(host.name)} ${done === 1 ? "is" : "are"} ${action.done}.`;
+  return `The host's drain has ${isStart(action) ? "started" : "ended"} for ${many(done, "instance")} on ${printable(host.name)}.`;
 }
 
-/** Open the dialog of an action. `refresh()` is called after the change. */
-export function changeHost(host, action, refresh) {
+/** Open the dialog of an action. */
+export function changeHost(host, action) {
   const apply = action.isMaintenance ? applyMaintenance : applyDrain;
   openChange({
     title: `${action.label}${action.isMaintenance ? " of" : ""} ${printable(host.name)}?`,
@@ -142,10 +110,7 @@ export function changeHost(host, action, refresh) {
     help: action.help,
     load: () => loadPlan(host, action),
     preview: (plan) => previewPlan(action, plan),
-    async save(plan, _, isCanceled) {
-      const message = await apply(host, action, plan, isCanceled);
-      refresh().catch(() => {}); // the next poll tries again
-      return message;
-    },
+    versionOf: ({ targets }) => targets.map((each) => [each.created_revision, each.lease?.id]),
+    save: (plan, _, isCanceled) => apply(host, action, plan, isCanceled),
   });
 }

@@ -2,7 +2,8 @@
 
 import { guard } from "./access.js";
 import { fetchJson, open } from "./api.js";
-import { $, confirmAction, link, protect, redraw, showError, showToast, submit } from "./controls.js";
+import { openChange } from "./change.js";
+import { $, link, protect, redraw, showError, showToast, submit } from "./controls.js";
 import { hashOf } from "./route.js";
 import { count, printable, setText } from "./text.js";
 import * as values from "./values.js";
@@ -186,16 +187,19 @@ export class KeyEditor {
 
   #confirmDeletion() {
     const { key, revision, header } = this.#entry;
-    confirmAction({
+    openChange({
       title: `Delete ${titleOf(key)}?`,
-      text: `The key and its value are deleted${header?.session ? ", and its session loses the lock" : ""}. This cannot be undone.`,
+      help: `The key and its value are deleted${header?.session ? ", and its session loses the lock" : ""}. This cannot be undone.`,
       label: "Delete",
       danger: true,
-      run: async () => {
+      save: async () => {
         const { current } = await compareAndSwap(key, revision, { delete: { key } });
-        if (current) return this.#show(current, "The key has changed in the meantime, so it was not deleted. Its current value is:");
+        if (current) {
+          this.#show(current, "The key has changed in the meantime, so it was not deleted. Its current value is:");
+          return "";
+        }
         this.#close();
-        showToast(`${titleOf(key)} is deleted.`);
+        return `${titleOf(key)} is deleted.`;
       },
     });
   }

@@ -2,8 +2,9 @@
 
 import { guard, whoami } from "./access.js";
 import { ApiError, fetchJson } from "./api.js";
+import { openChange } from "./change.js";
 import { drawChecks } from "./checks.js";
-import { $, button, confirmAction, drawFacts, redraw, showToast } from "./controls.js";
+import { $, button, drawFacts, redraw } from "./controls.js";
 import { changeHost, DRAIN, END_MAINTENANCE, isDrainable, START_MAINTENANCE, UNDRAIN } from "./drain.js";
 import { drawHolds, fetchHolds } from "./holds.js";
 import { openInstance } from "./instance.js";
@@ -13,6 +14,7 @@ import { Table } from "./table.js";
 import { count, element, many, printable, setText, span } from "./text.js";
 
 const LAG_REVISIONS_MAX = 100; // a smaller lag is normal under load
+const SILENCE_MS_MAX = 5000; // of a node, as in `discovery status`
 const INSTANCES_MAX = 100;
 const SERVICES_MAX = 50; // whose permissions are checked in advance, because the names go in the URL
 const COLUMNS = { name: "Host", role: "Role", address: "Address", locality: "Locality", state: "State", instances: "Instances", version: "Version", meta: "Metadata" };
@@ -21,18 +23,32 @@ const ACTIONS = { "host-drain": DRAIN, "host-undrain": UNDRAIN, "host-maintenanc
 const ORDER = new Intl.Collator("en", { numeric: true });
 const CATALOG = "catalog"; // the role of a host without an agent
 
+/**
+ * Return "alive", "failed", "silent" or "unknown". An agent's lease outlasts it for a while, and for as long as there is no
+ * leader, so recent contact counts too.
+ */
+function livenessOf({ name, role, status, lag_revisions: lag, last_contact_ms: contactMs }, cluster) {
+  if (status !== "alive") return "failed";
+  if (role === "edge") return cluster.leaderless ? "unknown" : "alive";
+  if (lag !== null) return "alive"; // it has just responded
+  if (contactMs > SILENCE_MS_MAX || cluster.unreachable.includes(name)) return "silent";
+  return cluster.leaderless ? "unknown" : "alive";
+}
+
 /** Return a host's state (good, late, bad or none) and its label. */
-function stateOf({ role, status, suspect, in_maintenance: isHeld, conditions = [], lag_revisions: lag, last_contact_ms: contactMs }) {
+function stateOf({ role, status, liveness, is_stale: isStale, suspect, in_maintenance: isHeld, conditions = [], lag_revisions: lag, last_contact_ms: contactMs }) {
   if (role === CATALOG) return isHeld ? ["late", "in maintenance"] : ["none", "no agent"];
   if (isHeld && status !== "alive" && role === "edge") return ["late", "stopped, in maintenance"];
   if (status !== "alive") return ["bad", contactMs === null ? "failed" : `failed, no contact for ${span(contactMs / 1000)}`];
+  if (liveness === "silent") return ["bad", contactMs === null ? "no contact" : `no contact for ${span(contactMs / 1000)}`];
+  if (liveness === "unknown") return ["none", "unknown"];
   if (suspect) return ["bad", "suspect, does not respond"];
   if (conditions.length) {
     const names = [...new Set(conditions.map(({ name }) => name.replaceAll("_", " ")))].join(", ");
     return conditions[0].kind === "problem" ? ["bad", `needs attention: ${names}`] : ["late", `has advice: ${names}`];
   }
   if (isHeld) return ["late", "in maintenance"];
-  if (lag === null) return ["good", "alive"];
+  if (lag === null || isStale) return ["good", "alive"];
   return [lag > LAG_REVISIONS_MAX ? "late" : "good", lag ? `${many(lag, "change")} behind` : "in sync"];
 }
 
@@ -89,12 +105,14 @@ export class Hosts {
   #agent = null;
   #instances = null; // the first ones of the displayed host, once they are loaded
   #namespace;
+  #cluster;
 
   /** `namespace()` returns the chosen namespace, if there is one. */
-  constructor(namespace) {
+  constructor(namespace, cluster) {
     this.#namespace = namespace;
+    this.#cluster = cluster;
     $("host-remove").addEventListener("click", () => this.#confirmRemoval(this.#agent));
-    for (const [id, action] of Object.entries(ACTIONS)) $(id).addEventListener("click", () => changeHost(this.#agent, action, () => this.read()));
+    for (const [id, action] of Object.entries(ACTIONS)) $(id).addEventListener("click", () => changeHost(this.#agent, action));
   }
 
   /** Load the hosts and display them, failed ones first. */
@@ -104,7 +122,7 @@ export class Hosts {
       hosts = await fetchHosts();
       await countInstances(hosts, this.#namespace());
       const holds = await fetchHolds();
-      drawHolds(holds);
+      drawHolds(holds, (name) => changeHost({ name }, END_MAINTENANCE));
       const held = new Set(holds.hosts.map(({ name }) => name));
       for (const host of hosts) host.in_maintenance ||= held.has(host.name.toLowerCase()); // the catalog does not say
     } catch (error) {
@@ -114,12 +132,21 @@ export class Hosts {
     if (!agents.length && !(await whoami()).everywhere.includes("read")) {
       return this.table.fail(new ApiError(403, { detail: "This token may not list the hosts. That needs “read” on the namespace default." }));
     }
-    const alive = `${count(agents.filter((agent) => agent.status === "alive").length)} of ${many(agents.length, "agent")} alive`;
+    for (const agent of agents) {
+      agent.liveness = livenessOf(agent, this.#cluster);
+      agent.is_stale = this.#cluster.leaderless;
+    }
+    const alive = `${count(agents.filter((agent) => agent.liveness === "alive" && !agent.suspect).length)} of ${many(agents.length, "agent")} alive`;
     const others = hosts.length > agents.length ? `, and ${many(hosts.length - agents.length, "catalog node")} without an agent` : "";
     this.table.search(hosts.sort((first, second) => urgencyOf(first) - urgencyOf(second) || ORDER.compare(first.name, second.name)), "host", `${alive}${others}.`);
     if (!$("host-dialog").open) return;
     this.#draw(this.table.find(this.#agent.name));
     await Promise.all([this.#loadInstances(), this.#loadChecks()]);
+  }
+
+  /** Remove the rows, whose states are unknown while the node does not respond. */
+  forget() {
+    this.table.set([], ["The state of the hosts is unknown, because the node is not responding."]);
   }
 
   fill(name) {
@@ -195,15 +222,20 @@ export class Hosts {
   }
 
   #confirmRemoval({ name }) {
-    confirmAction({
+    openChange({
       title: `Remove ${printable(name)}?`,
-      text: "The edge is removed with its node checks and the Consul services of its local clients. The token that it got from “discovery join” is revoked.",
+      help: "The edge is removed with its node checks and the Consul services of its local clients. The token that it got from “discovery join” is revoked.",
       label: "Remove",
       danger: true,
-      run: async () => {
+      load: () => fetchJson("api/v1/agents"),
+      preview({ agents }) {
+        const isAlive = agents.some((each) => each.name === name && each.status === "alive");
+        return { warnings: isAlive ? ["The edge is running again."] : [] };
+      },
+      async save() {
         await fetchJson(`api/v1/agents/${encodeURIComponent(name)}`, { method: "DELETE" });
         $("host-dialog").close();
-        showToast(`${printable(name)} is removed.`);
+        return `${printable(name)} is removed.`;
       },
     });
   }

@@ -1,14 +1,15 @@
 // The dialog of an instance: details, check results, events and actions.
 
 import { guard } from "./access.js";
-import { ApiError, fetchJson, now, pathOf, setStatus } from "./api.js";
-import { drawChecks, MARKS } from "./checks.js";
-import { $, button, confirmAction, drawFacts, redraw, showToast } from "./controls.js";
+import { fetchJson, now, pathOf } from "./api.js";
+import { openChange } from "./change.js";
+import { drawChecks, MARKS, whyNotReady } from "./checks.js";
+import { $, button, drawFacts, link, redraw } from "./controls.js";
 import { labelOf, reasonOf } from "./events.js";
-import { holdNameOf } from "./holds.js";
+import { changeHold, effectOfLeaving, endHold, hasHold, holdNameOf, loadInstance, readinessOf } from "./holds.js";
 import { remaining, titleOf } from "./list.js";
 import { queryOf, stateOf } from "./registry.js";
-import { openDialog } from "./route.js";
+import { hashOf, openDialog } from "./route.js";
 import { outcomeOf } from "./selection.js";
 import { isMirrored, originOf } from "./syncs.js";
 import { clock, element, setText, printable, span } from "./text.js";
@@ -17,51 +18,72 @@ import { editWeight, weightObstacleOf } from "./traffic.js";
 const EVENTS = 8;
 const STYLES = { ready: "good", critical: "bad" };
 
-const CHANGED = "The instance has changed in the meantime, so nothing was done. Review it and try again.";
+/** Return whether only an operator can make an instance ready. Otherwise its checks or its client decide. */
+const awaitsOperator = (item) => item.status === "not_ready" && !item.checks && !item.lease && !item.status_reported;
 
-/** The actions on an instance. `applyAction` makes sure that they do not affect a replacement with the same ID. */
-const ACTIONS = {
-  drain: {
+const describe = (instance) => `${instance.id} has the address ${instance.addresses.join(", ")}. ${readinessOf(instance)}`;
+
+/** Open the dialog of a change to an instance. It asks again after any change of the instance, such as a replacement. */
+function changeInstance(item, change) {
+  openChange({
+    title: `${change.label} ${printable(titleOf(item))}?`,
+    load: () => loadInstance(item),
+    versionOf: ({ instance }) => instance.revision,
+    ...change,
+  });
+}
+
+function drain(item) {
+  changeInstance(item, {
     label: "Drain",
-    when: (item) => stateOf(item) !== "drained",
-    text: "The instance is removed from DNS immediately. It stays registered, and open connections are not affected.",
-    done: () => "is draining and no longer in DNS",
-    status: "draining",
-  },
-  restore: {
+    help: "The instance is removed from DNS immediately. It stays registered, and open connections are not affected.",
+    preview: ({ instance, services }) => ({ ...effectOfLeaving(services), notes: [describe(instance)] }),
+    async save({ instance }) {
+      await changeHold(instance, "drain", "PUT");
+      return `${printable(titleOf(item))} is draining and no longer in DNS.`;
+    },
+  });
+}
+
+function returnToService(item) {
+  changeInstance(item, {
+    title: `Return ${printable(titleOf(item))} to service?`,
     label: "Return to service",
-    when: canReturn,
-    text: "The instance is added to DNS again, unless a check is critical.",
-    done: ({ status }) => (status === "ready" ? "is back in service" : `is no longer drained, but is still ${status.replace("_", " ")}`),
-    status: "ready",
-  },
-  remove: {
+    help: "The instance is set to ready. This ends no hold, and overrides no check.",
+    preview: ({ instance }) => ({ notes: [describe(instance)], isEmpty: !awaitsOperator(instance) }),
+    async save({ instance }) {
+      const after = await fetchJson(`${pathOf(instance)}/status?if_revision=${instance.revision}`, { method: "PUT", body: { status: "ready" } });
+      return after.status === "ready" ? `${printable(titleOf(item))} is back in service.` : readinessOf(after);
+    },
+  });
+}
+
+function deregister(item) {
+  changeInstance(item, {
     label: "Deregister",
     danger: true,
-    when: () => true,
-    text: "The instance is removed from the registry and DNS immediately. If its process is still running, it will register again; drain it instead, or stop it first.",
-    done: () => "is deregistered",
-  },
-};
-
-/** Return whether an operator can end what keeps an instance out of DNS. That is not so for a check or Consul's maintenance mode. */
-function canReturn(item) {
-  if (item.holds?.includes("host_maintenance")) return false; // it ends on the page of hosts
-  if (item.holds?.some((kind) => kind !== "weight")) return true;
-  const lacks = (isBlocking) => Boolean(item.results?.checks.every((check) => !isBlocking(check)));
-  if (item.status === "not_ready") return item.consul ? lacks((check) => check.status === "critical") : !item.checks;
-  return item.status === "maintenance" && item.consul ? lacks((check) => check.type === "maintenance") : item.status !== "ready";
+    help: "The instance is removed from the registry and DNS immediately, and its drains end. If its process is still running, it will register again; drain it instead, or stop it first.",
+    preview: ({ instance, services }) => ({ ...effectOfLeaving(services), notes: [describe(instance)] }),
+    async save({ instance }) {
+      const condition = instance.lease ? `lease=${instance.lease.id}` : `if_revision=${instance.revision}`;
+      await fetchJson(`${pathOf(instance)}?${condition}`, { method: "DELETE" });
+      $("instance-dialog").close();
+      return `${printable(titleOf(item))} is deregistered.`;
+    },
+  });
 }
 
-/** Apply the action to the displayed instance, identified by its lease or, if it has none, by its revision. */
-async function applyAction(action, item) {
-  const condition = item.lease ? `lease=${item.lease.id}` : `if_revision=${item.revision}`;
-  if (action === ACTIONS.remove) return fetchJson(`${pathOf(item)}?${condition}`, { method: "DELETE" });
-  // With ?lease=, a status would count as the instance's own and not as an operator's.
-  const current = await fetchJson(pathOf(item));
-  if (item.lease ? current.lease?.id !== item.lease.id : current.revision !== item.revision) throw new ApiError(412, {});
-  return setStatus(current, action.status);
-}
+const ending = (kind, label) => ({ label, when: (item) => hasHold(item, kind), open: (item) => endHold(item, kind, titleOf(item)) });
+const passesChecks = ({ results }) => Boolean(results?.checks.every((check) => check.status !== "critical"));
+
+const ACTIONS = [
+  { label: "Drain", when: (item) => stateOf(item) !== "drained", open: drain },
+  ending("drain", "End drain"),
+  ending("host_drain", "End host drain"),
+  ending("maintenance", "End maintenance"),
+  { label: "Return to service", when: (item) => awaitsOperator(item) && passesChecks(item), open: returnToService },
+  { label: "Deregister", when: () => true, open: deregister, danger: true },
+];
 
 /** Open the dialog of an instance, or of the one that an event is about. */
 export const openInstance = ({ namespace, service, id }) => openDialog("instance", `${namespace}/${service}/${id}`);
@@ -128,28 +150,13 @@ export class InstanceDialog {
     const events = this.#events
       .map((event) => [clock(Date.parse(event.time), now()), [labelOf(event), printable(reasonOf(event))].filter(Boolean).join(": ")]);
     redraw($("instance-events"), events, () => events.map(([time, text]) => element("li", element("time", time), ` ${text}`)));
-    const actions = gone || isMirrored(item) ? [] : Object.values(ACTIONS).filter((action) => action.when(item));
+    const actions = gone || isMirrored(item) ? [] : ACTIONS.filter((action) => action.when(item));
     const need = { permission: "register", services: [`${item.namespace}/${item.service}`] };
     const obstacle = actions.length ? weightObstacleOf(item) : "";
     redraw($("instance-actions"), [actions.map((action) => action.label), need, obstacle], () => [
-      ...actions.map((action) => guard(button(`${action.label}…`, () => this.#confirm(action), action.danger), need)),
+      ...actions.map((action) => guard(button(`${action.label}…`, () => action.open(this.#item), action.danger), need)),
       ...(actions.length ? [guard(button("Change weight…", () => editWeight(this.#item)), { ...need, obstacle })] : []),
     ]);
-  }
-
-  #confirm(action) {
-    const item = this.#item;
-    const { label, danger } = action;
-    const isLast = item.status === "ready" && this.#serviceOf(item)?.ready === 1;
-    const text = `${isLast ? "This is the last ready instance of its service. " : ""}${action.text}`;
-    const run = async () => {
-      const result = await applyAction(action, item).catch((error) => {
-        throw error.status === 412 ? new ApiError(412, { detail: CHANGED }) : error;
-      });
-      if (action === ACTIONS.remove) this.#dialog.close();
-      showToast(`${printable(titleOf(item))} ${action.done(result)}.`);
-    };
-    confirmAction({ title: `${label} ${printable(titleOf(item))}?`, text, label, danger, run });
   }
 }
 
@@ -172,11 +179,13 @@ function factsOf(item, service) {
   const { "container.name": container, "container.cluster_address": clusterAddress, ...meta } = item.meta;
   const port = (each) => `${each.port}/${each.protocol}${each.name ? ` ${each.name}` : ""}`;
   const network = (place) => (item.networks?.[place] ? ` on ${item.networks[place]}` : "");
+  const holdOf = (kind) => (kind === "host_maintenance" ? link("host maintenance", hashOf("/hosts", { open: item.host })) : holdNameOf(kind, item));
   const { consul } = item;
   return [
     ["Origin", isMirrored(item) ? [`It is ${originOf(item)}, and can be changed only at its source.`] : []],
     ["Suspect", item.suspect ? [`It gets no traffic while others can take it, because ${MARKS[item.suspect]}.`] : []],
-    ["Holds", (item.holds ?? []).map((kind) => holdNameOf(kind, item))],
+    ["Not ready", [whyNotReady(item)].filter(Boolean)],
+    ["Holds", (item.holds ?? []).map(holdOf)],
     ["Own status", item.own_status ? [item.own_status.replace("_", " ")] : []],
     ["Source node", item.mirror?.node ? [item.mirror.node] : []],
     ["Source checks", (item.mirror?.checks ?? []).map((check) => `${check.status}: ${check.name || check.id}`)],

@@ -55,7 +55,7 @@ const cluster = new Cluster($("cluster"));
 const events = new Events($("events").querySelector("ol"));
 const serviceOf = (item) => registry.services.get(serviceKeyOf(item));
 const dialog = new InstanceDialog(serviceOf);
-const pages = { hosts: new Hosts(() => scope.namespace), keys: new Keys(), sessions: new Sessions(), tokens: new Tokens(), audit: new Audit() };
+const pages = { hosts: new Hosts(() => scope.namespace, cluster), keys: new Keys(), sessions: new Sessions(), tokens: new Tokens(), audit: new Audit() };
 
 const table = new Rows($("table").querySelector(".scroll"), $("table").querySelector(".space"), {
   make: list.make,
@@ -193,7 +193,7 @@ const followFailures = serialized(loadOutages, OUTAGES_PAUSE_MS);
 const loadCluster = serialized(async () => {
   try {
     const current = await fetchJson("api/v1/cluster");
-    cluster.draw(current);
+    cluster.status = current;
     drawSignIn(current.token);
     members.ids = new Set(current.members.map((member) => member.id));
     [link.unreachable, link.at] = [false, now()];
@@ -316,7 +316,6 @@ function navigated(before) {
   if (query.services_after !== before.query.services_after) index.toTop();
   if (path !== before.path) showView("instances");
   if (listOf(route) !== listOf(before)) (pages[page]?.table ?? table).toTop();
-  if (cluster.status) cluster.draw(cluster.status); // its links include the URL
   pages[page]?.navigated?.();
   syncDialogs();
   reloadPage();
@@ -347,6 +346,9 @@ function drawNow() {
   $("instances").ariaBusy = String(!registry.shows(view));
   $("table").ariaRowCount = String(rows.length + 1);
   const state = status.stateOf(link, registry, cluster);
+  const isSilent = link.unreachable || (state === "lost" && !(link.error instanceof ApiError));
+  cluster.draw(isSilent);
+  if (link.unreachable) pages.hosts.forget();
   status.drawSummary(state, registry, view, state === "lost" ? link.at : null);
   status.drawNotice(state, { error: link.error, registry, cluster });
   status.drawEmpty(registry.rows.length, registry);

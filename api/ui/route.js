@@ -52,7 +52,7 @@ export function syncDialog(name, fill) {
   const [value, shown] = [route.query[name], dialogs.get(name)];
   if (shown && shown.value === value && shown.page === route.page) return true;
   dialogs.delete(name);
-  if (shown) for (const each of [document.getElementById("confirm"), shown.dialog]) each.close();
+  if (shown) for (const each of [document.getElementById("change"), shown.dialog]) each.close();
   const dialog = value && fill(value);
   if (!dialog) return !value;
   dialogs.set(name, { value, dialog, page: route.page });

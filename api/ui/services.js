@@ -1,8 +1,9 @@
 // The sidebar: each service with its health, for navigating a large registry. Also the buttons of the selected service.
 
 import { guard } from "./access.js";
-import { ApiError, fetchJson, servicePathOf } from "./api.js";
-import { $, confirmAction, showToast } from "./controls.js";
+import { fetchJson, servicePathOf } from "./api.js";
+import { openChange } from "./change.js";
+import { $ } from "./controls.js";
 import { count, element, many, setText } from "./text.js";
 
 /** Return the row for all services, followed by those of the loaded page. */
@@ -17,22 +18,20 @@ export function drawActions(service) {
 }
 
 /** Ask whether to forget the lost instances of a service, and call `done` if they are. */
-export function confirmDismissal({ namespace, name, title, outage }, done) {
-  let shown = outage.lost;
-  confirmAction({
-    title: `Dismiss ${many(outage.lost, "lost instance")} of ${title}?`,
-    text: "They no longer count as an outage, here, in “discovery status” or in alerts. The service keeps its settings and its other instances.",
+export function confirmDismissal({ namespace, name, title }, done) {
+  openChange({
+    title: `Dismiss the lost instances of ${title}?`,
+    help: "They no longer count as an outage, here, in “discovery status” or in alerts. The service keeps its settings and its other instances.",
     label: "Dismiss",
-    run: async () => {
-      const { services } = await fetchJson("api/v1/outages");
+    load: () => fetchJson("api/v1/outages"),
+    preview({ services }) {
       const lost = services.find((each) => each.namespace === namespace && each.service === name)?.lost ?? 0;
-      if (lost > shown) {
-        shown = lost;
-        throw new ApiError(412, { detail: `Not dismissed: by now the service has lost ${many(lost, "instance")}. Confirm again to dismiss them all.` });
-      }
+      return { notes: [`The service has lost ${many(lost, "instance")}.`], isEmpty: !lost };
+    },
+    async save() {
       await fetchJson(`${servicePathOf(namespace, name)}/lost`, { method: "DELETE" });
-      showToast(`The lost instances of ${title} are dismissed.`);
       done();
+      return `The lost instances of ${title} are dismissed.`;
     },
   });
 }

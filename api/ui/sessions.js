@@ -2,7 +2,8 @@
 
 import { guard } from "./access.js";
 import { fetchJson } from "./api.js";
-import { $, button, confirmAction, drawDetails, link, showToast } from "./controls.js";
+import { openChange } from "./change.js";
+import { $, button, drawDetails, link } from "./controls.js";
 import { listKeys, loadKey } from "./editor.js";
 import { hashOf } from "./route.js";
 import { Table } from "./table.js";
@@ -55,15 +56,17 @@ export class Sessions {
 }
 
 function confirmDestruction({ ID: id, Name: name, Behavior: behavior }) {
-  confirmAction({
+  openChange({
     title: `Destroy the session ${printable(name || id)}?`,
-    text: `${behavior === "delete" ? "The keys that it has locked are deleted" : "Its locks are released"}, and another client can take them after the lock delay. This cannot be undone.`,
+    help: `${behavior === "delete" ? "The keys that it has locked are deleted" : "Its locks are released"}, and another client can take them after the lock delay. This cannot be undone.`,
     label: "Destroy",
     danger: true,
-    run: async () => {
+    load: () => loadLocks(id).catch((error) => (error.isAuthError ? ["your token may not read them"] : Promise.reject(error))),
+    preview: (locks) => ({ notes: [`Its locks: ${locks.map((each) => each.textContent ?? each).join(", ")}.`] }),
+    async save() {
       await fetchJson(`v1/session/destroy/${encodeURIComponent(id)}`, { method: "PUT" });
       $("details-dialog").close();
-      showToast(`${printable(name || id)} is destroyed.`);
+      return `${printable(name || id)} is destroyed.`;
     },
   });
 }

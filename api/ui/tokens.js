@@ -2,7 +2,8 @@
 
 import { guard } from "./access.js";
 import { fetchAll, fetchJson, now } from "./api.js";
-import { $, button, confirmAction, drawDetails, protect, showToast, submit } from "./controls.js";
+import { openChange } from "./change.js";
+import { $, button, drawDetails, protect, submit } from "./controls.js";
 import { Table } from "./table.js";
 import { dateOf, many, printable, setText, span } from "./text.js";
 
@@ -67,15 +68,18 @@ export class Tokens {
   }
 
   #confirmRevocation({ name }) {
-    confirmAction({
+    openChange({
       title: `Revoke ${printable(name)}?`,
-      text: "Every client that uses this token is refused immediately, including this page if you entered it here. This cannot be undone.",
+      help: "Every client that uses this token is refused immediately, including this page if you entered it here. This cannot be undone.",
       label: "Revoke",
       danger: true,
-      run: async () => {
+      load: async () => (await fetchAll("api/v1/tokens", "tokens")).find((each) => each.name === name) ?? { allow: [] },
+      versionOf: ({ created }) => created,
+      preview: ({ allow, created }) => ({ notes: [created ? `Its rules: ${allow.join(", ")}.` : "It no longer exists."], isEmpty: !created }),
+      async save() {
         await fetchJson(`api/v1/tokens/${encodeURIComponent(name)}`, { method: "DELETE" });
         $("details-dialog").close();
-        showToast(`${printable(name)} is revoked.`);
+        return `${printable(name)} is revoked.`;
       },
     });
   }

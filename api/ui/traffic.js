@@ -2,7 +2,6 @@
 
 import { fetchJson, pathOf, servicePathOf } from "./api.js";
 import { InputError, openChange } from "./change.js";
-import { fetchHolds } from "./holds.js";
 import { fetchAbsent, isWildcard, meshOf } from "./mesh.js";
 import { percent } from "./selection.js";
 import { count, many, printable } from "./text.js";
@@ -19,6 +18,7 @@ function editing(path, bodyOf, message, target = path) {
   return {
     label: "Save",
     load: () => fetchJson(`${path}?consistency=strong`),
+    versionOf: (base) => base.revision,
     save: (base, text) => fetchJson(`${target}?if_revision=${base.revision}`, { method: "PUT", body: bodyOf(text, base) }).then(() => message),
   };
 }
@@ -79,6 +79,10 @@ export function editCallers(service, scope) {
   const accessOf = (entries, name) => (entries.includes(name) || entries.includes(name.replace(/\/.*/, "/*")) ? "allowed" : "refused");
   const preview = async ({ allow_from: before }, text) => {
     const after = parse(text);
+    const hasNoSidecar = service.details?.bare.count && !Object.keys(service.details.meshed).length;
+    if (hasNoSidecar && after.some((entry) => accessOf(before, entry) === "refused")) {
+      throw new InputError("A new caller is refused, because no instance has a sidecar to enforce the list. Start one with discovery run --mesh, and open this dialog again.");
+    }
     const changed = [...before, ...after].filter((entry) => before.includes(entry) !== after.includes(entry));
     const covered = await Promise.all(changed.filter(isWildcard).map(fetchCallers));
     const absent = await fetchAbsent(after, scope);
@@ -110,16 +114,24 @@ function parseWeight(text) {
   return Number(text);
 }
 
+/** With `?weight=`, the server previews the share for clients that use weights. Address answers do so only under use_weight. */
 async function previewWeight(base, text) {
-  const end = (await fetchHolds()).is_supported ? "you end its hold on the page of hosts" : "the instance is registered again, as after a restart";
   const weights = [base.weight, parseWeight(text)];
-  const selections = await Promise.all(weights.map((weight) => selectionOf(base.namespace, base.service, { id: base.id, weight })));
-  const shares = selections.map(({ site, outcomes }) => (site ? 0 : outcomes[0]?.percent ?? 0));
+  const select = (query) => selectionOf(base.namespace, base.service, { id: base.id, ...query });
+  const shareOf = ({ site, outcomes }) => (site ? 0 : outcomes[0]?.percent ?? 0);
+  const [current, ...weighted] = await Promise.all([select({}), ...weights.map((weight) => select({ weight }))]);
+  const shares = weighted.map(shareOf);
+  const usesWeight = current.steps.some((step) => step.rule === "weight");
+  const plainShares = usesWeight ? shares : [shareOf(current), shareOf(current)];
   return {
     head: ["Instance", "Now", "Afterward"],
-    rows: [["Weight", ...weights.map(count)], ["Share of the traffic", ...shares.map(percent)]],
-    warnings: shares.some(Boolean) ? [] : ["It gets no traffic with either weight."],
-    notes: [`The weight lasts until ${end}.`],
+    rows: [
+      ["Weight", ...weights.map(count)],
+      ["Share of A and AAAA traffic", ...plainShares.map(percent)],
+      ["Share of clients that use weights", ...shares.map(percent)],
+    ],
+    warnings: [...shares, ...plainShares].some(Boolean) ? [] : ["It gets no traffic with either weight."],
+    notes: ["The weight lasts until you end its hold on the page of hosts."],
   };
 }
 

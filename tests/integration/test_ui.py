@@ -128,8 +128,8 @@ def test_drain_and_deregister_require_confirmation(page: Any, node: Node) -> Non
     lease = response.json()["lease"]["id"]  # the instance's own client cannot end an operator's drain
     node.request("PUT", f"namespaces/default/services/web/instances/web-0/status?lease={lease}", {"status": "ready"})
     assert node.query("web.default").addresses == []
-    page.get_by_role("button", name="Return to service…").click()
-    page.get_by_role("button", name="Return to service", exact=True).click()
+    page.get_by_role("button", name="End drain…").click()
+    page.get_by_role("button", name="End drain", exact=True).click()
     page.locator("#instance-state[data-state=good]").wait_for()
     assert node.query("web.default").addresses == ["127.0.0.1"]
     page.get_by_role("button", name="Deregister…").click()
@@ -143,10 +143,11 @@ def test_action_does_not_affect_a_replacement_instance(page: Any, node: Node) ->
     page.evaluate("location.hash = 'default/db'")
     row(page, "db-0").click()
     page.get_by_role("button", name="Deregister…").click()
+    page.locator("#change-effect", has_text="10.0.0.9").wait_for()
     page.context.set_offline(True)  # so that the page cannot learn of the replacement
     node.register("db", "db-0", "10.0.0.10", ttl=3600)
     page.get_by_role("button", name="Deregister", exact=True).click()
-    page.locator("#confirm-error", has_text="may or may not have been applied").wait_for()
+    page.locator("#change-error", has_text="nothing was changed").wait_for()
     page.context.set_offline(False)
     assert node.query("db.default").addresses == ["10.0.0.10"]
     page.expected_errors.append("ERR_INTERNET_DISCONNECTED")
@@ -159,33 +160,24 @@ def test_action_does_not_affect_a_replacement_without_a_lease(page: Any, node: N
     page.evaluate("location.hash = 'default/lasting'")
     row(page, id).click()
     page.get_by_role("button", name=f"{action}…").click()
+    page.locator("#change-effect", has_text="10.0.0.9").wait_for()
     node.register("lasting", id, "10.0.0.10", ttl=None)
     page.get_by_role("button", name=action, exact=True).click()
-    page.locator("#confirm-error", has_text="has changed in the meantime").wait_for()
+    page.locator("#change-conflict", has_text="has changed in the meantime").wait_for()
     assert node.query("lasting.default").addresses == ["10.0.0.10"]
-    page.get_by_role("button", name="Cancel").click()
-    page.locator("#instance-facts", has_text="10.0.0.10").wait_for()
-    page.get_by_role("button", name=f"{action}…").click()
+    page.locator("#change-effect", has_text="10.0.0.10").wait_for()
     page.get_by_role("button", name=action, exact=True).click()
     page.locator("#toast", has_text=f"{id} is d").wait_for()
     assert node.query("lasting.default").addresses == []
-    page.expected_errors.append("status of 412")
 
 
-@pytest.mark.long
-def test_drain_works_with_a_node_that_rejects_its_condition(page: Any, node: Node) -> None:
-    """A node of release 0.8.0 treats ``if_revision`` like any unknown parameter."""
-    rejection = node.request("PUT", "namespaces/default/services/old/instances/old-0/status?unknown=1", {}).body
-    body = rejection.replace(b"unknown", b"if_revision", 1)
-    page.route("**/status?if_revision=*", lambda route: route.fulfill(status=400, body=body))
-    node.register("old", "old-0", "10.0.0.9", ttl=None)
-    page.evaluate("location.hash = 'default/old?instance=default/old/old-0'")
-    page.get_by_role("button", name="Drain…").click()
-    page.locator("#confirm-text", has_text="This is the last ready instance").wait_for()
-    page.get_by_role("button", name="Drain", exact=True).click()
-    page.locator("#toast", has_text="old-0 is draining").wait_for()
-    assert node.query("old.default").addresses == []
-    page.expected_errors.append("status of 400")
+def test_instance_that_awaits_an_operator_is_returned_to_service(page: Any, node: Node) -> None:
+    node.register("staged", "staged-0", "10.0.0.9", status="not_ready", ttl=None)
+    page.evaluate("location.hash = 'default/staged?instance=default/staged/staged-0'")
+    page.get_by_role("button", name="Return to service…").click()
+    page.get_by_role("button", name="Return to service", exact=True).click()
+    page.locator("#toast", has_text="staged-0 is back in service").wait_for()
+    assert node.query("staged.default").addresses == ["10.0.0.9"]
 
 
 def ui_status(page: Any, cluster: dict[str, Any], stale_ms: int) -> list[str]:
@@ -213,7 +205,7 @@ def test_removed_node_is_no_failure(blank_page: Any, cluster: Cluster) -> None:
     page.locator("#summary", has_text="1 failed").wait_for(timeout=2 * WAIT_MS)
     assert leader.request("DELETE", f"cluster/members/{lost.id}").status == 204
     page.locator("#summary", has_text="failed").wait_for(state="detached")
-    assert page.locator("#table .dead, #events .failure").count() == 0
+    page.locator("#table .dead, #events .failure").first.wait_for(state="detached")  # the members are polled
     page.goto("about:blank")
 
 
@@ -417,6 +409,7 @@ def test_node_outage_is_reported_and_ui_reconnects(page: Any, node: Node) -> Non
     try:
         node.kill_node_process()
         page.locator("#notice", has_text="n1 is not responding").wait_for()
+        assert page.locator("#cluster .node").all_inner_texts() == ["n1 not responding"]
     finally:
         os.kill(node.supervisor, signal.SIGCONT)
     page.locator("#live[data-state=live]").wait_for()

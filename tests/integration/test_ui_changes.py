@@ -13,12 +13,15 @@ from harness.cluster.cli import run_cli
 from harness.cluster.installations import Host
 from harness.cluster.secured import SecuredCluster
 from harness.waiting import eventually, throughout
+from harness.web_ui import click, confirm, edit, effect, sign_in, visit
 
 pytestmark = pytest.mark.system
 
 Audit = Callable[[str], None]
 MARKUP = "<img src=x onerror=alert(1)>"
 LONG_ID = "checkout-api-7d9f8b6c5-x2k4p"
+PLAIN_SHARE = "Share of A and AAAA traffic"
+WEIGHTED_SHARE = "Share of clients that use weights"
 VISIBLE_DESCRIPTION = """(control) => {
     const note = document.getElementById(control.getAttribute("aria-describedby"));
     return note?.checkVisibility({ visibilityProperty: true }) ? note.innerText : "";
@@ -34,41 +37,6 @@ def reader(node: Host) -> str:
 def page(blank_page: Any) -> Any:
     blank_page.expected_errors += ["status of 401", "status of 403"]  # before signing in
     return blank_page
-
-
-def sign_in(page: Any, url: str, token: str, route: str) -> None:
-    page.goto("about:blank")
-    page.goto(f"{url}/ui")
-    page.locator("#token").click()
-    page.locator("#token-field").fill(token)
-    page.keyboard.press("Enter")
-    page.locator("#live[data-state=live]").wait_for()
-    visit(page, route)
-
-
-def visit(page: Any, route: str) -> None:
-    page.evaluate("(route) => location.hash = route", route)
-
-
-def click(page: Any, name: str) -> None:
-    page.get_by_role("button", name=name, exact=True).click()
-
-
-def effect(page: Any, *rows: list[str]) -> str:
-    """Wait until the table of the effect has these rows, and return the whole text of the effect."""
-    cells = "(rows) => rows.slice(1).map((row) => [...row.cells].map((cell) => cell.textContent))"
-    eventually(lambda: page.locator("#change-effect tr").evaluate_all(cells) == list(rows), 30, f"the rows {rows}")
-    return str(page.locator("#change-effect").inner_text())
-
-
-def edit(page: Any, name: str, text: str) -> None:
-    click(page, name)
-    page.locator("#change-text").fill(text)
-
-
-def confirm(page: Any, label: str = "Save") -> None:
-    page.locator("#change").get_by_role("button", name=label, exact=True).click()
-    page.locator("#change").wait_for(state="hidden")
 
 
 def assert_refused(page: Any, name: str, reason: str) -> None:
@@ -140,7 +108,7 @@ def operate(page: Any, node: Host, namespace: str, host: str, look: Audit = lamb
     page.locator("#table .instance", has_text="web-0").click()
     before = read(node, f"{namespace}/services/web/instances/web-0")
     edit(page, "Change weight…", "3")
-    effect(page, ["Weight", "1", "3"], ["Share of the traffic", "40%", "60%"])
+    effect(page, ["Weight", "1", "3"], [PLAIN_SHARE, "40%", "40%"], [WEIGHTED_SHARE, "40%", "60%"])
     look("weight")
     confirm(page)
     after = read(node, f"{namespace}/services/web/instances/web-0")
@@ -254,6 +222,7 @@ def test_concurrent_edit_is_refused_and_the_text_is_kept(page: Any, node: Host) 
         if field == "weight":
             page.locator("#table .instance", has_text="web-0").click()
         edit(page, name, text)
+        page.locator("#change-save:enabled").wait_for()
         node.request("PUT", f"namespaces/{target}", read(node, target) | {field: theirs, "dns_ttl": 2})
         page.keyboard.press("Escape")
         click(page, "Save")
@@ -263,7 +232,6 @@ def test_concurrent_edit_is_refused_and_the_text_is_kept(page: Any, node: Host) 
         confirm(page)
         assert read(node, target)[field] == mine
         assert read(node, target)["dns_ttl"] == 2
-    page.expected_errors.append("status of 412")
 
 
 @pytest.mark.long
@@ -283,7 +251,7 @@ def test_host_drain_agrees_with_the_command_line_and_refuses_an_outdated_plan(pa
 
     node.register("app", "late", address, **here)
     click(page, "Drain")
-    page.locator("#change-conflict", has_text="0 of 3 instances changed").wait_for()
+    page.locator("#change-conflict", has_text="Review the effect again").wait_for()
     effect(page, ["rack/app", "held, late, leaving, up", "4", "2"])
     assert statuses(node, "rack")["up"] == "ready"
     confirm(page, "Drain")
@@ -310,13 +278,14 @@ def test_holds_are_listed_and_ended_on_the_page_of_hosts(page: Any, node: Host) 
     run_cli("maintenance", "on", "parked", "gone")
     run_cli("deregister", "parked", "gone")
     run_cli("maintenance", "on", "--host", "h5")
+    page.expected_errors.append("status of 404")  # the absent instance
     sign_in(page, node.url, node.token, "/hosts")
     page.locator("#holds-title").click()
 
     for text in ("host h5: maintenance", "default/parked/gone (not registered): maintenance"):
         row = page.locator("#holds li", has_text=text)
         row.get_by_role("button").click()
-        click(page, "End")
+        confirm(page, "End maintenance")
         row.wait_for(state="hidden")
 
     assert node.request("GET", "holds").json()["hosts"] == []
@@ -349,7 +318,8 @@ def test_weight_of_a_running_client_outlasts_its_heartbeats(page: Any, secured: 
         sign_in(page, edge.url, edge.token, "default/leased?instance=default/leased/a")
 
         edit(page, "Change weight…", "4")
-        assert "until you end its hold" in effect(page, ["Weight", "1", "4"], ["Share of the traffic", "100%", "100%"])
+        shares = ([name, "100%", "100%"] for name in (PLAIN_SHARE, WEIGHTED_SHARE))
+        assert "until you end its hold" in effect(page, ["Weight", "1", "4"], *shares)
         confirm(page)
 
         throughout(lambda: read(secured.node, path)["weight"] == 4, 5)
@@ -425,13 +395,13 @@ def test_service_that_lost_its_last_instance_is_listed_until_dismissed(page: Any
 
     sign_in(page, node.url, node.token, "lost/crashed?scope=lost")
     click(page, "Dismiss…")
-    page.locator("#confirm-title", has_text="Dismiss 1 lost instance of crashed?").wait_for()
+    page.locator("#change-effect", has_text="has lost 1 instance").wait_for()
     node.register("crashed", "a", "10.4.0.2", "lost", ttl=3600)
     node.register("crashed", "b", "10.4.0.3", "lost", ttl=3600)
     node.request("DELETE", "namespaces/lost/services/crashed/instances/a?reason=container_died")
     node.request("DELETE", "namespaces/lost/services/crashed/instances/b?reason=container_died")
     click(page, "Dismiss")
-    page.locator("#confirm-error", has_text="has lost 2 instances").wait_for()
+    page.locator("#change-effect", has_text="has lost 2 instances").wait_for()
     click(page, "Dismiss")
     page.locator("#services .entry", has_text="crashed").wait_for(state="detached")
     assert b"crashed" not in node.request("GET", "outages").body

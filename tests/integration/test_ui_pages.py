@@ -143,6 +143,11 @@ def test_callers_and_what_keeps_them_out_are_displayed(page: Any, node: Node, au
     audit("callers")
     node.request("DELETE", "namespaces/default/services/vault/instances/v-0")
     shows("No instance has a mesh port")
+    page.locator("#service-callers").click()
+    page.locator("#change-text").fill("ops/db")
+    page.locator("#change-error", has_text="no instance has a sidecar").wait_for()
+    assert page.locator("#change-save").is_disabled()
+    page.locator("#change-cancel").click()
     node.request("PUT", "namespaces/default/services/vault", {"allow_from": []})
     page.locator("#policy").wait_for(state="hidden")
 
