@@ -53,6 +53,7 @@ from discovery.api.request.context import (
     JSON,
     REVISION,
     Call,
+    ReplacedStates,
     Resolver,
     ServedRegistry,
 )
@@ -115,6 +116,7 @@ class ApiSettings(msgspec.Struct, frozen=True):
         dns_addresses: the addresses on which this host serves DNS, ``IP:PORT``.
         is_unit: whether this daemon runs as ``discovery.service``.
         balancers: the current and the earlier external URLs.
+        replaced_states: where a node saves what a restore replaces.
     """
 
     zone: str = "cluster.local"
@@ -135,6 +137,7 @@ class ApiSettings(msgspec.Struct, frozen=True):
     definition_errors: Callable[[], int] = lambda: 0
     is_unit: bool = False
     balancers: tuple[str, ...] = ()
+    replaced_states: ReplacedStates | None = None
 
 
 def _common_headers(node_id: str) -> dict[str, str]:
@@ -167,6 +170,7 @@ class App:
         self.bodies: Final = Uploads()
         self.backups = 0  # downloads in progress
         self.restoring = False
+        self.replaced_states: Final = settings.replaced_states
         self.long_polls: Final = blocking.LongPolls()
         self.view: Final = HostView.of(registry)
         self.view.listeners.append(self.long_polls.follow_view)

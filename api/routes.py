@@ -535,7 +535,7 @@ _API_ROUTES: Final = (
         PUT=Endpoint(
             snapshot.put,
             "write",
-            frozenset({"force"}),
+            frozenset({"force", "from_cluster", "undo"}),
             streams_body=True,
             responses={200: responses.Restored},
             permission="operate",

@@ -396,6 +396,8 @@ class Switch(msgspec.Struct, frozen=True, array_like=True, tag="switch"):
         revision: revision of the state in the backup.
         serial: zone serial, at least that of the backup (``store/snapshot/backup.py``).
         force: replace a state that is not empty.
+        source: the history in the backup's header.
+        is_undo: the backup is the state that a restore has replaced. What that restore brought is not kept.
     """
 
     id: int
@@ -404,6 +406,8 @@ class Switch(msgspec.Struct, frozen=True, array_like=True, tag="switch"):
     revision: int
     serial: int
     force: bool = False
+    source: str = ""
+    is_undo: bool = False
 
 
 class Unstage(msgspec.Struct, frozen=True, array_like=True, tag="unstage"):
@@ -564,7 +568,7 @@ _NESTED_INSTANCE_FIELDS: Final = (
 SINCE_FIELD: Final[dict[type, tuple[tuple[str, int], ...]]] = {
     Delete: (("limit", feature_levels.BOUNDED),),
     Stage: (("force", feature_levels.RECOVERY),),
-    Switch: (("force", feature_levels.RECOVERY),),
+    Switch: (("force", feature_levels.RECOVERY), ("source", feature_levels.UNDO), ("is_undo", feature_levels.UNDO)),
     Register: (
         ("instance.networks", feature_levels.NETWORKS),
         ("instance.checks", feature_levels.CHECKS),

@@ -11,7 +11,7 @@ from discovery.api.consul.protocol import snapshot_archive
 from discovery.api.consul.protocol.request import ConsulRequest
 from discovery.api.handlers import snapshot as native
 from discovery.api.http.body import stream_body
-from discovery.errors import CorruptData
+from discovery.errors import Conflict, CorruptData
 from discovery.store import Snapshot
 from discovery.store.snapshot import backup
 
@@ -35,9 +35,12 @@ async def save(request: ConsulRequest) -> web.StreamResponse:
 
 
 async def restore(request: ConsulRequest) -> web.StreamResponse:
-    """Handle ``PUT /v1/snapshot``. As in Consul, it replaces whatever the cluster holds."""
-    result, *_ = await native.restore(request.call, _state(stream_body(request.call.request)), force=True)
-    await request.call.registry.visible(result)
+    """Handle ``PUT /v1/snapshot``. As in Consul, it replaces whatever the cluster holds, but only with its own."""
+    try:
+        restored = await native.restore(request.call, _state(stream_body(request.call.request)), force=True)
+    except native.OtherCluster as error:
+        raise Conflict(f"{error.detail} to `tar -xzOf FILE state.bin | discovery snapshot restore -`") from error
+    await request.call.registry.visible(restored.result)
     return request.respond_empty()
 
 

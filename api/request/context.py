@@ -10,7 +10,7 @@ import hashlib
 import re
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager
-from typing import Any, Final, Protocol
+from typing import Any, BinaryIO, Final, Protocol
 
 import msgspec
 from aiohttp import hdrs, web
@@ -59,7 +59,7 @@ from discovery.registry.topics import Topic
 from discovery.registry.waiters import ChangeNotifier
 from discovery.reserved_keys import consul_names, core_keys
 from discovery.reserved_keys.agents import AgentInfo, Caller, is_loopback, read_settings
-from discovery.store import Store
+from discovery.store import Snapshot, Store
 from discovery.traffic import reach
 from discovery.traffic.reach import Viewpoint
 
@@ -181,11 +181,31 @@ class LongPolls(Protocol):
         """Count a request within the block. Raises Overloaded at a limit."""
 
 
+class ReplacedStates(Protocol):
+    """A node's files with the states that restores have replaced, by their histories."""
+
+    async def save_replaced(self, snapshot: Snapshot) -> None:
+        """Save a state that is about to be replaced. Raises OSError."""
+
+    async def flush(self) -> None:
+        """After a restore, bring that file up to the last write."""
+
+    async def discard_replaced(self, history: str) -> None:
+        """Delete the file if the history is still the current one."""
+
+    async def open_replaced(self, history: str) -> BinaryIO:
+        """Open a file. Raises OSError."""
+
+
 class Application(Protocol):
     """The part of :class:`discovery.api.app.App` that handlers use."""
 
     backups: int
     restoring: bool
+
+    @property
+    def replaced_states(self) -> ReplacedStates | None:
+        """The copies for undoing a restore, or ``None`` if this server stores no state."""
 
     def refuse_during_rotation(self) -> None:
         """Raise Conflict if a new node would get only half of the cluster's credentials."""

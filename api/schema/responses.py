@@ -335,10 +335,11 @@ class Quotas(TypedDict):
 
 
 class Restored(TypedDict):
-    """The revision after a restore, the ID of the new sequence of revisions, and the tokens that it added."""
+    """The revision and history after a restore, the value of ``?undo=`` that reverses it, and the tokens it added."""
 
     revision: int
     history: str
+    undo: str
     tokens_to_review: list[str]
 
 

@@ -1,25 +1,32 @@
-"""Scheduled backups: write this node's state to a directory at an interval and delete the oldest files.
+"""Write a node's backups: one soon after its start, one at each interval, and the state that a restore replaces.
 
-The schedule follows from the file names, so it survives restarts. A node considers only its own files of the current
-history (the id of the revision sequence that a bootstrap or restore starts). Nodes can therefore share a directory,
-and a new, empty cluster never deletes the backups of its predecessor.
+The schedule follows from the file names (:mod:`.backup_files`), so it survives restarts. All encoding and all disk
+access happen in a thread.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
+import errno
 import logging
+import shutil
 import time
 from collections.abc import Callable, Iterable, Iterator
-from datetime import UTC, datetime
 from pathlib import Path
-from typing import Final
+from typing import BinaryIO, Final
 
 import discovery
-from discovery.config.schema import Backup
+from discovery import limits
+from discovery.command import Switch
+from discovery.conditions import Condition
+from discovery.config.schema import Config
 from discovery.errors import RegistryError
 from discovery.feed.frames import Sample
+from discovery.model import ChangeSet
+from discovery.node import backup_files
+from discovery.node.backup_files import File
 from discovery.registry.service import Registry
 from discovery.store.snapshot import backup
 from discovery.store.snapshot.writer import Snapshot
@@ -29,113 +36,223 @@ logger: Final = logging.getLogger(__name__)
 
 POLL_S: Final = 1.0
 RETRY_S: Final = 30.0
+START_DELAY_S: Final = 10.0
+"""A node that already has a backup waits this long after its start, when it is busiest or may be about to crash."""
+_MIB: Final = 1024 * 1024
+_RAFT_COPIES: Final = 3  # of the state, which Raft may yet write: its log, a snapshot, and one from the leader
+_REMEDY: Final = "free space on that disk, or set backup.dir to a directory that the daemon can write"
+_LIMIT_REMEDY: Final = "raise backup.max_mib, or delete the files named *.replaced.snapshot there"
 
 
-def _name_format(node: str, history: str) -> str:
-    return f"discovery-%Y%m%dT%H%M%SZ-{node}-{history}.snapshot"
+class OverLimit(OSError):
+    """A backup does not fit within ``backup.max_mib``, even without the older ones that may be deleted."""
 
 
-def file_name(node: str, history: str, time_s: float) -> str:
-    """Return the name of a backup taken at a Unix time."""
-    return datetime.fromtimestamp(int(time_s), UTC).strftime(_name_format(node, history))
+class Backups:
+    """The backups of one node. ``clock`` returns Unix time in seconds."""
 
-
-def own_backups(names: Iterable[str], node: str, history: str, now_s: float) -> list[tuple[float, str]]:
-    """Return the Unix time and name of a node's backups of one history, oldest first.
-
-    Files dated in the future are skipped, so that a clock error neither postpones nor displaces new backups.
-    """
-    backups = []
-    for name in names:
-        with contextlib.suppress(ValueError):
-            time_s = datetime.strptime(name, _name_format(node, history)).replace(tzinfo=UTC).timestamp()
-            if time_s <= now_s:
-                backups.append((time_s, name))
-    return sorted(backups)
-
-
-class BackupScheduler:
-    """The scheduled backups of one node. ``clock`` returns Unix time in seconds."""
-
-    def __init__(
-        self,
-        registry: Registry,
-        config: Backup,
-        zone: str,
-        clock: Callable[[], float] = time.time,
-        datacenter: str = "",
-    ) -> None:
+    def __init__(self, registry: Registry, config: Config, clock: Callable[[], float] = time.time) -> None:
         self._registry = registry
         self._config = config
-        self._directory = Path(config.dir)
-        self._zone, self._datacenter = zone, datacenter
+        self._directory = Path(config.backup.dir or Path(config.data_dir, backup_files.DIRECTORY))
         self._clock = clock
-        self._started_s = clock()
+        self._lock = asyncio.Lock()  # for the directory
         self._history = ""
-        self._newest_s: float | None = None
-        self._failing = False
+        self._scheduled: list[File] = []  # of that history
+        self._started_s = clock()
+        self._has_written = False
+        self._failure: Condition | None = None
+        self._state = copy.copy(registry.store)  # it shares the tables, and keeps them when a restore replaces them
+        self._replaced: list[Snapshot] = []  # not yet saved
+
+    # The schedule
 
     async def run(self) -> None:
         """Take backups until canceled."""
+        self._state = copy.copy(self._registry.store)
+        self._registry.waiting.catalog_listeners.append(self)
+        failed_at = -RETRY_S
         while True:
-            await self.step()
-            await asyncio.sleep(min(RETRY_S, self._config.interval) if self._failing else POLL_S)
+            await self.flush()
+            if time.monotonic() - failed_at >= min(RETRY_S, self._config.backup.interval) and not await self.step():
+                failed_at = time.monotonic()
+            await asyncio.sleep(POLL_S)
 
-    async def step(self) -> None:
-        """Take a backup if one is due. A failure is logged and shown in the metrics."""
+    async def step(self) -> bool:
+        """Take a backup if one is due. Return false after a failure, which is logged and raises a condition."""
         history = self._registry.store.history
-        if not history:
-            return
         try:
             if history != self._history:
-                backups = await asyncio.to_thread(self._list, history)
-                self._history, self._newest_s = history, backups[-1][0] if backups else None
-                self._started_s, self._failing = self._clock(), False
-            if self._newest_s is None or not 0 <= self._clock() - self._newest_s < self._config.interval:
+                await self._list(history)
+                self._started_s = self._clock()
+            if history and self._is_due():
                 await self._back_up()
-                self._failing = False
+                self._failure = None
         except RegistryError as error:  # no quorum, which has alerts of its own; the backup becomes overdue
             logger.debug("scheduled backup postponed: %s", error.detail)
         except OSError as error:
-            self._failing = True
-            logger.error("scheduled backup to %s failed: %s", self._directory, error)
+            reason = error.strerror or str(error)
+            remedy = _LIMIT_REMEDY if isinstance(error, OverLimit) else _REMEDY
+            self._failure = Condition("backup", f"cannot write backups to {self._directory}: {reason}", remedy)
+            logger.error("scheduled backup to %s failed: %s", self._directory, reason)
+            return False
+        return True
 
-    def samples(self) -> Iterator[Sample]:
-        """Yield the backup metrics."""
-        now_s, due_s = self._clock(), self._started_s
-        if self._newest_s is not None:
-            due_s = max(due_s, self._newest_s + self._config.interval)
-            yield Sample("backup_age_seconds", (), max(0.0, now_s - self._newest_s))
-        yield Sample("backup_overdue_seconds", (), max(0.0, now_s - due_s))
-        yield Sample("backup_failing", (), int(self._failing))
+    def _is_due(self) -> bool:
+        now_s = self._clock()
+        is_after_start = not self._has_written and now_s - self._started_s >= START_DELAY_S
+        return is_after_start or not 0 < self._due_s() - now_s <= self._config.backup.interval
+
+    def _due_s(self) -> float:
+        """Return the time of the next regular backup, or 0 if there has been none."""
+        interval_s = self._config.backup.interval
+        regular = backup_files.regular(self._scheduled, interval_s)
+        return regular[-1].time_s + interval_s if regular else 0.0
+
+    async def _list(self, history: str) -> None:
+        files = await asyncio.to_thread(self._files)
+        self._history, self._scheduled = history, backup_files.scheduled(files, history, self._clock())
 
     async def _back_up(self) -> None:
         await self._registry.barrier()  # a partitioned node must not save old data under a new date
-        snapshot, time_s = self._registry.store.snapshot(), int(self._clock())
-        await asyncio.to_thread(self._write, snapshot, time_s)
-        self._newest_s = time_s
-        await asyncio.to_thread(self._prune, snapshot.head.history)
+        async with self._lock:
+            snapshot = self._registry.store.snapshot()
+            history = snapshot.head.history
+            file = await asyncio.to_thread(self._write, snapshot, is_replaced=False)
+            await asyncio.to_thread(self._prune, history, file.size)
+            await self._list(history)
+        self._has_written = True
 
-    def _list(self, history: str) -> list[tuple[float, str]]:
-        names = [file.name for file in self._directory.iterdir()] if self._directory.exists() else []
-        return own_backups(names, self._registry.node_id, history, self._clock())
+    def samples(self) -> Iterator[Sample]:
+        """Yield the backup metrics."""
+        now_s = self._clock()
+        if self._scheduled:
+            yield Sample("backup_age_seconds", (), max(0.0, now_s - self._scheduled[-1].time_s))
+        overdue_s = now_s - max(self._started_s, self._due_s()) if self._history else 0.0
+        yield Sample("backup_overdue_seconds", (), max(0.0, overdue_s))
+        yield Sample("backup_failing", (), int(self._failure is not None))
 
-    def _write(self, snapshot: Snapshot, time_s: int) -> None:
-        node = self._registry.node_id
+    def conditions(self) -> Iterator[Condition]:
+        """Yield a condition if the last scheduled backup failed."""
+        if self._failure is not None:
+            yield self._failure
+
+    # The states that restores replace
+
+    async def save_replaced(self, snapshot: Snapshot) -> None:
+        """Save a state that a restore replaces, in place of an earlier copy of its history. Raises OSError."""
+        async with self._lock:
+            file = await asyncio.to_thread(self._write, snapshot, is_replaced=True)
+            await asyncio.to_thread(self._discard, file.history, but=file)
+
+    async def discard_replaced(self, history: str) -> None:
+        """Delete the copy of a state that was not replaced after all."""
+        async with self._lock:
+            if history == self._registry.store.history:
+                await asyncio.to_thread(self._discard, history)
+
+    async def open_replaced(self, history: str) -> BinaryIO:
+        """Open the saved state of a history. Raises OSError."""
+
+        def open_newest() -> BinaryIO:
+            if not (copies := self._copies(history)):
+                raise FileNotFoundError(errno.ENOENT, f"{self._directory} has no such file")
+            return self._path(max(copies)).open("rb")
+
+        await self.flush()
+        async with self._lock:
+            return await asyncio.to_thread(open_newest)
+
+    def replaced(self) -> None:
+        """Note the exact state that a restore has just replaced. Every node saves it, so that any can undo that."""
+        store = self._registry.store
+        if isinstance(store.last_command, Switch) and self._state.history:
+            self._replaced.append(self._state.snapshot())
+        self._state = copy.copy(store)
+
+    def applied(self, change_set: ChangeSet) -> None:
+        """Do nothing: only a new state matters."""
+
+    async def flush(self) -> None:
+        """Save the replaced states that were noted. The node that ran the restore has a slightly earlier copy."""
+        while self._replaced:
+            try:
+                await self.save_replaced(self._replaced.pop(0))
+            except OSError as error:
+                logger.error("cannot save the state that a restore replaced to %s: %s", self._directory, error)
+
+    # The directory. These methods block.
+
+    def _path(self, file: File) -> Path:
+        return self._directory / file.name(self._config.id)
+
+    def _files(self) -> list[File]:
+        files = []
+        for path in self._directory.iterdir() if self._directory.exists() else ():
+            if file := backup_files.parse(path.name, self._config.id):
+                with contextlib.suppress(FileNotFoundError):  # an operator has just moved it
+                    files.append(file._replace(size=path.stat().st_size))
+        return files
+
+    def _copies(self, history: str) -> list[File]:
+        return [file for file in self._files() if file.is_replaced and file.history == history]
+
+    def _discard(self, history: str, but: File | None = None) -> None:
+        with contextlib.suppress(OSError):  # the newest copy counts
+            for file in self._copies(history):
+                if file != but:
+                    self._path(file).unlink()
+
+    def _write(self, snapshot: Snapshot, *, is_replaced: bool) -> File:
+        config, time_s = self._config, int(self._clock())
         head = backup.header(
             snapshot,
             version=discovery.__version__,
-            node=node,
-            zone=self._zone,
+            node=config.id,
+            zone=config.zone,
             time_ms=time_s * 1000,
-            datacenter=self._datacenter,
+            datacenter=config.datacenter,
         )
-        file = self._directory / file_name(node, head.history, time_s)
+        file = File(time_s, head.history, is_replaced)
+        path = self._path(file)
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        temporary = self._directory / f".discovery-{node}-{head.history}.part"
-        atomic_file.write(file, backup.write(snapshot, head), temporary=temporary)
-        logger.info("saved a scheduled backup of revision %d to %s", head.revision, file)
+        chunks = self._leaving_reserve(backup.write(snapshot, head))
+        if not is_replaced:  # the size limit must not stand in the way of a restore
+            chunks = self._within_limit(chunks)
+        atomic_file.write(path, chunks, temporary=self._directory / f".discovery-{config.id}.part")
+        logger.info("saved a backup of revision %d to %s", head.revision, path)
+        return file._replace(size=path.stat().st_size)
 
-    def _prune(self, history: str) -> None:
-        for _, name in self._list(history)[: -self._config.keep]:
-            (self._directory / name).unlink(missing_ok=True)
+    def _leaving_reserve(self, chunks: Iterable[bytes]) -> Iterator[bytes]:
+        size = 0
+        for chunk in chunks:
+            size += len(chunk)
+            if self._spare_bytes(size) < len(chunk):
+                reserve_mib = _reserve_bytes(size) // _MIB
+                raise OSError(errno.ENOSPC, f"the disk would have less than the {reserve_mib} MiB that must stay free")
+            yield chunk
+
+    def _within_limit(self, chunks: Iterable[bytes]) -> Iterator[bytes]:
+        max_mib = self._config.backup.max_mib
+        size = sum(file.size for file in backup_files.undoable(self._files(), self._clock()))
+        for chunk in chunks:
+            size += len(chunk)
+            if size > max_mib * _MIB:
+                raise OverLimit(f"they would take more than {max_mib} MiB")
+            yield chunk
+
+    def _spare_bytes(self, size: int) -> int:
+        return shutil.disk_usage(self._directory).free - _reserve_bytes(size)
+
+    def _prune(self, history: str, size: int) -> None:
+        """Delete old files. On a small disk, make room for the next backup, which may be twice as large."""
+        files, settings = self._files(), self._config.backup
+        disk_bytes = sum(file.size for file in files) + self._spare_bytes(2 * size) - 2 * size
+        bytes_max = min(settings.max_mib * _MIB, disk_bytes)
+        for file in backup_files.surplus(files, history, settings, bytes_max, self._clock()):
+            self._path(file).unlink(missing_ok=True)
+
+
+def _reserve_bytes(size: int) -> int:
+    """Return the space that must stay free for Raft and the daemon's log, given the size of a backup."""
+    return limits.BACKUP_RESERVE_BYTES + _RAFT_COPIES * size

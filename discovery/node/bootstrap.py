@@ -111,8 +111,9 @@ def _commands(file: Path, splitter: backup.Splitter) -> Iterator[Stage | Switch]
     restore_id, position = secrets.randbits(62) + 1, 0
     for position, part in enumerate(_parts(file, splitter)):
         yield Stage(restore_id, position, part, max(splitter.header.level, feature_levels.RECOVERY))
-    serial = backup.restored_serial(splitter.header.serial, time.time_ns() // 1_000_000)
-    yield Switch(restore_id, position + 1, secrets.token_hex(8), splitter.header.revision, serial)
+    head = splitter.header
+    serial = backup.restored_serial(head.serial, time.time_ns() // 1_000_000)
+    yield Switch(restore_id, position + 1, secrets.token_hex(8), head.revision, serial, source=head.history)
 
 
 def _parts(file: Path, splitter: backup.Splitter) -> Iterator[bytes]:
@@ -332,6 +333,8 @@ class Bootstrap:
                 return
             if splitter.header != self._header:
                 raise CorruptData(f"{file} changed after it was verified")
+            if isinstance(command, Switch) and registry.level < feature_levels.UNDO:
+                command = msgspec.structs.replace(command, source="")
             await registry.write(command, actor=registry.node_id)
         logger.info("restored backup %s (%s)", file, describe(splitter.header))
         restored_tokens.report({}, registry.store)

@@ -24,7 +24,7 @@ from discovery.api.http import tls
 from discovery.api.http.request_guard import zone_patterns
 from discovery.api.http.server import Server
 from discovery.api.join.authority import Authority
-from discovery.api.request.context import ServedRegistry
+from discovery.api.request.context import ReplacedStates, ServedRegistry
 from discovery.checks.allowlist import Allowlist
 from discovery.config.addresses import WILDCARDS, advertised_host, external_host, is_wildcard, split_address
 from discovery.config.schema import Config
@@ -213,6 +213,7 @@ class Frontend:
         link: Link | None = None,
         authority: Authority | None = None,
         xds: XdsServer | None = None,
+        replaced_states: ReplacedStates | None = None,
     ) -> None:
         """Serve HTTP and xDS on the sockets from the supervisor. The arguments go to :mod:`discovery.api.app`."""
         config = self._settings.config
@@ -235,6 +236,7 @@ class Frontend:
             dns_addresses=_dns_addresses(self._settings),
             is_unit=host.runs_in_unit("discovery.service"),
             balancers=tuple(url for url in balancers if url != self._settings.http_url),
+            replaced_states=replaced_states,
         )
         resources.report_low_limit()
         self._server = app.make_app(self._registry, resolver=self._resolver, settings=api_settings, streams=xds)

@@ -8,6 +8,7 @@ from discovery.store.apply import restore
 from discovery.store.snapshot import reader
 from discovery.store.snapshot.backup import restored_serial
 from discovery.store.store import Store
+from discovery.store.tables import lineage
 from discovery.store.tables.changelog import ChangeLog, EventLog
 from discovery.store.tables.mark_log import MarkLog
 
@@ -30,5 +31,6 @@ def with_new_history(store: Store, history: str, now_ms: int) -> Store:
         leases[lease_id] = replace(lease, remaining_ms=None)
     restore.mark_leases(tables)
     if tables.audit.last_id:  # otherwise the feature level may be too low
-        tables.audit.add(now_ms, "recover", "cluster", "recovered", history, f"from revision {store.revision}")
+        origin = f"from revision {store.revision}{lineage.describe(store.history)}"
+        tables.audit.add(now_ms, "recover", "cluster", "recovered", history, origin)
     return Store(tables)

@@ -9,6 +9,7 @@ import contextlib
 import http.client
 import io
 import os
+import shlex
 import shutil
 import sys
 import tempfile
@@ -19,11 +20,15 @@ from typing import IO, BinaryIO, Final, cast
 
 import click
 import msgspec
+from click.core import ParameterSource
 
+from discovery import limits
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Group
 from discovery.cli.common.progress import Progress
-from discovery.client.http import API, FAILOVER_STATUSES, Client, with_query
+from discovery.cli.setup.layout import set_aside
+from discovery.client import profile
+from discovery.client.http import API, FAILOVER_STATUSES, TIMEOUT_S, Client, Response, Unreachable, with_query
 from discovery.errors import CorruptData
 from discovery.store.snapshot import backup
 from discovery.store.snapshot.backup import Header
@@ -32,6 +37,8 @@ from discovery.system.user_files import BLOCK_BYTES, STDIN
 
 PATH: Final = API + "snapshot"
 STALE_HINT: Final = "without a quorum, pass --stale to save this node's copy, which may lack the latest writes"
+UNKNOWN_HINT: Final = "`discovery snapshot undo HISTORY` returns to the history that a restore has replaced"
+RESTORE_TIMEOUT_S: Final = limits.HTTP_RESTORE_S_MAX + TIMEOUT_S
 
 file_argument = click.argument("file", type=options.UserPath(dir_okay=False, allow_dash=True, path_type=str))
 
@@ -64,8 +71,9 @@ class LocalFileError(Exception):
 def save(file: str, stale: bool, as_json: bool, client: Client) -> None:
     """Save the cluster's state to FILE.
 
-    FILE is replaced atomically, and only after the download has been verified and synced to disk. If FILE is -, the
-    verified backup is written to stdout and its description to stderr.
+    FILE is replaced only after the download has been verified and synced to disk. If it is a backup of another history,
+    it is kept as FILE.old.N; any other file is refused. If FILE is -, the verified backup is written to stdout and its
+    description to stderr.
     """
     to_stdout = file == STDIN
     if to_stdout and sys.stdout.isatty():
@@ -79,6 +87,7 @@ def save(file: str, stale: bool, as_json: bool, client: Client) -> None:
         return b""
 
     try:
+        earlier_history = None if to_stdout else _saved_history(target)
         with _temporary_file(target) as part:
             with Progress("saving") as progress:
                 response = client.send("GET", with_query(PATH, query), read_body=read_body)
@@ -92,11 +101,34 @@ def save(file: str, stale: bool, as_json: bool, client: Client) -> None:
                 sys.stdout.buffer.flush()
             else:
                 with _local_errors(target):
+                    if earlier_history not in (None, headers[0].history):
+                        output.note(f"note: {file} had another history, and is now {set_aside(target)}")
                     publish(Path(part.name), target)
     except (LocalFileError, CorruptData) as error:
         output.fail(str(error))
     with contextlib.redirect_stdout(sys.stderr) if to_stdout else contextlib.nullcontext():
         _print_header(file, size, headers[0], as_json)
+
+
+def _saved_history(file: Path) -> str | None:
+    """Return the history of the backup in a file, empty if that is unreadable, or ``None`` if there is no content.
+
+    Raises LocalFileError for a file that is no backup.
+    """
+    with _local_errors(file):
+        if not file.exists():
+            return None
+        if file.is_file():
+            with file.open("rb") as source:
+                start = source.read(BLOCK_BYTES)
+            if not start:
+                return None
+            if start.startswith(backup.MAGIC):
+                reader = backup.Reader()
+                with contextlib.suppress(CorruptData):
+                    reader.push(start)
+                return "" if reader.header is None else reader.header.history
+    raise LocalFileError(f"{file} exists and is not a backup; choose another name")
 
 
 @contextlib.contextmanager
@@ -148,25 +180,100 @@ def _local_errors(file: Path | str) -> Iterator[None]:
 @snapshot.command("restore")
 @file_argument
 @click.option("--force", is_flag=True, help="Replace all data in a cluster that is not empty")
+@click.option(
+    "--from-cluster",
+    metavar="HISTORY",
+    help="Accept another cluster's backup, if it has this history; `discovery snapshot inspect` shows it",
+)
 @options.client
-def restore(file: str, force: bool, as_json: bool, client: Client) -> None:
+def restore(file: str, force: bool, from_cluster: str | None, as_json: bool, client: Client) -> None:
     """Restore FILE into a running cluster.
 
-    The cluster must be empty unless --force is given. If FILE is -, the backup is read from stdin.
+    The cluster must be empty unless --force is given. The nodes first save the state that FILE replaces, and the
+    command prints how to return to it. Without --timeout, it waits for up to an hour. If FILE is -, the backup is read
+    from stdin.
     """
-    path = with_query(PATH, {"force": "true" if force else None})
-    with _open_verified(file) as (source, size, header), Progress("restoring", size) as progress:
-        headers = {"Content-Length": str(size), "Idempotency-Key": uuid.uuid4().hex}
-        response = client.send("PUT", path, cast(BinaryIO, _Upload(source, progress)), headers)
-    body = output.require_success(response).json()
+    path = with_query(PATH, {"force": "true" if force else None, "from_cluster": from_cluster})
+    with _open_verified(file) as (source, size, _), Progress("restoring", size) as progress:
+        response = _send_once(client, path, cast(BinaryIO, _Upload(source, progress)), size)
+    _print_restored(response, as_json)
+
+
+@snapshot.command("undo")
+@click.argument("history")
+@options.client
+def undo(history: str, as_json: bool, client: Client) -> None:
+    """Return to the state that a restore has replaced.
+
+    The restore prints this command, and `discovery audit --kind cluster` also names the HISTORY that it has replaced.
+    Tokens that came with the backup stop working. Later changes of tokens are kept, and other later writes are lost.
+    Like a restore, the command prints how to undo it.
+    """
+    with Progress("restoring"):
+        response = _send_once(client, with_query(PATH, {"undo": history}), b"", 0)
+    _print_restored(response, as_json)
+
+
+def _send_once(client: Client, path: str, body: BinaryIO | bytes, size: int) -> Response:
+    """Send a restore to one server after the other, but only until one may have applied it. Raises Unreachable."""
+    has_timeout = click.get_current_context().get_parameter_source("timeout_s") is not ParameterSource.DEFAULT
+    timeout_s = client.timeout_s if has_timeout else RESTORE_TIMEOUT_S
+    headers = {"Content-Length": str(size), "Idempotency-Key": uuid.uuid4().hex}
+    refusal: Response | None = None
+    reasons = []
+    for url in client.server_list.attempts():
+        with Client(client.server_list, client.token, timeout_s, only=url) as server:
+            try:
+                refusal = server.send("PUT", path, body, headers)
+            except Unreachable as error:
+                if error.may_be_applied:
+                    output.fail(str(error), hint=UNKNOWN_HINT)
+                reasons.append(error.reason.partition("\n")[2])
+                continue
+        if refusal.may_be_applied or refusal.status not in FAILOVER_STATUSES:
+            break
+    if refusal is None:
+        raise Unreachable("\n".join(["no server answered", *reasons]), "nothing was restored")
+    return refusal
+
+
+def _print_restored(response: Response, as_json: bool) -> None:
+    body = output.require_success(response, UNKNOWN_HINT if response.may_be_applied else "").json()
+    command = _undo_command(body["undo"]) if body.get("undo") else None
     if as_json:
-        output.print_json(body)
+        output.print_json(body | {"undo_command": command})
         return
     click.echo(
-        f"restored revision {header.revision} of history {header.history}; "
+        f"restored revision {body['from']['revision']} of history {body['from']['history']}; "
         f"the cluster is now at revision {body['revision']} of history {body['history']}"
     )
     output.warn_of_restored_tokens(body.get("tokens_to_review", ()))
+    if command is None:
+        output.warn("this server runs an earlier release, and has not saved the state that was replaced")
+    else:
+        click.echo(f"To return to the state that this has replaced, run:\n  {command}")
+
+
+def _undo_command(history: str) -> str:
+    """Return the command that undoes a restore. It has this one's connection, unless the usual profile gave that."""
+    settings = options.connection_settings()
+    words = ["discovery", "snapshot", "undo", history]
+    if not _is_usual(settings):
+        for url in settings.servers:
+            words += ["--server", url]
+        files = {"--ca-file": settings.ca_file, "--token-file": settings.token_file, "--jwt-file": settings.jwt_file}
+        for flag, file in files.items():
+            words += [flag, os.path.abspath(file)] if file else []
+    return shlex.join(words)
+
+
+def _is_usual(settings: profile.ConnectionSettings) -> bool:
+    """Return whether a command would get these settings without any flag or variable of ours."""
+    environ = {name: value for name, value in os.environ.items() if not name.startswith("DISCOVERY_")}
+    try:
+        return settings == profile.resolve(environ=environ)
+    except ValueError:  # an invalid profile, which this command did not use
+        return False
 
 
 class _Upload(io.BufferedIOBase):
@@ -201,7 +308,7 @@ def inspect(file: str, as_json: bool) -> None:
 def _open_verified(file: str) -> Iterator[tuple[IO[bytes], int, Header]]:
     """Yield a backup as a seekable file, with its size and header. Exit with 1 if it is unreadable or corrupt.
 
-    A pipe is copied to a temporary file, because the backup is verified before it is sent and may be sent twice.
+    A pipe is copied to a temporary file, because the backup is verified before it is sent.
     """
     if file == STDIN and sys.stdin.isatty():
         raise click.UsageError("stdin is a terminal: redirect a backup into the command, or give a file name")

@@ -305,6 +305,7 @@ def init(as_json: bool, **flags: Any) -> None:
         overlay = join_tokens.overlay_flags(client, has_network, environment) if namespaces else []
         node = join_tokens.create(client, "node", join_tokens.DEFAULT_TTL_S, label, namespaces)
         edge = join_tokens.create(client, "edge", join_tokens.DEFAULT_TTL_S, label, namespaces)
+    output.prepare_for_secret()
 
     if as_json:
         invitations = {
@@ -317,6 +318,7 @@ def init(as_json: bool, **flags: Any) -> None:
     click.echo(
         f"\nThe web UI is at {daemon.config.http.advertise}/ui\n"
         f"Let the browser trust {daemon.layout.client_ca}, and sign in with the token in {daemon.token_file}.\n\n"
+        f"{_backup_advice(daemon.layout)}\n\n"
         "To add a node (use three or five in all), run this on its host:\n"
         f"  {join_tokens.command(node, systemd, overlay)}\n\nTo add a worker host as an edge, run this on it:\n"
         f"  {join_tokens.command(edge, systemd, overlay)}\n\n"
@@ -325,6 +327,16 @@ def init(as_json: bool, **flags: Any) -> None:
     if environment:
         click.echo(f"Both put the host in the environment {environment}. For another one, change --environment.")
     click.echo(end, nl=False)
+
+
+def _backup_advice(layout: Layout) -> str:
+    save_ca = layout.command("discovery certs save cluster-ca.pem", replace=False)
+    return (
+        f"Each node keeps hourly backups in {layout.backups}. They are lost with its disk, and lack the CA key.\n"
+        "Save these two files, and keep them away from the nodes:\n"
+        f"  {save_ca}\n"
+        "  discovery snapshot save last.snapshot    # repeat this regularly"
+    )
 
 
 def _restored_tokens(client: Client, node: str) -> list[str]:

@@ -44,6 +44,7 @@ class Layout:
         self.log = self.data_dir / "discovery.log"
         # The copy of a backup that is being restored. The daemon's user may be unable to read the original.
         self.backup = self.data_dir / "restore.snapshot"
+        self.backups = self.data_dir / "backups"  # where a node keeps its own by default
         # This file exists from a change of the daemon's files until its restart.
         self.restart_marker = self.data_dir / "restart-pending"
         # Likewise for a change of the overlay's settings, which needs only new processes.
@@ -52,7 +53,7 @@ class Layout:
         self.adoption_marker = self.data_dir / "adoption-pending"
 
     def command(self, line: str, *, replace: bool) -> str:
-        """Return the line that runs ``setup-engine`` or ``setup-resolver`` as root for this layout."""
+        """Return the line that runs a command such as ``setup-engine`` for this layout."""
         if replace:
             line += " --replace"
         if self.config_dir != profile.SYSTEM_PATH.parent:
@@ -131,7 +132,7 @@ def set_aside(path: Path, replacement: str | None = None) -> Path | None:
     """Rename a file to ``NAME.old.N`` unless it equals its replacement. Return where it is, or ``None`` if missing."""
     if not path.exists():
         return None
-    if path.read_text("utf-8", "surrogateescape") == replacement:
+    if replacement is not None and path.read_text("utf-8", "surrogateescape") == replacement:
         return path
     return path.rename(_backup_path(path))
 

@@ -69,7 +69,7 @@ def check_directories(layout: Layout, own: Collection[Path] = ()) -> None:
             raise SetupError(f"cannot write to {directory}", f"run this as root, or pass another {flag}")
     if layout.data_dir in (layout.config_dir, *layout.config_dir.parents):
         raise SetupError("the configuration directory cannot be inside the data directory", "pass another --config-dir")
-    harmless = {layout.tls_dir, layout.log, layout.data_dir / "lost+found", *own}
+    harmless = {layout.tls_dir, layout.log, layout.backups, layout.data_dir / "lost+found", *own}
     if layout.data_dir.exists() and set(layout.data_dir.iterdir()) - harmless:
         raise SetupError(
             f"the data directory {layout.data_dir} is not empty, and {layout.config} does not exist",

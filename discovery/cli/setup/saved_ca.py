@@ -13,9 +13,10 @@ from pathlib import Path
 from typing import Final
 
 from discovery.access import join_token
+from discovery.cli.common import output
 from discovery.cli.setup.configuration import Cluster
 from discovery.cli.setup.errors import SetupError
-from discovery.cli.setup.layout import PRIVATE, Layout, write
+from discovery.cli.setup.layout import PRIVATE, Layout, set_aside, write
 from discovery.config.schema import Config
 from discovery.config.validation import read_secret
 from discovery.errors import InvalidInput
@@ -60,11 +61,14 @@ def of_node(layout: Layout, config: Config) -> Cluster:
 
 
 def save(cluster: Cluster, file: Path) -> None:
-    """Write the file with mode 0600. It replaces only an earlier one, or an empty file."""
+    """Write the file with mode 0600. It replaces only an empty file or one of the same CA, and sets another aside."""
     if not file.parent.is_dir():
         raise SetupError(f"cannot write {file}: there is no directory {file.parent}")
     if file.exists() and (not file.is_file() or user_files.read_pem(file)[: len(HEADER)] not in ("", HEADER)):
         raise SetupError(f"{file} exists and was not written by discovery certs save", "choose another name")
+    if file.exists() and (earlier := user_files.read_pem(file)) and cluster.ca not in earlier:
+        previous = set_aside(file.resolve())
+        output.note(f"note: {file} had another CA, and is now {previous}; delete that if the CA is no longer in use")
     write(file.resolve(), encode(cluster), PRIVATE)
 
 

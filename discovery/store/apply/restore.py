@@ -17,21 +17,20 @@ import msgspec
 from msgspec.structs import replace
 
 from discovery import feature_levels, limits, service_settings, validation
-from discovery.access import host_tokens, join_token
-from discovery.access.token_lifecycle import is_expired, is_expiring_login, login_issuer, supersedes
+from discovery.access import host_tokens
 from discovery.command import Failure, Result, Stage, Switch, Unstage, Written
 from discovery.errors import CorruptData, FieldError, InvalidInput
 from discovery.model import OWN_SERVICE, InstanceRecord, KeyRecord, Token
 from discovery.reserved_keys import core_keys, overlay_blocks, own_keys
-from discovery.store.apply import compat, restored_holds
+from discovery.store.apply import compat, restored_holds, restored_tokens
 from discovery.store.apply.context import ApplyContext, invalid
 from discovery.store.apply.leases import check_history_id
 from discovery.store.snapshot.reader import Loader, frame_decoder, frames
 from discovery.store.snapshot.writer import CONTENT, KeyRow, LeaseRow, NamespaceRow, ServiceRow
-from discovery.store.tables import agent_records, audit
+from discovery.store.tables import agent_records, audit, lineage
 from discovery.store.tables.catalog import ServiceState
 from discovery.store.tables.changelog import ChangeLog
-from discovery.store.tables.state import Revocation, StagedRestore, Tables
+from discovery.store.tables.state import StagedRestore, Tables
 from discovery.traffic import holds, marks
 
 STEP: Final = 2**30
@@ -260,24 +259,34 @@ def switch(ctx: ApplyContext, command: Switch) -> Result:
         _keep_agents(tables, fresh)
     if ctx.level >= feature_levels.DEPARTURES:
         _keep_departures(tables, fresh)
-    if ctx.level >= feature_levels.CONVERGENCE:
-        _keep_tokens(tables, fresh, ctx.level)
+    # A repeated undo is an ordinary restore, because nothing is left of the wrong backup.
+    is_undo = command.is_undo and not lineage.has_returned(tables.audit, tables.history, command.source)
+    kept_after = tables.base if is_undo else -1  # older records are in this backup, or came with the wrong one
+    if is_undo:
+        restored_tokens.undo(ctx, fresh, command.source)
+    elif ctx.level >= feature_levels.CONVERGENCE:
+        restored_tokens.keep(ctx, fresh, command.source)
     else:
         compat.keep_tokens(tables, fresh, ctx.level)
     if ctx.level >= feature_levels.ISSUERS:
-        _keep_issuers(tables, fresh)
+        restored_tokens.keep_issuers(tables, fresh, kept_after)
     _drop_marks(fresh, ctx.level)
     if ctx.level >= feature_levels.HOLDS:
-        restored_holds.keep(tables, fresh, ctx.time_ms, ctx.wall_ms)
+        restored_holds.keep(tables, fresh, ctx.time_ms, ctx.wall_ms, kept_after)
     fresh.audit = audit.combine(fresh.audit, tables.audit)
     ctx.tables = fresh
     forced = ", forced" if command.force else ""
-    ctx.audit("cluster", "restored", fresh.history, f"backup of revision {command.revision}{forced}")
+    origin = lineage.describe(command.source, tables.history, is_undo=command.is_undo) if command.source else ""
+    ctx.audit("cluster", "restored", fresh.history, f"backup of revision {command.revision}{origin}{forced}")
+    if ctx.level >= feature_levels.UNDO and not is_undo:
+        restored_tokens.record_withdrawals(ctx, tables)
     return Written(fresh.revision, True, True, fresh.revision)
 
 
 def _validate_switch(tables: Tables, command: Switch) -> Failure | None:
     if refusal := check_history_id(command.history):
+        return refusal
+    if command.source and (refusal := check_history_id(command.source)):
         return refusal
     if command.history == tables.history:
         return Failure("invalid_input", "a restore begins a new history: give it an id of its own", "history")
@@ -390,78 +399,6 @@ def _keep_departures(old: Tables, fresh: Tables) -> None:
         for tables in (old, fresh):
             if (record := tables.catalog.instance(*departure.key[:3])) is not None:
                 fresh.departures.on_registration(record.spec)
-
-
-def _keep_tokens(old: Tables, fresh: Tables, level: int) -> None:
-    """Keep the restoring cluster's tokens. On a name clash the backup's token wins, since many clients may hold it."""
-    if level >= feature_levels.LOGOUTS:
-        fresh.tokens = {name: token for name, token in fresh.tokens.items() if not _may_have_logged_out(token, old)}
-    _keep_removals(old, fresh)
-    live = _keep_revocations(old, fresh) if level >= feature_levels.REVOCATIONS else old.tokens
-    kept = {name: token for name, token in live.items() if _is_kept(token, fresh.tokens.get(name, token), old.time_ms)}
-    fresh.tokens = {**live, **fresh.tokens, **kept}
-
-
-def _may_have_logged_out(saved: Token, old: Tables) -> bool:
-    """Return whether the cluster may have dropped a token of the backup without keeping a revocation."""
-    knows_issuer = core_keys.ISSUERS + login_issuer(saved.name) in old.keys.records
-    return is_expiring_login(saved) and knows_issuer and saved.name not in old.tokens
-
-
-def _is_kept(token: Token, saved: Token, time_ms: int) -> bool:
-    """Return whether a token wins over the backup's: it was renewed since, or operators or a host need it."""
-    is_valid = not token.expires_ms or token.expires_ms > time_ms
-    is_needed = "operate" in token.rules or host_tokens.is_host_token(token.name, token.rules)
-    return supersedes(token, saved) or (is_valid and is_needed)
-
-
-def _keep_revocations(old: Tables, fresh: Tables) -> dict[str, Token]:
-    """Drop the backup's tokens that have ended, and return the cluster's tokens that the backup has not seen revoked.
-
-    A join token of the backup is never added: it can obtain the CA key, and its revocation may be unknown here.
-    """
-    ended = {*old.revocations, *_audited_revocations(old)}
-    fresh.tokens = {
-        name: token
-        for name, token in fresh.tokens.items()
-        if (name, token.created_ms) not in ended
-        and not join_token.is_join_token(token.rules)
-        and not (name in old.tokens and is_expired(token, old.time_ms))
-    }
-    saved = set(fresh.revocations)
-    learned = saved.difference(old.revocations)
-    fresh.revocations.extend(each for each in old.revocations if each not in saved)
-    return {name: token for name, token in old.tokens.items() if (name, token.created_ms) not in learned}
-
-
-def _audited_revocations(tables: Tables) -> set[Revocation]:
-    """Return the revocations in the audit trail, which also has those from before feature level 13."""
-    created: dict[str, int] = {}
-    revoked = set()
-    for record in sorted(tables.audit.records(["token"]), key=audit.by_id):
-        if record.action == "created":
-            created[record.name] = record.time_ms
-        elif record.action == "revoked" and record.name in created:
-            revoked.add((record.name, created[record.name]))
-    return revoked
-
-
-def _keep_removals(old: Tables, fresh: Tables) -> None:
-    """Keep the tombstones of the hosts that were removed after the backup was taken, and drop their tokens."""
-    for key in old.keys.with_prefix(host_tokens.TOMBSTONES):
-        removed_at, known = old.keys.records[key].value, fresh.keys.records.get(key)
-        if known is None or (known.value < removed_at and not known.lease):
-            fresh.keys.put(key, KeyRecord(removed_at, 0, fresh.revision, fresh.revision, 1))
-            token = fresh.tokens.get(key.removeprefix(host_tokens.TOMBSTONES))
-            if token is not None and host_tokens.is_host_token(token.name, token.rules):
-                del fresh.tokens[token.name]
-
-
-def _keep_issuers(old: Tables, fresh: Tables) -> None:
-    """Keep the cluster's issuers, as it keeps their tokens. The backup may have keys or rules that were withdrawn."""
-    for key in old.keys.with_prefix(core_keys.ISSUERS):
-        if (known := fresh.keys.records.get(key)) is None or not known.lease:
-            fresh.keys.put(key, KeyRecord(old.keys.records[key].value, 0, fresh.revision, fresh.revision, 1))
 
 
 def _drop_instance(tables: Tables, record: InstanceRecord) -> None:

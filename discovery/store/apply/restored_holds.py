@@ -18,11 +18,20 @@ from discovery.traffic import holds
 from discovery.traffic.holds import Intent
 
 
-def keep(old: Tables, fresh: Tables, time_ms: int, wall_ms: int) -> None:
-    """Add the cluster's holds to those of the backup, and serve the backup's instances accordingly."""
+def keep(old: Tables, fresh: Tables, time_ms: int, wall_ms: int, after: int) -> None:
+    """Add the cluster's holds to those of the backup, and serve the backup's instances accordingly.
+
+    Args:
+        after: only the holds that began after this revision are added.
+    """
+
+    def is_new(names: tuple[str, ...]) -> bool:
+        record = old.keys.records.get(core_keys.key(core_keys.HOLDS, *names))
+        return (0 if record is None else record.create_revision) > after
+
     for names in intents.held_instances(old):
         current = intents.find(old, names).at(time_ms)
-        if not current.holds:
+        if not current.holds or not is_new(names):
             continue
         intent = _combine(current, intents.find(fresh, names))
         running = old.catalog.instance(*names)
@@ -33,7 +42,8 @@ def keep(old: Tables, fresh: Tables, time_ms: int, wall_ms: int) -> None:
             intent = replace(intent, absence=holds.Absence.of(running.spec, time_ms, wall_ms))
         _hold_instance(fresh, names, intent)
 
-    host_keys = [_put(fresh, (host,), intent) for host, intent in sorted(old.keys.holds.hosts.items())]
+    hosts = sorted(old.keys.holds.hosts.items())
+    host_keys = [_put(fresh, (host,), intent) for host, intent in hosts if is_new((host,))]
     for covered in intents.affected_by(fresh, host_keys):
         names = intents.names_of(covered.spec)
         _hold_instance(fresh, names, intents.find(fresh, names))
@@ -43,7 +53,8 @@ def _combine(current: Intent, saved: Intent) -> Intent:
     """Return an intent with the holds of both. If both have a weight, that of the backup applies."""
     kinds = tuple(sorted({*current.holds, *saved.holds}))
     weight = saved.weight if "weight" in saved.holds else current.weight
-    return replace(current, holds=kinds, weight=weight)
+    is_named = current.has_named_maintenance or saved.has_named_maintenance
+    return replace(current, holds=kinds, weight=weight, has_named_maintenance=is_named)
 
 
 def _hold_instance(fresh: Tables, names: InstanceKey, intent: Intent) -> None:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
+import http.client
 import json
 import os
 from pathlib import Path
@@ -10,11 +12,13 @@ from typing import Any
 
 import pytest
 
+from discovery import limits
 from discovery.command import Meta, Put, StartHistory, encode
 from discovery.store import Store
 from discovery.store.snapshot import backup
 
 Cli = Any
+RESTORED = {"revision": 10 + 2**30, "history": "h2", "undo": "h0", "from": {"revision": 10, "history": "h1"}}
 
 
 @pytest.fixture(scope="module")
@@ -53,13 +57,13 @@ def test_save_stale_does_not_use_a_strong_read(cli: Cli, server: Any, data: byte
 
 
 def test_save_replaces_a_file_only_with_a_valid_snapshot(cli: Cli, server: Any, data: bytes, file: Path) -> None:
-    file.write_bytes(b"the last good one")
+    file.write_bytes(backup.MAGIC + b"the last good one")
     for damaged in (data[:-1], data[:-1] + bytes([data[-1] ^ 1]), b"<html>"):
         server.respond_with((200, damaged))
         result = cli("snapshot", "save", str(file))
         assert result.exit_code == 1
         assert "snapshot" in result.output
-        assert file.read_bytes() == b"the last good one"
+        assert file.read_bytes() == backup.MAGIC + b"the last good one"
         assert os.listdir(file.parent) == [file.name]
     server.respond_with((200, data))
     assert cli("snapshot", "save", str(file)).exit_code == 0
@@ -169,7 +173,7 @@ def test_missing_file_is_named(cli: Cli, file: Path, command: str) -> None:
 
 def test_restore_uploads_the_file_unchanged(cli: Cli, server: Any, data: bytes, file: Path) -> None:
     file.write_bytes(data)
-    server.respond_with((200, {"revision": 10 + 2**30, "history": "h2", "from": {}}))
+    server.respond_with((200, RESTORED))
     result = cli("snapshot", "restore", str(file))
     assert result.exit_code == 0, result.output
     request = server.requests[0]
@@ -179,17 +183,49 @@ def test_restore_uploads_the_file_unchanged(cli: Cli, server: Any, data: bytes, 
     assert "revision 1073741834 of history h2" in result.output
 
 
-def test_restore_fails_over_with_the_full_file_and_the_same_idempotency_key(
+def test_restore_fails_over_with_the_full_file_if_nothing_was_applied(
     cli: Cli, server: Any, second_server: Any, data: bytes, file: Path
 ) -> None:
     file.write_bytes(data)
-    server.respond_with((504, {"detail": "outcome unknown"}))
-    second_server.respond_with((200, {"revision": 1, "history": "h2", "from": {}}))
-    servers = ("--server", server.url, "--server", second_server.url)
+    server.respond_with((503, {"type": "/problems/not-applied", "detail": "no leader"}))
+    second_server.respond_with((200, RESTORED))
+    servers = ["--server", server.url, "--server", second_server.url]
     result = cli("snapshot", "restore", str(file), "--json", *servers)
-    assert json.loads(result.output)["history"] == "h2"
+    assert json.loads(result.output)["undo_command"].split() == ["discovery", "snapshot", "undo", "h0", *servers]
     assert second_server.requests[0].body == data
-    assert second_server.requests[0].headers["Idempotency-Key"] == server.requests[0].headers["Idempotency-Key"]
+
+
+@pytest.mark.parametrize("fault", ["504", "timeout"])
+def test_restore_is_not_sent_again_after_an_unknown_outcome(
+    cli: Cli, server: Any, second_server: Any, data: bytes, file: Path, fault: str
+) -> None:
+    file.write_bytes(data)
+    server.respond_with((504, {"detail": "lost"}))
+    second_server.respond_with((200, RESTORED))
+    flags = ["--server", server.url, "--server", second_server.url]
+    with server.gate if fault == "timeout" else contextlib.nullcontext():
+        result = cli("snapshot", "restore", str(file), *flags, *(["--timeout", "0.2"] if fault == "timeout" else []))
+    assert result.exit_code == 1
+    assert "outcome is unknown" in result.output
+    assert "snapshot undo" in result.output
+    assert second_server.requests == []
+
+
+def test_restore_waits_as_long_as_the_server(
+    cli: Cli, server: Any, data: bytes, file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    timeouts_s = []
+    getresponse = http.client.HTTPConnection.getresponse
+
+    def watched(connection: http.client.HTTPConnection) -> Any:
+        timeouts_s.append(connection.sock.gettimeout())
+        return getresponse(connection)
+
+    monkeypatch.setattr(http.client.HTTPConnection, "getresponse", watched)
+    file.write_bytes(data)
+    server.respond_with((200, RESTORED))
+    assert cli("snapshot", "restore", str(file)).exit_code == 0
+    assert min(timeouts_s) > limits.HTTP_RESTORE_S_MAX
 
 
 def test_restore_into_a_non_empty_cluster_prints_the_server_error(
