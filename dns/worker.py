@@ -36,6 +36,7 @@ import msgspec
 import discovery
 from discovery.dns.protocol import codes
 from discovery.dns.protocol.cookies import Cookies
+from discovery.dns.server.admission import Admission, AdmittingServer
 from discovery.dns.server.deferred import (
     HELD_RETRY_S,
     DeferredHandler,
@@ -48,7 +49,7 @@ from discovery.dns.server.network_responder import NetworkResponder
 from discovery.dns.server.query_log import LoggedHandler, LoggedServer, QueryLog
 from discovery.dns.server.rate_limit import RateLimitedServer, RateLimiter
 from discovery.dns.server.second_server import DelayedResponses, DelayingServer
-from discovery.dns.server.site_clients import SiteClients
+from discovery.dns.server.site_clients import ClientList, SiteClients
 from discovery.dns.transport.loop import READ, Loop
 from discovery.dns.transport.tcp import TcpServer
 from discovery.dns.transport.udp import Server, UdpSocket
@@ -102,16 +103,25 @@ class Worker:
         self.feed = FeedClient(
             self.loop, options.feed, options.index, origin, self.responder, time.monotonic, zone_class
         )
-        self.tcp = TcpServer(self.loop, self.responder.handle_message, time.monotonic)
+        self._site_clients = SiteClients([host for host, _ in options.listen])
+        clients = ClientList(self._site_clients.expand(settings.clients))
+        self._admission = Admission(self.responder, clients, self._follow_site_clients, time.monotonic)
+        self.tcp = TcpServer(self.loop, self._admission.around_stream(self.responder.handle_message), time.monotonic)
 
         self.forwarding: ForwardHandler | None = None
         if settings.forward:
             from discovery.dns.forward.handler import ForwardHandler
 
             self.forwarding = ForwardHandler(
-                self.loop, self.responder, origin, options.listen, time.monotonic, lambda: self.feed.zone
+                self.loop,
+                self.responder,
+                origin,
+                options.listen,
+                time.monotonic,
+                lambda: self.feed.zone,
+                clients.allows,
             )
-        self._site_clients = SiteClients([host for host, _ in options.listen])
+            self._admission.is_for_upstreams = self.forwarding.is_for_upstreams
         self._follow_site_clients()
 
         self._waiter = IndexWaiter(self.responder, self.forwarding, time.monotonic)
@@ -258,12 +268,13 @@ class Worker:
         self.feed.report(self._samples())
 
     def _follow_site_clients(self) -> None:
-        """Update the clients that may use forwarding and have no rate limit, unless the operator has listed them."""
+        """Update the lists of clients that the operator has not replaced."""
         hosts = None if self.feed.zone is None else self.feed.zone.hosts
         has_changed = self._site_clients.update(hosts, is_in_shared_range=shared_range.has_host())
         if not has_changed:
             return
         settings = self.responder.settings
+        self._admission.clients.set_ranges(self._site_clients.expand(settings.clients))
         if settings.rate_exempt == FORWARD_CLIENTS:
             self._limiter.set_exempt(self._site_clients.ranges)
         if self.forwarding is not None and settings.forward_clients == FORWARD_CLIENTS:
@@ -321,6 +332,7 @@ class Worker:
         Only loopback clients reach a loopback address, so it needs no rate limiter if loopback is exempt.
         """
         settings = self.responder.settings
+        server = AdmittingServer(server, self._admission)
         address = ipaddress.ip_address(host)
         is_exempt = address.is_loopback and any(address in ipaddress.ip_network(own) for own in settings.rate_exempt)
         if settings.rate_limit and not is_exempt:
@@ -379,6 +391,7 @@ class Worker:
         encrypted = self.encrypted.samples() if self.encrypted is not None else ()
         return (
             *by_rcode,
+            *self._admission.samples(),
             *forwarded,
             *encrypted,
             *(frames.Sample(name, (), value) for name, value in unlabeled.items()),

@@ -102,6 +102,8 @@ spec:
             - { name: DISCOVERY_HTTP_ANONYMOUS, value: none } # every API request needs a token
             - { name: DISCOVERY_DNS, value: "0.0.0.0:8600" }
             - { name: DISCOVERY_DNS_ADVERTISE, value: "$(POD_IP)" }
+            # Pod addresses need not be private, and the DNS Service stays inside the cluster.
+            - { name: DISCOVERY_DNS_CLIENTS, value: "0.0.0.0/0,::/0" }
             # CoreDNS does not follow the CNAME of an ExternalName Service or a host name, so the nodes ask it for the
             # target. They forward no other query, so they are no open resolver even behind a load balancer.
             - { name: DISCOVERY_DNS_FORWARD, value: "@cname=/etc/resolv.conf" }

@@ -121,6 +121,17 @@ def _upstream_source(source: str) -> str:
     return source
 
 
+def _txt_meta(text: str) -> str:
+    """Return ``all``, ``none``, or metadata keys joined by commas."""
+    keys = inputs.comma_list(text) or ["none"]
+    words = {key.lower() for key in keys} & {"all", "none", "filtered"}
+    if not words:
+        return ",".join(keys)
+    if len(keys) > 1:
+        raise inputs.InvalidValue(f"must be metadata keys or {min(words)}, not both")
+    return "all" if "all" in words else "none"
+
+
 def _node_url(text: str) -> str:
     """Complete ``HOST`` and ``HOST:PORT``. A URL is checked with the other rules."""
     return text.strip().rstrip("/") if "://" in text else inputs.server_url(text)
@@ -140,7 +151,7 @@ _TEXT_PARSERS: Final[Mapping[str, Callable[[str], str]]] = {
     "containers.engines": engine_url,
     "http.anonymous": inputs.name,
     "http.external_url": lambda text: external_url(text) if text.strip() else "",
-    "dns.txt_meta": partial(inputs.choice, choices=("filtered", "all", "none")),
+    "dns.txt_meta": _txt_meta,
     "log.format": partial(inputs.choice, choices=("text", "json")),
     "log.level": inputs.log_level,
 }

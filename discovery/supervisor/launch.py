@@ -129,6 +129,7 @@ def dns_settings(config: Config, addresses: Sequence[str]) -> dict[str, Any]:
         "consul_auto": config.dns.consul_zone == AUTO,
         "only_passing": config.dns.only_passing,
         "filter_aaaa": config.dns.filter_aaaa,
+        "clients": list(config.dns.clients),
         "txt_meta": config.dns.txt_meta,
         "query_log": config.dns.query_log,
         "datacenter": config.datacenter,

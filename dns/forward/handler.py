@@ -37,6 +37,7 @@ from discovery.dns.forward.message import PATH_ID_BYTES, read_path
 from discovery.dns.forward.policy import SITE, ForwardPolicy, Routes
 from discovery.dns.forward.sockets import SocketTransport
 from discovery.dns.forward.upstreams import Pool, Upstream
+from discovery.dns.lookup.answer import is_in_zone
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.message import CD, HEADER_BYTES, RA, RD, Query, QueryRejected, error_response, parse_query
 from discovery.dns.protocol.name import Labels
@@ -70,6 +71,7 @@ class ForwardHandler:
         listen: host and port of each address that this server listens on.
         clock: returns monotonic seconds.
         zone: returns the worker's zone, or ``None`` before the first sync.
+        gets_zones: returns whether a client is in ``dns.clients``. Others get no short names.
 
     Attributes:
         refused: queries from clients that may not use forwarding.
@@ -83,12 +85,14 @@ class ForwardHandler:
         listen: Sequence[tuple[str, int]],
         clock: Callable[[], float],
         zone: Callable[[], Zone | None] = lambda: None,
+        gets_zones: Callable[[bytes], bool] = lambda client: True,
     ) -> None:
         settings = responder.settings
         self.responder = responder
         self.refused = 0
         self._clock = clock
         self._zone = zone
+        self._gets_zones = gets_zones
         self._hosts_version = 0
         self._newcomers = project_names.Newcomers()
         random = secrets.SystemRandom().getrandbits
@@ -136,7 +140,16 @@ class ForwardHandler:
 
     def set_clients(self, clients: Sequence[str]) -> None:
         """Replace the CIDR ranges that may use forwarding."""
-        self._policy.set_clients(clients)
+        self._policy.clients.set_ranges(clients)
+
+    def is_for_upstreams(self, query: Query) -> bool:
+        """Return whether a query's client may use forwarding, and the local zones have nothing for its name."""
+        if not self._policy.allows(query.client):
+            return False
+        catalog = self.responder.catalog
+        if catalog is not None and is_in_zone(catalog.origin, query.labels):  # a lookup could build a large index
+            return False
+        return self.responder.resolve_locally(query).ede in (codes.EDE_NOT_AUTHORITATIVE, codes.EDE_NOT_READY)
 
     def clear_replies(self) -> None:
         """Discard the encoded responses, because their names may now be local."""
@@ -201,7 +214,7 @@ class ForwardHandler:
         if target is None:
             return None
         has_forward_zone = self._routes.zone(target) not in (None, (), SITE)
-        if not response.answer and not has_forward_zone:
+        if not response.answer and not has_forward_zone and self._gets_zones(query.client):
             reply = self._answer_project_name(query, packet, host, send)
             if reply is None and short_names.precedes_upstreams(target):
                 reply = self._answer_short_name(query, packet, host, send)
@@ -283,7 +296,7 @@ class ForwardHandler:
 
         def finish(response: Response) -> bytes:
             is_unknown_outside = response.rcode == codes.NXDOMAIN and not (local.answer or response.answer)
-            if is_unknown_outside:
+            if is_unknown_outside and self._gets_zones(query.client):
                 reply = self._answer_short_name(query, packet, host, send)
                 if reply is not None:
                     return reply

@@ -14,11 +14,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery import limits
 from discovery.dns.lookup.answer import is_in_zone
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.name import Labels
 from discovery.dns.protocol.sections import Response, RRSet
+from discovery.dns.server.site_clients import ClientList
 from discovery.dns.zone import reverse
 from discovery.dns.zone.catalog import Origin, key_of
 from discovery.dns.zone.instance import address_rdata
@@ -108,12 +108,8 @@ class ForwardPolicy:
     def __init__(self, origin: Callable[[], Origin], routes: Routes, clients: Sequence[str]) -> None:
         self._origin = origin
         self._routes = routes
-        self.set_clients(clients)
-
-    def set_clients(self, clients: Sequence[str]) -> None:
-        """Replace the CIDR ranges that may use forwarding."""
-        self._networks = [ipaddress.ip_network(text) for text in clients]
-        self._allowed: dict[bytes, bool] = {}
+        self.clients = ClientList(clients)
+        self.allows = self.clients.allows
 
     def target(self, labels: Labels, rtype: int, response: Response) -> Labels | None:
         """Return the name to forward, or ``None`` if the local ``response`` is final.
@@ -147,21 +143,6 @@ class ForwardPolicy:
     def can_resolve(self, labels: Labels) -> bool:
         """Return whether a CNAME's target outside the zone has upstreams or is special-use."""
         return self._routes.zone(labels, is_cname_target=True) is not None or is_special_use(labels)
-
-    def allows(self, client: bytes) -> bool:
-        """Return whether a client may use forwarding. ``client`` has 4 or 16 bytes, or none if it is unknown."""
-        allowed = self._allowed.get(client)
-        if allowed is None:
-            if len(self._allowed) >= limits.DNS_ASKERS_MAX:
-                self._allowed.clear()
-            allowed = self._allowed[client] = bool(client) and self._in_allowed_networks(client)
-        return allowed
-
-    def _in_allowed_networks(self, client: bytes) -> bool:
-        address = ipaddress.ip_address(client)
-        if isinstance(address, ipaddress.IPv6Address) and address.ipv4_mapped is not None:
-            address = address.ipv4_mapped
-        return any(address in network for network in self._networks)
 
 
 def external_cname_target(origin: Origin, rtype: int, response: Response) -> Labels | None:

@@ -16,7 +16,7 @@ import ipaddress
 import os
 import sys
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import Enum
 from itertools import repeat
 from typing import Any, Final
@@ -213,27 +213,13 @@ class RateLimitedServer:
         """Like :meth:`serve`, for a ``recvmmsg`` buffer with one datagram per slot. Return how many got no response."""
         if not self._limiter.is_busy(count):
             return self._server.serve_slots(slots, count)
-        slipped = self._remove_limited(slots, count)
-        dropped = self._server.serve_slots(slots, count)
-        for slot, reply in slipped:
-            start, length = slots.starts[slot], len(reply)
-            slots.memory[start - 2 : start - 2 + length] = reply
-            slots.lengths[slot] = length
-        return dropped - len(slipped)
-
-    def _remove_limited(self, slots: Slots, count: int) -> list[tuple[int, bytes]]:
-        """Remove the queries above the limit from the batch. Return the slot and the response of each that slips."""
-        slipped = []
+        replies = {}
         limited = self._limiter.check_batch(slots.address_prefixes(count), slots.address_bytes, slots.client)
         for slot, action in limited:
-            start, size = slots.starts[slot] - 2, slots.sizes[slot]
-            reply = self._limited_reply(action, slots.memory[start : start + size], slots.client(slot))
-            if reply is None:
-                continue
-            slots.sizes[slot] = _IGNORED_SIZE
-            if reply:
-                slipped.append((slot, reply))
-        return slipped
+            reply = self._limited_reply(action, slots.datagrams[slot][: slots.sizes[slot]], slots.client(slot))
+            if reply is not None:
+                replies[slot] = reply
+        return serve_other_slots(self._server, slots, count, replies)
 
     def _limited_reply(self, action: Action, packet: bytes, client: bytes) -> bytes | None:
         """Handle a query above the limit.
@@ -271,3 +257,16 @@ class RateLimitedServer:
             options = responder.options.encode(query, query_edns) if has_cookie else b""
             opt = edns.write(responder.settings.udp_size, response.rcode, query_edns.dnssec_ok, None, options)
         return message.encode_response(query, response, message.TCP_BYTES_MAX, opt)
+
+
+def serve_other_slots(server: Server, slots: Slots, count: int, replies: Mapping[int, bytes]) -> int:
+    """Give some slots their ``replies``, where ``b""`` is none, and serve the others. Return how many got none."""
+    for slot in replies:
+        slots.sizes[slot] = _IGNORED_SIZE
+    dropped = server.serve_slots(slots, count)
+    for slot, reply in replies.items():
+        if reply:
+            slots.datagrams[slot].raw = reply
+            slots.lengths[slot] = len(reply)
+            dropped -= 1
+    return dropped

@@ -1,6 +1,6 @@
-"""The clients that by default may use forwarding and have no rate limit. No I/O.
+"""Lists of clients, and the default of those that get the zones, may use forwarding and have no rate limit. No I/O.
 
-They are those with private addresses, and the cluster's own hosts. A container's query carries the address of its host,
+The default is the private addresses, and the cluster's own hosts. A container's query carries the address of its host,
 which may be public, if the container shares the host's network or asks another host.
 """
 
@@ -10,15 +10,45 @@ import ipaddress
 from collections.abc import Sequence
 from typing import Final
 
-from discovery.dns.zone.settings import FORWARD_CLIENTS
+from discovery import limits
+from discovery.dns.zone.settings import DEFAULT_CLIENTS, FORWARD_CLIENTS
 from discovery.naming.private_names import SHARED_RANGE
 from discovery.traffic.hosts import Hosts
+from discovery.traffic.networks import Networks
 
 _PRIVATE: Final = tuple(map(ipaddress.ip_network, FORWARD_CLIENTS))
 
 
+class ClientList:
+    """The clients in some CIDR ranges.
+
+    Attributes:
+        known: addresses that were found on the list. It is always the same object.
+    """
+
+    def __init__(self, ranges: Sequence[str]) -> None:
+        self.known: Final[set[bytes]] = set()
+        self.set_ranges(ranges)
+
+    def set_ranges(self, ranges: Sequence[str]) -> None:
+        """Replace the ranges."""
+        self._networks = Networks({"listed": ranges})
+        self.known.clear()
+
+    def allows(self, client: bytes) -> bool:
+        """Return whether a client is on the list. ``client`` has 4 or 16 bytes, or none if it is unknown."""
+        if client in self.known:
+            return True
+        if self._networks.match(client) is None:
+            return False
+        if len(self.known) >= limits.DNS_ASKERS_MAX:
+            self.known.clear()
+        self.known.add(client)
+        return True
+
+
 class SiteClients:
-    """The current list of these clients.
+    """The current default.
 
     Args:
         listen: the server's own addresses, which count even before it knows any host.
@@ -50,6 +80,13 @@ class SiteClients:
         public = [text for text, is_public in self._is_public.items() if is_public]
         self.ranges = (*FORWARD_CLIENTS, *public)
         return self.ranges != previous
+
+    def expand(self, clients: Sequence[str]) -> list[str]:
+        """Return the ranges that a value of ``dns.clients`` stands for."""
+        ranges = [text for text in clients if text != DEFAULT_CLIENTS]
+        if DEFAULT_CLIENTS in clients:
+            ranges += [*self.ranges, str(SHARED_RANGE)]
+        return ranges
 
 
 def _is_public(text: str) -> bool:

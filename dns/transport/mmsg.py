@@ -147,6 +147,8 @@ class Slots:
         start, end = _ADDRESS[socket.AddressFamily(sock.family)]
         self.address_bytes = end - start
         self._clients = [self._addresses[slot * _NAME_STRIDE :][start:end] for slot in range(SLOTS)]
+        layout = f"{start}x{end - start}s{_NAME_STRIDE - end}x"
+        self._read_clients = [struct.Struct(layout * count).unpack_from for count in range(SLOTS + 1)]
         words = self._addresses.cast("I") if self.address_bytes == 4 else self._addresses.cast("Q")
         self._prefixes = words[start // words.itemsize :: _NAME_STRIDE // words.itemsize]
 
@@ -210,6 +212,10 @@ class Slots:
         """
         prefixes: list[int] = self._prefixes[:count].tolist()
         return prefixes
+
+    def clients(self, count: int) -> tuple[bytes, ...]:
+        """Return :meth:`client` for the first ``count`` slots, in a single call."""
+        return self._read_clients[count](self._addresses)
 
     def client(self, slot: int) -> bytes:
         """Return the datagram's source address, 4 or 16 bytes."""

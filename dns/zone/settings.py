@@ -15,6 +15,7 @@ FORWARD_CLIENTS: Final = (
     "::1/128", "fc00::/7", "fe80::/10",
 )  # fmt: skip
 RATE_EXEMPT: Final = FORWARD_CLIENTS
+DEFAULT_CLIENTS: Final = "default"
 
 
 class DnsSettings(msgspec.Struct, frozen=True):
@@ -35,7 +36,8 @@ class DnsSettings(msgspec.Struct, frozen=True):
         forward: upstreams for other zones, see :mod:`discovery.config.upstreams`. Empty disables forwarding.
         forward_clients: CIDR ranges that may use forwarding.
         filter_aaaa: whether to remove the IPv6 addresses of forwarded names.
-        txt_meta: the metadata in TXT records: ``filtered``, ``all`` or ``none``.
+        clients: CIDR ranges that get the zones. :data:`DEFAULT_CLIENTS` stands for the site's own clients.
+        txt_meta: the metadata keys that TXT records show, joined by commas, or ``all`` or ``none``.
         consul_zone: the names of the Consul zone, joined by commas, or empty if none is configured.
         consul_auto: without ``consul_zone``, whether to serve ``consul`` while the cluster settings enable it.
         only_passing: whether the services of the Consul zone leave out instances with a warning.
@@ -70,7 +72,8 @@ class DnsSettings(msgspec.Struct, frozen=True):
     forward: tuple[str, ...] = ()
     forward_clients: tuple[str, ...] = FORWARD_CLIENTS
     filter_aaaa: bool = False
-    txt_meta: str = "filtered"
+    clients: tuple[str, ...] = (DEFAULT_CLIENTS,)
+    txt_meta: str = "none"
     consul_zone: str = ""
     consul_auto: bool = False
     only_passing: bool = False

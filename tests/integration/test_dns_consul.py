@@ -7,7 +7,7 @@ import pytest
 from harness.cluster.nodes import Node
 from harness.waiting import eventually
 
-pytestmark = pytest.mark.serve("--agent-meta", "rack=a", init=["--datacenter", "eu"])
+pytestmark = pytest.mark.serve("--agent-meta", "rack=a", "--dns-txt-meta", "rack", init=["--datacenter", "eu"])
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -101,6 +101,21 @@ def test_kdig_gets_same_response_as_over_udp(
     assert run_kdig(port, transport, *trust) == expected
 
 
+@pytest.mark.parametrize("transport", ["+tls", "+https"])
+def test_client_outside_the_list_is_refused(
+    authority: Authority, require_tool: Callable[[str, str], str], tmp_path: Path, transport: str
+) -> None:
+    node = FeedNode(tmp_path / "feed")
+    with DnsWorker(node.path, certificate=authority.files("n1"), settings={"clients": ["127.0.0.2"]}) as worker:
+        node.accept()
+        node.sync([instance_record(instance("web", "a", "10.0.0.1"))])
+        port = worker.tls_port if transport == "+tls" else worker.https_port
+        for source, status in (("127.0.0.2", "NOERROR"), ("127.0.0.1", "REFUSED")):
+            command = [require_tool(*KDIG), f"@{worker.host}", "-p", str(port), "-b", source, transport, "+timeout=30"]
+            assert f"status: {status}" in subprocess.check_output([*command, WEB], text=True)
+    node.close()
+
+
 class Page(http.server.BaseHTTPRequestHandler):
     """A web page with fixed content."""
 

@@ -1,8 +1,11 @@
-"""DNS needs no token, so it withholds the metadata that may hold credentials."""
+"""DNS needs no token, so it shows only the metadata that the operator has listed."""
 
 import pytest
 
+from harness.cluster.cli import run_cli
 from harness.waiting import eventually
+
+PAIRS = ("DATABASE_URL=postgres://app:pw@db/x", "rack=r7", "version=2", "user.name=actuator")
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -11,25 +14,30 @@ def _instances(node):
     fields |= {"port": {"$": 8080, "@enabled": "true"}, "leaseInfo": {"durationInSecs": 600}}
     fields |= {"dataCenterInfo": {"name": "MyOwn"}, "metadata": {"user.name": "actuator"}}
     assert node.request("POST", "/eureka/apps/ORDERS", {"instance": fields}).status == 204
-    node.register("web", "w1", "10.0.0.6", ttl=None, ports={"http": 80}, meta={"dbPassword": "hunter2", "rack": "r7"})
+    meta = [f"--meta={pair}" for pair in PAIRS[:3]]
+    run_cli("register", "billing", "--id", "b1", "--address", "10.0.0.6", "--port", "http=8080", "--ttl", "none", *meta)
+    catalog_node = {"Node": "far", "Address": "10.0.0.7", "NodeMeta": {"rack": "r7"}}
+    assert node.request("PUT", "/v1/catalog/register", catalog_node).status == 200
 
 
-def browse(host) -> str:
-    """Return the response that lists both instances, with their TXT records in its additional section."""
+def shown(host) -> set[str]:
+    """Return the pairs in the list of both instances, which has their TXT records in its additional section."""
     eventually(lambda: len(host.query("_http._tcp.default", "PTR", tcp=True).answers) == 2)
-    return str(host.query("_http._tcp.default", "PTR", tcp=True).message)
+    response = str(host.query("_http._tcp.default", "PTR", tcp=True).message)
+    return {pair for pair in PAIRS if pair in response}
 
 
-def test_browsing_shows_no_credentials_by_default(agent):
-    response = browse(agent)
-    assert "rack=r7" in response
-    assert "hunter2" not in response
-    assert "actuator" not in response
-    assert "eureka." not in response
+def test_dns_shows_no_metadata_by_default(agent):
+    assert shown(agent) == set()
+    assert agent.query("b1._http._tcp.billing.default", "TXT").answers == ('""',)
+    assert "rack" not in str(agent.query("b1._http._tcp.billing.default", "ANY", tcp=True).message)
+    eventually(lambda: agent.query("far.node.consul.").addresses == ["10.0.0.7"])
+    assert agent.query("far.node.consul.", "TXT").answers == ()
 
 
-@pytest.mark.parametrize("setting", ["all", "none"])
-def test_setting_publishes_all_metadata_or_none(secured, setting):
-    response = browse(secured.join(id=f"shows-{setting}", options=["--dns-txt-meta", setting]))
-    for pair in ("rack=r7", "dbPassword=hunter2", "user.name=actuator"):
-        assert (pair in response) == (setting == "all")
+@pytest.mark.parametrize(
+    ("setting", "pairs"), [("all", PAIRS), ("filtered", ()), ("rack,user.name", ("rack=r7", "user.name=actuator"))]
+)
+def test_setting_chooses_the_metadata(secured, setting, pairs):
+    edge = secured.join(id=f"shows-{len(pairs)}", options=["--dns-txt-meta", setting])
+    assert shown(edge) == set(pairs)

@@ -37,6 +37,9 @@ class Slots:
     def address_prefixes(self, count: int) -> list[int]:
         return [int.from_bytes(self.client(slot)[:8], sys.byteorder) for slot in range(count)]
 
+    def clients(self, count: int) -> tuple[bytes, ...]:
+        return tuple(map(self.client, range(count)))
+
     def client(self, slot: int) -> bytes:
         self.inspected.append(slot)
         return self._clients[slot] if self._clients else bytes((192, 0, 2, slot & 255))

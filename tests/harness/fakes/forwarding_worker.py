@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, cast
 
 import dnslib
 import pytest
 
 from discovery.dns.forward import handler
+from discovery.dns.server.admission import Admission, AdmittingServer
 from discovery.dns.server.deferred import DeferringServer
 from discovery.dns.server.network_responder import NetworkResponder
+from discovery.dns.server.site_clients import ClientList
 from discovery.dns.zone.settings import DnsSettings
 from discovery.traffic.hosts import Host, HostNetwork
 from harness.fakes.dns_case import Registry, instance, query_packet
@@ -22,7 +25,7 @@ OUTSIDE = {"real.shop.": "192.0.2.1", "nas.": "192.0.2.2", "corp.": "192.0.2.3",
 class Server:
     """A worker without sockets. It is also its forwarder's transport, and the socket of its deferred responses."""
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, clients: Sequence[str] = ("0.0.0.0/0", "::/0")) -> None:
         self.now_s = 0.0
         monkeypatch.setattr(handler, "SocketTransport", lambda *_: self)
         settings = DnsSettings(forward=("192.0.2.53", "corp=192.0.2.54"), subnets_host="n1")
@@ -33,9 +36,12 @@ class Server:
         self.zone.hosts.put("n2", Host("n2", MEMBER, NETWORK))
         self.responder = NetworkResponder(settings, "")
         self.responder.install(self.zone)
+        self.admission = Admission(self.responder, ClientList(clients), lambda: None, lambda: self.now_s)
+        admits = self.admission.admits
         self.handler = handler.ForwardHandler(
-            cast(Any, None), self.responder, self.zone.origin, [], lambda: self.now_s, lambda: self.zone
+            cast(Any, None), self.responder, self.zone.origin, [], lambda: self.now_s, lambda: self.zone, admits
         )
+        self.admission.is_for_upstreams = self.handler.is_for_upstreams
         self.attempts: list[Any] = []
         self.forwarded: list[str] = []
         self.replies: list[tuple[bytes, Any]] = []
@@ -61,7 +67,8 @@ class Server:
         self.handler.tick()
         server = DeferringServer(self.handler)
         server.sock = cast(Any, self)
-        self.replies = server.serve([(query_packet(name, rtype, rd=True), (client, 5353))])
+        batch = [(query_packet(name, rtype, rd=True), (client, 5353))]
+        self.replies = AdmittingServer(server, self.admission).serve(batch)
         while self.attempts:
             self._answer_as_upstream(self.attempts.pop())
         if self.responder.waiting_queries:

@@ -105,3 +105,24 @@ def test_edge_accepts_container_and_check_options() -> None:
     flags = {"containers_engine": ("unix:///run/d.sock",), "checks_allow": ("10.0.0.0/8",)}
     config = load(None, {}, {"follow": ("http://127.0.0.1:1",), **flags})
     assert (config.containers.engines, config.checks.allow) == tuple(flags.values())
+
+
+@pytest.mark.parametrize(
+    ("value", "setting"),
+    [('"filtered"', "none"), ('"ALL"', "all"), ("[]", "none"), ('"Rack"', "Rack"), ('["rack", " v"]', "rack,v")],
+)
+def test_txt_meta_is_a_word_or_a_list_of_keys(tmp_path, value, setting):
+    (file := tmp_path / "config.toml").write_text(f"[dns]\ntxt_meta = {value}")
+    assert dns_settings(load(file, {}, {}), ())["txt_meta"] == setting
+
+
+@pytest.mark.parametrize(
+    ("flags", "rule"),
+    [
+        ({"dns_txt_meta": ("rack", "all")}, "must be metadata keys or all, not both"),
+        ({"dns_clients": ("default", "everyone")}, "must be networks such as"),
+    ],
+)
+def test_invalid_dns_exposure_is_rejected(flags, rule):
+    with pytest.raises(ConfigError, match=rule):
+        load(None, {}, flags)

@@ -229,7 +229,7 @@ def test_automatic_zone_follows_cluster_setting(options: DnsSettings, zone: str,
 
 # Agents, in another datacenter
 
-AGENT_SETTINGS = DnsSettings(consul_zone="consul", datacenter="eu-west")
+AGENT_SETTINGS = DnsSettings(consul_zone="consul", datacenter="eu-west", txt_meta="all")
 LONG_NODE = "n" * 64
 
 
@@ -346,7 +346,8 @@ def test_agent_names_match_table(case: Case) -> None:
 
 
 def test_long_node_metadata_is_split_into_strings() -> None:
-    server = responder(Registry(nodes={"a": {"address": "10.0.0.1", "meta": {"k": "v" * 512}}}), SETTINGS)
+    registry = Registry(nodes={"a": {"address": "10.0.0.1", "meta": {"k": "v" * 512}}})
+    server = responder(registry, AGENT_SETTINGS)
     [record] = dnslib.DNSRecord.parse(server.handle_message(query_packet("a.node.consul", "TXT"))).rr
     assert b"".join(record.rdata.data) == b"k=" + b"v" * 512
 

@@ -85,7 +85,7 @@ CASES = [
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.question.replace(" ", "/"))
 def test_response_matches_table(case: Case) -> None:
-    check(responder(sample_registry()), case)
+    check(responder(sample_registry(), DnsSettings(txt_meta="all")), case)
 
 
 def pointers(server: Responder, name: str) -> set[str]:

@@ -3,38 +3,22 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from discovery.dns.lookup.public_meta import public_meta
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.primary import records, transfer
 from discovery.dns.zone.settings import DnsSettings
 from discovery.model import Mirror
-from discovery.traffic import meta_keys
 from harness.fakes.dns_case import Registry, instance
 from tests.unit.dns.primary.test_transfer import make_zone, rows
 
 META = (("db.password", "hunter2"), ("rack", "r7"))
-FROM_EUREKA = ((meta_keys.PRIVATE_MARKER, "1"), ("login", "admin"))
-SETTINGS = ("filtered", "all", "none")
+SETTINGS = (DnsSettings().txt_meta, "filtered", "all", "rack,zone")
 
 
-@pytest.mark.parametrize(
-    "key", ["password", "user.password", "DB_PASSWORD", "clientSecret", "APISecret", "secretKey", "secret2", "PassWord"]
-)
-def test_key_with_a_secret_word_is_withheld(key):
-    assert public_meta([(key, "x"), ("v", "2")], "filtered") == [("v", "2")]
-
-
-@pytest.mark.parametrize("key", ["secretary", "passwordless", "SECRETARY", "nosecret", "eureka.note"])
-def test_other_key_is_published(key):
-    assert public_meta([(key, "secret")], "filtered") == [(key, "secret")]
-
-
-@given(st.text(), st.sampled_from("._-/ 0"), st.sampled_from(["password", "Secret", "SECRET"]), st.text())
-def test_separated_secret_word_is_withheld_in_any_key(before, separator, word, after):
-    assert not public_meta([(separator.join((before, word, after)), "x")], "filtered")
+@pytest.mark.parametrize("setting", ["none", "filtered", "racks", "Rack", "ra"])
+def test_only_an_exactly_listed_key_is_published(setting):
+    assert not public_meta([("rack", "r7"), ("none", "x"), ("filtered", "x")], setting)
 
 
 @pytest.mark.parametrize("setting", SETTINGS)
@@ -47,15 +31,16 @@ def test_txt_of_instances_and_nodes_follows_the_setting(name, setting):
     response = Resolver("cluster.local", settings, lambda: registry, lambda: False).query(name, "TXT")
     assert response["rcode"] == "NOERROR"
     assert ("hunter2" in str(response)) == (setting == "all")
-    assert ("rack=r7" in str(response)) == (setting != "none")
+    assert ("rack=r7" in str(response)) == (setting in ("all", "rack,zone"))
 
 
 @pytest.mark.parametrize("setting", SETTINGS)
 def test_transfer_follows_the_setting(setting):
     specs = [instance("web", id, "10.0.0.1", ports={"http": 80}, meta=META, hostname="shared") for id in "ab"]
-    specs.append(instance("orders", "c", "10.0.0.2", ports={"http": 80}, meta=FROM_EUREKA, mirror=Mirror("cluster/b")))
+    login = (("login", "admin"),)
+    specs.append(instance("orders", "c", "10.0.0.2", ports={"http": 80}, meta=login, mirror=Mirror("cluster/b")))
     origin = records.transfer_origin("cluster.local", DnsSettings(txt_meta=setting))
     data = b"".join(row[3] for row in rows(transfer.axfr(make_zone(specs), origin)))
     assert (b"hunter2" in data) == (setting == "all")
     assert (b"login=admin" in data) == (setting == "all")
-    assert (b"rack=r7" in data) == (setting != "none")
+    assert (b"rack=r7" in data) == (setting in ("all", "rack,zone"))

@@ -28,7 +28,7 @@ from harness.scale import scaled
 WEB = f"web.default.svc.{ZONE}"
 SET = "web.default.svc.clusterset.local"
 ALIAS = f"www.{ZONE}"
-HERE = DnsSettings(consul_zone="consul", datacenter="Home", locality="eu/a", udp_max=4096)
+HERE = DnsSettings(consul_zone="consul", datacenter="Home", locality="eu/a", udp_max=4096, txt_meta="rack")
 SITES = ("east", "north", "west")
 Outcome = tuple[str, frozenset[str]]
 """An RCODE, and the data of the answer. An SRV record is represented by its target."""

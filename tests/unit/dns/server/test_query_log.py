@@ -80,8 +80,8 @@ def test_log_is_not_in_the_query_path_while_it_is_off(start, caplog) -> None:
     worker, udp, _ = start()
     exchange(worker, udp, query_packet(WEB))
     assert logged(caplog) == []
-    assert type(worker.udp[0].exchange._serve.__self__._server) is DeferringServer
-    assert worker.tcp.handler == worker.responder.handle_message
+    assert type(worker.udp[0].exchange._serve.__self__._server._server) is DeferringServer
+    assert worker.tcp.handler.__qualname__.startswith("Admission.")
 
 
 def test_names_are_escaped_and_invalid_queries_are_logged(caplog) -> None:

@@ -1,4 +1,4 @@
-"""Which clients may use forwarding by default."""
+"""Which clients get the zones and may use forwarding by default."""
 
 from __future__ import annotations
 
@@ -30,3 +30,11 @@ def test_public_addresses_of_a_host_count_while_it_is_a_member():
     hosts.put("n2", None)
     assert clients.update(hosts, is_in_shared_range=False)
     assert added(clients) == {"203.0.113.0/24"}
+
+
+def test_word_default_keeps_the_sites_clients_beside_listed_ones():
+    clients = SiteClients(["198.51.100.1"])
+    clients.update(None, is_in_shared_range=False)
+    assert clients.expand(["192.0.2.0/24"]) == ["192.0.2.0/24"]
+    with_default = set(clients.expand(["default", "192.0.2.0/24"]))
+    assert with_default == {*FORWARD_CLIENTS, "100.64.0.0/10", "198.51.100.1", "192.0.2.0/24"}
