@@ -32,7 +32,7 @@ export async function loadResults(instance, maxAgeMs) {
 /** Say why the own status of an instance is not ready, or return "". `discovery run` probes by itself, and reports only the status. */
 export function whyNotReady({ status, own_status: own = status, checks, node, mirror, meta = {} }) {
   if (own !== "not_ready" || mirror) return "";
-  if (checks || meta["discovery.checked"]) return "a check fails, or has not passed yet";
+  if (checks || meta["checked.by"]) return "a check fails, or has not passed yet";
   if (node) return "a check fails, or it was set to not ready";
   return "it was reported as not ready";
 }
