@@ -309,7 +309,8 @@ def check(field: str, check: Check, level: int = LEVEL) -> list[FieldError]:
     if check.is_extended:
         errors += _check_options(field, check, level) + _check_request(field, check)
     if protocol == "http" and not _PATH.fullmatch(check.path):
-        errors.append(_error(f"{field}.path", PATH_RULE, check.path))
+        shown = None if "?" in check.path else check.path  # a query string may be secret
+        errors.append(_error(f"{field}.path", PATH_RULE, shown))
     if not _GRPC_SERVICE.fullmatch(check.service):
         errors.append(_error(f"{field}.service", GRPC_SERVICE_RULE, check.service))
     for name, milliseconds, minimum, maximum in (

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple, Required, TypedDict
 
 import msgspec
 from aiohttp import web
+from msgspec.structs import replace
 
 from discovery import limits
 from discovery.api.handlers import audit, instances, outages, topics
@@ -32,6 +33,7 @@ from discovery.api.request.listing_cache import SharedListing, keep
 from discovery.api.request.pagination import PAGE_QUERY, SCAN_STEP, in_slices, page_of, take_page
 from discovery.api.request.search import FailedSuspect, Row, Search, row_of, state_of
 from discovery.api.schema import codec, views
+from discovery.checks.redaction import public_output
 from discovery.model import OWN_SERVICE, Event, InstanceRecord
 from discovery.naming import sites
 from discovery.registry.topics import Topic
@@ -214,7 +216,9 @@ async def _failures(call: Call) -> Failures:
             names = event.namespace, event.service
             is_removed_node = names == OWN_SERVICE and event.id not in members
             if event.time_ms >= start_ms and not (event.planned or is_removed_node):
-                failures.setdefault(names, {})[event.id] = event
+                detail = public_output(event.detail)  # a search must not match a secret either
+                shown = event if detail == event.detail else replace(event, detail=detail)
+                failures.setdefault(names, {})[event.id] = shown
         elif failures and event.kind in _RETURNS:
             failures.get((event.namespace, event.service), {}).pop(event.id, None)
     return failures

@@ -26,7 +26,7 @@ from discovery.api.schema.types import (
     number_or_text,
 )
 from discovery.checks.allowlist import Allowlist, Privileges
-from discovery.checks.redaction import HIDDEN
+from discovery.checks.redaction import HIDDEN, public_url
 from discovery.errors import FieldError
 from discovery.model import CHECK_TYPES, ON_FAILURE, Check, Checks, Instance, Port, is_host_name
 from discovery.reserved_keys.agents import Caller
@@ -52,7 +52,11 @@ CHECK: Final = Body(
             number_or_text(integer_range(1, validation.PORT_MAX), _LABEL),
             "A port number or the name of one of the instance's ports (default: its first TCP port)",
         ),
-        "path": Field(TEXT, "For http and https: the request path (default /). Only 2xx passes; redirects fail"),
+        "path": Field(
+            TEXT,
+            "For http and https: the request path (default /). Only 2xx passes; redirects fail. "
+            "Responses hide its query string",
+        ),
         "method": Field(TEXT, "For http and https: the request method (default GET)"),
         "headers": Field(
             map_of(TEXT, limits.CHECK_HEADERS_MAX), "For http and https: request headers. Responses hide their values"
@@ -101,7 +105,7 @@ class CheckView(msgspec.Struct, gc=False, kw_only=True):
 
 
 def check_views(spec: Instance) -> tuple[CheckView, ...]:
-    """Return the checks of an instance for a response. Header values and bodies are hidden."""
+    """Return the checks of an instance for a response. Query strings, header values and bodies are hidden."""
     return (
         tuple([_check_view(check, spec.addresses[check.place]) for check in spec.checks.items]) if spec.checks else ()
     )
@@ -117,7 +121,7 @@ def _check_view(check: Check, address: str) -> CheckView:
         success_threshold=check.successes,
         failure_threshold=check.failures,
         on_failure=check.on_failure,
-        path=check.path if check.type in _HTTP_TYPES else UNSET,
+        path=public_url(check.path) if check.type in _HTTP_TYPES else UNSET,
         service=check.service if check.type == "grpc" else UNSET,
         target=check.target or UNSET,
         method=check.method or UNSET,
@@ -133,7 +137,8 @@ def _check_view(check: Check, address: str) -> CheckView:
 
 def has_hidden_values(check: Check) -> bool:
     """Return whether a check has the placeholder that responses show instead of a secret."""
-    return check.body == HIDDEN or any(value == HIDDEN for _, value in check.headers)
+    query = check.path.partition("?")[2]
+    return HIDDEN in query or check.body == HIDDEN or any(value == HIDDEN for _, value in check.headers)
 
 
 def admit(spec: Instance, caller: Caller, allowlist: Allowlist, *, own_agent: str, level: int) -> Instance:

@@ -12,12 +12,12 @@ from msgspec.structs import replace
 from discovery.api.schema.checks import has_hidden_values
 from discovery.api.schema.codec import reject
 from discovery.api.schema.requests import Registration
-from discovery.checks.redaction import HIDDEN
+from discovery.checks.redaction import HIDDEN, public_url
 from discovery.model import Check, Checks, Instance, InstanceRecord
 
 _HIDDEN_RULE: Final = (
-    f"must have the real header values and body: {HIDDEN} keeps the stored ones only if the check sends the same "
-    "request to the same place"
+    f"must have the real query string, header values and body: {HIDDEN} keeps the stored ones only if the check sends "
+    "the same request to the same place"
 )
 
 
@@ -78,7 +78,9 @@ def _with_secrets(position: int, check: Check, spec: Instance, stored: Instance 
         for old in (*candidates[position : position + 1], *candidates):  # checks may differ only in their secrets
             secrets = dict(old.headers)
             headers = tuple((name, secrets.get(name, text) if text == HIDDEN else text) for name, text in check.headers)
-            filled = replace(check, headers=headers, body=old.body if check.body == HIDDEN and old.body else check.body)
+            body = old.body if check.body == HIDDEN and old.body else check.body
+            path = old.path if check.path == public_url(old.path) else check.path
+            filled = replace(check, path=path, headers=headers, body=body)
             if _request(filled, spec) == _request(old, stored):
                 return filled
     reject(f"checks[{position}]", _HIDDEN_RULE)

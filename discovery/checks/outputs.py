@@ -9,6 +9,7 @@ from http import HTTPStatus
 from typing import Final
 
 from discovery.checks import urls
+from discovery.checks.redaction import public_url
 from discovery.checks.results import OUTPUT_CHARS_MAX, Outcome, ProbeResult
 from discovery.model import Check
 from discovery.syntax import inputs
@@ -31,7 +32,8 @@ def native_name(check: Check, host: str) -> str:
     """Return the type and target of a native check. Each of its outputs starts with this name and a colon."""
     if check.alias is not None:
         return f"alias {'/'.join(check.alias)}".removesuffix("/")
-    return f"{check.type} {_shorten(inputs.join_host_port(host, check.port) + check.path, TARGET_CHARS_MAX)}"
+    target = inputs.join_host_port(host, check.port) + public_url(check.path)
+    return f"{check.type} {_shorten(target, TARGET_CHARS_MAX)}"
 
 
 def consul(check: Check, host: str, result: ProbeResult) -> Outcome:
@@ -42,7 +44,7 @@ def consul(check: Check, host: str, result: ProbeResult) -> Outcome:
     elif check.type == "grpc":
         target, reason = f"gRPC check {address}/{check.service}".removesuffix("/"), "success"
     else:
-        target = f"HTTP {check.method or 'GET'} {urls.url_of(check, host)}"
+        target = f"HTTP {check.method or 'GET'} {public_url(urls.url_of(check, host))}"
         reason = f"{result.http_status} {_PHRASES.get(result.http_status, '')}".rstrip()
     text = f"{_shorten(target, TARGET_CHARS_MAX)}: {result.error or reason}"
     return Outcome(result.status, _shorten(text, OUTPUT_CHARS_MAX))

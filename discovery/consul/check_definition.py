@@ -20,7 +20,7 @@ from discovery import feature_levels, limits, validation
 from discovery.access.acl import Access
 from discovery.checks import urls
 from discovery.checks.allowlist import Allowlist
-from discovery.checks.redaction import HIDDEN
+from discovery.checks.redaction import HIDDEN, public_monitor, public_output
 from discovery.checks.results import ConsulCheck, Script
 from discovery.consul.fields import ConsulError, bool_field, duration_ms, fold, reject, string_field
 from discovery.errors import Forbidden
@@ -185,7 +185,7 @@ def _monitor_definition(fields: object) -> dict[str, Any]:
     scheme, slashes, rest = values["HTTP"].partition("//")
     if "@" in (netloc := rest.partition("/")[0]):
         values["HTTP"] = f"{scheme}{slashes}{rest[netloc.rindex('@') + 1 :]}"
-    return {name: value for name, value in values.items() if value}
+    return public_monitor({name: value for name, value in values.items() if value})
 
 
 def admit(check: CheckRecord, caller: Caller, allowlist: Allowlist, *, own_agent: str, level: int) -> CheckRecord:
@@ -349,8 +349,13 @@ def shown(check: CheckRecord) -> dict[str, Any]:
     """Return the ``Definition`` of a check in a response. As in Consul, it is empty for a check that an agent runs."""
     monitor = check.definition.get(_MONITOR)
     if isinstance(monitor, dict):
-        return monitor
+        return public_monitor(monitor)
     return {} if check.kind in ACTIVE_KINDS else check.definition
+
+
+def shown_output(check: CheckRecord) -> str:
+    """Return the ``Output`` of a check in a response."""
+    return public_output(check.output) if check.kind == "http" else check.output
 
 
 def timing(check: CheckRecord) -> dict[str, str]:

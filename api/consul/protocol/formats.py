@@ -106,7 +106,7 @@ def check_json(check: CheckRecord, tags: Sequence[str] = ()) -> dict[str, Any]:
         "Name": check.name,
         "Status": check.status,
         "Notes": check.notes,
-        "Output": check.output,
+        "Output": check_definition.shown_output(check),
         "ServiceID": check.service_id,
         "ServiceName": check.service_name,
         "ServiceTags": list(tags),

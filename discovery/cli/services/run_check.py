@@ -17,6 +17,7 @@ from urllib.parse import urlsplit
 
 from discovery import __version__, model
 from discovery.checks.http_messages import ResponseParser, encode_request
+from discovery.checks.redaction import public_url
 from discovery.security import client_tls
 from discovery.syntax import inputs
 from discovery.system.resources import Shortage, raise_if_shortage
@@ -24,6 +25,7 @@ from discovery.system.resources import Shortage, raise_if_shortage
 STARTUP_INTERVAL_S: Final = 0.25  # the longest check interval until the instance is first ready
 _READ_BYTES: Final = 4096
 _PORT_AND_PATH: Final = re.compile(r"([A-Za-z0-9_-]*)((?:/.*)?)")
+_USER_INFO: Final = re.compile(r"(?<=://)[^/]*@")
 
 
 class InvalidCheck(ValueError):
@@ -69,7 +71,7 @@ class HttpCheck:
     path: str
 
     def __str__(self) -> str:
-        return f"{self.scheme}://{inputs.join_host_port(self.host, self.port)}{self.path}"
+        return f"{self.scheme}://{inputs.join_host_port(self.host, self.port)}{public_url(self.path)}"
 
     def probe(self, timeout_s: float) -> str | None:
         """Send one request. The certificate is not verified, because the check tests health rather than identity."""
@@ -162,13 +164,18 @@ def parse_http(text: str, address: str, ports: Sequence[Mapping[str, Any]]) -> H
         InvalidCheck: the syntax is invalid or the port is unknown.
     """
     if not text.isascii() or not text.isprintable() or " " in text:
-        raise InvalidCheck(f"{text!r} contains a character that must be percent-encoded")
+        raise InvalidCheck(f"{_quoted(text)} contains a character that must be percent-encoded")
     if "://" in text:
         return _parse_url(text)
     match = _PORT_AND_PATH.fullmatch(text)
     if match is None or not text:
-        raise InvalidCheck(f"{text!r} is not a valid check: use http://HOST:PORT/PATH, PORT/PATH or /PATH")
+        raise InvalidCheck(f"{_quoted(text)} is not a valid check: use http://HOST:PORT/PATH, PORT/PATH or /PATH")
     return HttpCheck("http", address, _resolve_port(match[1], ports), match[2] or "/")
+
+
+def _quoted(text: str) -> str:
+    """Quote a check for an error, which may go to a log, without its credentials."""
+    return repr(_USER_INFO.sub("", public_url(text)))
 
 
 def _parse_url(text: str) -> HttpCheck:
@@ -176,9 +183,9 @@ def _parse_url(text: str) -> HttpCheck:
         parts = urlsplit(text)
         port = parts.port or {"http": 80, "https": 443}[parts.scheme]
     except (ValueError, KeyError) as error:
-        raise InvalidCheck(f"{text!r} is not an http:// or https:// URL") from error
+        raise InvalidCheck(f"{_quoted(text)} is not an http:// or https:// URL") from error
     if not parts.hostname or parts.username is not None or parts.fragment:
-        raise InvalidCheck(f"{text!r} must be http://HOST:PORT/PATH, without a user name or fragment")
+        raise InvalidCheck(f"{_quoted(text)} must be http://HOST:PORT/PATH, without a user name or fragment")
     path = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
     return HttpCheck(parts.scheme, parts.hostname, port, path)
 

@@ -129,7 +129,7 @@ async def test_redirect_fails_and_is_not_followed(prober):
 async def test_bad_response_fails_without_quoting_the_server(prober, response, failure):
     async with server(responding_with(response)) as port:
         result = await attempt(prober, HTTP, port)
-    assert result.startswith(f"http 127.0.0.1:{port}/health?a=%20b: ")
+    assert result.startswith(f"http 127.0.0.1:{port}/health?<hidden>: ")
     assert result.endswith(failure)
 
 

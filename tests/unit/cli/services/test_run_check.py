@@ -13,6 +13,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from discovery.checks.redaction import public_url
 from discovery.cli.services import run_check
 from discovery.cli.services.run_check import Checker, HttpCheck, InvalidCheck, Readiness, TcpCheck
 
@@ -36,7 +37,16 @@ PORTS = [
     ],
 )
 def test_http_check_target(text: str, url: str) -> None:
-    assert str(run_check.parse_http(text, "10.0.0.7", PORTS)) == url
+    check = run_check.parse_http(text, "10.0.0.7", PORTS)
+    assert url.endswith(check.path)
+    assert str(check) == public_url(url)
+
+
+@pytest.mark.parametrize("text", ["http://me:pssst@h/", "/a b?pssst", "ftp://h/?pssst", "a:b?pssst"])
+def test_error_has_no_credentials(text: str) -> None:
+    with pytest.raises(InvalidCheck) as error:
+        run_check.parse_http(text, "10.0.0.7", PORTS)
+    assert "pssst" not in str(error.value)
 
 
 @pytest.mark.parametrize(
