@@ -32,13 +32,13 @@ from discovery.checks import redaction
 from discovery.command import Compare, Delete, Get, Put, Txn, TxnOp
 from discovery.errors import NotFound, TooLarge
 from discovery.model import KeyRecord, lease_text
-from discovery.reserved_keys import own_keys, sync_keys
+from discovery.reserved_keys import consul_names, own_keys, sync_keys
 
 _LIST_QUERY: Final = ("limit", "after", "folders", "value_bytes")
 GET_QUERY: Final = frozenset({"prefix", *_LIST_QUERY})
 PUT_QUERY: Final = frozenset({"lease", "if_revision"})
 BODY_BYTES_MAX: Final = limits.CONSUL_STORED_VALUE_BYTES_MAX  # the largest value of any key
-DELETE_QUERY: Final = frozenset({"prefix", "if_revision", "limit"})
+DELETE_QUERY: Final = frozenset({"prefix", "all", "if_revision", "limit"})
 
 
 def key_of(call: Call, prefix: bool) -> str:
@@ -58,6 +58,12 @@ def _check_size(field: str, key: str, value: bytes) -> bytes:
     if len(value) > (limit := validation.value_limit(key)):
         raise TooLarge(f"{field} must be at most {limit} bytes")
     return value
+
+
+def _require_all(field: str, prefix: str, is_all: bool) -> None:
+    """Refuse to delete by a prefix that is likely a mistake, such as an unset ``$DIR/``. Raises InvalidInput."""
+    if not is_all and (not prefix.strip("/") or consul_names.reaches_into_kv(prefix)):
+        codec.reject(field, "must not be empty or /, or cover all Consul keys, unless all=true", prefix)
 
 
 def _authorize_claim(call: Call, key: str) -> None:
@@ -95,6 +101,7 @@ async def delete(call: Call) -> web.StreamResponse:
         codec.reject("limit", rule, call.query["limit"])
     key = key_of(call, prefix)
     if prefix:
+        _require_all("key", key, call.flag("all"))
         await compat.protect_own_keys(call, key)
     result = await call.write(Delete(key, prefix, call.number("if_revision"), limit or 0))
     body: Deleted = {"deleted": result.deleted, "revision": result.revision}
@@ -171,6 +178,7 @@ _PUT: Final = Body(
 _RANGE: Final = Body(
     {"key": Field(TEXT, required=True), "prefix": Field(FLAG, "Apply to all keys that start with key")}
 )
+_DELETE: Final = Body({**_RANGE.fields, "all": Field(FLAG, "Confirm a prefix that covers nearly all keys")})
 _COMPARE: Final = Body(
     {
         "key": Field(KEY, required=True),
@@ -249,17 +257,25 @@ def _put(field: str, value: object) -> TxnOp:
     return Put(fields["key"], data, fields.get("lease") or 0)
 
 
-def _key_range(field: str, value: object) -> tuple[str, bool]:
+def _get(field: str, value: object) -> TxnOp:
     fields = _RANGE.read_value(field, value)
-    prefix: bool = fields.get("prefix", False)
-    return validate_key(f"{field}.key", fields["key"], prefix), prefix
+    prefix = fields.get("prefix", False)
+    return Get(validate_key(f"{field}.key", fields["key"], prefix), prefix)
+
+
+def _delete(field: str, value: object) -> TxnOp:
+    fields = _DELETE.read_value(field, value)
+    prefix = fields.get("prefix", False)
+    if prefix:
+        _require_all(f"{field}.key", fields["key"], fields.get("all", False))
+    return Delete(validate_key(f"{field}.key", fields["key"], prefix), prefix)
 
 
 _OPERATIONS: Final = Body(
     {
         "put": Field(Kind(_put, _PUT.schema)),
-        "delete": Field(Kind(lambda field, value: Delete(*_key_range(field, value)), _RANGE.schema)),
-        "get": Field(Kind(lambda field, value: Get(*_key_range(field, value)), _RANGE.schema)),
+        "delete": Field(Kind(_delete, _DELETE.schema)),
+        "get": Field(Kind(_get, _RANGE.schema)),
     },
     extra_schema={"minProperties": 1, "maxProperties": 1},
 )
