@@ -91,6 +91,14 @@ _RESOURCES_BY_SCOPE: Final[Mapping[Scope, Callable[[Call], Sequence[AccessTarget
 }
 
 
+def concerns_keys_of_users(call: Call, endpoint: Endpoint) -> bool:
+    """Return whether a read of keys covers any that an edge may lack. Raises BadRequest."""
+    if endpoint.scope == "each":
+        return True
+    targets = _RESOURCES_BY_SCOPE[endpoint.scope](call)
+    return any(edge_keys.is_of_users(target.key or "", target.prefix) for target in targets)
+
+
 class Authorizer:
     """The access control of one node.
 
@@ -161,7 +169,8 @@ class Authorizer:
         return not self._anonymous.allows_any("read")
 
     def _hides_keys(self) -> bool:
-        return edge_keys.are_kept_off(self._registry.store.key)
+        state = self._registry.store.key
+        return edge_keys.are_kept_off(state) or edge_keys.awaits_default(state, self._registry.level)
 
     def log_denial(self, call: Call, error: RegistryError) -> None:
         """Log a denied request. Log lines are rate limited, and each includes the total count."""

@@ -17,7 +17,7 @@ from discovery.errors import NotApplied, PreconditionFailed
 from discovery.lease.leadership import require_level
 from discovery.registry import topics
 from discovery.registry.topics import Topic
-from discovery.reserved_keys.agents import SETTINGS_KEY, ClusterSettings, read_settings
+from discovery.reserved_keys.agents import SETTINGS_KEY, ClusterSettings, has_chosen_edge_keys, read_settings
 
 ATTEMPTS_MAX: Final = 8
 BODY: Final = Body(
@@ -50,8 +50,8 @@ async def get(call: Call) -> web.StreamResponse:
 
 def _require_support(call: Call, fields: Mapping[str, object]) -> None:
     """Raise Conflict if a request turns on a guard that a member or a running edge would ignore."""
-    require_level(call.registry.status(), feature_levels.CONVERGENCE)
     if not fields.get("edge_keys", True) or fields.get("check_targets", "any") != "any":
+        require_level(call.registry.status(), feature_levels.CONVERGENCE)
         compat.require_edges_with_guards(call.store)
 
 
@@ -63,15 +63,15 @@ async def put(call: Call) -> web.StreamResponse:
         require_level(call.registry.status(), feature_levels.AGENTS)
         current, revision = _current(call)
         settings = msgspec.structs.replace(current, **fields)
-        if settings.has_guards:
-            _require_support(call, fields)
+        _require_support(call, fields)
         if not settings.suspects:
             require_level(call.registry.status(), feature_levels.MARKS)
         if fields.get("service_addresses"):
             require_level(call.registry.status(), feature_levels.SERVICE_ADDRESSES)
+        is_chosen = fields.get("edge_keys", has_chosen_edge_keys(call.store.key))
         try:
             # the request is idempotent, and a stored result would outlive a failed attempt
-            command = Put(SETTINGS_KEY, settings.encode(), if_revision=revision)
+            command = Put(SETTINGS_KEY, settings.encode(edge_keys_chosen=is_chosen), if_revision=revision)
             result = await call.registry.write(command, actor=call.actor)
         except PreconditionFailed:
             continue

@@ -24,7 +24,6 @@ from discovery.api.edge.renewals import Batcher, Credentials
 from discovery.api.edge.upstream import (
     ATTEMPT_TIMEOUT_S,
     HISTORY,
-    IN_FLIGHT_MAX,
     REPEATED,
     Reply,
     Request,
@@ -45,6 +44,7 @@ from discovery.errors import Conflict, Forbidden, NotApplied, Overloaded, Server
 from discovery.model import Token, lease_text
 from discovery.registry.topics import ANYTHING
 from discovery.reserved_keys.agents import TTL_MS
+from discovery.system import resources
 
 if TYPE_CHECKING:
     from discovery.agent.loop import AgentLoop
@@ -55,7 +55,7 @@ OUTAGE_MS: Final = 10_000  # after this long without a leader, each node is trie
 RENEWAL_ATTEMPT_S: Final = limits.HEARTBEAT_TIMEOUT_S + 0.5
 REGISTRATION_WAIT_S: Final = 2.0
 POLL_S: Final = 0.02
-BLOCKING_READS_MAX: Final = IN_FLIGHT_MAX * 3 // 4  # leaves connections for writes
+BLOCKING_READS_MAX: Final = limits.FOLLOWERS_PER_CLIENT_MAX  # a node accepts no more from one host
 
 _CREDENTIALS: Final = (hdrs.AUTHORIZATION.lower(), ANONYMOUS.lower())
 _NOT_RELAYED: Final = frozenset(
@@ -189,6 +189,7 @@ class Forwarder:
         is_agent = not is_relayed(call) and await self._is_agent(call)
         is_renewal = Fact.CHANGES_NO_STATE in call.facts or Fact.REPORTS_CHECK in call.facts
         has_key = call.has_idempotency_key and Fact.HONORS_IDEMPOTENCY_KEY in call.facts
+        is_quick_key_read = (Fact.SHOWS_KEYS in call.facts or call.route == "watch") and not _blocks(call)
         attempt_s = RENEWAL_ATTEMPT_S if is_renewal else ATTEMPT_TIMEOUT_S
         if isinstance(body, Upload) or _blocks(call):
             attempt_s += limits.HTTP_RESTORE_S_MAX if is_backup else limits.WAIT_S_MAX
@@ -203,7 +204,8 @@ class Forwarder:
             streams=(is_backup or call.route == "watch") and method == "GET",
             history=self._history,
             is_renewal=is_renewal,
-            needs_leader=method not in ("GET", "HEAD") and not is_renewal and not is_backup,
+            blocks=_blocks(call),
+            needs_leader=(method not in ("GET", "HEAD") and not is_renewal and not is_backup) or is_quick_key_read,
         )
 
     def _history(self) -> str:
@@ -252,8 +254,11 @@ class Forwarder:
         return await self._fences.send(call.parameters["id"], send_fenced)
 
     async def _send_blocking(self, call: Call, request: Request) -> Reply:
-        if self._blocking_reads >= BLOCKING_READS_MAX:
-            raise Overloaded(f"this edge already forwards {BLOCKING_READS_MAX} blocking queries; send it to a node")
+        if resources.is_used_up(self._blocking_reads, BLOCKING_READS_MAX, resources.WAITING_SHARE / 2):  # two sockets
+            raise Overloaded(
+                f"this edge already forwards {self._blocking_reads} blocking queries; "
+                "let it answer those of keys itself with `discovery settings --edge-keys`"
+            )
         self._blocking_reads += 1
         try:
             return await self._while_wanted(call, lambda: self._link.upstream.send(request))

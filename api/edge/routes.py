@@ -8,6 +8,7 @@ from typing import Final
 from aiohttp import web
 from msgspec import structs
 
+from discovery.api.auth import concerns_keys_of_users
 from discovery.api.edge.forwarder import Forwarder, require_copy
 from discovery.api.request.context import Call, ServedRegistry
 from discovery.api.request.facts import Fact
@@ -72,6 +73,8 @@ class KeyReads:
 
     def start(self, endpoint: Endpoint, call: Call) -> Endpoint:
         """Return the endpoint that serves a read. Call :meth:`finish` afterwards."""
+        if not concerns_keys_of_users(call, endpoint):
+            return endpoint
         if edge_keys.are_missing(self._registry.store.key):
             return structs.replace(endpoint, handler=partial(self._forwarder.forward, endpoint), kind="plain")
         self._local[call] = call.request

@@ -79,6 +79,7 @@ class Request(msgspec.Struct, frozen=True):
         streams: the body of a 200 response is not buffered.
         history: returns the history ID that the node must have; empty for any.
         is_renewal: a lease depends on it, so it does not queue behind other requests.
+        blocks: it waits for a change, so it takes no slot from other requests. The caller limits their number.
         needs_leader: an attempt ends early if the node is silent or without a leader, and there are other nodes.
     """
 
@@ -92,6 +93,7 @@ class Request(msgspec.Struct, frozen=True):
     streams: bool = False
     history: Callable[[], str] = lambda: ""
     is_renewal: bool = False
+    blocks: bool = False
     needs_leader: bool = False
 
 
@@ -216,6 +218,7 @@ class Upstream:
         self._urls = urls
         self._servers = servers or ServerList((), float)
         self._waiting: dict[str, dict[asyncio.Timeout, None]] = {}  # the attempts that need a leader, by node
+        self._blocked: dict[asyncio.Timeout, str] = {}  # the attempts that wait for a change, with their nodes
         self._probes: dict[str, asyncio.Task[None]] = {}
         self._session: aiohttp.ClientSession | None = None
         self._renewals, self._others = _Lane(), _Lane()
@@ -230,6 +233,15 @@ class Upstream:
         if self._session is not None:
             await self._session.close()
 
+    def leave_others(self, url: str) -> None:
+        """Repeat the blocking queries that wait at other nodes, now that the edge follows ``url``.
+
+        A paused or cut-off node would hold them until they time out, and they would miss changes.
+        """
+        for timeout, node in self._blocked.items():
+            if node != url and not timeout.expired():
+                timeout.reschedule(0)
+
     async def send(self, request: Request) -> Reply:
         """Return the response of the first node that serves the request, or else that of the last one that did not.
 
@@ -237,13 +249,15 @@ class Upstream:
             NotApplied: no node received the request, or too many requests are waiting.
             OutcomeUnknown: a node may have applied the request, but did not respond.
         """
+        if request.blocks:
+            return await self._send_with_failover(request)
         lane = self._renewals if request.is_renewal else self._others
         async with lane.slot(len(request.body) if isinstance(request.body, bytes) else 0):
             return await self._send_with_failover(request)
 
     async def _send_with_failover(self, request: Request) -> Reply:
         clock = asyncio.get_running_loop().time
-        started, rounds = clock(), 0
+        started, rounds, has_failed = clock(), 0, False
         attempts = _Attempts(request)
         while True:
             try:
@@ -258,6 +272,8 @@ class Upstream:
                     self._servers.served(url)
                     return msgspec.structs.replace(outcome, is_repeat=True) if attempts.maybe_applied else outcome
                 self._servers.failed(url)
+                if request.blocks and not has_failed:  # its wait must not use up the time for other nodes
+                    started, has_failed = clock(), True
                 patience_s = request.retry_s if isinstance(outcome, Reply) else max(request.retry_s, FIRST_ROUND_S_MAX)
                 if not attempts.record(url, outcome) or clock() - started >= patience_s:
                     return attempts.give_up()
@@ -268,8 +284,11 @@ class Upstream:
 
     async def _attempt(self, url: str, request: Request, *, watched: bool) -> Reply | _Failure:
         deadline = asyncio.get_running_loop().time() + request.attempt_s
+        timeout = asyncio.timeout_at(deadline)
         try:
-            async with asyncio.timeout_at(deadline) as timeout:
+            async with timeout:
+                if request.blocks:
+                    self._blocked[timeout] = url
                 with self._watching(url, timeout) if watched else contextlib.nullcontext():
                     return await self._exchange_with_redirect(url, request)
         except TimeoutError:
@@ -278,6 +297,8 @@ class Upstream:
             return _Failure(f"no response within {request.attempt_s:g} s", sent=True)
         except _Failure as failure:
             return failure
+        finally:
+            self._blocked.pop(timeout, None)
 
     @contextlib.contextmanager
     def _watching(self, url: str, timeout: asyncio.Timeout) -> Iterator[None]:

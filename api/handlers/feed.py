@@ -22,6 +22,7 @@ from discovery.errors import Conflict, Unavailable
 from discovery.feed import edge_frames
 from discovery.registry import topics
 from discovery.reserved_keys import edge_keys
+from discovery.reserved_keys.agents import SETTINGS_KEY
 
 QUERY: Final = frozenset({"since", "history"})
 
@@ -34,6 +35,9 @@ async def get(call: Call) -> web.StreamResponse:
     format = compat.feed_format(_level(call), chunked=call.request.version >= HttpVersion11)
     if format.needs_keys and edge_keys.are_withheld(call.store.key):
         raise Conflict(compat.OLD_EDGE)
+    # A restore makes all edges load the state at once, and its backup may have the former default.
+    if call.store.key(SETTINGS_KEY) and edge_keys.awaits_default(call.store.key, call.registry.level):
+        raise Unavailable("the leader is about to turn off the setting edge_keys; retry")
     if since is None:
         return await _send_state(call)
     call.app.watches.feed_encoder.check_resumable(call.store, since)

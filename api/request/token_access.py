@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable
 from typing import Final
 
@@ -52,6 +53,16 @@ class EdgeAccess(TokenAccess):
         if target.key is not None and edge_keys.is_of_users(target.key, target.prefix) and self._hides_keys():
             return self._for_keys.allows(permission, target)
         return super().allows(permission, target)
+
+    def remedy(self, permission: Permission, target: AccessTarget) -> str:
+        """Return how to get a permission. Nobody should add a rule for keys to the token of an edge."""
+        if target.key is None:
+            return super().remedy(permission, target)
+        rule = shlex.quote(target.rule(permission))
+        return (
+            f"it is an edge's own token. Run `discovery tokens create NAME --allow {rule}` on a node, "
+            "and use that token here (CLI: --token-file)"
+        )
 
     def registers_containers(self, namespace: str) -> bool:
         """Return whether a rule for containers covers the namespace. None covers the cluster's own."""

@@ -196,6 +196,10 @@ class Access:
                 return True
         return False
 
+    def remedy(self, permission: Permission, target: AccessTarget) -> str:
+        """Return how the holder of a token gets a permission that it lacks."""
+        return f"it needs the rule {target.rule(permission)}"
+
     def allows_alias(self, alias: str) -> bool:
         """Return whether the client may add an alias to a service that it operates."""
         return self._global_level >= LEVEL["operate"] or any(
@@ -238,5 +242,5 @@ def permission_error(access: Access, permission: Permission, resource: AccessTar
             f"a token with permission to {permission} {resource} is required: "
             "send the header Authorization: Bearer TOKEN (CLI: --token-file)"
         )
-    remedy = f": it needs the rule {resource.rule(permission)}" if isinstance(resource, AccessTarget) else ""
+    remedy = f": {access.remedy(permission, resource)}" if isinstance(resource, AccessTarget) else ""
     return Forbidden(f"this token does not have permission to {permission} {resource}{remedy}")

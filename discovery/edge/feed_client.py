@@ -106,6 +106,7 @@ class FeedClient:
         servers: the configured nodes and the members, for all requests of this edge.
         url: the current node, or the last one that was tried.
         following: whether a node is being followed.
+        on_follow: gets the URL of each current node that the edge starts to follow.
         synced: set once the replica has caught up with a node for the first time.
         needs_snapshot: the replica's state must be replaced before changes can be applied to it.
         switches: the number of switches to another node.
@@ -136,6 +137,7 @@ class FeedClient:
         self._returning: asyncio.Task[None] | None = None
         self.url = self.servers.configured[0]
         self.following = False
+        self.on_follow: Callable[[str], None] = lambda url: None
         self.synced = asyncio.Event()
         self.switches = 0
         self.snapshots = 0
@@ -359,6 +361,7 @@ class FeedClient:
             self.synced.set()
             if not must_leave:
                 logger.info("following %s from revision %d", self.url, self._replica.store.revision)
+                self.on_follow(self.url)
         if preferred := self.servers.claim_return(self.url):
             self._returning = asyncio.create_task(self._return_to(preferred), name="return")
         if must_leave:

@@ -144,7 +144,8 @@ class ClusterSettings(msgspec.Struct, frozen=True):
     Args:
         consul_ids: whether Consul service and check IDs are unique per agent or in the whole cluster.
         consul_zone: whether DNS serves ``.consul`` where ``dns.consul_zone`` is not configured.
-        edge_keys: whether edges get the keys of users (:mod:`.edge_keys`). It needs feature level 12.
+        edge_keys: whether edges get the keys of users (:mod:`.edge_keys`). From feature level 16 it stays on only
+            if an operator has chosen that.
         check_targets: what a check may probe unless an operator registered it. It needs feature level 12.
         suspects: whether silent hosts and closed ports are marked. It needs feature level 14.
         service_addresses: whether services get a service address unless they opt out. It needs feature level 15.
@@ -157,15 +158,12 @@ class ClusterSettings(msgspec.Struct, frozen=True):
     suspects: bool = True
     service_addresses: bool = False
 
-    @property
-    def has_guards(self) -> bool:
-        """Whether a setting of feature level 12 differs from its default."""
-        return not self.edge_keys or self.check_targets != "any"
-
-    def encode(self) -> bytes:
+    def encode(self, *, edge_keys_chosen: bool = False) -> bytes:
         """Return the value of :data:`SETTINGS_KEY`, without the settings of later levels unless they are in use."""
         fields = msgspec.structs.asdict(self)
-        if not self.has_guards:
+        if edge_keys_chosen:
+            fields["edge_keys_chosen"] = True
+        if self.edge_keys and self.check_targets == "any":
             del fields["edge_keys"], fields["check_targets"]
         if self.suspects:
             del fields["suspects"]
@@ -174,8 +172,19 @@ class ClusterSettings(msgspec.Struct, frozen=True):
         return msgspec.json.encode(fields)
 
 
-NEW_CLUSTER: Final = ClusterSettings("agent", consul_zone=True)
+class StoredSettings(ClusterSettings, frozen=True):
+    """All fields of :data:`SETTINGS_KEY`. Neither the API nor the audit trail shows the additional one.
+
+    Args:
+        edge_keys_chosen: an operator has turned on ``edge_keys``, whose value alone may be a former default.
+    """
+
+    edge_keys_chosen: bool = False
+
+
+NEW_CLUSTER: Final = ClusterSettings("agent", consul_zone=True, edge_keys=False)
 _decode_settings: Final = msgspec.json.Decoder(ClusterSettings).decode
+_decode_stored: Final = msgspec.json.Decoder(StoredSettings).decode
 
 
 def read_settings(value: bytes | None) -> ClusterSettings:
@@ -190,6 +199,15 @@ def stored_settings(key: Callable[[str], KeyRecord | None]) -> ClusterSettings:
     """Return the settings of a state, given the function that looks up its keys."""
     stored = key(SETTINGS_KEY)
     return read_settings(None if stored is None else stored.value)
+
+
+def has_chosen_edge_keys(key: Callable[[str], KeyRecord | None]) -> bool:
+    """Return whether an operator has turned on ``edge_keys``, given the function that looks up the keys of a state."""
+    stored = key(SETTINGS_KEY)
+    try:
+        return stored is not None and _decode_stored(stored.value).edge_keys_chosen
+    except (msgspec.MsgspecError, ValueError, RecursionError):
+        return False
 
 
 def liveness_key(name: str) -> str:

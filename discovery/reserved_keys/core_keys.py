@@ -21,6 +21,7 @@ HOLDS: Final = "consul/hold/"  # HOST or NAMESPACE/SERVICE/ID: what operators wa
 SUSPECTS: Final = "consul/suspect/"  # AGENT: the Unix ms at which its host was marked
 ISSUERS: Final = "consul/issuer/"  # the trusted issuers of JWTs; the value of a removed one is empty
 REBUILT: Final = "consul/rebuilt"  # a single key with the Unix time of `discovery init --restore`
+WITHHELD: Final = "consul/withheld"  # a single key that only a state without the keys of users has
 
 _ESCAPE_SEQUENCE: Final = re.compile(r"%(25|2F|00|2E)")
 _WEIGHT_MAX: Final = 65_535

@@ -1,4 +1,4 @@
-"""Which keys stay off edges when the cluster setting ``edge_keys`` is off. No I/O.
+"""Which keys stay off edges unless the cluster setting ``edge_keys`` is on. No I/O.
 
 Edges still get the records that the cluster keeps in keys: Consul's catalog, checks, sessions, events and queries, the
 settings, and the state of syncs. A change to any other key reaches them as a write of :data:`MARKER`, so that their
@@ -10,15 +10,16 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from discovery import feature_levels
 from discovery.model import KeyRecord
-from discovery.reserved_keys import consul_names, core_keys, sync_keys
-from discovery.reserved_keys.agents import stored_settings
+from discovery.reserved_keys import consul_names, core_keys, own_keys, sync_keys
+from discovery.reserved_keys.agents import has_chosen_edge_keys, stored_settings
 
 Lookup = Callable[[str], KeyRecord | None]
 """Returns the record of a key in a state."""
 
-MARKER: Final = f"{core_keys.ALL}withheld"
-_PRIVATE: Final = (consul_names.KV, consul_names.LOCKS, consul_names.DELAYS)  # locks name keys
+MARKER: Final = core_keys.WITHHELD
+_PRIVATE: Final = (consul_names.LOCKS, consul_names.DELAYS)  # locks name keys
 _SYNC_PARTS: Final = (
     sync_keys.LEASE, sync_keys.REPLICA, sync_keys.CONNECTED, sync_keys.STALE, sync_keys.SOURCE, sync_keys.CLAIM
 )  # fmt: skip
@@ -26,14 +27,22 @@ _SYNC_PARTS: Final = (
 
 def is_of_users(key: str, prefix: bool = False) -> bool:
     """Return whether a key, or with ``prefix`` any key that starts with it, stays off edges."""
+    entry = own_keys.find(key)
+    if entry is None or (prefix and not entry.prefix.endswith("/")):
+        return True
     if key.startswith(core_keys.ALL):
-        return key.startswith(_PRIVATE) or (prefix and any(private.startswith(key) for private in _PRIVATE))
+        return key.startswith(_PRIVATE)
     return not (key.startswith(sync_keys.ALL) and sync_keys.split(key)[1] in _SYNC_PARTS) or (prefix and key[-1] != "/")
 
 
 def are_kept_off(state: Lookup) -> bool:
     """Return whether the settings in a state keep keys off edges."""
     return not stored_settings(state).edge_keys
+
+
+def awaits_default(state: Lookup, level: int) -> bool:
+    """Return whether ``edge_keys`` is on although no operator has chosen that, so that the leader will turn it off."""
+    return level >= feature_levels.KEYS_OFF_EDGES and not are_kept_off(state) and not has_chosen_edge_keys(state)
 
 
 def are_missing(state: Lookup) -> bool:

@@ -21,6 +21,9 @@ EDGES, CHANGES_PER_S, SECONDS, TTL_S = 150, 150, 4, 10
 def test_every_edge_gets_every_revision_while_the_feeds_are_paced(tmp_path: Path) -> None:
     with fleet_network(), running_cluster(tmp_path) as cluster, ExitStack() as stack:
         assert EDGES / len(cluster.nodes) * CHANGES_PER_S > WRITES_PER_S
+        assert (
+            cluster.leader().request("PUT", "settings", {"edge_keys": True}).status == 200
+        )  # the oldest edges need it
         edges = [stack.enter_context(running_edge(tmp_path, cluster.urls))]
         for number, release in enumerate(EARLIER_RELEASES):
             prefix = running_from(source_of(release))

@@ -65,6 +65,7 @@ def test_hundred_edges_receive_changes_quickly_and_cost_little_cpu(
     cluster: Cluster, print_result: Callable[[str], None]
 ) -> None:
     node, other = cluster.followers()
+    assert node.request("PUT", "settings", {"edge_keys": True}).status == 200  # the measured changes are keys
     baseline = idle(node)
     with edges(node) as send_command:
         change(other, "first", send_command)  # wait until all edges are connected

@@ -7,6 +7,7 @@ answers a list of queries. Every later state of every host must give the same an
 from __future__ import annotations
 
 import base64
+import gzip
 import http.client
 import itertools
 import os
@@ -113,6 +114,10 @@ def has_adopted(host):
     """Return whether an agent's record has the service that the release registered on its host."""
     record = host.data / "host.json"
     return record.exists() and f"app-{host.id}-1" in record.read_text()
+
+
+def has_saved_keys(edge):
+    return b"consul/kv/conf/flagged" in gzip.decompress((edge.data / "edge.state2").read_bytes())
 
 
 class Data:
@@ -369,7 +374,7 @@ class Upgrade:
             refusal = new.request(*request)
             assert (refusal.status, b"feature level" in refusal.body) == (409, True), request
         if LEVELS[self.release] < OWN_KEYS:
-            assert new.request("DELETE", "kv/?prefix=true").status == 409  # old nodes would also delete own keys
+            assert new.request("DELETE", "kv/?prefix=true&all=true").status == 409  # old nodes delete own keys too
         if LEVELS[self.release] < CONVERGENCE:
             assert not has_adopted(new)  # its corrections would need that level
         with self.writing:  # on a busy machine, a write would fall between every two reads
@@ -502,6 +507,11 @@ class Upgrade:
         self.upgrade_live(third)
         for node in self.nodes:
             eventually(lambda node=node: level(node) == LEVEL, WAIT_S, f"the new level at {node.id}")
+        eventually(lambda: not call(first, "GET", "settings")["edge_keys"], WAIT_S, "the new default")
+        if LEVELS[self.release] < CONVERGENCE:  # such an edge cannot follow without the keys
+            call(first, "PUT", "settings", {"edge_keys": True})
+        else:
+            eventually(lambda: not has_saved_keys(self.edge), WAIT_S, "the release's edge to drop the keys")
         self.wait_for_agents(*self.nodes)
         eventually(lambda: first.run("status", *self.site.client_flags()), WAIT_S, "a healthy cluster")
         self.check_answers()
@@ -623,11 +633,12 @@ class Upgrade:
         call(older, "PUT", "snapshot", self.mixed_backup)
         resolves([older, edge], "web.default", "10.1.0.1", "10.1.0.2")
         if not self.has_agents:  # the backup brings the settings of its release, which differ from a new cluster's
+            eventually(lambda: not call(edge, "GET", "settings")["edge_keys"], WAIT_S, "the new default")
             for host in (fresh, edge):
                 assert call(host, "GET", "settings") == {
                     "consul_ids": "cluster",
                     "consul_zone": False,
-                    "edge_keys": True,
+                    "edge_keys": False,
                     "check_targets": "any",
                     "suspects": True,
                     "service_addresses": False,

@@ -25,7 +25,7 @@ def test_node_stays_registered_across_restart_and_restore(tmp_path: Path) -> Non
         assert node.request("GET", "/api/v1/settings").json() == {
             "consul_ids": "agent",
             "consul_zone": True,
-            "edge_keys": True,
+            "edge_keys": False,
             "check_targets": "any",
             "suspects": True,
             "service_addresses": False,
@@ -50,10 +50,11 @@ def test_older_cluster_and_its_backup_keep_their_settings(tmp_path: Path) -> Non
         older.prefix = ()
         for node in (older.start(), restored.start()):
             assert list(agents(node.wait_ready())) == ["n1"]
+            eventually(lambda node=node: not node.request("GET", "/api/v1/settings").json()["edge_keys"])
             assert node.request("GET", "/api/v1/settings").json() == {
                 "consul_ids": "cluster",
                 "consul_zone": False,
-                "edge_keys": True,
+                "edge_keys": False,
                 "check_targets": "any",
                 "suspects": True,
                 "service_addresses": False,

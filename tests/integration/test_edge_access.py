@@ -39,6 +39,7 @@ def check_agent_permission(node: Node, edge: Edge, token_file: Path) -> None:
 def test_edge_is_closed_like_its_cluster_and_is_an_agent_only_with_the_permission(tmp_path: Path) -> None:
     with running_node(tmp_path / "nodes", options=["--http-anonymous", "none"]) as node:
         assert node.request("PUT", SECRET, b"password", headers=node.operator).status == 200
+        assert node.request("PUT", "settings", {"edge_keys": True}, headers=node.operator).status == 200
         token = node.create_token("edges", "read")
         file = tmp_path / "edge.token"
         file.write_text(token)

@@ -24,10 +24,12 @@ REGISTER = "/v1/agent/service/register"
 
 
 @contextlib.contextmanager
-def site(folder: Path, **settings):
+def site(folder: Path, *, edge_keys: bool = False, **settings):
     """Run a closed node and its edge e1, and yield them with a function that runs an operator's command."""
     with running_node(folder / "nodes", options=CLOSED) as node:
         environment = {"DISCOVERY_SERVER": node.url, "DISCOVERY_TOKEN": node.create_token("admin", "operate")}
+        if edge_keys:
+            run_cli("settings", "--edge-keys", env=environment)
         (folder / "edge.token").write_text(node.create_token("joined-edge-e1", "read", "register:system/agents"))
         options = ["--token-file", str(folder / "edge.token"), "--agent-address", "10.0.0.4"]
         with running_edge(folder / "edges", [node.url], options=options, **settings) as edge:
@@ -70,7 +72,7 @@ def test_edge_restores_a_service_after_a_rotation_without_having_stored_its_toke
 
 @pytest.mark.system
 def test_edge_drops_its_keys_and_forwards_reads_until_it_may_have_them_again(tmp_path: Path) -> None:
-    with site(tmp_path) as (node, edge, cli), ThreadPoolExecutor() as threads:
+    with site(tmp_path, edge_keys=True) as (node, edge, cli), ThreadPoolExecutor() as threads:
         app = bearer(node.create_token("app", "register:key:*", "register:default"))
         own = bearer((tmp_path / "edge.token").read_text())
         for path in ("kv/hush", "/v1/kv/hush"):
@@ -137,7 +139,7 @@ def test_check_at_an_edge_stops_following_redirects_to_another_host(tmp_path: Pa
 
 @pytest.mark.long
 def test_edge_that_follows_an_edge_has_no_keys_either(tmp_path: Path) -> None:
-    with site(tmp_path) as (node, edge, cli):
+    with site(tmp_path, edge_keys=True) as (node, edge, cli):
         (file := tmp_path / "e2.token").write_text(node.create_token("edges", "read", "register:system/agents"))
         app = bearer(node.create_token("app", "register:key:*"))
         with running_edge(tmp_path / "e2", [edge.url], "e2", options=["--token-file", str(file)]) as second:
@@ -150,7 +152,8 @@ def test_edge_that_follows_an_edge_has_no_keys_either(tmp_path: Path) -> None:
 
 @pytest.mark.long
 def test_edge_of_release_0_7_0_accepts_both_secrets(tmp_path: Path) -> None:
-    with site(tmp_path, prefix=releases.running_from(releases.source_of("0.7.0"))) as (node, edge, cli):
+    old = releases.running_from(releases.source_of("0.7.0"))
+    with site(tmp_path, edge_keys=True, prefix=old) as (node, edge, cli):
         texts = [node.create_token("web", "read"), cli("tokens", "rotate", "web")]
 
         def statuses() -> list[int]:

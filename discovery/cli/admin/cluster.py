@@ -208,7 +208,7 @@ def leader(to: str | None, as_json: bool, client: Client) -> None:
 @click.option(
     "--edge-keys/--no-edge-keys",
     default=None,
-    help="Copy the key-value store to edges. Without it, they forward key reads, and their tokens cannot read keys",
+    help="Copy all keys to every edge, and let its own token read them. By default, edges forward reads of keys",
 )
 @click.option(
     "--check-targets",

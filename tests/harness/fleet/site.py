@@ -183,6 +183,8 @@ class Site:
         application, operator = self.create_token("apps", APPLICATION_RULES), self.create_token("admin", ["operate"])
         for host in self:
             host.agent.token, host.operator_token = application, operator
+        # The tests fill the links of edges with keys.
+        assert first.request("PUT", "/api/v1/settings", {"edge_keys": True}, token=operator).status == 200
         for name in NODES[1:nodes]:
             self.join(self[name])
         with ThreadPoolExecutor() as pool:

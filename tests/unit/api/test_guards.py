@@ -14,11 +14,12 @@ from discovery.access import host_tokens
 from discovery.agent import entries
 from discovery.agent.entries import Correction, Name
 from discovery.api import auth
-from discovery.command import Deregister, DropToken, PutToken
+from discovery.command import Deregister, DropToken, Put, PutToken
 from discovery.feed import edge_frames
 from discovery.model import lease_text
+from discovery.node.edge_keys_default import EdgeKeysDefault
 from discovery.reserved_keys import edge_keys
-from discovery.reserved_keys.agents import FILE_CLIENT, liveness_key
+from discovery.reserved_keys.agents import FILE_CLIENT, SETTINGS_KEY, liveness_key
 from discovery.security import tokens
 from harness.api.server import serving
 from harness.waiting import until
@@ -202,6 +203,7 @@ async def test_edge_tokens_and_the_feed_lose_the_keys_but_not_the_catalog(site):
         ("GET", "/v1/kv/?keys"),
         ("POST", "/api/v1/txn", {"then": [{"get": {"key": "hush"}}]}),
     )
+    assert await site.set(edge_keys=True) == 200
     assert {(await site.send("shared", *read)).status for read in reads} == {200}
     assert await site.set(edge_keys=False) == 200
     await site.create("reader", "read")
@@ -222,6 +224,7 @@ async def test_edge_tokens_and_the_feed_lose_the_keys_but_not_the_catalog(site):
 async def test_open_feed_of_an_older_edge_ends_when_keys_are_kept_off(site):
     headers = bearer(site.tokens["shared"]) | {edge_frames.LEVEL_HEADER: "11"}
     url = f"http://127.0.0.1:{site.client.port}/api/v1/feed?since={site.registry.store.revision}"
+    assert await site.set(edge_keys=True) == 200
     async with site.client.session.get(url, headers=headers) as response:
         await site.set(edge_keys=False)
         await site.send("admin", "PUT", "/api/v1/kv/hush", b"hush")
@@ -230,12 +233,39 @@ async def test_open_feed_of_an_older_edge_ends_when_keys_are_kept_off(site):
 
 
 async def test_waiting_read_of_an_edge_token_ends_with_its_permission(site):
+    await site.set(edge_keys=True)
     path = f"/api/v1/kv/hush?index={site.registry.store.revision}&wait=60s"
     waiting = asyncio.create_task(site.send("shared", "GET", path))
     await until(lambda: site.client.server.app.waiting_count)
     await site.set(edge_keys=False)
     await site.send("admin", "PUT", "/api/v1/kv/hush", b"hush")
     assert (await waiting).status == 401
+
+
+@pytest.mark.parametrize("former", [b"{}", b'{"edge_keys":true,"check_targets":"instance"}'])
+async def test_former_default_ends_at_its_level_but_a_choice_during_the_upgrade_stays(site, former):
+    registry = site.registry
+    default = EdgeKeysDefault(registry)
+
+    async def statuses():
+        level = {edge_frames.LEVEL_HEADER: str(feature_levels.LEVEL)}
+        return [(await site.send("shared", "GET", f"/api/v1/{path}", None, level)).status for path in ("kv/a", "feed")]
+
+    registry.apply(Put(SETTINGS_KEY, former))
+    registry.level = feature_levels.KEYS_OFF_EDGES - 1
+    await site.set(consul_zone=True)
+    await default.work()
+    assert await statuses() == [404, 200]
+    registry.level = feature_levels.KEYS_OFF_EDGES
+    assert await statuses() == [403, 503]
+    await default.work()
+    assert await statuses() == [403, 200]
+
+    registry.level = feature_levels.KEYS_OFF_EDGES - 1
+    await site.set(edge_keys=True)
+    registry.level = feature_levels.KEYS_OFF_EDGES
+    await default.work()
+    assert await statuses() == [404, 200]
 
 
 @pytest.mark.parametrize("guard", [{"edge_keys": False}, {"check_targets": "instance"}])

@@ -396,7 +396,7 @@ async def test_settings_are_updated_in_part(client: Any) -> None:
         == {
             "consul_ids": "cluster",
             "consul_zone": True,
-            "edge_keys": True,
+            "edge_keys": False,
             "check_targets": "any",
             "suspects": True,
             "service_addresses": False,
@@ -437,6 +437,7 @@ async def test_list_shows_the_edges_of_the_first_release_while_they_follow(regis
     async def listed() -> list[str]:
         return (await client.request("GET", "/api/v1/agents")).json["unregistered_edges"]
 
+    await client.request("PUT", "/api/v1/settings", {"edge_keys": True})
     feed = f"http://127.0.0.1:{client.port}/api/v1/feed?since={registry.store.revision}"
     async with aiohttp.ClientSession() as session:
         async with session.get(feed, headers={"X-Registry-Level": "11"}):

@@ -338,6 +338,20 @@ async def test_renewal_does_not_wait_for_writes_that_a_silent_node_holds(edge, m
     assert response.status == 200
 
 
+async def test_blocking_query_takes_no_slot_and_leaves_a_node_with_the_edge(monkeypatch) -> None:
+    monkeypatch.setattr(upstream, "IN_FLIGHT_MAX", 0)
+    monkeypatch.setattr(upstream, "FIRST_ROUND_S_MAX", 0.05)
+    async with scripted_node(None) as paused, scripted_node(OK) as node:
+        pool = Upstream(lambda: [url(paused), url(node)])
+        query = asyncio.ensure_future(pool.send(upstream.Request("GET", "/v1/kv/a", {}, repeatable=True, blocks=True)))
+        await until(lambda: paused.heads)
+        pool.leave_others(url(paused))
+        assert not (await asyncio.wait([query], timeout=0.1))[0]
+        pool.leave_others(url(node))
+        assert (await query).status == 200
+        await pool.close()
+
+
 async def test_session_renewal_does_not_wait_for_the_copy(registry: Any, edge: Any) -> None:
     registry.visibility = (False, [])
     async with scripted_node(OK) as node, edge(url(node)) as client:
