@@ -17,7 +17,7 @@ import weakref
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from http import HTTPStatus
-from types import TracebackType
+from types import SimpleNamespace, TracebackType
 from typing import Any, Final, Self
 
 import aiohttp
@@ -26,7 +26,7 @@ from yarl import URL
 from discovery.client import protocol
 from discovery.client.login import Login
 from discovery.client.protocol import FAILOVER_STATUSES as FAILOVER_STATUSES
-from discovery.client.protocol import Request, Sleep, Stream
+from discovery.client.protocol import Attempts, Request, Sleep, Stream
 from discovery.client.protocol import Unreachable as Unreachable
 from discovery.client.servers import to_list
 from discovery.retry.server_list import InvalidServer, ServerList, redirect_origin
@@ -108,6 +108,11 @@ async def _read_lines(response: aiohttp.ClientResponse, stream: Stream) -> None:
                     return
 
 
+async def _record_sending(_session: object, context: SimpleNamespace, _details: object) -> None:
+    """Only a trace shows this: aiohttp may repeat a request by itself, and then report just the failure to connect."""
+    context.trace_request_ctx["attempts"].sending()
+
+
 def _create_socket(sockets: weakref.WeakSet[socket.socket], address: aiohttp.AddrInfoType) -> socket.socket:
     family, kind, proto, _, _ = address
     created = socket.socket(family, kind, proto)
@@ -170,7 +175,9 @@ class AsyncClient:
         if self._session is None:
             create_socket = functools.partial(_create_socket, self._sockets)
             connector = aiohttp.TCPConnector(limit=64, ssl=self._tls_context(), socket_factory=create_socket)
-            self._session = aiohttp.ClientSession(connector=connector)
+            trace = aiohttp.TraceConfig()
+            trace.on_request_headers_sent.append(_record_sending)
+            self._session = aiohttp.ClientSession(connector=connector, trace_configs=[trace])
         return self._session
 
     async def close(self) -> None:
@@ -225,15 +232,16 @@ class AsyncClient:
         reasons = []
         failure = Unreachable
         route = request.route if isinstance(request, Request) else ServerList.attempts
+        attempts = Attempts(request.method if isinstance(request, Request) else "GET", request.path, request.headers)
         for url in route(self._servers):
             try:
-                response = await self._exchange(token, url, request)
+                response = await self._exchange(token, url, request, attempts)
                 must_be_json = expect_json and response.ok and bool(response.body)
                 if must_be_json and not isinstance(_decode(response).value, dict):
                     raise aiohttp.ClientPayloadError("the response is not a JSON object; is this a discovery server?")
                 if response.status not in FAILOVER_STATUSES:
                     self.reachable = True
-                    return response
+                    return attempts.final(response)
                 problem = _decode(response)
                 reasons.append(f"{url}: {problem.error_text()}")
                 if _is_queued(problem):
@@ -242,7 +250,7 @@ class AsyncClient:
                 reasons.append(f"{url}: {describe_error(error)}")
             self._servers.failed(url)
         self.reachable = False
-        raise failure("; ".join(reasons))
+        raise failure("; ".join(reasons), attempts.outcome)
 
     def _reread(self, token: str) -> str:
         if self._token_file:
@@ -255,25 +263,27 @@ class AsyncClient:
             return headers | {"Authorization": f"Bearer {token}"}
         return headers
 
-    async def _exchange(self, token: str, url: str, request: Request | Stream) -> protocol.Response:
+    async def _exchange(self, token: str, url: str, request: Request | Stream, attempts: Attempts) -> protocol.Response:
         """Send a request to one server.
 
         If an edge redirects it to a node with 307, repeat it there, with the token. Also repeat it if the token file
         has changed since it was sent, as happens when the daemon that writes it restarts.
         """
         token = self._reread(token)
-        response = await self._request(token, url, url, request)
+        response = await self._request(token, url, url, request, attempts)
         if response.status == HTTPStatus.UNAUTHORIZED:
             rejected = token
             token = self._reread(token)
             if token != rejected:
-                response = await self._request(token, url, url, request)
+                response = await self._request(token, url, url, request, attempts)
         if response.status == HTTPStatus.TEMPORARY_REDIRECT:
             node = redirect_origin(url, response.headers.get("location", ""))
-            return await self._request(token, url, node, request)
+            return await self._request(token, url, node, request, attempts)
         return response
 
-    async def _request(self, token: str, server: str, url: str, request: Request | Stream) -> protocol.Response:
+    async def _request(
+        self, token: str, server: str, url: str, request: Request | Stream, attempts: Attempts
+    ) -> protocol.Response:
         """Send a request to ``url`` on behalf of ``server``. aiohttp follows no redirect: it would drop the token."""
         default_timeout_s = FAILOVER_TIMEOUT_S if len(self._servers.regular) > 1 else TIMEOUT_S
         timeout_s = request.timeout_s or default_timeout_s
@@ -288,12 +298,15 @@ class AsyncClient:
                 allow_redirects=False,
                 headers={**plain.headers, **self._headers(token)},
                 timeout=aiohttp.ClientTimeout(sock_connect=min(self._connect_timeout_s, timeout_s) + delay_s),
+                trace_request_ctx={"attempts": attempts},
             ) as response,
         ):
             headers = {name.lower(): value for name, value in response.headers.items()}
             self._servers.admit(url, response.status, headers)
             if isinstance(request, Request) or response.status != HTTPStatus.OK:
-                return protocol.Response(response.status, headers, await response.read(), server)
+                result = protocol.Response(response.status, headers, await response.read(), server)
+                attempts.answered(result)
+                return result
 
             timeout.reschedule(None)  # from here on, only `quiet_s` limits the stream
             if request.on_headers(headers):

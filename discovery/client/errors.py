@@ -27,7 +27,7 @@ class Unavailable(DiscoveryError):
 
 
 class OutcomeUnknown(Unavailable):
-    """No server confirmed a write within the client's timeout. It may have been applied."""
+    """A write was sent, but no server confirmed it within the client's timeout. It may have been applied."""
 
 
 class UnexpectedResponse(DiscoveryError):

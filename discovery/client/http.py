@@ -25,7 +25,16 @@ from urllib.parse import urlsplit
 from discovery.client import forks
 from discovery.client.login import Login
 from discovery.client.protocol import API as API
-from discovery.client.protocol import CONNECT_TIMEOUT_S, Request, Route, Sleep, content_type, drive, new_idempotency_key
+from discovery.client.protocol import (
+    CONNECT_TIMEOUT_S,
+    Attempts,
+    Request,
+    Route,
+    Sleep,
+    content_type,
+    drive,
+    new_idempotency_key,
+)
 from discovery.client.protocol import ENCODING_ERRORS as ENCODING_ERRORS
 from discovery.client.protocol import FAILOVER_STATUSES as FAILOVER_STATUSES
 from discovery.client.protocol import Response as Response
@@ -97,7 +106,8 @@ class Connection:
         body: Body,
         headers: Mapping[str, str],
         timeout_s: float,
-        read_body: BodyReader = http.client.HTTPResponse.read,
+        read_body: BodyReader,
+        attempts: Attempts,
     ) -> Response:
         """Send one request.
 
@@ -105,24 +115,34 @@ class Connection:
             body: bytes, or a file, which is sent from its start.
             timeout_s: applies separately to connecting, sending and each wait for data.
             read_body: reads the body of a successful response and returns the bytes to keep.
+            attempts: records each time that the request is sent, and the response.
 
         Raises:
             OSError, http.client.HTTPException: no response was received.
         """
         reused = self._http is not None
+        arguments = (method, path, body, headers, timeout_s, read_body, attempts)
         try:
-            return self._exchange(method, path, body, headers, timeout_s, read_body)
+            return self._exchange(*arguments)
         except (ConnectionError, http.client.BadStatusLine):
             self.close()
             if not reused:
                 raise
-            return self._exchange(method, path, body, headers, timeout_s, read_body)
+            return self._exchange(*arguments)
 
     def _exchange(
-        self, method: str, path: str, body: Body, headers: Mapping[str, str], timeout_s: float, read_body: BodyReader
+        self,
+        method: str,
+        path: str,
+        body: Body,
+        headers: Mapping[str, str],
+        timeout_s: float,
+        read_body: BodyReader,
+        attempts: Attempts,
     ) -> Response:
         try:
             connection = self._open(timeout_s)
+            attempts.sending()
             self._send(connection, method, path, body, headers)
             response = connection.getresponse()
             received = {name.lower(): value for name, value in response.getheaders()}
@@ -133,7 +153,9 @@ class Connection:
             raise
         if response.will_close:
             self.close()
-        return Response(response.status, received, data, self.url)
+        result = Response(response.status, received, data, self.url)
+        attempts.answered(result)
+        return result
 
     def _send(
         self, connection: http.client.HTTPConnection, method: str, path: str, body: Body, headers: Mapping[str, str]
@@ -283,7 +305,8 @@ class Client:
 
         last_error: Response | None = None
         reasons = []
-        arguments = (method, path, body, request_headers, timeout_s, read_body)
+        attempts = Attempts(method, path, request_headers)
+        arguments = (method, path, body, request_headers, timeout_s, read_body, attempts)
         urls = [self.only] if self.only else route(self.server_list)
         for url in urls:
             connection = self._connection(url, url)
@@ -293,16 +316,18 @@ class Client:
                     node = redirect_origin(url, response.headers.get("location", ""))
                     response = self._connection(node, url).request(*arguments)
                 if response.status not in failover_on:
-                    return response
+                    return attempts.final(response)
                 last_error = response
             except (OSError, http.client.HTTPException, InvalidServer) as error:
-                reasons.append(f"{url}: {connection.https_hint(error) or client_tls.describe_error(error)}")
+                if https_hint := connection.https_hint(error):
+                    attempts.refused()  # the server could not read it
+                reasons.append(f"{url}: {https_hint or client_tls.describe_error(error)}")
             if not self._aborted:
                 self.server_list.failed(url)
 
         if last_error is not None:
-            return last_error
-        raise Unreachable("no server answered\n" + "\n".join(f"  {reason}" for reason in reasons))
+            return attempts.final(last_error)
+        raise Unreachable("no server answered\n" + "\n".join(f"  {reason}" for reason in reasons), attempts.outcome)
 
     def _connection(self, url: str, server: str) -> Connection:
         """Return the connection to ``url``, which is ``server`` or the node that it redirects to."""

@@ -11,8 +11,9 @@ from typing import Any, Final, Generic, NamedTuple, Protocol, Self
 from discovery import limits
 from discovery.client import errors
 from discovery.client.instance import Instance
-from discovery.client.problem import format_problem
+from discovery.client.problem import format_reason
 from discovery.client.protocol import (
+    OUTCOME_UNKNOWN,
     Clock,
     Operation,
     Request,
@@ -120,31 +121,34 @@ class Operations:
 
         Raises:
             RequestRejected: the status is an error that is not in ``allow``.
-            Unavailable: the timeout has passed.
+            Unavailable: the timeout has passed. It is an OutcomeUnknown if any attempt at a write may have succeeded.
         """
         headers = {"Idempotency-Key": new_idempotency_key()} if keyed and method != "GET" else {}
         headers.update(extra_headers or {})
         request = Request(method, target, body, headers, self.attempt_s)
         deadline = self.clock() + self.timeout_s
         failures = 0
+        may_be_applied = False
         while True:
             try:
                 response: Response = yield request
             except Unreachable as error:
-                reason = str(error)
+                may_be_applied |= error.may_be_applied
+                reason = error.reason if may_be_applied else str(error)
             else:
                 if response.ok or response.status in allow:
                     return response
                 if not errors.is_temporary(response):
                     raise errors.rejection(response, self.token_note)
-                reason = format_problem(response)
+                may_be_applied |= response.may_be_applied
+                reason = format_reason(response)
 
             failures += 1
             delay_s = retry_delay_s(failures, RETRY_S_MAX)
             if self.clock() + delay_s >= deadline:
-                if method == "GET":
-                    raise errors.Unavailable(reason)
-                raise errors.OutcomeUnknown(f"the write was not confirmed and may have been applied: {reason}")
+                if may_be_applied:
+                    raise errors.OutcomeUnknown(f"{OUTCOME_UNKNOWN}, so read the state before you repeat it: {reason}")
+                raise errors.Unavailable(reason)
             yield Sleep(delay_s)
 
     def _pages(

@@ -5,11 +5,17 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from discovery.client.protocol import Response
+from discovery.client.protocol import OUTCOME_UNKNOWN, Response
 from discovery.text import printable
 
 
 def format_problem(response: Response) -> str:
+    """Format an error response, and say so if the write may have succeeded nevertheless."""
+    reason = format_reason(response)
+    return f"{OUTCOME_UNKNOWN}: {reason}" if response.may_be_applied else reason
+
+
+def format_reason(response: Response) -> str:
     """Format an error response: a headline, then one line for each invalid field that the headline does not cover."""
     try:
         body = response.json()

@@ -26,6 +26,8 @@ FAILOVER_STATUSES: Final = frozenset({429, 502, 503, 504})
 CONNECT_TIMEOUT_S: Final = 2.0
 HEARTBEATS_PER_TTL: Final = 3
 LINE_BYTES_MAX: Final = 4 * 1024 * 1024  # of one line in a stream; a value of 512 KiB takes about 700 KiB
+OUTCOME_UNKNOWN: Final = "the write was sent, but its outcome is unknown"
+_UNEXAMINED_STATUSES: Final = frozenset({401, 403, 429})  # a server sends these before it looks up an idempotency key
 _CLIENT_NAME: Final = uuid.uuid4().hex[:12]
 
 T = TypeVar("T")
@@ -41,17 +43,32 @@ def new_idempotency_key() -> str:
 
 
 class Unreachable(Exception):
-    """No server could serve the request. The message gives the reason for each server."""
+    """No server could serve the request.
+
+    Args:
+        reason: what failed at each server.
+        outcome: what became of a write. It starts the message.
+    """
+
+    def __init__(self, reason: str = "", outcome: str = "") -> None:
+        super().__init__(f"{outcome}: {reason}" if outcome else reason)
+        self.reason = reason
+        self.may_be_applied = outcome == OUTCOME_UNKNOWN
 
 
 @dataclass(frozen=True)
 class Response:
-    """A complete HTTP response. Header names are lower case."""
+    """A complete HTTP response. Header names are lower case.
+
+    Attributes:
+        may_be_applied: it is an error, but this attempt at a write, or an earlier one, may have succeeded.
+    """
 
     status: int
     headers: Mapping[str, str]
     body: bytes
     server: str
+    may_be_applied: bool = False
 
     @property
     def ok(self) -> bool:
@@ -61,6 +78,48 @@ class Response:
     def json(self) -> Any:
         """Parse the body as JSON. Raises :class:`ValueError` if it is invalid."""
         return json.loads(self.body)
+
+
+class Attempts:
+    """The attempts of one request at its servers, which together decide what is known about a write."""
+
+    def __init__(self, method: str, path: str, headers: Mapping[str, str]) -> None:
+        self._is_write = method not in ("GET", "HEAD") and path != f"{API}login"  # a login only precedes a request
+        self._has_key = "Idempotency-Key" in headers
+        self._sent = 0
+        self._refused = 0
+
+    def sending(self) -> None:
+        """Record that a connection is open, and that the request starts to leave."""
+        self._sent += 1
+
+    def refused(self) -> None:
+        """Record that the last attempt has certainly had no effect."""
+        self._refused += 1
+
+    def answered(self, response: Response) -> None:
+        """Record the response to the last attempt. Unlike a server, a proxy may send 503 after it has forwarded it."""
+        is_not_applied = response.status == 503 and b'"/problems/' in response.body
+        if is_not_applied or 300 <= response.status < 500:
+            self.refused()
+
+    @property
+    def outcome(self) -> str:
+        """What became of a write that no server has confirmed. It is empty for a read."""
+        if not self._is_write:
+            return ""
+        if self._sent > self._refused:
+            return OUTCOME_UNKNOWN
+        return "the write was not applied" if self._sent else "the write was not sent"
+
+    def final(self, response: Response) -> Response:
+        """Return the response that ends the request, with ``may_be_applied`` set."""
+        if response.ok or self.outcome != OUTCOME_UNKNOWN:
+            return response
+        # If an earlier attempt with this key had succeeded, the server would have repeated its result.
+        if self._has_key and response.status < 500 and response.status not in _UNEXAMINED_STATUSES:
+            return response
+        return replace(response, may_be_applied=True)
 
 
 @dataclass(frozen=True)

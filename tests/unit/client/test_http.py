@@ -169,3 +169,25 @@ def test_server_that_did_not_reset_the_connection_is_not_probed_for_https(make_c
     monkeypatch.setattr("discovery.security.client_tls.speaks_tls", lambda *_: True)
     with pytest.raises(Unreachable, match=r"Connection refused$"):
         make_client(closed_port()).get("/x")
+
+
+@pytest.mark.parametrize(
+    ("status", "headers", "may_be_applied"),
+    [
+        (200, {}, False),
+        (409, {}, True),
+        (409, {"Idempotency-Key": "a"}, False),
+        (401, {"Idempotency-Key": "a"}, True),
+        (503, {"Idempotency-Key": "a"}, True),
+    ],
+)
+def test_next_server_settles_an_unanswered_write_only_if_it_can_know(
+    server, status: int, headers: dict[str, str], may_be_applied: bool
+) -> None:
+    server.respond_with((status, {"type": "/problems/some"}))
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        urls = [f"http://127.0.0.1:{silent.getsockname()[1]}", server.url]
+        with Client(urls, timeout_s=0.5) as client:
+            response = client.send("POST", "/api/v1/tokens", b"{}", headers)
+    assert response.status == status
+    assert response.may_be_applied == may_be_applied

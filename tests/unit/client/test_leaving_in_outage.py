@@ -42,7 +42,7 @@ class Outage:
 @pytest.fixture(params=["blocking", "asyncio"])
 def keep(request, monkeypatch):
     def blocking(outage, drain_s):
-        def attempt(connection, method, path, body, headers, timeout_s, read_body):
+        def attempt(connection, method, path, body, headers, timeout_s, read_body, attempts):
             outage.attempt(connection.url, method, path, timeout_s)
 
         def perform(step):
@@ -53,7 +53,7 @@ def keep(request, monkeypatch):
         drive(outage.state.keep(lambda: outage.now, drain_s), perform)
 
     def with_asyncio(outage, drain_s):
-        async def attempt(token, url, step):
+        async def attempt(token, url, step, attempts):
             outage.attempt(url, step.method, step.path, step.timeout_s)
 
         async def perform(step):

@@ -77,10 +77,28 @@ async def test_page_from_another_program_is_reported(connect: Any, server: Any) 
         await done(connect(server.url).instances("web"))
 
 
-async def test_unconfirmed_write_names_the_port(connect: Any) -> None:
+async def test_write_that_reaches_no_server_is_not_unknown(connect: Any) -> None:
     port = free_port()
-    with pytest.raises(library.OutcomeUnknown, match=f"http://127.0.0.1:{port}"):
+    with pytest.raises(library.Unavailable, match=f"http://127.0.0.1:{port}") as failure:
         await done(connect(f":{port}", timeout=0.1).kv.put("a", "1"))
+    assert not isinstance(failure.value, library.OutcomeUnknown)
+    assert "the write was not sent" in str(failure.value)
+
+
+async def test_write_that_times_out_is_unknown(connect: Any, server: Any) -> None:
+    with server.gate, pytest.raises(library.OutcomeUnknown, match="its outcome is unknown"):
+        await done(connect(server.url, timeout=1).kv.put("a", "1"))
+
+
+@pytest.mark.parametrize(("first", "is_unknown"), [(503, False), (504, True), (502, True), (500, True)])
+async def test_later_refusals_do_not_settle_a_write(connect: Any, server: Any, first: int, is_unknown: bool) -> None:
+    not_applied = {"type": "/problems/not-applied"}
+    server.respond_with((first, not_applied if first == 503 else {}), (503, not_applied))
+    with pytest.raises(library.Unavailable) as failure:
+        await done(connect(server.url, timeout=2).kv.put("a", "1"))
+    assert len(server.requests) > 1
+    assert isinstance(failure.value, library.OutcomeUnknown) == is_unknown
+    assert str(failure.value).count("its outcome is unknown") == is_unknown
 
 
 async def test_retried_write_keeps_its_idempotency_key(connect: Any, server: Any) -> None:
