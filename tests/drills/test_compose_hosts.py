@@ -41,8 +41,13 @@ def site(tmp_path: Path) -> Iterator[tuple[Machine, dict[str, DockerHost]]]:
         yield node, workers
 
 
-def start(workers: dict[str, DockerHost], nodes: str) -> None:
+def start(node: Machine, workers: dict[str, DockerHost], nodes: str, setup: str) -> None:
+    """Run ``setup`` and the guide's commands for tokens on the node, and start the project on the workers."""
+    block = re.search(r"^```sh\n(install -d .*?)^```$", GUIDE.read_text(), re.M | re.S)
+    assert block
+    node.output(f"set -e\nmkdir secrets\n{setup}\n{block[1]}")
     for worker in workers.values():
+        shutil.copytree(node.folder / "home/secrets", worker.folder / DIRECTORY / "secrets")
         worker.shell(f"echo NODES={nodes} >>.env && docker compose up --detach", DIRECTORY)
     for worker in workers.values():
         wait_for_addresses(worker, sorted(workers))
@@ -56,8 +61,10 @@ def wait_for_addresses(worker: DockerHost, expected: list[str]) -> None:
 
 def test_containers_reach_other_hosts_and_outlive_the_node(site: tuple[Machine, dict[str, DockerHost]]) -> None:
     node, workers = site
-    node.output(f"setsid discovery serve --http {node.address}:8500 --http-insecure --dns-workers 1 >log 2>&1 &")
-    start(workers, f"http://{node.address}:8500")
+    url = f"http://{node.address}:8500"
+    node.output(f"setsid discovery serve --http {node.address}:8500 --http-anonymous none --dns-workers 1 >log 2>&1 &")
+    eventually(lambda: node.shell("discovery tokens bootstrap >operator.token").returncode == 0, TIMEOUT_S, "a token")
+    start(node, workers, url, f"export DISCOVERY_SERVER={url} DISCOVERY_TOKEN_FILE=operator.token")
     (_, first), (second_address, _) = workers.items()
     names = [worker.containers("shop", "web")[0]["Config"]["Hostname"] for worker in workers.values()]
     assert OUTSIDE_ADDRESS in first.shell(f"docker compose exec -T client nslookup {OUTSIDE_NAME}", DIRECTORY).split()
@@ -81,13 +88,9 @@ def test_containers_reach_other_hosts_and_outlive_the_node(site: tuple[Machine, 
 def test_secure_cluster_with_documented_tokens(site: tuple[Machine, dict[str, DockerHost]]) -> None:
     node, workers = site
     node.output("discovery init")
-    block = re.search(r"^```sh\n(install -d .*?)^```$", GUIDE.read_text(), re.M | re.S)
-    assert block
-    node.output(f"set -e\n{block[1]}")
     for worker in workers.values():
-        shutil.copytree(node.folder / "home/secrets", worker.folder / DIRECTORY / "secrets")
         worker.compose = "docker compose --file compose.yaml --file compose.secure.yaml"
-    start(workers, f"https://{node.address}:8500")
+    start(node, workers, f"https://{node.address}:8500", "cp /etc/discovery/ca.pem secrets/")
     edges = [rf"^worker-{number}\s+yes\s+{re.escape(address)}\s" for number, address in enumerate(workers, 1)]
     status = node.shell("discovery status").stdout
     assert all(re.search(edge, status, re.M) for edge in edges), status

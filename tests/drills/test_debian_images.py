@@ -68,7 +68,12 @@ def test_quadlets_form_a_cluster_that_passes_the_upgrade_check(hosts: list[Host]
         host.output("sysctl net.bridge.bridge-nf-call-iptables=1")
         host.output("\n".join(start))
 
+    has_leader = "podman exec discovery discovery leader --token-file operator-token"
+    eventually(lambda: nodes[0].output(has_leader), TIMEOUT_S, "a leader")
+    nodes[0].output(code_blocks("deploy/docker.md", "Create tokens")[0].replace("docker ", "podman "))
+    token = nodes[0].output("cat operator.token").strip()
     check = code_blocks("deploy/docker.md", "Upgrade")[0].replace("docker ", "podman ")
+    check = f"export DISCOVERY_TOKEN={token}; {check}"
     for host in nodes:
         eventually(lambda: "healthy" in host.output(check), TIMEOUT_S, f"the check on {host.name}")  # noqa: B023
         host.output("systemctl restart discovery")

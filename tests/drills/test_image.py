@@ -19,9 +19,10 @@ from typing import Any
 import pytest
 
 from discovery.cli.daemon import health
+from harness.cluster.debian_hosts import code_blocks
 from harness.cluster.dns_query import query_dns
 from harness.cluster.light_drill import WIDE_LIMIT_FLAGS
-from harness.cluster.nodes import request
+from harness.cluster.nodes import bearer, request
 from harness.cluster.requirements import require_tool
 from harness.containers import image
 from harness.containers.compose import (
@@ -334,6 +335,17 @@ def test_documented_three_host_command_bootstraps_cluster(deployed: DockerHost) 
             eventually(
                 lambda a=address: query_dns((a, 53), SYSTEM).addresses == sorted(hosts.values()), TIMEOUT_S, SYSTEM
             )  # type: ignore[misc]
+
+    (tokens,) = code_blocks("deploy/docker.md", "Create tokens")
+    (check,) = code_blocks("deploy/docker.md", "Upgrade")
+    deployed.shell(f"set -e\n{tokens}".replace("discovery discovery", "host-n1 discovery"))
+    check = f"export DISCOVERY_TOKEN=$(cat operator.token); {check}".replace("discovery discovery", "host-n1 discovery")
+    eventually(lambda: "healthy" in deployed.shell(check), TIMEOUT_S, check)
+    path = "/api/v1/namespaces/default/services/web/instances/web-0"
+    web = bearer((deployed.folder / "web.token").read_text().strip())
+    with deployed.inside():
+        assert request("http://10.0.0.2:8500", "PUT", path, {"addresses": ["10.0.0.9"]}).status == 401
+        assert request("http://10.0.0.2:8500", "PUT", path, {"addresses": ["10.0.0.9"]}, headers=web).status == 201
     deployed.shell(f"docker rm --force {' '.join(f'host-{node}' for node in NODES)}")
 
 

@@ -53,6 +53,7 @@ def assert_three_hosts(config: Config) -> None:
     assert config.peers == {"n2": "10.0.0.2:8300", "n3": "10.0.0.3:8300"}
     assert config.raft.advertise == "10.0.0.1:8300"
     assert config.http.advertise == "http://10.0.0.1:8500"
+    assert config.http.anonymous == "none"
     assert config.dns.listen == ("0.0.0.0:53",)
     assert config.dns.advertise == "10.0.0.1"
 
@@ -125,6 +126,7 @@ def test_systemd_page_configuration_matches_unit(secret: Path) -> None:
     assert block
     parsed = tomllib.loads(block[1])
     assert parsed["data_dir"] == "/var/lib/discovery"
+    assert parsed["http"]["anonymous"] == "none"
     unit = configparser.ConfigParser(strict=False, interpolation=None)
     unit.optionxform = str  # type: ignore[assignment, method-assign]
     unit.read(ROOT / "deploy/systemd/discovery.service")

@@ -26,7 +26,7 @@ The first of three nodes. Start the other two with the same list of peers:
   discovery serve --id n1 --data-dir /var/lib/discovery --raft 10.0.0.1:8300 \\
       --peer n1=10.0.0.1:8300 --peer n2=10.0.0.2:8300 --peer n3=10.0.0.3:8300 \\
       --raft-secret-file /etc/discovery/secret --dns 10.0.0.1:53 \\
-      --http 10.0.0.1:8500 --http-insecure
+      --http 10.0.0.1:8500 --http-anonymous none
 
 \b
 A new cluster from a backup, with hourly backups from then on:

@@ -1,5 +1,5 @@
 # The same project on several hosts, with one edge on each. It needs a running cluster. See docs/deploy/docker.md.
-# On each host, add these lines to .env with that host's values, and run `docker compose up`:
+# On each host, put the tokens in ./secrets, add these lines to .env with its values, and run `docker compose up`:
 #
 #     HOST_NAME=worker-1
 #     HOST_ADDRESS=10.0.0.11
@@ -30,6 +30,8 @@ services:
       DISCOVERY_ID: ${HOST_NAME:?set it to a unique name for this host}
       DISCOVERY_AGENT_ADDRESS: ${HOST_ADDRESS:?set it to the address at which other hosts reach this one}
       DISCOVERY_FOLLOW: ${NODES:?set it to the URLs of the nodes, separated by commas}
+      DISCOVERY_TOKEN_FILE: /run/secrets/edge-token
+    secrets: [edge-token]
     networks: { default: { ipv4_address: 172.28.54.2 } }
     volumes: ["edge:/var/lib/discovery"]
     stop_grace_period: 30s
@@ -40,7 +42,8 @@ services:
     command: >-
       track --engine unix:///var/run/docker.sock --host ${HOST_NAME} --host-address ${HOST_ADDRESS}
       --compose --ttl 30s --listen 127.0.0.1:8501
-    environment: { DISCOVERY_SERVER: "${NODES}" }
+    environment: { DISCOVERY_SERVER: "${NODES}", DISCOVERY_TOKEN_FILE: /run/secrets/agent-token }
+    secrets: [agent-token]
     # Access to this socket gives control of the host. Root owns it, so user 0 needs no capability and no group id.
     volumes: ["/var/run/docker.sock:/var/run/docker.sock"]
     user: "0:0"
@@ -72,3 +75,7 @@ networks:
     ipam: { config: [{ subnet: 172.28.54.0/24, ip_range: 172.28.54.128/25, gateway: 172.28.54.1 }] }
 
 volumes: { edge: {} }
+
+secrets:
+  edge-token: { file: ./secrets/edge.token }
+  agent-token: { file: ./secrets/agent.token }
