@@ -37,6 +37,7 @@ QUERY: Final[dict[str, tuple[Schema, str]]] = {
         {"type": "string", "enum": ["ipv4", "ipv6", "all"]},
         "The address family at which a dual-stack instance is scraped (default ipv4)",
     ),
+    "all": (_FLAG, "Confirm a delete whose prefix is empty or `/`, or covers all Consul keys"),
     "folders": (_FLAG, "List the keys that have a slash after the prefix as `folders`, each folder once"),
     "range": (_TEXT, "List the `overlaps` of this IPv4 range, instead of those of the one in use"),
     "for": ({"type": "string", "enum": ["dns", "reads", "writes"]}, "Check readiness only for this kind of request"),
@@ -45,6 +46,8 @@ QUERY: Final[dict[str, tuple[Schema, str]]] = {
         "Only the instances with these comma-separated IDs",
     ),
     "force": (_FLAG, "Replace the contents of a cluster that is not empty"),
+    "from_cluster": (_TEXT, "Accept another cluster's backup, if it has this history"),
+    "undo": (_TEXT, "In place of a body, restore the state of this history that a restore has replaced"),
     "from": (_TIME, "Only changes at or after this time"),
     "history": (
         _TEXT,

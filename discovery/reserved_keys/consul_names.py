@@ -193,6 +193,11 @@ def kv_prefixes(prefix: str) -> list[str]:
     return [plain, head + escape(last)] if last in (".", "..") else [plain]
 
 
+def reaches_into_kv(native_prefix: str) -> bool:
+    """Return whether a native prefix covers all Consul keys without naming them, as ``con`` and the empty one do."""
+    return KV.startswith(native_prefix) and native_prefix != KV
+
+
 def locks_prefix(session: str) -> str:
     """Return the prefix of a session's lock markers."""
     return f"{LOCKS}{escape(session)}/"

@@ -216,10 +216,10 @@ def test_terminal_asks_before_deleting_by_prefix(node: Node) -> None:
 
 @pytest.mark.long
 def test_terminal_counts_no_own_keys_that_a_delete_spares(node: Node) -> None:
-    discovery(node, "kv", "delete", "--consul", "", "--prefix")
+    discovery(node, "kv", "delete", "--consul", "--all")
     discovery(node, "kv", "put", "--consul", "ask", "1")
 
-    shown = on_terminal("kv", "delete", "consul/", "--prefix", typed="y\n")
+    shown = on_terminal("kv", "delete", "consul/", "--prefix", "--all", typed="y\n")
     assert "Delete 1 key (1 of Consul)" in shown
     assert "discovery's own keys stay" in shown
 

@@ -27,7 +27,7 @@ from harness.waiting import eventually
 AGENT_ADDRESS = "127.0.0.9"
 Cli = Callable[..., Result]
 
-pytestmark = pytest.mark.serve("--agent-address", AGENT_ADDRESS)
+pytestmark = pytest.mark.serve("--agent-address", AGENT_ADDRESS, "--dns-txt-meta", "city,color")
 
 
 @pytest.fixture

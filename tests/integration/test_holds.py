@@ -39,7 +39,7 @@ def test_maintenance_lasts_through_a_reboot_and_a_restore(tmp_path: Path) -> Non
         eventually(lambda: resolved(edge) == ["127.0.3.1", "127.0.3.2"])
         run_cli("maintenance", "on", "web", "b")
         run_cli("deregister", "web", "b")
-        started = run_cli("maintenance", "on", "--host", "e1", "--namespace", "", env=on_edge)
+        started = run_cli("maintenance", "on", "--host", "e1", env=on_edge)
         assert "no ready instance is left in default/web" in started.stderr
 
         edge.kill()

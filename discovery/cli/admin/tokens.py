@@ -60,7 +60,6 @@ login_option = click.option(
     cls=Group,
     epilog="""\b
 Examples:
-  umask 077                                     # keep the token files private
   discovery tokens bootstrap > operator.token   # on a node's host
   export DISCOVERY_TOKEN_FILE=$PWD/operator.token
   discovery tokens create web --allow register:default/web > web.token
@@ -266,13 +265,13 @@ def join(
     expires = output.timestamp(token.expires)
     text = join_token.encode(token)
     shown = {"name": token.name, "role": token.role, "token": text, "command": command, "expires": expires}
+    output.prepare_for_secret()
     output.show(shown, command, as_json)
     if not as_json:
         click.echo(f"valid until {expires}; to end it sooner, run `discovery tokens revoke {token.name}`", err=True)
     if any(in_use) and not environment:
         names = ", ".join(filter(None, in_use))
         output.hint(f"the host gets no environment. For one ({names}), run this command again with --environment NAME")
-    output.warn_if_token_is_public()
 
 
 def _container_namespaces(values: Sequence[str], environment: str) -> list[str]:
@@ -332,13 +331,13 @@ def kubernetes(
     token = join_tokens.login_command(invitation, body["token"], body["expires"]).split()[-1]
     command = helm_command.install(image_values, cluster, imports, exports, token)
     shown = {"name": name, "allow": body["allow"], "expires": body["expires"], "token": token, "command": command}
+    output.prepare_for_secret()
     output.show(shown, command, as_json)
     if image is None:
         output.hint("add your image to this command: --set image.repository=REGISTRY/discovery --set image.tag=TAG")
     if not exports:
         readable = ",".join(imports) or "default"
         output.hint(f"to let pods find the registry's services, add --set-string 'sync.export={{{readable}}}'")
-    output.warn_if_token_is_public()
 
 
 def _namespaces(values: Sequence[str], parameter: str) -> list[str]:
@@ -440,8 +439,8 @@ def _print_token(response: Response, as_json: bool, cluster: join_token.JoinToke
     shown = {name: value for name, value in body.items() if name in ("token", "name", "allow", "expires")}
     if cluster is not None:
         shown["command"] = join_tokens.login_command(cluster, body["token"], body["expires"])
+    output.prepare_for_secret()
     output.show(shown, shown.get("command", body["token"]), as_json)
-    output.warn_if_token_is_public()
 
 
 @tokens.command("list")

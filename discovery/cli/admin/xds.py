@@ -179,9 +179,9 @@ def bootstrap(
         document = xds_bootstrap.grpc(connection, os.path.abspath(mesh_dir) if mesh_dir else "")
     else:
         document = xds_bootstrap.envoy(connection, listen, admin, _envoy_version())
-    click.echo(json.dumps(document, indent=2))
     if connection.token:
-        output.warn_if_token_is_public()
+        output.prepare_for_secret()
+    click.echo(json.dumps(document, indent=2))
 
 
 def _envoy_version() -> Version:

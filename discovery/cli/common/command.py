@@ -1,4 +1,4 @@
-"""Base classes for commands: ``--help`` with headings, aliases, and usage errors as JSON under ``--json``."""
+"""Base classes for commands: ``--help`` with headings, aliases, no empty arguments, and usage errors as JSON."""
 
 from __future__ import annotations
 
@@ -24,6 +24,16 @@ _LEADING_OPTIONS: Final = {**dict.fromkeys(CONNECTION_SECTION["Connection option
 """The options that may precede a command's name, each with the number of arguments that it occupies."""
 _NEVER_SUGGESTED: Final = frozenset({"--overlay-public"})
 """The options that turn off a safeguard, and are spelled like a harmless one."""
+_TAKE_ANY_EMPTY: Final = aliases.READS - {"leader"} | {"serve", "edge"}
+"""The commands that only read, and the daemons, whose empty flags clear an option of their configuration file."""
+_MAY_BE_EMPTY: Final = {
+    "put": ("value",),
+    "delete": ("key",),  # it has an error of its own
+    "register": ("host", "locality", "check_body"),
+    "run": ("host", "locality", "command"),
+    "kubernetes": ("exclude",),
+}
+"""For the name of any other command, the parameters that may be empty although their default is not."""
 
 
 class Command(click.Command):
@@ -49,12 +59,26 @@ class Command(click.Command):
         has_flag = any(param.name == "as_json" for param in self.params)
         as_json = has_flag and "--json" in itertools.takewhile(lambda arg: arg != "--", args)
         try:
-            return super().parse_args(ctx, args)
+            rest = super().parse_args(ctx, args.copy())
+            if self.name not in _TAKE_ANY_EMPTY and not ctx.resilient_parsing:
+                self._refuse_empty(ctx, args)
+            return rest
         except click.UsageError as error:
             if isinstance(error, click.NoSuchOption) and error.possibilities:
                 error.possibilities[:] = [flag for flag in error.possibilities if flag not in _NEVER_SUGGESTED]
             _report(error, as_json)
             raise
+
+    def _refuse_empty(self, ctx: click.Context, args: list[str]) -> None:
+        """Refuse what an unset shell variable leaves. Taken as an omission, it would select more, or something else."""
+        given, _, params = self.make_parser(ctx).parse_args(args)
+        for param in params:
+            if param.default == "" or param.name in _MAY_BE_EMPTY.get(self.name or "", ()):
+                continue
+            value = given.get(param.name or "")
+            texts = value if isinstance(value, list | tuple) else [value]
+            if any(isinstance(text, str) and not text.strip() for text in texts):
+                raise click.BadParameter("must not be empty; is a shell variable unset?", ctx, param)
 
     def invoke(self, ctx: click.Context) -> Any:
         try:

@@ -18,6 +18,7 @@ from discovery import limits
 from discovery.cli.common import progress
 from discovery.client.http import Response
 from discovery.client.problem import format_problem
+from discovery.client.protocol import OUTCOME_UNKNOWN
 from discovery.retry.server_list import staleness_s
 from discovery.text import printable
 
@@ -35,6 +36,22 @@ PERMISSION_HINT: Final = (
     "`discovery whoami` shows the token in use. On a node, `discovery tokens create NAME --allow RULE` creates "
     "another; pass it with --token-file"
 )
+_SHOWN_BY: Final = {
+    **dict.fromkeys(
+        ("register", "deregister", "drain", "undrain", "maintenance", "weight", "heartbeat"), "instances --strong"
+    ),
+    **dict.fromkeys(("members", "join", "set-address"), "members list"),
+    "kv": "kv list --strong",
+    "service": "service show SERVICE --strong",
+    "tokens": "tokens list",
+    "issuers": "issuers list",
+    "overlay": "overlay list",
+    "sync": "sync status",
+    "leader": "leader",
+    "settings": "settings",
+    "snapshot": "audit",
+}
+"""The command that shows whether the write of another one has taken effect."""
 _STATUS_HEADINGS: Final = ("STATUS", "STATE", "READY", "ALIVE")
 _COLORS: Final = {
     **dict.fromkeys(("ready", "alive", "current", "healthy", "yes"), "green"),
@@ -178,12 +195,16 @@ def hint(message: str) -> None:
         note(f"hint: {message}")
 
 
-def warn_if_token_is_public() -> None:
-    """Warn if stdout, to which a token was printed, is a file that all users can read."""
+def prepare_for_secret() -> None:
+    """Call this before you print a secret. If stdout is a file, only its owner and its group keep their access."""
     with contextlib.suppress(OSError, ValueError):  # no file descriptor, or a closed one
         mode = os.fstat(sys.stdout.fileno()).st_mode
-        if stat.S_ISREG(mode) and mode & stat.S_IROTH:
-            warn("the token file is readable by all users of this host; run chmod 600 on it")
+        if not stat.S_ISREG(mode) or not mode & stat.S_IRWXO:
+            return
+        try:
+            os.fchmod(sys.stdout.fileno(), stat.S_IMODE(mode) & ~stat.S_IRWXO)
+        except OSError as error:
+            warn(f"cannot hide the token file from the other users of this host: {error.strerror}")
 
 
 def warn_of_restored_tokens(names: Sequence[str]) -> None:
@@ -222,11 +243,22 @@ def fail(message: str, *, code: int = 1, hint: str = "", problem: object = None)
 
     progress.stop()
     context = click.get_current_context(silent=True)
+    is_unknown = OUTCOME_UNKNOWN in message  # commands pass on the client's text, often inside their own
+    if is_unknown and context is not None:
+        hint = "; ".join(filter(None, (_how_to_check(context), hint)))
     if context is not None and context.params.get("as_json"):
-        details = {"hint": hint, "problem": problem}
+        details = {"hint": hint, "problem": problem, "outcome": "unknown" if is_unknown else ""}
         fail_as_json({"error": message} | {name: value for name, value in details.items() if value}, code)
     click.echo(log.for_stderr(f"error: {message}" + (f"\nhint: {printable(hint)}" if hint else "")), err=True)
     sys.exit(code)
+
+
+def _how_to_check(context: click.Context) -> str:
+    name = context.find_root().invoked_subcommand or ""
+    reader = _SHOWN_BY.get(name, "status")
+    if name == "kv" and context.params.get("consul"):
+        reader += " --consul"
+    return f"the write may have taken effect, or may still do so: check with `discovery {reader}` before you repeat it"
 
 
 def fail_as_json(document: Mapping[str, object], code: int) -> NoReturn:

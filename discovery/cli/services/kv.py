@@ -6,6 +6,7 @@ import base64
 import contextlib
 import os
 import sys
+from collections.abc import Mapping
 from http import HTTPStatus
 from typing import Any, Final
 
@@ -136,28 +137,43 @@ def _put_consul(client: http.Client, path: str, value: bytes, if_revision: int |
 
 
 @kv.command("delete")
-@click.argument("key")
+@click.argument("key", required=False)
 @click.option("--prefix", is_flag=True, help="Delete every key that starts with KEY")
+@click.option("--all", "delete_all", is_flag=True, help="Delete all keys of both APIs, or with --consul only Consul's")
 @options.yes
 @kv_space.option
 @options.if_revision
 @options.client
 def delete(
-    key: str, prefix: bool, yes: bool, consul: bool, if_revision: int | None, as_json: bool, client: http.Client
+    key: str | None,
+    prefix: bool,
+    delete_all: bool,
+    yes: bool,
+    consul: bool,
+    if_revision: int | None,
+    as_json: bool,
+    client: http.Client,
 ) -> None:
-    """Delete KEY, or all keys with a prefix.
+    """Delete KEY, the keys with a prefix, or all keys.
 
     Also succeeds if the key does not exist. A very large number of keys is deleted in several transactions. On a
-    terminal, --prefix asks first. The keys in which discovery keeps its own state stay, unless KEY names their prefix.
+    terminal, --prefix and --all ask first. Elsewhere, a prefix that does not end with / needs --yes. The prefix /, and
+    one such as con that covers the stored Consul keys, need --all too. The keys in which discovery keeps its own state
+    stay, unless KEY names their prefix.
     """
+    _check_scope(key, prefix, consul, delete_all)
+    key = key or ""
+    prefix = prefix or delete_all
     stored = kv_space.stored(key, consul, prefix)
     is_interactive = all(stream and stream.isatty() for stream in (sys.stdin, sys.stdout, sys.stderr))
     if prefix and is_interactive and not (yes or as_json):
         _confirm(key, stored, client)
-    query = {"prefix": "true" if prefix else None, "if_revision": if_revision}
-    response = client.write("DELETE", http.with_query(key_path(stored), query))
+    elif prefix and not (yes or delete_all or key.endswith("/")):
+        raise click.UsageError(f"the prefix {key!r} also covers keys such as {key + '2/a'!r}; add a / or --yes")
+    scope = {"prefix": "true" if prefix else None, "all": "true" if delete_all else None}
+    response = client.write("DELETE", http.with_query(key_path(stored), {**scope, "if_revision": if_revision}))
     if response.status == _TOO_MANY_KEYS:
-        body = _delete_in_batches(stored, client)
+        body = _delete_in_batches(stored, scope, client)
     else:
         body = output.require_success(response).json()
     output.show(body, f"deleted {body['deleted']}, revision {body['revision']}", as_json)
@@ -165,6 +181,23 @@ def delete(
         output.hint(hint)
     if prefix and _lists_more_than_it_deletes(stored):
         output.hint("discovery's own keys stay, unless the prefix names their kind (docs/reference/api.md#own-keys)")
+
+
+def _check_scope(key: str | None, prefix: bool, consul: bool, delete_all: bool) -> None:
+    """Raise UsageError unless the arguments say either which keys to delete, or that all are meant."""
+    if key == "" or (key is None and not delete_all):
+        raise click.UsageError("KEY is empty or missing; to delete all keys, give --all and no KEY")
+    if key is None:
+        return
+    danger = ""
+    if prefix and not key.strip("/"):
+        danger = f"the prefix {key!r} is what an unset variable leaves of a folder"
+    elif prefix and not consul and consul_names.reaches_into_kv(key):
+        danger = f"the prefix {key!r} also covers all Consul keys, which are stored under {consul_names.KV}"
+    if danger and not delete_all:
+        raise click.UsageError(f"{danger}; use a longer one, or add --all")
+    if delete_all and not danger:
+        raise click.UsageError("give either KEY or --all")
 
 
 def _lists_more_than_it_deletes(prefix: str) -> bool:
@@ -186,12 +219,13 @@ def _confirm(prefix: str, stored: str, client: http.Client) -> None:
         if records := sum(own_keys.find(key) is not None for key in keys):
             output.warn(f"{records} of these keys hold the state of discovery itself")
         client.close()  # a firewall may drop the idle connection while the user decides
-        click.confirm(f"Delete {amount} with the prefix {prefix!r}?", abort=True, err=True)
+        question = f"Delete {amount} with the prefix {prefix!r}?" if prefix else f"Delete everything: {amount}?"
+        click.confirm(question, abort=True, err=True)
 
 
-def _delete_in_batches(prefix: str, client: http.Client) -> dict[str, Any]:
+def _delete_in_batches(prefix: str, scope: Mapping[str, object], client: http.Client) -> dict[str, Any]:
     """Delete a prefix in batches. Use this only after a 413, because feature level 1 rejects ``limit``."""
-    path = http.with_query(key_path(prefix), {"prefix": "true", "limit": limits.DELETIONS_PER_COMMAND_MAX})
+    path = http.with_query(key_path(prefix), {**scope, "limit": limits.DELETIONS_PER_COMMAND_MAX})
     deleted = 0
     while True:
         body: dict[str, Any] = options.write(client, "DELETE", path)

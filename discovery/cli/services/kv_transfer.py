@@ -21,7 +21,8 @@ from discovery.cli.common.progress import Progress
 from discovery.cli.services import kv_file, kv_space
 from discovery.cli.services.kv_file import Entry
 from discovery.client import http
-from discovery.client.problem import format_problem
+from discovery.client.problem import format_problem, format_reason
+from discovery.client.protocol import OUTCOME_UNKNOWN
 from discovery.reserved_keys import consul_names, own_keys
 from discovery.system import user_files
 from discovery.text import counted, printable
@@ -131,23 +132,27 @@ def read_until_synced(lines: Iterable[bytes], keys: Keys, progress: Progress) ->
 @click.command("import", cls=Command)
 @click.argument("file")
 @kv_space.option
-@click.option("--prefix", default="", metavar="PREFIX", help="Put PREFIX before every key, as in staging/")
+@click.option("--prefix", metavar="PREFIX", help="Put PREFIX before every key, as in staging/")
+@click.option("--overwrite", is_flag=True, help="Replace the values of existing keys")
 @options.client
-def import_(file: str, consul: bool, prefix: str, as_json: bool, client: http.Client) -> None:
+def import_(file: str, consul: bool, prefix: str | None, overwrite: bool, as_json: bool, client: http.Client) -> None:
     """Set the keys in a file from `kv export` or `consul kv export`.
 
-    A FILE of - reads stdin. Nothing is written unless the whole file is valid. Existing keys are overwritten, and other
-    keys are kept. The keys are written in transactions of up to 128; if one fails, the import is safe to repeat.
+    A FILE of - reads stdin. Nothing is written unless the whole file is valid. Without --overwrite, nothing is written
+    if a key exists with another value. The keys are written in transactions of up to 128; if one fails, the import is
+    safe to repeat.
     """
     file = file if os.path.exists(file) else file.removeprefix("@")  # Consul's spelling is @FILE
     try:
-        entries = _read_import(file, prefix, consul)
+        entries = _read_import(file, prefix or "", consul)
     except user_files.InvalidFile as error:
         output.fail(str(error))
     except kv_file.InvalidExport as error:
         output.fail(printable(f"{'stdin' if file == user_files.STDIN else file}: {error}"), hint="nothing was written")
     for note in entries.notes():
         output.note(f"note: {note}")
+    if not overwrite:
+        _refuse_changes(client, entries, consul)
     with Progress("importing", len(entries), "keys") as progress:
         for batch in kv_file.batches(entries):
             hint = f"the first {progress.done} of {len(entries)} keys were written; the import is safe to repeat"
@@ -162,6 +167,43 @@ def import_(file: str, consul: bool, prefix: str, as_json: bool, client: http.Cl
         output.note("note: Consul clients (/v1/kv) cannot see native keys; to import keys for them, pass --consul")
     noun = "Consul key" if consul else "native key"
     output.show({"imported": len(entries)}, f"imported {counted(len(entries), noun)}", as_json)
+
+
+def _refuse_changes(client: http.Client, entries: kv_file.Import, consul: bool) -> None:
+    """Exit with 1 if the import would replace a value."""
+    changed: list[str] = []
+    with Progress("comparing", len(entries), "keys") as progress:
+        for batch in kv_file.batches(entries):
+            changed += _changed_keys(client, batch, consul)
+            progress.done += len(batch)
+    if changed:
+        output.fail(
+            f"the import would replace the value of {counted(len(changed), 'key')}, starting with {changed[0]!r}",
+            hint="nothing was written; check the file and --prefix, or add --overwrite",
+        )
+
+
+def _changed_keys(client: http.Client, batch: Sequence[Entry], consul: bool) -> list[str]:
+    """Return the keys that exist with another value or other flags."""
+    gets = [{"get": {"key": kv_space.stored(entry.key, consul)}} for entry in batch]
+    # The client takes any transaction for a write, so only its reasons apply to this one.
+    try:
+        response = client.write("POST", http.API + "txn", {"then": gets})
+    except http.Unreachable as error:
+        output.fail(error.reason, hint="nothing was written")
+    if response.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE and len(batch) > 1:
+        half = len(batch) // 2
+        return _changed_keys(client, batch[:half], consul) + _changed_keys(client, batch[half:], consul)
+    if not response.ok:
+        output.fail(format_reason(response), hint="nothing was written")
+
+    changed = []
+    for entry, result in zip(batch, response.json()["results"], strict=True):
+        for item in result["get"]["items"]:
+            shown = kv_space.as_consul(item) if consul else item
+            if (base64.b64decode(shown["value_base64"]), shown.get("flags", 0)) != (entry.value, entry.flags):
+                changed.append(entry.key)
+    return changed
 
 
 def _read_import(file: str, prefix: str, consul: bool) -> kv_file.Import:
@@ -225,4 +267,5 @@ def _describe_error(response: http.Response, consul: bool) -> str:
     if not consul:
         return format_problem(response)
     text = response.body[:500].decode(errors="replace").strip()
-    return f"{printable(text)} ({response.status} from {response.server})"
+    reason = f"{printable(text)} ({response.status} from {response.server})"
+    return f"{OUTCOME_UNKNOWN}: {reason}" if response.may_be_applied else reason

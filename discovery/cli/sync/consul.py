@@ -55,20 +55,28 @@ def _names(ctx: click.Context, param: click.Parameter, values: Sequence[str]) ->
     return names
 
 
+def _prefixes(ctx: click.Context, param: click.Parameter, values: Sequence[str]) -> tuple[str, ...]:
+    """Drop a leading slash, as Consul does. Nothing is left of ``"$PREFIX/"`` if the variable is unset."""
+    prefixes = tuple(value.removeprefix("/") for value in values)
+    if "" in prefixes:
+        raise click.BadParameter("must not be empty or /; to copy all keys, use --all-keys")
+    return prefixes
+
+
 @click.command(
     cls=Command,
     epilog="""\b
 Examples:
-  discovery sync consul --source 10.0.0.1 --source 10.0.0.2          # mirror Consul's catalog
-  discovery sync consul --source 10.0.0.1 --direction both --kv /    # during a migration
-  discovery sync consul --source 10.0.0.1 --remove                   # delete the copies in Consul
+  discovery sync consul --source 10.0.0.1 --source 10.0.0.2             # mirror Consul's catalog
+  discovery sync consul --source 10.0.0.1 --direction both --all-keys   # during a migration
+  discovery sync consul --source 10.0.0.1 --remove                      # delete the copies in Consul
 
 Consul's services appear in the namespace default, with their node, ID and health. In the other direction, the services
 of the node web1 appear in Consul on the node web1-discovery. For high availability, run two copies with the same
 options. See docs/integrations/consul/migration.md.""",
     option_sections={
         **SOURCE_SECTION,
-        "What to copy": ("--direction", "--service", "--exclude", "--tag", "--kv", "--remove"),
+        "What to copy": ("--direction", "--service", "--exclude", "--tag", "--kv", "--all-keys", "--remove"),
         **SECTIONS,
     },
 )
@@ -95,9 +103,11 @@ options. See docs/integrations/consul/migration.md.""",
     "--kv",
     "prefixes",
     multiple=True,
+    callback=_prefixes,
     metavar="PREFIX",
-    help="Also copy the keys with this prefix (repeatable); / means all keys",
+    help="Also copy the keys with this prefix (repeatable)",
 )
+@click.option("--all-keys", is_flag=True, help="Also copy all keys")
 @click.option("--remove", is_flag=True, help="Delete the services and nodes that this sync wrote to Consul, and exit")
 @sync_options()
 def consul(
@@ -108,6 +118,7 @@ def consul(
     exclude: tuple[str, ...],
     tags: tuple[str, ...],
     prefixes: Sequence[str],
+    all_keys: bool,
     remove: bool,
     common: SyncOptions,
 ) -> None:
@@ -117,6 +128,8 @@ def consul(
     from discovery.sync.consul.kv import KeyMirror
     from discovery.sync.consul.writer import CatalogCleaner, CatalogWriter
 
+    if all_keys and prefixes:
+        raise click.UsageError("give either --kv or --all-keys")
     client = connect(source)
     if remove:
         if names or exclude or tags:
@@ -130,7 +143,8 @@ def consul(
     tasks: list[Task] = []
     if outbound:
         tasks.append(CatalogWriter(client, common.remote(), selection))
-    if keys := tuple(prefix.removeprefix("/") for prefix in prefixes):
+    keys = ("",) if all_keys else prefixes
+    if keys:
         tasks.append(KeyMirror(client, imports=keys if inbound else (), exports=keys if outbound else ()))
     shared.run("consul", name, ConsulAdapter(client, selection) if inbound else None, common, tasks)
 

@@ -141,7 +141,7 @@ and changes only objects that it has created. They stay while the registry is un
     metavar="NS",
     help="Namespace to skip (repeatable)",
 )
-@click.option("--selector", default="", metavar="LABELS", help="Label selector for Services, as in kubectl")
+@click.option("--selector", metavar="LABELS", help="Label selector for Services, as in kubectl")
 @click.option(
     "--answer",
     type=click.Choice(ANSWER_MODES),
@@ -187,7 +187,7 @@ def kubernetes(
     cluster: str,
     namespaces: Sequence[str],
     exclude: Sequence[str],
-    selector: str,
+    selector: str | None,
     answer: AnswerMode,
     region: str,
     exports: Sequence[str],
@@ -208,7 +208,7 @@ def kubernetes(
 
     queue = WorkQueue()
     cache = ObjectCache(namespaces or ("",), set(exclude) - set(namespaces), queue.add)
-    connection = Cluster(config, cache, selector)
+    connection = Cluster(config, cache, selector or "")
     source = KubernetesSource(connection, cache, cluster, answer, common.settings.ttl_s, region=region)
     logger.info("following %s as cluster %s", config.url, cluster)
     tasks = _export_tasks(config, cluster, exports, grace_s, common) if exports else []

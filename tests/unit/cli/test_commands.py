@@ -97,7 +97,7 @@ ROWS: list[tuple[str, str, object, str]] = [
     ("kv put a//+ü x --lease 00aa --if-revision 0", "PUT /api/v1/kv/a//%2B%C3%BC?lease=00aa&if_revision=0",
      {"revision": 9}, "revision 9"),
     ("kv delete a", "DELETE /api/v1/kv/a", {"deleted": 1, "revision": 10}, "deleted 1, revision 10"),
-    ("kv delete a --prefix", "DELETE /api/v1/kv/a?prefix=true",
+    ("kv delete a --prefix --yes", "DELETE /api/v1/kv/a?prefix=true",
      {"deleted": 4, "revision": 10}, "deleted 4"),
     ("kv list", "GET /api/v1/kv/?prefix=true", {"items": [KEY], "revision": 9}, "config/a  1      9         2"),
     ("members", "GET /api/v1/cluster", CLUSTER, "n2      leader    no     127.0.0.1:8301  -"),
@@ -245,7 +245,7 @@ def test_kv_delete_falls_back_to_batches(cli, server) -> None:
         (200, {"deleted": 10_000, "revision": 10, "more": True}),
         (200, {"deleted": 7, "revision": 11, "more": False}),
     )
-    assert cli("kv", "delete", "a", "--prefix").stdout == "deleted 10007, revision 11\n"
+    assert cli("kv", "delete", "a", "--prefix", "--yes").stdout == "deleted 10007, revision 11\n"
     assert len(server.requests) == 3
 
 

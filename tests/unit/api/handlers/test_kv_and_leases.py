@@ -348,7 +348,7 @@ COMPARE = {"key": "a", "target": "version", "op": "==", "value": 0}
         ({"then": {}}, "then[0]", "must be one of put, delete, get"),
         ({"then": [PUT] * 129}, "then", "at most 128"),
         ({"then": [PUT, PUT]}, "then", "must not put a key twice"),
-        ({"else": [PUT, {"delete": {"key": "", "prefix": True}}]}, "else", "must not put and delete"),
+        ({"else": [PUT, {"delete": {"key": "", "prefix": True, "all": True}}]}, "else", "must not put and delete"),
         ({"then": [[]]}, "then[0]", "must be a JSON object"),
         ({"then": [{}]}, "then[0]", "must be one of put, delete, get"),
         ({"then": [{**PUT, "get": {"key": "a"}}]}, "then[0]", "must be one of"),
@@ -416,7 +416,7 @@ async def test_operations_on_all_keys_skip_the_records_of_agents(client: Any, re
     assert len((await client.request("GET", f"{KV}/consul/?prefix=true")).json["items"]) == len(records) > 1
     async with client.watch("?key_prefix=") as watch:
         assert [(await watch.next()).get("key") for _ in range(2)] == ["z", None]
-    deleted = (await client.request("DELETE", f"{KV}/?prefix=true&limit=10")).json
+    deleted = (await client.request("DELETE", f"{KV}/?prefix=true&all=true&limit=10")).json
     assert (deleted["deleted"], deleted["more"], registry.store.keys("")) == (1, False, records)
 
 

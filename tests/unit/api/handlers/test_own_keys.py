@@ -120,12 +120,14 @@ async def test_read_that_names_the_folder_has_own_keys(client: Any, registry: An
 async def test_delete_of_a_wider_prefix_spares_own_keys(client: Any, registry: Any, prefix: str, way: str) -> None:
     expected = sorted({*OWN, *OF_USERS} - set(of_users(prefix)))
     if way == "transaction":
-        await transact(client, delete={"key": prefix, "prefix": True})
+        await transact(client, delete={"key": prefix, "prefix": True, "all": True})
     elif way == "batches":
-        responses = [await client.request("DELETE", f"{KV}{prefix}?prefix=true&limit=1") for _ in of_users(prefix)]
+        responses = [
+            await client.request("DELETE", f"{KV}{prefix}?prefix=true&all=true&limit=1") for _ in of_users(prefix)
+        ]
         assert not responses[-1].json["more"]
     else:
-        await client.request("DELETE", f"{KV}{prefix}?prefix=true")
+        await client.request("DELETE", f"{KV}{prefix}?prefix=true&all=true")
     assert stored(registry) == expected
 
 
@@ -141,10 +143,10 @@ async def test_wide_delete_is_refused_while_older_nodes_would_end_a_maintenance(
     await start_maintenance(client, registry)
     await client.request("PUT", f"{KV}a", b"")
 
-    refusal = await client.request("DELETE", f"{KV}?prefix=true")
+    refusal = await client.request("DELETE", f"{KV}?prefix=true&all=true")
     assert refusal.status == 409
     assert "consul/hold/" in refusal.json["detail"]
-    assert (await transact(client, delete={"key": "", "prefix": True})).status == 409
+    assert (await transact(client, delete={"key": "", "prefix": True, "all": True})).status == 409
     assert stored(registry) == ["a", HOLD]
     assert await listed(client, "") == ["a"]
     assert (await client.request("DELETE", f"{KV}a?prefix=true")).json["deleted"] == 1
@@ -155,7 +157,7 @@ async def test_wide_delete_works_among_older_nodes_if_it_harms_nothing(client: A
     registry.level = feature_levels.OWN_KEYS - 1
     await client.add_edge("e1", "10.0.0.1")
     await client.request("PUT", f"{KV}a", b"")
-    assert (await client.request("DELETE", f"{KV}?prefix=true")).json["deleted"] == 1
+    assert (await client.request("DELETE", f"{KV}?prefix=true&all=true")).json["deleted"] == 1
 
 
 @pytest.mark.parametrize(

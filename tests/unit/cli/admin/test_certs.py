@@ -127,7 +127,7 @@ def test_verify_rejects_expiring_expired_and_untrusted_certificates(issued: Path
         (("issue", "n2", "--dns-name", "*.example.net"), "a host name must be DNS labels joined by dots"),
         (("issue", "n2", "--address", "10.0.0"), "an address must be IPv4 or IPv6 (got '10.0.0')"),
         (("issue", "n2", "--days", "0"), "days must be 1..36500 (got 0)"),
-        (("init", "--name", ""), "the CA name must have 1..64"),
+        (("init", "--name", "x" * 65), "the CA name must have 1..64"),
     ],
 )
 def test_invalid_input_exits_2_and_writes_nothing(issued: Path, words: tuple[str, ...], message: str) -> None:

@@ -13,14 +13,13 @@ from discovery.supervisor import upgrade_status
 from harness.fakes import http_server
 
 
-@pytest.mark.parametrize(("mode", "warned"), [(0o644, True), (0o640, False), (0o600, False)])
-def test_create_warns_if_the_token_file_is_world_readable(
+@pytest.mark.parametrize(("mode", "after"), [(0o666, 0o660), (0o640, 0o640), (0o600, 0o600)])
+def test_create_hides_the_token_file_from_other_users(
     server: http_server.Server,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
-    capsys: pytest.CaptureFixture[str],
     mode: int,
-    warned: bool,
+    after: int,
 ) -> None:
     server.respond_with((201, {"token": "web.secret"}))
     file = tmp_path / "web.token"
@@ -30,7 +29,7 @@ def test_create_warns_if_the_token_file_is_world_readable(
         monkeypatch.setattr(sys, "stdout", out)
         group.main(["tokens", "create", "web", "--allow", "read", "--server", server.url], standalone_mode=False)
     assert file.read_text() == "web.secret\n"
-    assert ("chmod 600" in capsys.readouterr().err) is warned
+    assert file.stat().st_mode & 0o777 == after
 
 
 def test_bootstrap_prefers_the_local_token_to_the_environment(server: http_server.Server, tmp_path: Path) -> None:

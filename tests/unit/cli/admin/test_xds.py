@@ -131,12 +131,12 @@ def test_missing_token_gets_a_warning_on_a_host_with_tokens(tmp_path: Path, argu
     assert "operator.secret" not in result.stdout
 
 
-@pytest.mark.parametrize(("mode", "warns"), [(0o644, True), (0o600, False)])
-def test_token_in_a_public_file_gets_a_warning(tmp_path: Path, capsys: Any, mode: int, warns: bool) -> None:
+@pytest.mark.parametrize(("mode", "after"), [(0o644, 0o640), (0o600, 0o600)])
+def test_file_with_a_token_is_hidden_from_other_users(tmp_path: Path, mode: int, after: int) -> None:
     with (tmp_path / "xds.json").open("w") as file, contextlib.redirect_stdout(file):
         (tmp_path / "xds.json").chmod(mode)
         group.main(["xds", "bootstrap", "--grpc", "--token-file", "token"], standalone_mode=False)
-    assert ("readable by all users" in capsys.readouterr().err) == warns
+    assert (tmp_path / "xds.json").stat().st_mode & 0o777 == after
 
 
 def test_envoy_ignores_the_identity_of_the_environment() -> None:

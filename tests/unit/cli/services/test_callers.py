@@ -34,7 +34,9 @@ def test_list_is_replaced_kept_or_cleared(cli: Any, server: Any, arguments: str,
     assert server.requests[-1].json()["allow_from"] == callers
 
 
-@pytest.mark.parametrize(("text", "message"), [("", "--unset allow-from"), ("*", "name each namespace")])
+@pytest.mark.parametrize(
+    ("text", "message"), [("", "must not be empty"), (",", "--unset allow-from"), ("*", "name each namespace")]
+)
 def test_invalid_caller_is_a_usage_error(cli: Any, server: Any, text: str, message: str) -> None:
     result = cli("service", "set", "api", "--allow-from", text)
     assert (result.exit_code, message in result.stderr, server.requests) == (2, True, [])

@@ -64,13 +64,15 @@ def test_import_writes_nothing_if_the_last_entry_is_invalid(cli, server, last: s
 
 def test_import_accepts_a_windows_file_and_consuls_at_sign(cli, server, tmp_path) -> None:
     (tmp_path / "a.json").write_bytes(b'\xef\xbb\xbf [\r\n{"Key": "a", "Flags": 0, "Value": "/w=="}\r\n]\r\n')
-    assert cli("kv", "import", f"@{tmp_path}/a.json", "--prefix", "p/").stdout == "imported 1 native key\n"
+    assert (
+        cli("kv", "import", "--overwrite", f"@{tmp_path}/a.json", "--prefix", "p/").stdout == "imported 1 native key\n"
+    )
     assert server.requests[0].json() == {"then": [{"put": {"key": "p/a", "value_base64": "/w=="}}]}
 
 
 @pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be"])
 def test_import_reads_utf16(cli, server, encoding: str) -> None:
-    assert cli("kv", "import", "-", input='\ufeff[\r\n{"key": "ü"}]\r\n'.encode(encoding)).exit_code == 0
+    assert cli("kv", "import", "--overwrite", "-", input='\ufeff[\r\n{"key": "ü"}]\r\n'.encode(encoding)).exit_code == 0
     assert server.requests[0].json() == {"then": [{"put": {"key": "ü", "value_base64": ""}}]}
 
 
@@ -87,7 +89,7 @@ def test_import_reads_utf16(cli, server, encoding: str) -> None:
 )
 def test_import_stores_what_consul_stores(cli, server, data: bytes, stored: list[Entry], note: str) -> None:
     """The expected entries are those of `consul kv import` 1.7.3."""
-    result = cli("kv", "import", "--consul", "-", input=data)
+    result = cli("kv", "import", "--overwrite", "--consul", "-", input=data)
     sent = [operation["KV"] for request in server.requests for operation in request.json()]
     assert [Entry(kv["Key"], base64.b64decode(kv["Value"]), kv["Flags"]) for kv in sent] == stored
     assert result.exit_code == 0
@@ -95,7 +97,7 @@ def test_import_stores_what_consul_stores(cli, server, data: bytes, stored: list
 
 
 def test_native_import_notes_that_consul_clients_cannot_see_the_keys(cli, server) -> None:
-    assert "pass --consul" in cli("kv", "import", "-", input=b'[{"key": "a"}]').stderr
+    assert "pass --consul" in cli("kv", "import", "--overwrite", "-", input=b'[{"key": "a"}]').stderr
 
 
 def test_error_names_its_line_after_earlier_text_is_dropped(monkeypatch) -> None:
@@ -130,14 +132,16 @@ def test_quick_count_agrees_with_the_import(monkeypatch, size: int, limit: str, 
 def test_import_reads_all_of_a_large_pipe(cli, server, monkeypatch, field: str) -> None:
     monkeypatch.setattr(kv_transfer, "_COPY_MEMORY_BYTES_MAX", 1)
     data = json.dumps([{field: f"ü{n}", "value": "AAAA" * 100_000} for n in range(9)], ensure_ascii=False)
-    assert cli("kv", "import", "-", input=data.encode()).exit_code == 0
+    assert cli("kv", "import", "--overwrite", "-", input=data.encode()).exit_code == 0
     keys = [item["put"]["key"] for request in server.requests for item in request.json()["then"]]
     assert keys == [f"ü{n}" for n in range(9)]
 
 
 def test_failed_import_says_how_many_keys_were_written(cli, server) -> None:
     server.respond_with((200, {}), (403, {"detail": "not allowed"}))
-    result = cli("kv", "import", "-", input=kv_file.dump(Entry(f"k{n}", b"") for n in range(300)).encode())
+    result = cli(
+        "kv", "import", "--overwrite", "-", input=kv_file.dump(Entry(f"k{n}", b"") for n in range(300)).encode()
+    )
     assert result.exit_code == 1
     assert "the first 128 of 300 keys were written" in result.stderr
 
