@@ -158,7 +158,7 @@ SETTINGS: Final = (
     Setting(
         "aliases",
         "other",
-        "Further DNS name, or *.NAME for a wildcard (repeatable; replaces the list)",
+        "Further DNS name, or *.NAME for a wildcard (repeatable; name all, or add --unset alias to drop the others)",
         "Further DNS names of the service",
         level=feature_levels.POLICIES,
     ),

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from typing import Final
 
-from aiohttp import web
+from aiohttp import hdrs, web
 from msgspec.structs import replace
 
-from discovery import limits
+from discovery import limits, service_settings
 from discovery.access import mesh
 from discovery.access.acl import permission_error
 from discovery.api.handlers import topics
@@ -24,6 +25,8 @@ from discovery.registry.topics import index_of
 from discovery.reserved_keys import service_addresses
 from discovery.store import Store
 from discovery.text import brief
+
+_PRECONDITIONS: Final = (hdrs.IF_MATCH, hdrs.IF_NONE_MATCH)
 
 
 async def list_namespaces(call: Call) -> web.StreamResponse:
@@ -80,16 +83,22 @@ def _view(call: Call, namespace: str, name: str, record: ServiceRecord | None) -
 
 
 async def put(call: Call) -> web.StreamResponse:
-    """Replace the settings of a service. If allow_from, max_addresses or service_address is absent, it is kept."""
+    """Replace the settings of a service. If allow_from, max_addresses or service_address is absent, it is kept.
+
+    Omitting any other stored setting needs if_revision.
+    """
     namespace, name = call.service_in_path()
     command = requests.service(namespace, name, call.body)
     spec = command.service
     if_revision = call.number("if_revision")
-    if spec.allow_from or _target(call.store, spec, spec.external_name, call.app.zone) is not None:
+    is_blind = if_revision is None and not any(name in call.request.headers for name in _PRECONDITIONS)
+    if is_blind or spec.allow_from or _target(call.store, spec, spec.external_name, call.app.zone) is not None:
         await call.registry.barrier()
     _check_loop(call.store, spec, call.app.zone)
     _check_callers(call.store, spec, if_revision)
     retained = await _check_aliases(call, spec, if_revision)
+    if is_blind:
+        _check_omissions(call.store.service(namespace, name), call.body)
     try:
         result = await call.write(replace(command, if_revision=if_revision, retained=retained))
     except Conflict as conflict:
@@ -134,6 +143,25 @@ async def release_address(call: Call) -> web.StreamResponse:
     except PreconditionFailed:
         raise NotApplied(f"cannot release the address of service {name}, which has just changed; try again") from None
     return await call.write_response(result, 204)
+
+
+def _check_omissions(record: ServiceRecord | None, body: bytes) -> None:
+    """Raise Conflict if a valid body would reset stored settings that its sender may never have seen."""
+    if record is None:
+        return
+    named = {"ports" if field == "port" else field for field in codec.decode_json(body)}
+    stored = service_settings.values(record.spec)
+    lost = [
+        setting.name
+        for setting in service_settings.SETTINGS
+        if setting.name not in named and not setting.cleared_by and stored[setting.name] != setting.default
+    ]
+    if lost:
+        raise Conflict(
+            f"this PUT would reset the settings that it omits ({', '.join(lost)}): repeat them to keep them, "
+            "or send null to reset them. To replace all settings, pass the service's revision as if_revision",
+            tuple(codec.field_error(name, "must be given, because the service has this setting") for name in lost),
+        )
 
 
 def _check_callers(store: Store, spec: Service, if_revision: int | None) -> None:

@@ -158,6 +158,9 @@ def test_values_reach_the_pods() -> None:
     assert list(node["affinity"]["podAntiAffinity"]) == ["preferredDuringSchedulingIgnoredDuringExecution"]
     assert variables(node)["DISCOVERY_HTTP"] == "[::]:8500"
     assert variables(node)["DISCOVERY_HTTP_RATE_LIMIT"] == "1000000"
+    assert variables(node)["DISCOVERY_DNS_CLIENTS"] == "0.0.0.0/0,::/0"
+    [container] = pod(render("env.DISCOVERY_DNS_CLIENTS=default"))["containers"]
+    assert [each["value"] for each in container["env"] if each["name"] == "DISCOVERY_DNS_CLIENTS"] == ["default"]
     assert variables(node)["DISCOVERY_DNS_FORWARD"] == "@cname=/etc/resolv.conf,cluster.local=192.0.2.10"
     assert "--namespace=shop" in sync["containers"][0]["args"]
     for spec in (node, sync):

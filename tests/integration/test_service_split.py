@@ -91,3 +91,45 @@ def test_edge_selects_at_its_own_position_and_cache_fails_over(secured: SecuredC
             edge.close()
             eventually(lambda: ids(cache.select()) == ["a"])
             assert cache.select().host == node.id
+
+
+def test_put_of_one_setting_does_not_erase_the_others(node: Node) -> None:
+    path = "namespaces/default/services/cart"
+    node.register("cart", "b", "10.0.3.1", tags=["blue"], ttl=None)
+    node.register("cart", "g", "10.0.3.2", tags=["green"], ttl=None)
+    cli(node, "split cart blue=100 green=0")
+    cli(node, "set cart --min-healthy 0.5")
+
+    refused = node.request("PUT", path, {"dns_ttl": 2})
+    assert refused.status == 409
+    assert "min_healthy, split" in refused.json()["detail"]
+    assert node.query("cart.default").answers == ("10.0.3.1",)
+
+    assert node.request("PUT", path, {"dns_ttl": 2, "split": {}, "min_healthy": None}).status == 200
+    revision = node.request("GET", path).json()["revision"]
+    assert node.request("PUT", f"{path}?if_revision={revision}", {}).json()["dns_ttl"] is None
+
+
+def test_split_with_a_mistyped_tag_changes_nothing(node: Node) -> None:
+    cli(node, "split pay blue=100 green=0")  # before any instance exists
+    node.register("pay", "b", "10.0.4.1", tags=["blue"], ttl=None)
+    node.register("pay", "g", "10.0.4.2", tags=["green"], ttl=None)
+    for shares in ("bleu=100 green=0", "bleu=90 green=10"):
+        assert "did you mean 'blue'?" in cli(node, f"split pay {shares}", code=1).stderr
+        assert node.query("pay.default").answers == ("10.0.4.1",)
+
+    cli(node, "split pay blue=90 green=0 canary=10")
+    assert "the split has no effect" in cli(node, "split pay bleu=100 green=0 --force").stderr
+
+
+def test_second_alias_does_not_drop_the_first(node: Node) -> None:
+    def aliases(arguments: str) -> list[str]:
+        return list(json.loads(cli(node, f"{arguments} --json").stdout)["aliases"])
+
+    cli(node, "set mail --alias smtp.cluster.local")
+    error = cli(node, "set mail --alias imap.cluster.local", code=1).stderr
+    assert "--alias smtp.cluster.local" in error
+    assert aliases("show mail") == ["smtp.cluster.local"]
+
+    assert len(aliases("set mail --alias SMTP.cluster.local. --alias imap.cluster.local")) == 2
+    assert aliases("set mail --unset alias --alias pop.cluster.local") == ["pop.cluster.local"]

@@ -204,7 +204,7 @@ def set_(
     removed = {_UNSET_NAMES[setting] for setting in unset}
     if not changes and not removed:
         raise click.UsageError("give at least one setting to change, or --unset")
-    if both := sorted(removed & set(changes)):
+    if both := sorted(removed & set(changes) - {"aliases"}):  # for those, both together replace the list
         raise click.UsageError(f"{both[0]} cannot be both set and unset")
     if "prefer" in removed:
         removed.add("prefer_min")  # it is invalid without prefer
@@ -266,6 +266,7 @@ Examples:
 @click.argument("pairs", nargs=-1, metavar="[TAG=PERCENT]...")
 @options.namespace
 @click.option("--clear", is_flag=True, help="Remove the split, so that all ready instances get traffic")
+@click.option("--force", is_flag=True, help="Give a share to a tag that no instance has, even if that looks mistyped")
 @options.consistency
 @options.if_revision
 @options.visible
@@ -275,6 +276,7 @@ def split_(
     pairs: tuple[str, ...],
     namespace: str,
     clear: bool,
+    force: bool,
     consistency: str | None,
     if_revision: int | None,
     visible: str | None,
@@ -295,15 +297,23 @@ def split_(
         raise click.UsageError("--if-revision needs shares or --clear")
     target = targets.service(name, namespace)
     shares = split.parse(pairs) if pairs else {}
+    instances = None
+    if pairs and not force:
+        instances = _instances(client, target, "the split is unchanged, because listing the instances failed")
+        if reason := split.mistyped_tag(shares, instances):
+            output.fail(reason, hint="nothing has changed; correct the tag, or pass --force")
     if not pairs:  # also before --clear, which must not create a service
         before = view = options.read(client, target.path(), consistency="strong" if clear else consistency)
     if pairs or clear:
         changes, removed = ({"split": shares}, ()) if pairs else ({}, ("split",))
         before, view = _update(client, target, changes, removed, if_revision, visible)
     report = split.Report([], [])
-    if view.get("split"):  # after the write, so that a long list cannot delay a rollback
-        failure = f"{'the split is set, but ' if pairs else ''}listing the instances failed"
-        report = split.report(str(target), view, _instances(client, target, failure))
+    if view.get("split"):
+        if instances is None:  # with --force, a long list cannot delay a rollback
+            instances = _instances(
+                client, target, f"{'the split is set, but ' if pairs else ''}listing the instances failed"
+            )
+        report = split.report(str(target), view, instances)
     _print_split(target, view, report, as_json)
     previous = before.get("split", {})
     if previous != view.get("split", {}) and (report.warnings or clear or sys.stderr.isatty()):
@@ -313,7 +323,7 @@ def split_(
 def _update(
     client: http.Client,
     target: Service,
-    changes: Mapping[str, object],
+    changes: Mapping[str, Any],
     removed: Collection[str],
     if_revision: int | None,
     visible: str | None,
@@ -325,6 +335,8 @@ def _update(
         current = {} if response.status == HTTPStatus.NOT_FOUND else output.require_success(response).json()
         if current and (unknown := sorted(changes.keys() - current.keys())):
             output.fail(f"{response.server} does not support the setting {unknown[0]}", hint="upgrade that server")
+        if "aliases" in changes and {"aliases", "all"}.isdisjoint(removed):
+            _reject_lost_aliases(current.get("aliases", []), changes["aliases"])
         kept = current
         if "all" in removed:
             kept = _clearing(current)
@@ -336,6 +348,17 @@ def _update(
         if response.status != HTTPStatus.PRECONDITION_FAILED:
             break
     return current, output.require_success(response).json()
+
+
+def _reject_lost_aliases(stored: Iterable[str], given: Iterable[str]) -> None:
+    """Exit with 1 if new aliases omit a stored one, because the user may have meant to add to the list."""
+    names = {alias.lower().removesuffix(".") for alias in given}
+    if lost := [alias for alias in stored if alias not in names]:
+        keep = " ".join(f"--alias {shlex.quote(alias)}" for alias in lost)
+        output.fail(
+            f"--alias replaces the list, so {', '.join(lost)} would stop resolving",
+            hint=f"to keep that, add `{keep}`; to drop it, add `--unset alias`",
+        )
 
 
 def _reject_old_edge(client: http.Client, server: str) -> None:

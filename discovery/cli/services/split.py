@@ -83,7 +83,7 @@ def report(service: str, settings: Mapping[str, Any], instances: Sequence[Instan
         return Report(rows, [f"{service} has no ready instance; run `discovery explain {service}` to see why"])
     known = {tag for instance in instances for tag in instance.tags}
     is_applied = None not in traffic
-    warnings = [_unserved(row, is_applied, known, split) for row in rows if row.share and not row.traffic]
+    warnings = [_unserved(row, is_applied, known) for row in rows if row.share and not row.traffic]
     if not is_applied:
         warnings.append(f"the split has no effect: traffic goes to all ready instances ({len(ready)}), with any tag")
     elif others := [instance for instance in ready if split.keys().isdisjoint(instance.tags)]:
@@ -91,15 +91,34 @@ def report(service: str, settings: Mapping[str, Any], instances: Sequence[Instan
     return Report(rows, warnings)
 
 
-def _unserved(row: Row, is_applied: bool, known: Collection[str], split: Collection[str]) -> str:
+def _unserved(row: Row, is_applied: bool, known: Collection[str]) -> str:
     """Return the warning for a tag that has a share but gets no traffic."""
     effect = f", so its {row.share:g}% go to the other tags" if is_applied else ""
     if row.tag in known:
         return f"the tag {row.tag!r} has {'only standbys' if row.ready else 'no ready instance'}{effect}"
+    return f"no instance has the tag {row.tag!r}{effect}"
+
+
+def mistyped_tag(split: Mapping[str, float], instances: Sequence[Instance]) -> str:
+    """Return why a split would send traffic where the user did not mean it to go, or an empty string.
+
+    A share for a tag without instances is harmless while the other tags cover all instances, as before a canary starts.
+    """
+    known = {tag for instance in instances for tag in instance.tags}
+    served = [tag for tag, share in split.items() if share]
+    unknown = [tag for tag in served if tag not in known]
+    if not instances or not unknown:
+        return ""
+    if unknown == served:
+        effect = "all instances would get traffic"
+    elif any(split.keys().isdisjoint(instance.tags) for instance in instances):
+        effect = "its share would go to the other tags, and some instances would get none"
+    else:
+        return ""
     unused = {tag.lower(): tag for tag in sorted(known) if tag not in split}
-    similar = difflib.get_close_matches(row.tag.lower(), unused, 1, SIMILARITY_MIN)
+    similar = difflib.get_close_matches(unknown[0].lower(), unused, 1, SIMILARITY_MIN)
     suggestion = f"; did you mean {unused[similar[0]]!r}?" if similar else ""
-    return f"no instance has the tag {row.tag!r}{effect}{suggestion}"
+    return f"no instance has the tag {unknown[0]!r}, so {effect}{suggestion}"
 
 
 def _left_out(instances: Sequence[Instance]) -> str:

@@ -18,6 +18,7 @@ from typing import Any, Final
 
 import dnslib
 
+from discovery.service_settings import BY_NAME
 from harness.cluster.hosts import in_namespace, run
 from harness.cluster.nodes import HttpResponse, Node
 from harness.cluster.requirements import require_root, require_tool
@@ -107,8 +108,8 @@ class Container:
         self.request("PUT", path, {"ttl": None, **body})
 
     def configure_service(self, namespace: str, service: str, **body: object) -> None:
-        """Set a service's settings."""
-        self.request("PUT", f"namespaces/{namespace}/services/{service}", body)
+        """Replace a service's settings."""
+        self.request("PUT", f"namespaces/{namespace}/services/{service}", dict.fromkeys(BY_NAME) | body)
 
     def addresses(self, name: str) -> list[str]:
         """Return the addresses that the node's DNS resolves a name to."""

@@ -54,10 +54,10 @@ async def test_longest_list_is_accepted(client: Any) -> None:
 
 async def test_only_an_empty_list_removes_the_callers(client: Any) -> None:
     await client.request("PUT", API, {"allow_from": ["web"]})
-    for body in ({}, {"dns_ttl": 3}, {"allow_from": None}):
+    for body in ({}, {"allow_from": None}, {"dns_ttl": 3}):
         assert (await client.request("PUT", API, body)).json["allow_from"] == ["shop/web"]
     assert (await client.request("DELETE", API)).status == 409
-    assert (await client.request("PUT", API, {"allow_from": []})).json["allow_from"] == []
+    assert (await client.request("PUT", API, {"allow_from": [], "dns_ttl": None})).json["allow_from"] == []
     assert (await client.request("DELETE", API)).status == 204
 
 

@@ -36,7 +36,7 @@ async def choice_after(client, body):
 async def test_choice_outlasts_a_client_that_does_not_know_it(client, choice):
     assert await choice_after(client, {"service_address": choice}) is choice
     assert await choice_after(client, {"dns_ttl": 1}) is choice
-    assert await choice_after(client, {"service_address": None}) is None
+    assert await choice_after(client, {"service_address": None, "dns_ttl": 1}) is None
 
 
 @pytest.mark.parametrize(("choice", "kept"), [(True, None), (False, False)])

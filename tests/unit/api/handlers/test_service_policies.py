@@ -70,7 +70,7 @@ async def test_max_addresses_outlasts_a_client_that_does_not_know_it(client, reg
     await client.request("PUT", WEB, {"max_addresses": 1})
     assert (await client.request("PUT", WEB, {"dns_ttl": 1})).json["max_addresses"] == 1
 
-    await client.request("PUT", WEB, clearing)
+    await client.request("PUT", WEB, clearing | {"dns_ttl": None})
     assert registry.store.service("default", "web").spec.policy is None
 
 
@@ -167,7 +167,9 @@ async def test_external_name_must_not_lead_back_through_an_alias(client: Any) ->
     assert (await client.request("PUT", DB, own | {"aliases": "b.corp.internal"})).status == 201
     loop = await client.request("PUT", WEB, own | {"external_name": "b.corp.internal"})
     assert loop.errors[0][0] == "external_name"
-    assert (await client.request("PUT", DB, EXTERNAL | {"external_name": "b.corp.internal"})).status == 200
+    assert (
+        await client.request("PUT", DB, EXTERNAL | {"external_name": "b.corp.internal", "aliases": []})
+    ).status == 200
 
 
 async def test_one_of_concurrent_writes_gets_the_alias(client: Any) -> None:

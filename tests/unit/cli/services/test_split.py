@@ -48,7 +48,7 @@ def test_shares_are_parsed_and_formatted(pairs: str, shares: dict[str, float]) -
         ("split web --if-revision 3", "needs shares"),
         ("set web --prefer rack", "host, zone, region"),
         ("set web --prefer ''", "host, zone, region"),
-        ("set web --alias a.b --unset alias", "both set and unset"),
+        ("set web --dns-ttl 3 --unset dns-ttl", "both set and unset"),
     ],
 )
 def test_usage_error_sends_nothing(cli: Any, server: Any, arguments: str, message: str) -> None:
@@ -64,8 +64,8 @@ def test_usage_error_sends_nothing(cli: Any, server: Any, arguments: str, messag
         ({"green": 100}, [100], ["2 ready instances get no traffic, for lack of a tag in the split (tags: 'blue')"]),
         ({"blue": 60, "green": 20, "v3": 20}, [75, 25, 0], ["no instance has the tag 'v3', so its 20% go to"]),
         ({"blue": 90, "green": 0, "red": 10}, [100, 0, 0], ["the tag 'red' has no ready instance, so its 10% go to"]),
-        ({"blue": 90, "GREEN": 10}, [100, 0], ["did you mean 'green'?", "1 ready instance gets no traffic"]),
-        ({"blue": 0, "gren": 100}, [0, 0], ["did you mean 'green'?", "no effect: traffic goes to all ready"]),
+        ({"blue": 90, "GREEN": 10}, [100, 0], ["no instance has the tag 'GREEN'", "1 ready instance gets no traffic"]),
+        ({"blue": 0, "gren": 100}, [0, 0], ["no instance has the tag 'gren'", "no effect: traffic goes to all ready"]),
     ],
 )
 def test_report_warns_of_unexpected_traffic(shares: Any, traffic: list[float], warnings: list[str]) -> None:
@@ -74,6 +74,22 @@ def test_report_warns_of_unexpected_traffic(shares: Any, traffic: list[float], w
     assert [row.traffic for row in report.rows] == traffic
     assert len(report.warnings) == len(warnings)
     assert all(part in warning for part, warning in zip(warnings, report.warnings, strict=True))
+
+
+@pytest.mark.parametrize(
+    ("shares", "reason"),
+    [
+        ({"blue": 0, "gren": 100}, "all instances would get traffic; did you mean 'green'?"),
+        ({"blue": 0, "green": 0, "v3": 100}, "all instances would get traffic"),
+        ({"blue": 90, "GREEN": 10}, "would get none; did you mean 'green'?"),
+        ({"blue": 90, "green": 0, "v3": 10}, ""),
+        ({"blue": 100, "gone": 0}, ""),
+    ],
+)
+def test_share_for_an_unknown_tag_is_refused_if_it_misdirects_traffic(shares: Any, reason: str) -> None:
+    found = split.mistyped_tag(shares, [instance("blue"), instance("green", status="not_ready")])
+    assert found.endswith(reason)
+    assert bool(found) == bool(reason)
 
 
 def test_report_names_standbys_and_an_empty_service() -> None:
@@ -90,7 +106,7 @@ def test_split_keeps_a_concurrent_change_and_escapes_tags(cli: Any, server: Any)
     changed = CURRENT | {"revision": 7, "dns_ttl": 3, "split": {f"{tag}old": 100}}
     written = changed | {"revision": 8, "split": {tag: 100}}
     server.respond_with((200, CURRENT), (412, {}), (200, changed), (200, written), (200, {"instances": []}))
-    result = cli("service", "split", "web", f"{tag}=100")
+    result = cli("service", "split", "web", f"{tag}=100", "--force")
     body = json.loads(server.requests[3].body)
     assert (result.exit_code, body["dns_ttl"], body["split"]) == (0, 3, {tag: 100})
     assert server.requests[3].path.endswith("if_revision=7")
@@ -102,7 +118,7 @@ def test_split_keeps_a_concurrent_change_and_escapes_tags(cli: Any, server: Any)
 
 def test_failed_listing_says_that_the_split_is_set(cli: Any, server: Any) -> None:
     server.respond_with((200, CURRENT), (200, CURRENT | {"split": {"v1": 100}}), (429, {"detail": "slow down"}))
-    result = cli("service", "split", "web", "v1=100")
+    result = cli("service", "split", "web", "v1=100", "--force")
     assert result.exit_code == 1
     assert "the split is set, but" in result.stderr
 
@@ -112,7 +128,7 @@ def test_server_of_an_earlier_release_is_shown_but_not_changed(cli: Any, server:
     shown = cli("service", "show", "web")
     assert (shown.exit_code, "headless" in shown.stdout, "prefer" in shown.stdout) == (0, True, False)
     assert cli("service", "split", "web").stdout == "default/web has no split\n"
-    assert "does not support the setting split" in cli("service", "split", "web", "v1=100").stderr
+    assert "does not support the setting split" in cli("service", "split", "web", "v1=100", "--force").stderr
     assert {request.method for request in server.requests} == {"GET"}
 
 
