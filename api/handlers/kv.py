@@ -32,7 +32,7 @@ from discovery.checks import redaction
 from discovery.command import Compare, Delete, Get, Put, Txn, TxnOp
 from discovery.errors import NotFound, TooLarge
 from discovery.model import KeyRecord, lease_text
-from discovery.reserved_keys import consul_names, own_keys, sync_keys
+from discovery.reserved_keys import core_keys, own_keys, sync_keys
 
 _LIST_QUERY: Final = ("limit", "after", "folders", "value_bytes")
 GET_QUERY: Final = frozenset({"prefix", *_LIST_QUERY})
@@ -62,7 +62,7 @@ def _check_size(field: str, key: str, value: bytes) -> bytes:
 
 def _require_all(field: str, prefix: str, is_all: bool) -> None:
     """Refuse to delete by a prefix that is likely a mistake, such as an unset ``$DIR/``. Raises InvalidInput."""
-    if not is_all and (not prefix.strip("/") or consul_names.reaches_into_kv(prefix)):
+    if not is_all and (not prefix.strip("/") or core_keys.covers_consul_kv(prefix)):
         codec.reject(field, "must not be empty or /, or cover all Consul keys, unless all=true", prefix)
 
 

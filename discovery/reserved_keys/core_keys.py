@@ -14,6 +14,7 @@ import msgspec
 from discovery.traffic.holds import NO_INTENT, Intent
 
 ALL: Final = "consul/"  # the folder of these keys, and of all that the Consul API writes
+CONSUL_KV: Final = "consul/kv/"  # the key-value data of Consul clients, which is theirs and not the core's
 NODES: Final = "consul/node/"  # agents, and the nodes that Consul clients have registered
 ALIVE: Final = "consul/alive/"  # SERVICE/INSTANCE/CHECK or /AGENT/CHECK, which exists while its lease lives
 SETTINGS: Final = "consul/settings"  # a single key with the cluster settings
@@ -27,6 +28,11 @@ _ESCAPE_SEQUENCE: Final = re.compile(r"%(25|2F|00|2E)")
 _WEIGHT_MAX: Final = 65_535
 _YEAR_9999_MS: Final = 253_402_300_799_000
 _decode_intent: Final = msgspec.json.Decoder(Intent).decode
+
+
+def covers_consul_kv(prefix: str) -> bool:
+    """Return whether a native prefix covers all Consul keys without naming them, as ``con`` and the empty one do."""
+    return CONSUL_KV.startswith(prefix) and prefix != CONSUL_KV
 
 
 def escape(part: str) -> str:

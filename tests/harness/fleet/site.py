@@ -31,7 +31,7 @@ from harness.fleet.rollout_plan import bridge_address
 from harness.waiting import eventually
 
 XDS_PORT: Final = 8502
-DISK_MEGABYTES: Final = 192
+DISK_MEGABYTES: Final = 256
 APPLICATION_RULES: Final = ("register:default", "register:key:consul/kv/*", "register:key:locks/*")
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 _MACHINE_ID: Final = Path("/etc/machine-id")
