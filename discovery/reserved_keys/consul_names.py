@@ -34,7 +34,7 @@ AS_CONSUL: Final = " as consul"
 
 
 # Key prefixes. They are a stored format; :mod:`.consul_records` describes the values, and :mod:`.own_keys` lists them.
-KV: Final = "consul/kv/"  # the clients' key-value data; all other keys are the API's own records
+KV: Final = core_keys.CONSUL_KV  # the clients' key-value data; all other keys are the API's own records
 SERVICES: Final = "consul/service/"
 SERVICE_IDS: Final = "consul/service-id/"  # index: node and service ID -> service label, and "/INSTANCE" if stored
 CHECKS: Final = "consul/check/"
@@ -191,11 +191,6 @@ def kv_prefixes(prefix: str) -> list[str]:
     head = KV + "".join(f"{escape(segment)}/" for segment in parents)
     plain = head + escape_chars(last)
     return [plain, head + escape(last)] if last in (".", "..") else [plain]
-
-
-def reaches_into_kv(native_prefix: str) -> bool:
-    """Return whether a native prefix covers all Consul keys without naming them, as ``con`` and the empty one do."""
-    return KV.startswith(native_prefix) and native_prefix != KV
 
 
 def locks_prefix(session: str) -> str:

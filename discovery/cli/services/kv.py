@@ -18,7 +18,7 @@ from discovery.cli.common.command import Group, as_usage_error
 from discovery.cli.common.targets import key_path
 from discovery.cli.services import kv_space, kv_transfer
 from discovery.client import http
-from discovery.reserved_keys import consul_names, kv_entry, own_keys
+from discovery.reserved_keys import consul_names, core_keys, kv_entry, own_keys
 from discovery.system import user_files
 from discovery.text import counted
 
@@ -192,7 +192,7 @@ def _check_scope(key: str | None, prefix: bool, consul: bool, delete_all: bool) 
     danger = ""
     if prefix and not key.strip("/"):
         danger = f"the prefix {key!r} is what an unset variable leaves of a folder"
-    elif prefix and not consul and consul_names.reaches_into_kv(key):
+    elif prefix and not consul and core_keys.covers_consul_kv(key):
         danger = f"the prefix {key!r} also covers all Consul keys, which are stored under {consul_names.KV}"
     if danger and not delete_all:
         raise click.UsageError(f"{danger}; use a longer one, or add --all")
