@@ -101,6 +101,9 @@ def test_checks_fail_over_and_return_to_home_node(
     home = cluster.leader() if role == "leader" else cluster.followers()[0]
     register_checked(home, target.port)
     wait_for_probes(target, lambda nodes: nodes == {home.id}, "probes from the node that accepted the registration")
+    other = next(node for node in cluster if node is not home)
+    eventually(lambda: statuses(other) == {"ready": INSTANCES})
+    events = other.request("GET", "events?service=web").json()["events"]
 
     home.kill()
     killed = time.monotonic()
@@ -112,10 +115,9 @@ def test_checks_fail_over_and_return_to_home_node(
         f"{role} killed: another node probed the first instance after {min(first.values()) - killed:.1f} s, "
         f"the last after {max(first.values()) - killed:.1f} s"
     )
-    other = cluster.running[0]
     eventually(lambda: time.monotonic() > killed + 1.5 * TTL_S, 2 * TTL_S, "one and a half TTLs")
     assert statuses(other) == {"ready": INSTANCES}
-    assert {event["kind"] for event in other.request("GET", "events?service=web").json()["events"]} == {"registered"}
+    assert other.request("GET", "events?service=web").json()["events"] == events
 
     home.start().wait_ready()
     wait_for_probes(target, lambda nodes: nodes == {home.id}, "probes from the home node again")
@@ -154,6 +156,7 @@ def test_edge_runs_checks_of_both_apis_and_its_restart_changes_nothing(tmp_path:
         assert edge.register("web", "a", "127.0.0.1", ttl=ttl_s, checks=[check]).status == 201
         wait_for_consul_status(node, "passing")
         assert consul_check(node)["Output"] == f"HTTP GET http://localhost:{target.port}/consul: 204 No Content"
+        eventually(lambda: statuses(node) == {"ready": 1})
 
         serial, events = node.serial(), node.request("GET", "events").json()["events"]
         edge.kill()
@@ -186,6 +189,7 @@ def test_node_takes_over_from_dead_edge_except_for_loopback_checks(tmp_path: Pat
         check = {"type": "http", "port": target.port, "interval": 1}
         assert edge.register("web", "loopback", "127.0.0.1", checks=[check]).status == 201
         wait_for_consul_status(node, "passing")
+        eventually(lambda: statuses(node) == {"ready": 2})
         edge.kill()
         eventually(lambda: statuses(node) == {"ready": 1, "not_ready": 1}, 60, "the failure of the loopback check")
         assert not node.query("api.default").answers

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -15,6 +17,8 @@ import pytest
 from discovery.client import Client
 from harness.cluster.cli import run_cli
 from harness.cluster.installations import Host
+from harness.cluster.link import Link
+from harness.cluster.secured import SecuredCluster
 from harness.fakes.http_server import Server, server
 from harness.waiting import eventually
 
@@ -156,6 +160,41 @@ def test_moved_consul_check_starts_anew(agent: Host, name: str, app: Server) -> 
         register_at("/new")
         assert not passes()
     eventually(passes)
+
+
+@pytest.mark.long
+def test_cut_off_edge_serves_only_what_has_passed(tmp_path: Path, app: Server) -> None:
+    with contextlib.ExitStack() as stack:
+        cluster = stack.enter_context(contextlib.closing(SecuredCluster(tmp_path)))
+        link = stack.enter_context(contextlib.closing(Link(cluster.node.http_port)))
+        link_url = link.url.replace("http:", "https:")
+        cluster.node.options = ["--http-advertise", link_url]  # otherwise the edge would learn a way around the link
+        edge = cluster.start().join(options=["--follow", link_url])
+        register(edge, "before", app)  # the edge needs a voucher for the token
+        link.cut()
+        link.disconnect()
+        eventually(lambda: edge.request("GET", "/readyz").status != 200)
+
+        def declare(name: str, port: int) -> None:
+            body = {"address": HERE, "port": port, "checks": [{"type": "http", "interval": 1}]}
+            assert edge.request("PUT", path_of(name), body).status in (503, 504)
+
+        healthy = stack.enter_context(server())
+        declare("failing", port_of(app))
+        declare("passing", port_of(healthy))
+        eventually(lambda: is_served(edge, "passing"))
+        declare("passing", port_of(healthy))
+        assert is_served(edge, "passing")
+        assert not is_served(edge, "failing")
+
+        def is_delivered() -> bool:
+            assert is_served(edge, "passing")
+            assert not is_served(cluster.node, "failing")
+            return is_served(cluster.node, "passing") and cluster.node.request("GET", path_of("failing")).status == 200
+
+        link.heal()
+        link.disconnect()
+        eventually(is_delivered)
 
 
 @pytest.mark.long

@@ -189,10 +189,8 @@ def run(
     for option, value in (("--upstream", upstreams), ("--mesh-dir", mesh_dir), ("--mesh-signal", mesh_signal)):
         if value and not mesh:
             raise click.UsageError(f"{option} works only in the mesh: add --mesh")
-    if checks:
-        fields["meta"] = [*fields["meta"], (meta_keys.CHECKED_BY, "run")]
     child = _start_command(command, sidecar, notifier)
-    registration = Registration(lambda: client, path, instance.registration_body(**fields), ttl, _log)
+    registration = Registration(lambda: client, path, _body(fields, is_checked=bool(checks)), ttl, _log)
     keep_alive = KeepAlive(registration, drain_s)
 
     def set_ready(is_ready: bool) -> None:
@@ -209,6 +207,13 @@ def run(
     shutdown = Shutdown(leave_s, NEVER if grace_s is None else grace_s)
     reload_signal = signal.Signals[f"SIG{mesh_signal.upper()}"] if mesh_signal else None
     sys.exit(_supervise(child, keep_alive, shutdown, sidecar, reload_signal))
+
+
+def _body(fields: dict[str, Any], *, is_checked: bool) -> dict[str, object]:
+    """Return the body of the registration. The mark of a checked instance keeps operators from making it ready."""
+    if is_checked:
+        fields = {**fields, "meta": [*fields["meta"], (meta_keys.CHECKED_BY, "run")]}
+    return instance.registration_body(**fields)
 
 
 def _start_sidecar(sidecar: Sidecar, service: Service, name: str, ttl: float | None, fields: dict[str, Any]) -> None:

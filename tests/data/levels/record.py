@@ -406,6 +406,24 @@ class Recorder:
         self.apply(c.encode(c.DropToken(token.name), None, "::1 jwt:ci"))
         self.restore(saved, "logout", True)
 
+    def undo_wrong_restore(self):
+        """Restore the backup of a copy that has revoked two tokens and added one. Then undo that, twice."""
+        for name in ("admin", "revoked-in-copy"):
+            self.apply(c.encode(c.PutToken(Token(name, bytes(32), ("operate",)))))
+        before, wrong = (Store.load(self.store.snapshot().chunks()) for _ in range(2))
+        for command in (
+            c.DropToken("admin"),
+            c.DropToken("revoked-in-copy"),
+            c.PutToken(Token("x", bytes(32), ("read",))),
+        ):
+            wrong.apply(c.encode(command), c.Meta(0, 0, self.time_ms))
+        for source, history in ((wrong, "wrong"), (before, "undone"), (before, "undone-again")):
+            self.time_ms += 1_000
+            self.apply(c.encode(c.Stage(7, 0, b"".join(source.snapshot().content()), 0, True)))
+            origin = (before.history, True) if source is before else ("copy", False)
+            switch = c.Switch(7, 1, history, source.revision, source.serial, True, *origin)
+            self.apply(c.encode(switch, None, "::1 admin"))
+
 
 def record(level, overrides):
     with patch.dict(vars(limits), overrides):
@@ -441,6 +459,8 @@ def record(level, overrides):
             log.run(STEPS // 4)
         if level >= feature_levels.LOGOUTS:
             log.restore_after_logout()
+        if level >= feature_levels.UNDO:
+            log.undo_wrong_restore()
         # Expire the idempotency table, so that the digest does not depend on the wording of stored errors.
         log.time_ms += limits.IDEMPOTENCY_AGE_MS
         log.apply(c.encode(c.Revoke(999_999), c.Idempotency("last", b"body")))

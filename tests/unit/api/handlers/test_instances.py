@@ -73,7 +73,14 @@ async def test_checks_are_returned_with_their_defaults(client: Any) -> None:
     defaults = {**common, "interval": 10, "on_failure": "not_ready"}
     assert response.status == 201
     assert response.json["checks"] == [
-        {**common, "type": "http", "port": 8080, "path": "/health?full=1", "interval": 30, "on_failure": "deregister"},
+        {
+            **common,
+            "type": "http",
+            "port": 8080,
+            "path": "/health?<hidden>",
+            "interval": 30,
+            "on_failure": "deregister",
+        },
         {**defaults, "type": "grpc", "port": 9000, "service": ""},
         {**defaults, "type": "tcp", "port": 8080},
     ]
