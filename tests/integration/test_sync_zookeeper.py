@@ -291,3 +291,13 @@ def test_sync_survives_kill_and_source_restart(server: ZooKeeper, zk: KazooClien
         take_over_and_hand_back(node, "shop", "c")
     after = instances(node, "shop")["a"]
     assert (after["revision"], after["mirror"]) == (before["revision"], {"sync": "zookeeper/zookeeper"})
+
+
+def test_other_existing_path_is_refused(server: ZooKeeper, zk: KazooClient, node: Node, tmp_path: Path) -> None:
+    announce(zk, "/right/web/a", A)
+    zk.create("/wrong")
+    options = "--source", server.address, "--name", "paths", "--namespace", "paths", "--once"
+    assert run_sync(tmp_path, "zookeeper", *options, "--path", "/right").returncode == 0
+    refused = run_sync(tmp_path, "zookeeper", *options, "--path", "/wrong")
+    assert list(instances(node, "paths")) == ["a"]
+    assert "mirrors another source" in refused.stderr

@@ -86,6 +86,10 @@ class AdapterSource(Source):
         """Return the identity of the source from which the cached records are."""
         return self._adapter.identity()
 
+    def is_empty(self) -> bool:
+        """Return whether there are no records."""
+        return self.records.is_empty()
+
     def health(self) -> SourceHealth:
         """Return how many scopes are loaded, and why one is not followed."""
         is_late = self._clock() - self._started_at > LOAD_S_MAX

@@ -80,17 +80,19 @@ class SourceIdentity(msgspec.Struct, frozen=True):
         name: its datacenter, if it has one. Several sources may have the same.
         ids: values that no other source has. A restore may change them.
         addresses: ``HOST:PORT`` of its servers, as the replicas reach them.
+        scope: the settings that say which part of it is mirrored, and to where. A replica may only add to them.
     """
 
     name: str = ""
     ids: tuple[str, ...] = ()
     addresses: tuple[str, ...] = ()
+    scope: tuple[str, ...] = ()
 
     @classmethod
-    def of(cls, name: str, ids: Iterable[str], urls: Iterable[str]) -> SourceIdentity:
+    def of(cls, name: str, ids: Iterable[str], urls: Iterable[str], scope: Iterable[str] = ()) -> SourceIdentity:
         """Return the identity of the source at these URLs."""
         addresses = {urlsplit(url).netloc.rpartition("@")[2].lower() for url in urls}
-        return cls(name, tuple(sorted(set(filter(None, ids)))), tuple(sorted(addresses)))
+        return cls(name, tuple(sorted(set(filter(None, ids)))), tuple(sorted(addresses)), tuple(scope))
 
 
 class SourceHealth(msgspec.Struct, frozen=True):

@@ -113,6 +113,10 @@ class Observer:
         """Read only the owner's replica keys again."""
         self._set_replicas(self._list(f"{self._owner.prefix}{sync_keys.REPLICA}/"))
 
+    def covers_source_key(self) -> bool:
+        """Return whether the copy covers the key with the identity of the source. A narrow token may not read it."""
+        return f"{self._owner.prefix}{sync_keys.SOURCE}".startswith(self._scopes[self._scope])
+
     def widen(self) -> None:
         """Try again to read the keys of all owners, since the token may have been replaced."""
         self._scope = 0

@@ -15,6 +15,7 @@ Nothing is removed because the source is unreachable, until the sync has been st
 from __future__ import annotations
 
 import contextlib
+import logging
 import math
 import threading
 import time
@@ -36,6 +37,7 @@ from discovery.sync.engine.model import (
     SourceHealth,
     SourceUnavailable,
     Version,
+    excerpt,
 )
 from discovery.sync.engine.observer import Changes, Observer
 from discovery.sync.engine.plan import DeleteInstance, Plan, PutInstance, additions, collisions, plan
@@ -47,11 +49,13 @@ from discovery.sync.engine.registry import (
     TemporaryError,
 )
 from discovery.sync.engine.source import ReplicaContext, Source
-from discovery.sync.engine.source_status import SourceClaim, Staleness
+from discovery.sync.engine.source_status import SourceClaim, SourceConflict, Staleness
 from discovery.sync.engine.telemetry import Telemetry
 from discovery.sync.engine.trust import RECHECK_S, SourceBackoff, Trust
 from discovery.sync.engine.work_queue import WorkQueue
 from discovery.sync.engine.writer import Batched, Writer, record_results
+
+logger: Final = logging.getLogger(__name__)
 
 POLL_INTERVAL_S: Final = 0.5  # time between polls for the writes of other processes
 PAUSE_S: Final = 3.0  # a longer gap between ticks is a pause
@@ -116,6 +120,7 @@ class Reconciler:
         self._comparison = source.comparison(context)
         self._writer = Writer(context, self._comparison, clock)
         self._health = SourceHealth()
+        self._conflict = ""
         self._withdrawn: frozenset[str] = frozenset()
         self._coverages: tuple[Coverage, set[Coverage]] | None = None
         self._reload_due = True
@@ -133,6 +138,8 @@ class Reconciler:
 
     def problems(self) -> list[str]:
         """Return the reasons why this replica is not ready. Any thread may call this."""
+        if self._conflict:
+            return [self._conflict]
         problem = self.telemetry.registry_problem
         unconfirmed = [f"cannot confirm changes: {reason}" for reason in self._backoff.reasons()]
         return [*self._source.problems(), *unconfirmed, *([f"registry: {problem}"] if problem else [])]
@@ -170,11 +177,44 @@ class Reconciler:
 
     def run(self, stopped: Callable[[], bool], reconnect: Callable[[], object]) -> None:
         """Reconcile until ``stopped()`` returns true. Call ``reconnect()`` after each failure of the registry."""
+        self._repeat(self.step, stopped, reconnect)
+
+    def keep_data(self, stopped: Callable[[], bool], reconnect: Callable[[], object]) -> None:
+        """After a SourceConflict, keep the data, marked as stale, until another replica connects or the conflict ends.
+
+        If this replica exited, the stored identity would expire with the data, and a restart would then be accepted.
+        """
+        is_needed = True
+
+        def step() -> None:
+            nonlocal is_needed
+            is_needed = self.keep_data_step()
+            time.sleep(POLL_INTERVAL_S)
+
+        self._repeat(step, lambda: stopped() or not is_needed, reconnect)
+
+    def keep_data_step(self) -> bool:
+        """Renew the leases and the stale mark. Return whether that is still needed."""
+        self._observer.refresh_keys()
+        try:
+            self._claim.verify(self._source.identity())
+        except SourceConflict as conflict:
+            if not self._conflict:
+                logger.error("refusing to change the mirrored instances: %s", conflict)
+            self._conflict = excerpt(str(conflict))
+        else:
+            return False
+        self._leases.adopt()
+        self._keep_alive()
+        self._staleness.update(SourceHealth(outage=self._conflict))
+        return not self._staleness.standing_by
+
+    def _repeat(self, step: Callable[[], object], stopped: Callable[[], bool], reconnect: Callable[[], object]) -> None:
         failures = 0
         with self.pauses.ticking():
             while not stopped():
                 try:
-                    self.step()
+                    step()
                     failures = 0
                 except (TemporaryError, PermanentError) as error:
                     self.telemetry.registry_failed(str(error))
@@ -260,7 +300,7 @@ class Reconciler:
     def _check_source(self) -> None:
         """Update the stale mark, and compare all services if a part of the source has been loaded or withdrawn."""
         health, was_standing_by = self._source.health(), self._is_standing_by()
-        self._claim.hold(self._source.identity())
+        self._hold_claim()
         try:
             self._staleness.update(health)
         finally:
@@ -270,6 +310,13 @@ class Reconciler:
         if (health.loaded, withdrawn) != (self._health.loaded, self._withdrawn):
             self._resync_at = self._poll_at = self._clock()
         self._health, self._withdrawn = health, withdrawn
+
+    def _hold_claim(self) -> None:
+        """Check the source. An empty one is not claimed: it may be the mistake that the next start corrects."""
+        if self._source.is_empty():
+            self._claim.verify(self._source.identity())
+        else:
+            self._claim.hold(self._source.identity())
 
     def _check_stale_mark(self) -> None:
         """Before a write, delete the mark if the source is back, or notice that another replica has deleted it."""
@@ -400,7 +447,7 @@ class Reconciler:
 
     def _decide(self, key: Key, cached: DesiredState, actual: ActualState, *, may_defer: bool) -> None:
         """Write a service from the cache, confirm it with the source first, or wait."""
-        self._claim.hold(self._source.identity())  # the cache may have been loaded since the last poll
+        self._hold_claim()  # the cache may have been loaded since the last poll
         self._trust.suspect(self.pauses.tick())
         trusted = self._trust.allows_cache(key, actual.version, self._clock())
         withdrawn = cached.withdrawn or actual.ids == actual.withdrawn

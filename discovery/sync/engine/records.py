@@ -287,6 +287,11 @@ class Records:
             is_known = self.is_complete and not self.has_withdrawn and self.body(key, id) is None
             return is_known and not any(scope.hides(key, id) for scope in self.scopes)
 
+    def is_empty(self) -> bool:
+        """Return whether no service has records."""
+        with self._lock:
+            return not any(scope.services for scope in self._kept)
+
     def services(self) -> list[Key]:
         """Return the services that have records."""
         with self._lock:

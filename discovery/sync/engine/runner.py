@@ -88,6 +88,9 @@ def run(
                 if not has_tasks() or stopped.is_set_after(_TICK_S):
                     break
         except SourceConflict as error:
+            _stop_tasks(contexts, threads)  # they use the same source
+            if replica and not settings.once:
+                replica.keep_data()
             raise SyncError(str(error)) from error
         finally:
             _stop_tasks(contexts, threads)
@@ -179,6 +182,10 @@ class _Replica:
             except (TemporaryError, PermanentError) as error:
                 problems.append(f"registry: {error}")
         return problems
+
+    def keep_data(self) -> None:
+        """Keep the data of the source that this replica was refused for."""
+        self.reconciler.keep_data(lambda: self._stopped.is_set, self._reconnect)
 
     def _reconnect(self) -> None:
         """Resolve the names again, since one may have led to the wrong host."""

@@ -106,8 +106,10 @@ class Source(Protocol):
         """Return the namespaces that this replica mirrors."""
 
     def identity(self) -> SourceIdentity | None:
-        """Return the identity of the source that is cached, if it has one."""
-        return None
+        """Return the identity of the source that is cached, or ``None`` until it is known."""
+
+    def is_empty(self) -> bool:
+        """Return whether the cache has nothing to mirror."""
 
     def health(self) -> SourceHealth:
         """Return the state of the connection."""

@@ -1,7 +1,7 @@
 """What the replicas of a sync record about their source: which one it is, and whether any of them reaches it.
 
 :class:`SourceClaim` keeps a second source out, since two under one name would each remove the instances of the other.
-The key ``source`` holds the identity of the first, and ends with its data.
+The key ``source`` holds the identity of the first that had records, and ends with its data.
 
 :class:`Staleness` marks the sync as stale, and decides when its data has expired. A replica that follows its source
 holds a ``connected`` key with a short lease. One that is cut off and finds no such key creates the stale key, and only
@@ -35,14 +35,17 @@ logger: Final = logging.getLogger(__name__)
 REMEMBERED_MAX: Final = 256  # IDs, and addresses, of one source
 CONNECTED_TTL_S: Final = 10.0  # how long a replica that has died still counts as connected
 GRACE_S: Final = 1.0  # a shorter outage, such as a move to another server of the source, is not marked
+_NAME_OPTIONS: Final = {sync_keys.CLUSTER: "--site", sync_keys.KUBERNETES: "--cluster"}
 
 
 class SourceConflict(Exception):
-    """The sync mirrors another source, so this replica must stop. The message has the remedy."""
+    """The sync mirrors another source, so this replica must not write. The message has the remedy."""
 
 
 def is_same_source(stored: SourceIdentity, own: SourceIdentity) -> bool:
     """Return whether two identities are of one source. A restore changes its IDs, but not its name or addresses."""
+    if not set(stored.scope) <= set(own.scope):
+        return False
     if set(stored.ids) & set(own.ids):
         return True
     if stored.name and own.name and stored.name != own.name:
@@ -56,7 +59,9 @@ def merge_identities(stored: SourceIdentity, own: SourceIdentity) -> SourceIdent
     def union(old: tuple[str, ...], new: tuple[str, ...]) -> tuple[str, ...]:
         return tuple(dict.fromkeys((*old, *new)))[-REMEMBERED_MAX:]
 
-    return SourceIdentity(own.name or stored.name, union(stored.ids, own.ids), union(stored.addresses, own.addresses))
+    ids = union(stored.ids, own.ids)
+    addresses = union(stored.addresses, own.addresses)
+    return SourceIdentity(own.name or stored.name, ids, addresses, union(stored.scope, own.scope))
 
 
 def read_identity(registry: RegistryClient) -> SourceIdentity | None:
@@ -89,7 +94,7 @@ class SourceClaim:
         if own is not None and stored is not None and not is_same_source(stored, own):
             raise SourceConflict(
                 f"the sync {owner.sync} mirrors another source: {_describe(stored)}, not {_describe(own)}. "
-                f"Correct --source, or choose another {'--site' if owner.site else '--name'}. "
+                f"Correct the options, or choose another {_NAME_OPTIONS.get(owner.kind, '--name')}. "
                 f"To replace the source, stop its replicas and run `discovery kv delete {self._key}`"
             )
 
@@ -101,6 +106,8 @@ class SourceClaim:
             self.verify(own)
 
     def _is_due(self, own: SourceIdentity) -> bool:
+        if not self._observer.covers_source_key():  # every write would fail its comparison
+            return False
         return (self._observer.source is None or own != self._published) and self._clock() >= self._retry_at
 
     def _store(self, own: SourceIdentity) -> bool:
@@ -126,7 +133,8 @@ class SourceClaim:
 
 
 def _describe(identity: SourceIdentity) -> str:
-    return excerpt(f"{identity.name or 'the cluster'} at {', '.join(identity.addresses[-3:])}")
+    scope = f" ({', '.join(identity.scope)})" if identity.scope else ""
+    return excerpt(f"{identity.name or 'the cluster'} at {', '.join(identity.addresses[-3:])}{scope}")
 
 
 class Staleness:

@@ -25,6 +25,7 @@ IDLE_S: Final = 3.0
 """After this time without an event, the member is probed and the watch is replaced, since either may be dead."""
 LAG_REVISIONS_MAX: Final = 1_000
 """How many revisions of other keys etcd may have to scan for each new watch."""
+FIRST_REVISION: Final = 1
 
 
 class EtcdAdapter:
@@ -43,7 +44,7 @@ class EtcdAdapter:
         self._tls = tls
         self._login = login
         self._member: Member | None = None
-        self._identity: SourceIdentity | None = None
+        self._identify("")
         self._users: list[Member] = []  # one item for each thread that uses a member
         self._lock = threading.Lock()
 
@@ -56,11 +57,12 @@ class EtcdAdapter:
         return (self._layout.root,)
 
     def identity(self) -> SourceIdentity | None:
-        """Return the cluster ID as of the last listing."""
+        """Return the layout, and the cluster ID as of the last listing."""
         return self._identity
 
     def _identify(self, cluster_id: str) -> None:
-        self._identity = SourceIdentity.of("", [cluster_id], self._servers.urls)
+        scope = f"keys {self._layout.root}", f"namespace {self._layout.namespace or 'from the key'}"
+        self._identity = SourceIdentity.of("", [cluster_id], self._servers.urls, scope)
 
     def follow(self, scope: str, sink: Sink, stopped: threading.Event) -> None:
         """Follow the keys until all members have failed in a row."""
@@ -145,6 +147,8 @@ class _Follower:
 
     def _list(self) -> None:
         header = self._probe()
+        if header.revision == FIRST_REVISION:  # a rebuilt cluster has the same ID and addresses
+            raise RequestFailed("etcd has never had a key; restore it, or write any key if it is new")
         self._cluster_id, self._revision = header.cluster_id, header.revision
         self._identify(header.cluster_id)
         entries, _ = self._keyspace.apply(self._listing())

@@ -54,6 +54,7 @@ class Metadata(_Object, frozen=True):
     resource_version: str = ""
     labels: dict[str, str] | None = None
     annotations: Annotations | None = None
+    uid: str = ""
 
     def is_marked(self, kind: str) -> bool:
         """Return whether the export of any registry has marked this very object."""

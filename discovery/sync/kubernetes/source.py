@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import heapq
 import logging
 import queue
 import threading
@@ -25,6 +26,7 @@ from discovery.sync.engine.model import (
     InstanceEvent,
     Key,
     SourceHealth,
+    SourceIdentity,
     SourceUnavailable,
 )
 from discovery.sync.engine.plan import NEWEST_CLAIM
@@ -40,6 +42,8 @@ logger: Final = logging.getLogger(__name__)
 
 RESOURCES: Final[tuple[Resource, ...]] = ("services", "endpointslices")
 SHARDS: Final = 16  # leases, since one holds few instances; replicas of all releases must assign services alike
+API_SERVICE: Final = ("default", "kubernetes")  # every cluster has it, but not every sync may list it
+UIDS_MAX: Final = 128  # of the Services by which a cluster is recognized
 
 Objects = tuple[Service | None, Sequence[EndpointSlice]]
 
@@ -51,6 +55,10 @@ class ObjectCache:
         scopes: the watched namespaces, or ``("",)`` for all.
         excluded: namespaces whose objects are ignored.
         on_change: receives the Services whose objects have changed.
+
+    Attributes:
+        api_uid: the UID of :data:`API_SERVICE`, if it was listed.
+        uids: some UIDs from the last list of each scope's Services. It is replaced as a whole.
     """
 
     def __init__(
@@ -61,6 +69,8 @@ class ObjectCache:
     ) -> None:
         self.scopes: Final = tuple(scopes)
         self.excluded: Final = frozenset(excluded)
+        self.api_uid = ""
+        self.uids: dict[str, list[str]] = {}
         self._on_change = on_change
         self._unlisted = {(resource, scope) for scope in self.scopes for resource in RESOURCES}
         self._services: dict[Key, Service] = {}
@@ -73,7 +83,11 @@ class ObjectCache:
         cached: dict[Key, Service] | dict[Key, EndpointSlice]
         cached = self._services if resource == "services" else self._slices
         with self._lock:
-            listed = {obj.key for obj in objects}
+            listed = {obj.key: obj.metadata.uid for obj in objects}
+            if resource == "services":
+                self.api_uid = listed.get(API_SERVICE, self.api_uid)
+                count = max(1, UIDS_MAX // len(self.scopes))
+                self.uids = self.uids | {scope: heapq.nsmallest(count, listed.values())}  # every replica picks these
             for obj in [obj for key, obj in cached.items() if key not in listed and scope in ("", key[0])]:
                 self.delete(obj)
             for obj in objects:
@@ -88,6 +102,8 @@ class ObjectCache:
             return
         with self._lock:
             if isinstance(obj, Service):
+                if self.uids.get(obj.key[0]) == []:  # the namespace was empty when it was listed
+                    self.uids = self.uids | {obj.key[0]: [obj.metadata.uid]}
                 if self._services.get(obj.key) != obj:
                     self._services[obj.key] = obj
                     self._on_change([obj.key])
@@ -122,6 +138,10 @@ class ObjectCache:
         with self._lock:
             return self._unlisted.isdisjoint((resource, scope) for resource in RESOURCES for scope in ("", namespace))
 
+    def is_empty(self) -> bool:
+        """Return whether there is no Service."""
+        return not self._services
+
     def services(self) -> list[Key]:
         """Return the keys of all Services."""
         with self._lock:
@@ -138,6 +158,7 @@ class Cluster:
     """The connection to an API server, which fills ``cache`` once it is started."""
 
     def __init__(self, config: ApiConfig, cache: ObjectCache, selector: str) -> None:
+        self.url: Final = config.url
         self._config = config
         self._selector = selector
         self._reflectors = [
@@ -223,6 +244,26 @@ class KubernetesSource(Source):
                 self._given_up.add(namespace)
         return Coverage(tuple(sorted(set(self._cache.scopes) - self._given_up)))
 
+    def identity(self) -> SourceIdentity | None:
+        """Return the UIDs of some Services, since a cluster has no ID that the sync may read.
+
+        The address counts only without :data:`API_SERVICE`: pods and `kubectl proxy` have the same for any cluster.
+        """
+        if not self._is_identified():
+            return None
+        name = self._cache.api_uid
+        ids = [uid for uids in self._cache.uids.values() for uid in uids]
+        return SourceIdentity.of(name, ids if name else [*ids, self._cluster.url], [self._cluster.url])
+
+    def _is_identified(self) -> bool:
+        """Return whether a Service has been listed, or no further list can have one."""
+        uids = self._cache.uids
+        return any(uids.values()) or all(s.namespace in uids or s.forbidden for s in self._cluster.statuses())
+
+    def is_empty(self) -> bool:
+        """Return whether no Service is cached."""
+        return self._cache.is_empty()
+
     def services(self) -> list[Key]:
         """Return the cached Services."""
         return self._cache.services()
@@ -235,7 +276,9 @@ class KubernetesSource(Source):
         """Return the desired state according to the cache, or ``None`` until its namespace is listed."""
         if "" in self._withdrawn or key[0] in self._withdrawn:
             return DesiredState(withdrawn=True)
-        return self._convert(self._cache.get(key), level) if self._cache.is_listed(key[0]) else None
+        if not (self._cache.is_listed(key[0]) and self._is_identified()):
+            return None
+        return self._convert(self._cache.get(key), level)
 
     def fetch(self, key: Key, level: int, timeout_s: float) -> DesiredState:
         """Return the desired state according to the API server. Raises SourceUnavailable.

@@ -62,7 +62,8 @@ class ZooKeeperAdapter:
     def identity(self) -> SourceIdentity | None:
         """Return the roots with the transactions that created them, because an ensemble has no ID."""
         ids = [f"{created}:{root}" for root, created in self._created.items()]
-        return SourceIdentity.of("", ids, (f"//{host}" for host in self._ensemble.hosts)) if ids else None
+        scope = *(f"path {root}" for root in self._roots), f"namespace {self._namespace}"
+        return SourceIdentity.of("", ids, (f"//{host}" for host in self._ensemble.hosts), scope)
 
     def follow(self, scope: str, sink: Sink, stopped: threading.Event) -> None:
         """Read all paths, and then each znode that changes, until the connection ends."""

@@ -960,13 +960,13 @@ def test_other_source_is_refused_before_it_writes(world: World, other: SourceIde
 
 
 def test_replicas_at_other_servers_follow_a_restore_without_rewriting_the_identity(world: World) -> None:
+    world.put(record("a"))
     replicas = [start_at(world, SourceIdentity("dc1", ("h1",), (address,))) for address in ("a:1", "b:1")]
     world.run(2)
     for replica in reversed(replicas):
         replica.identified_as = SourceIdentity("dc1", ("h2",), replica.identified_as.addresses)
         world.run(2)
     start_at(world, SourceIdentity("renamed", ("h2",), ("c:1",)))
-    world.put(record("a"))
     world.run(2)
     revision = world.registry.store.revision
     world.run(20)
@@ -974,10 +974,51 @@ def test_replicas_at_other_servers_follow_a_restore_without_rewriting_the_identi
 
 
 def test_first_of_two_sources_that_start_together_wins(world: World) -> None:
+    world.put(record("a"))
     first, second = start_at(world, FIRST), start_at(world, SourceIdentity("dc2", ("h2",), ("c:1",)))
     second.before_request = lambda request: "/source?" in request and first.work()
     with pytest.raises(SourceConflict, match="dc1 at a:1, b:1, not dc2 at c:1"):
         second.work()
+
+
+def test_scope_may_grow_but_not_shrink(world: World) -> None:
+    world.put(record("a"))
+    for scope in ((), ("path /a",), ("path /b", "path /a")):  # earlier releases stored none
+        start_at(world, msgspec.structs.replace(FIRST, scope=scope))
+        world.run(2)
+        world.replicas.clear()
+    with pytest.raises(SourceConflict, match=r"\(path /a, path /b\), not .*\(path /a\)"):
+        start_at(world, msgspec.structs.replace(FIRST, scope=("path /a",))).work()
+
+
+def test_empty_source_does_not_keep_the_corrected_one_out(world: World) -> None:
+    start_at(world, SourceIdentity("dc2", ("h2",), ("c:1",)))
+    world.run(2)
+    world.replicas.clear()
+    world.put(record("a"))
+    start_at(world, FIRST)
+    world.run(2)
+    assert world.mirrored() == {"a": 1}
+
+
+def test_refused_replica_keeps_the_data_until_another_connects(world: World) -> None:
+    world.put(record("a"))
+    start_at(world, FIRST)
+    world.run(2)
+    world.replicas.pop().reconciler.leave()
+    refused = start_at(world, SourceIdentity("dc2", ("h2",), ("c:1",))).reconciler
+    world.replicas.clear()
+    for _ in range(int(2 * TTL_S)):
+        assert refused.keep_data_step()
+        world.run(1)
+    assert world.mirrored() == {"a": 1}
+    assert "mirrors another source" in world.stale().reason
+    assert refused.problems() == [world.stale().reason]
+
+    start_at(world, FIRST)
+    world.run(2)
+    assert not refused.keep_data_step()
+    assert world.stale() is None
 
 
 @pytest.mark.parametrize("way", ["key deleted", "data expired"])

@@ -98,6 +98,7 @@ class Replica:
         answer: AnswerMode,
         keep_stale_s: float,
     ) -> None:
+        self.url = f"https://{cluster.name}:6443"
         self.lagging = self.paused = self.is_cut_off = False
         self.forbidden: set[str] = set()
         self.before_request: Callable[[str], object] = lambda request: None

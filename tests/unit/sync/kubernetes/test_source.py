@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.sync.kubernetes.objects import SERVICE_NAME_LABEL, EndpointSlice, Service
-from discovery.sync.kubernetes.source import ObjectCache
+from discovery.sync.engine.source_status import is_same_source
+from discovery.sync.kubernetes.objects import SERVICE_NAME_LABEL, EndpointSlice, ReflectorStatus, Service
+from discovery.sync.kubernetes.source import KubernetesSource, ObjectCache
 
 
-def service(name: str, namespace: str = "default") -> Service:
-    return msgspec.convert({"metadata": {"name": name, "namespace": namespace}}, Service)
+def service(name: str, namespace: str = "default", uid: str = "") -> Service:
+    return msgspec.convert({"metadata": {"name": name, "namespace": namespace, "uid": uid}}, Service)
 
 
 def slice_of(name: str, service: str, namespace: str = "default") -> EndpointSlice:
@@ -102,3 +105,39 @@ def test_slices_are_indexed_by_their_latest_service(steps: list[tuple[str, str, 
     for owner in ("web", "db"):
         names: list[Any] = [endpoint_slice.metadata.name for endpoint_slice in cache.get(("default", owner))[1]]
         assert names == sorted(name for name, service in owners.items() if service == owner)
+
+
+def source_at(url: str, cache: ObjectCache) -> KubernetesSource:
+    statuses = [ReflectorStatus("services", scope) for scope in cache.scopes]
+    return KubernetesSource(SimpleNamespace(url=url, statuses=lambda: statuses), cache, "k8s", "endpoints", 60)
+
+
+@pytest.mark.parametrize(
+    ("host", "uids", "is_same"),
+    [
+        pytest.param("b", {"web": "2"}, True, id="another address"),
+        pytest.param("a", {"kubernetes": "3", "web": "2"}, True, id="API Service recreated"),
+        pytest.param("a", {"web": "4"}, True, id="narrow role, Services recreated"),
+        pytest.param("a", {"kubernetes": "3", "web": "4"}, False, id="another cluster behind the same proxy"),
+        pytest.param("b", {"web": "4"}, False, id="another context"),
+        pytest.param("b", {}, False, id="another context without Services"),
+    ],
+)
+def test_cluster_is_recognized_by_its_services(host: str, uids: dict[str, str], is_same: bool) -> None:
+    stored, own = ObjectCache(), ObjectCache()
+    stored.replace("services", "", [service("kubernetes", uid="1"), service("web", uid="2")])
+    own.replace("services", "", [service(name, uid=uid) for name, uid in uids.items()])
+    identities = source_at("https://a", stored).identity(), source_at(f"https://{host}", own).identity()
+    assert is_same_source(*identities) == is_same
+
+
+def test_empty_namespace_waits_until_the_cluster_is_identified() -> None:
+    cache = ObjectCache(("a", "b"))
+    source = source_at("https://a", cache)
+    cache.replace("services", "a", [])
+    cache.replace("endpointslices", "a", [])
+    assert source.identity() is None
+    assert source.cached(("a", "web"), 0) is None
+    cache.put(service("web", "a", uid="1"))
+    assert "1" in source.identity().ids
+    assert source.cached(("a", "web"), 0) is not None
