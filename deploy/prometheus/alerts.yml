@@ -264,7 +264,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Scheduled backups on {{ $labels.instance }} are failing or overdue"
-          action: Check the node's log, its quorum, and the free space and permissions of its backup directory.
+          action: Run discovery status, which names the cause and the remedy.
           page: docs/recovery.md#have-a-backup
 
       - alert: DiscoveryHttpFails

@@ -270,7 +270,7 @@ def test_new_installation_continues_on_the_kept_volumes(k1: Host) -> None:
 
 def test_backup_moves_to_five_nodes_from_helm_template(hosts: list[Host], k1: Host) -> None:
     """The new release also has another name and another namespace."""
-    k1.output(f"{IN_NODE} snapshot save /dev/shm/backup")
+    history = json.loads(k1.output(f"{IN_NODE} snapshot save /dev/shm/backup --json"))["history"]
     k1.output("kubectl -n discovery exec discovery-0 -- cat /dev/shm/backup >/root/backup")
     k1.output("helm uninstall discovery --namespace discovery")
     for number in range(5):
@@ -284,9 +284,7 @@ def test_backup_moves_to_five_nodes_from_helm_template(hosts: list[Host], k1: Ho
     assert read(k1, "secret", "blue-discovery-ca", "infra")["data"] == ca
 
     in_pod = "kubectl -n infra exec -i blue-discovery-0 --"
-    k1.output(
-        f"{in_pod} sh -c 'cat >/dev/shm/backup; discovery snapshot restore /dev/shm/backup --force' </root/backup"
-    )
+    k1.output(f"{in_pod} discovery snapshot restore - --force --from-cluster {history} </root/backup")
     assert k1.output(f"{in_pod} discovery kv get kept").strip() == "yes"
     k1.output(f"{in_pod} discovery register shop/db --address 192.0.2.1 --port sql=5432 --ttl none")
     eventually(lambda: read(k1, "service", "db", "shop"), TIMEOUT_S, "the export")

@@ -55,10 +55,12 @@ def test_all_lost_bootstraps_from_a_scheduled_backup(tmp_path: Path, size: int) 
         for node in cluster:
             node.kill()
             wipe(node)
+        file = str(max(directory.glob("*-n1-*.snapshot")))
         for node in cluster:
-            node.options = [*options, "--restore", str(max(directory.glob("*-n1-*.snapshot")))]
+            node.options = [*options, "--restore", file]
         for node in cluster.start():
             assert_filled(node)
+        discovery("snapshot", "restore", file, "--force", server=node.url)  # its predecessor is no other cluster
 
 
 @pytest.mark.long
@@ -105,8 +107,9 @@ def test_all_lost_restores_a_backup_into_a_new_node(live_node: Node, tmp_path: P
     info = json.loads(discovery("snapshot", "inspect", str(file), "--json"))
     assert KEYS < info["counts"]["keys"] <= KEYS + 9  # the cluster settings, and four records for each of two agents
     eventually(lambda: live_node.request("GET", CLIENT_PATH).status == 200, what="the client in the empty cluster")
-    assert "--force" in discovery("snapshot", "restore", str(file), server=live_node.url, code=1)
-    output = discovery("snapshot", "restore", str(file), "--force", server=live_node.url)
+    flags = ["--force", "--from-cluster", before[0]]
+    assert " ".join(flags) in discovery("snapshot", "restore", str(file), server=live_node.url, code=1)
+    output = discovery("snapshot", "restore", str(file), *flags, server=live_node.url)
     assert f"restored revision {info['revision']} of history {before[0]}" in output
     after = history(live_node)
     assert after[0] != before[0]

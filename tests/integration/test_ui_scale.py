@@ -49,7 +49,7 @@ def restore(node, count, per_service):
     snapshot = store.snapshot()
     head = backup.header(snapshot, version="1", node="n1", zone="cluster.local", time_ms=1_700_000_000_000)
     body = b"".join(backup.write(snapshot, head))
-    response = node.request("PUT", "snapshot?force=true", body, timeout_s=300)
+    response = node.request("PUT", "snapshot?force=true&from_cluster=many", body, timeout_s=300)
     assert response.status == 200, response.body
 
 

@@ -48,14 +48,14 @@ def test_list_is_bounded_printable_and_keeps_a_problem(raised):
 async def test_raised_condition_is_in_the_api_and_the_metric_until_it_is_cleared():
     registry, raised = MemoryRegistry(), [ENGINE]
     registry.conditions.append(lambda: raised)
-    registry.samples.append(lambda: [Sample("backup_failing", (), len(raised))])
+    registry.samples.append(lambda: [Sample("lease_expiry_paused", (), len(raised))])
     async with serving(registry) as api:
         listed = (await api.request("GET", "/api/v1/cluster")).json["conditions"]
         metrics = (await api.request("GET", "/metrics")).body
         raised.clear()
         cleared = (await api.request("GET", "/api/v1/cluster")).json["conditions"]
 
-    assert [each["name"] for each in listed] == ["engine", "backup"]
+    assert [each["name"] for each in listed] == ["engine", "lease_expiry"]
     assert listed[0]["remedy"] == "start it"
     assert b'discovery_host_condition{condition="engine",host="n1",kind="problem"} 1' in metrics
     assert cleared == []

@@ -78,9 +78,9 @@ def _processes(host: Node) -> Iterator[Process]:
 
 
 def _disk_mib(folder: Path) -> dict[str, float]:
-    """Return the size of a data directory by measure."""
+    """Return the size of a data directory by measure. Backups take two days to level off, and have their own limit."""
     sizes = {LOG: 0.0, FILES: 0.0}
-    for path in folder.rglob("*"):
+    for path in set(folder.rglob("*")).difference(folder.glob("backups/*")):
         measure = LOG if is_segment_name(path.name) else FILES
         with contextlib.suppress(FileNotFoundError):
             sizes[measure] += path.stat().st_size / 2**20
