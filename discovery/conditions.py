@@ -18,6 +18,7 @@ from discovery.text import printable
 
 BACKUP_OVERDUE_S_MAX: Final = 600.0
 STARTS_MAX: Final = 3  # starts of one child process before it is reported; an upgrade accounts for two
+OF_CLUSTER: Final = frozenset({"login_rule", "allow_from"})  # about the replicated state, so all nodes raise them
 RENEW_REMEDY: Final = (
     "run `discovery certs renew NODE` and replace the files; no restart is needed. If the CA is expiring, create a new "
     "one with `discovery certs init --dir NEW`, issue new certificates and distribute the new ca.pem"
@@ -26,9 +27,7 @@ DISK_REMEDY: Final = (
     "free space without deleting the node's own files, or check the disk (dmesg). Start the node if it exited"
 )
 SPACE_REMEDY: Final = "free space in its data directory, but do not delete the daemon's own files; it resumes by itself"
-_BACKUP_REMEDY: Final = (
-    "check its log, and that --backup-dir is writable and has free space; backups also need a quorum"
-)
+_BACKUP_REMEDY: Final = "backups need a quorum; if it has one, check that the disk of its backups responds"
 
 
 class Condition(msgspec.Struct, frozen=True, order=True):
@@ -74,7 +73,6 @@ _BY_METRIC: Final = {
         "has paused lease expiry because clients reject its HTTPS certificate, so dead instances stay in DNS",
         RENEW_REMEDY,
     ),
-    "backup_failing": Condition("backup", "failed its last scheduled backup", _BACKUP_REMEDY),
 }
 
 
@@ -99,6 +97,13 @@ def of_metrics(samples: Iterable[tuple[str, Mapping[str, str], float]]) -> Itera
         elif name == "dns_upstream_up" and not value:
             what = f"gets no response from the DNS upstream {labels.get('upstream', '')}"
             yield Condition("dns_upstream", what, "check that server, or remove it from dns.forward", "advice")
+        elif name == "dns_refused_client":
+            client = labels.get("client", "")
+            remedy = (
+                f'if that client is yours, add it to dns.clients, as in clients = ["default", "{client}"], and reload '
+                "the daemon; otherwise close the DNS port to it"
+            )
+            yield Condition("dns_client", f"keeps refusing the DNS queries of {client}", remedy, "advice")
     overdue_s = values.get("backup_overdue_seconds", 0.0)
     if overdue_s > BACKUP_OVERDUE_S_MAX and not values.get("backup_failing"):
         yield Condition("backup", f"has a backup that is {overdue_s / 60:.0f} minutes overdue", _BACKUP_REMEDY)

@@ -120,7 +120,11 @@ AWAY: Final = 15
 SAME_PROCESS: Final = 15
 """Losses recognize a returning process as holds do. A hold can reserve the ID of an absent Consul service."""
 CHECKED_FIRST: Final = 16
-"""An instance with a check is ready only while that check passes, unless its registration asks otherwise."""
+"""Only its checks or its client make an unready instance ready. A status ends only the holds that a status starts."""
+KEYS_OFF_EDGES: Final = 16
+"""Edges get the keys of users only if an operator has chosen that."""
+UNDO: Final = 16
+"""A restore records the history of its backup, spares the token that runs it, and can be undone."""
 LEVEL: Final = 16
 """The highest level that this version supports."""
 

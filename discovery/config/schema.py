@@ -127,9 +127,10 @@ OPTIONS: Final[tuple[Option, ...]] = (
            short="peer"),
     Option("restore", "text", BACKUPS, "FILE",
            "Backup file to bootstrap a new cluster from. Ignored once the cluster has a state"),
-    Option("backup.dir", "text", BACKUPS, "DIR", "Directory for scheduled backups. Setting it enables them"),
+    Option("backup.dir", "text", BACKUPS, "DIR", "Directory for backups, in place of backups/ in the data directory"),
     Option("backup.interval", "integer", BACKUPS, "TIME", "Time between scheduled backups, such as 30m or 1d"),
     Option("backup.keep", "integer", BACKUPS, "N", "Number of scheduled backups to keep"),
+    Option("backup.max_mib", "integer", BACKUPS, "N", "Total size of this node's backups, in MiB"),
     Option("networks", "lists", DNS, "NAME=CIDR",
            "Address range of a named network. Clients in it receive the addresses registered on that network",
            short="network"),
@@ -171,9 +172,11 @@ OPTIONS: Final[tuple[Option, ...]] = (
            f"{limits.DNS_UDP_BYTES_DEFAULT} for others"),
     Option("dns.max_answers", "integer", DNS, "N",
            f"Maximum records of one type in a response, up to {limits.DNS_ANSWERS_MAX}"),
-    Option("dns.txt_meta", "text", DNS, "WHICH",
-           "Metadata in TXT records: all, none, or filtered to leave out that of Eureka clients and keys with the "
-           "word password or secret"),
+    Option("dns.clients", "list", DNS, "CIDR",
+           "Client network that gets the zones. The word default stands for private addresses, 100.64.0.0/10 and the "
+           "cluster's hosts. A request with a valid TSIG signature always gets them"),
+    Option("dns.txt_meta", "text", DNS, "KEY", "Metadata key that TXT records show, or all or none",
+           takes_several=True),
     Option("dns.rate_limit", "integer", RATE_LIMIT, "N",
            "Maximum UDP responses per second to one client network; 0 means no limit"),
     Option("dns.rate_slip", "integer", RATE_LIMIT, "N",
@@ -327,7 +330,8 @@ class Dns(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     zone_files: tuple[str, ...] = ()
     only_passing: bool = False
     filter_aaaa: bool = False
-    txt_meta: str = "filtered"
+    clients: tuple[str, ...] = ("default",)
+    txt_meta: str = "none"
     query_log: int = 0
 
     @property
@@ -363,11 +367,12 @@ class Checks(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Backup(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Section ``[backup]``: scheduled backups, enabled by ``dir``. ``interval`` is in seconds."""
+    """Section ``[backup]``: scheduled backups. ``interval`` is in seconds."""
 
     dir: str = ""
     interval: int = 3600
     keep: int = 48
+    max_mib: int = 1024
 
 
 class Xds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

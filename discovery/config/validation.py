@@ -331,6 +331,7 @@ def _check_ranges(config: Config, raw: RawConfig) -> None:
         ("http.rate_limit", config.http.rate_limit, 0, limits.HTTP_RATE_MAX),
         ("backup.interval", config.backup.interval, 1, limits.BACKUP_INTERVAL_S_MAX),
         ("backup.keep", config.backup.keep, 1, limits.BACKUP_KEEP_MAX),
+        ("backup.max_mib", config.backup.max_mib, 1, limits.BACKUP_MIB_MAX),
         ("tls.cert_lifetime", config.tls.cert_lifetime, CERT_LIFETIME_S_MIN, CERT_LIFETIME_S_MAX),
         ("dns.workers", config.dns.workers, 1, limits.DNS_WORKERS_MAX),
         ("dns.linger", config.dns.linger, 0, limits.DNS_LINGER_S_MAX),
@@ -355,17 +356,19 @@ def _check_backup(config: Config, raw: RawConfig) -> None:
     for key, path in (("restore", config.restore), ("backup.dir", config.backup.dir)):
         if path and config.edge.follow:
             raw.reject(key, "is not supported on an edge; set it on a node")
-    for key in ("backup.interval", "backup.keep"):
-        if key in raw.origins and not config.backup.dir:
-            raw.reject(key, "has no effect without backup.dir: set --backup-dir to enable backups")
+    for key in ("backup.interval", "backup.keep", "backup.max_mib"):
+        if key in raw.origins and config.edge.follow:
+            raw.reject(key, "is not supported on an edge; set it on a node")
 
 
 # Networks
 
 
 def _check_cidrs(config: Config, raw: RawConfig) -> None:
-    for key in ("dns.reverse_zones", "dns.forward_clients", "dns.rate_exempt", "checks.allow"):
+    for key in ("dns.reverse_zones", "dns.clients", "dns.forward_clients", "dns.rate_exempt", "checks.allow"):
         for text in value_of(config, key):
+            if key == "dns.clients" and text == "default":
+                continue
             try:
                 ipaddress.ip_network(text)
             except ValueError as error:

@@ -225,7 +225,7 @@ def _read_state(path: Path) -> tuple[Store, float]:
 
 
 def _save(path: Path, content: bytes | Iterable[bytes]) -> None:
-    """Replace a file. It is private, because the state contains the values of all keys."""
+    """Replace a file. It is private, because the state contains the secrets of checks, and may contain keys."""
     atomic_file.write(path, content, temporary=path.with_suffix(".new"))
 
 
@@ -259,6 +259,7 @@ class Edge:
         )
         self._state_file.load_members(feed.servers, config.edge.accept_history)
         self._upstream = Upstream(feed.followed_first, feed.servers)
+        feed.on_follow = self._upstream.leave_others
         self._token = agent.TokenFile(config.edge.token_file, time.monotonic)
         self._cluster = agent.ClusterClient(
             feed.servers, feed.related, self._token, lambda: replica.store.revision, self._reported_conditions

@@ -153,14 +153,14 @@ class HeartbeatService:
         term = self._leadership.term
         was_stalled = self._raft.is_stalled()
         try:
-            return await self._attempt(items, records)
+            return await self._attempt(items, was_stalled, records)
         except NotApplied as error:
             return await self._retry(items, error, term, was_stalled or self._raft.is_stalled())
 
-    def _attempt(self, items: Sequence[Beat], records: Records | None = None) -> Awaitable[list[int]]:
+    def _attempt(self, items: Sequence[Beat], is_stalled: bool, records: Records | None = None) -> Awaitable[list[int]]:
         if self._leadership.ready:
             renewal = self._renew(items, records)  # a stalled leader may stay in office, and then these clocks count
-            if not self._raft.is_stalled():
+            if not is_stalled:
                 return self._confirm_renewal(renewal, len(items))
         return self._forward(items)
 
@@ -184,7 +184,7 @@ class HeartbeatService:
             if not (is_new_term or met_stall):
                 break
             try:
-                return await self._attempt(items)
+                return await self._attempt(items, self._raft.is_stalled())
             except NotApplied as retry_error:
                 error = retry_error
         raise error

@@ -42,12 +42,14 @@ from discovery.liveness.host_monitor import HostMonitor
 from discovery.node import live_recovery, self_registration
 from discovery.node.address_allocator import AddressAllocator
 from discovery.node.agent import REGISTERING, NodeAgent
-from discovery.node.backups import BackupScheduler
+from discovery.node.backups import Backups
 from discovery.node.bootstrap import Bootstrap
 from discovery.node.certificates import Certificates
 from discovery.node.client_files import ClientFiles, find_ca_file
 from discovery.node.control import Control, run_supervised, when_unlocked
 from discovery.node.dns_updates import UpdateHandler
+from discovery.node.edge_keys_default import EdgeKeysDefault
+from discovery.node.empty_rules import EmptyRules
 from discovery.node.frontend import Frontend, report_liveness
 from discovery.node.local_services import NodeTransport, check_runner
 from discovery.node.member_reaper import MemberReaper
@@ -104,6 +106,7 @@ class Node:
         self._raft = self._open_raft(_raft_config(settings, self._certificates))
         registry.attach(self._raft)  # each needs the other: Raft applies commands to it, and it proposes them
         self._bootstrap = Bootstrap(registry, self._raft, Path(config.data_dir), config.restore)
+        self._backups = Backups(registry, config)
 
         # The frontend calls these two only while it runs. By then, the parts that they name exist.
         self._frontend = Frontend(
@@ -133,9 +136,9 @@ class Node:
         self._host_monitor = HostMonitor(registry, self._tasks, self._raft.transport.peer_addresses, api_port)
         self._xds = self._xds_server() if settings.xds_fds else None
 
-        registry.samples += [self._certificates.samples, self._checks.samples]
-        own = (self._bootstrap, self._ports, control, self._certificates, self._client_files, self._host)
-        parts = (*own, reconciler.files, registry.agents.wall_clock, self._host_monitor)
+        registry.samples += [self._certificates.samples, self._checks.samples, self._backups.samples]
+        own = (self._bootstrap, self._backups, self._ports, control, self._certificates, self._client_files, self._host)
+        parts = (*own, reconciler.files, registry.agents.wall_clock, self._host_monitor, EmptyRules(registry))
         registry.conditions += [part.conditions for part in parts]
 
     def _local_services(self) -> LocalServices:
@@ -182,14 +185,10 @@ class Node:
 
     def _spawn_tasks(self) -> None:
         """Start the background tasks that need a running registry and API."""
-        config = self._settings.config
         self._tasks.spawn("readiness", self._report_readiness())
         self._tasks.spawn("bootstrap", self._bootstrap.run())
         self._tasks.spawn("edges after a rebuild", self._bootstrap.watch_edges())
-        if config.backup.dir:
-            backups = BackupScheduler(self._registry, config.backup, config.zone, datacenter=config.datacenter)
-            self._registry.samples.append(backups.samples)
-            self._tasks.spawn("backups", backups.run())
+        self._tasks.spawn("backups", self._backups.run())
         if self._self_registration is not None:
             self._tasks.spawn("self-registration", self._self_registration.run())
 
@@ -205,6 +204,7 @@ class Node:
         self._tasks.spawn("clock", self._registry.agents.wall_clock.run())
         self._tasks.spawn("hosts", self._host_monitor.run(WatchManager.of(self._registry)))
         self._tasks.spawn("locality", Relocator(self._registry).run())
+        self._tasks.spawn("edge keys", EdgeKeysDefault(self._registry).run())
         self._tasks.spawn("sync settings", SyncReaper(self._registry).run())
         allocator = AddressAllocator(self._registry)
         self._registry.conditions.append(allocator.conditions)
@@ -241,7 +241,11 @@ class Node:
         if self._raft.cluster:  # a new node starts its API at once, so that the API can report what it is waiting for
             await self._registry.current.wait()
         await self._frontend.start(
-            self._services, self._checks.allowlist, authority=self._certificates.authority, xds=self._xds
+            self._services,
+            self._checks.allowlist,
+            authority=self._certificates.authority,
+            xds=self._xds,
+            replaced_states=self._backups,
         )
 
     def _cert_reloaders(self) -> list[CertReloader]:

@@ -75,5 +75,5 @@ def test_clients_of_a_leader_with_a_hanging_disk_keep_their_leases(secured, requ
             for client in clients:
                 client.result()
 
-            assert {api: set(codes) for api, codes in statuses.items()} == dict.fromkeys(heartbeats, {200})
+            assert {api: set(codes) for api, codes in statuses.items()} == {api: {200} for api in heartbeats}
             assert addresses(leader) == expected

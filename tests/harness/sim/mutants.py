@@ -274,7 +274,7 @@ class ShortensRenewedLeases(Lessor):
 class RefusesDuringTransfer(HeartbeatService):
     """Fails the heartbeats that arrive between two leaders."""
 
-    async def _retry(self, items: Sequence[Beat], error: NotApplied, term: int) -> list[int]:
+    async def _retry(self, items: Sequence[Beat], error: NotApplied, term: int, met_stall: bool) -> list[int]:
         raise error
 
 

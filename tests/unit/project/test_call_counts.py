@@ -11,7 +11,7 @@ from harness.bench import call_counts
 
 # Calls of the product's functions per request.
 BUDGETS = {
-    "heartbeat": 177,
+    "heartbeat": 180,
     "list": 73,
     "key write": 363,
     "registration": 668,
