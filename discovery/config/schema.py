@@ -187,7 +187,7 @@ OPTIONS: Final[tuple[Option, ...]] = (
            "to a zone, and @cname= to the targets of local CNAMEs"),
     Option("dns.forward_clients", "list", FORWARDING, "CIDR", "Client network that may use forwarding"),
     Option("dns.filter_aaaa", "boolean", FORWARDING, "", "Return no IPv6 addresses for forwarded names"),
-    Option("dns.reverse_zones", "list", DNS, "CIDR", "Network for which reverse (PTR) queries are answered"),
+    Option("dns.reverse_zones", "list", NAMES, "CIDR", "Network for which reverse (PTR) queries are answered"),
     Option("dns.tsig_keys", "table", TRANSFERS, "NAME=FILE", "Name and file of a TSIG key that may transfer the zone",
            short="dns.tsig_key"),
     Option("dns.update_keys", "list", TRANSFERS, "NAME", "Name of a TSIG key that may also send dynamic updates",

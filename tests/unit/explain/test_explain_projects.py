@@ -231,13 +231,13 @@ async def test_volumes_on_several_hosts_are_advice(site, second_host, running, i
     assert ("scattered_volumes" in codes(await site.explain("db.shop"))) == is_reported
 
 
-@pytest.mark.parametrize(("port", "has_warning"), [("sql", True), ("mesh-sql", False)])
-async def test_allow_from_without_a_mesh_gets_a_warning(site, port, has_warning):
+@pytest.mark.parametrize(("port", "is_refused"), [("sql", True), ("mesh-sql", False)])
+async def test_allow_from_without_a_mesh_is_refused(site, port, is_refused):
     await site.add(HOSTS, replace(DB, ports=(Port(port, 5432),)))
 
-    result = await site.text("service", "set", "db.shop", "--allow-from", "api")
+    result = await site.text("service", "set", "db.shop", "--allow-from", "api", code=int(is_refused))
 
-    assert ("protects nothing" in result.stderr) == has_warning
+    assert ("would protect nothing" in result.stderr) == is_refused
 
 
 async def test_unhealthy_container_gets_the_remedy_for_a_check_of_its_own_name(site):

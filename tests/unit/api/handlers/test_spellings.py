@@ -109,13 +109,13 @@ async def test_hidden_secrets_are_not_sent_elsewhere(client: Any, registry: Any,
     shown["checks"][0] |= change
     response = await client.request("PUT", FIRST, shown)
     assert (response.status, stored(registry)) == (400, before)
-    assert "real header values" in response.json["detail"]
+    assert "real query string, header values" in response.json["detail"]
 
 
 async def test_hidden_secrets_of_a_deleted_instance_are_not_stored(client: Any, registry: Any) -> None:
     shown = (await client.request("PUT", FIRST, CHECKED)).json
     await client.request("DELETE", FIRST)
-    assert "real header values" in (await client.request("PUT", FIRST, shown)).json["detail"]
+    assert "real query string, header values" in (await client.request("PUT", FIRST, shown)).json["detail"]
 
 
 async def test_body_that_names_another_instance_is_ambiguous(client: Any) -> None:
@@ -166,4 +166,4 @@ def test_labels_and_cni_settings_accept_the_spellings_of_the_api() -> None:
         has_labeled_ports=True,
     )
     network = cni_config.parse_network({"servers": "localhost", "wait": "1s500ms", "token_file": None})
-    assert (network.servers, network.wait_s) == (["http://localhost:8500"], 1.5)
+    assert (network.servers, network.wait_s) == (["localhost"], 1.5)
