@@ -139,7 +139,7 @@ class Forwarder:
             # Consul clients retry after a 500.
             return call.app.respond(500, problem.plain_text(error), TEXT, problem.headers(error))
         if reply.stream is not None:
-            return await (self._relay_watch if call.route == "watch" else _relay_stream)(call, reply, reply.stream)
+            return await (self._relay_watch if request.is_watch else _relay_stream)(call, reply, reply.stream)
         response = _relay(call, reply)
         if reply.status < 300 and _changes_state(call):
             visible = await self._wait_until_visible(call, reply)
@@ -189,9 +189,11 @@ class Forwarder:
         is_agent = not is_relayed(call) and await self._is_agent(call)
         is_renewal = Fact.CHANGES_NO_STATE in call.facts or Fact.REPORTS_CHECK in call.facts
         has_key = call.has_idempotency_key and Fact.HONORS_IDEMPOTENCY_KEY in call.facts
-        is_quick_key_read = (Fact.SHOWS_KEYS in call.facts or call.route == "watch") and not _blocks(call)
+        is_watch = call.route == "watch"
+        blocks = _blocks(call)
+        is_quick_key_read = (Fact.SHOWS_KEYS in call.facts or is_watch) and not blocks
         attempt_s = RENEWAL_ATTEMPT_S if is_renewal else ATTEMPT_TIMEOUT_S
-        if isinstance(body, Upload) or _blocks(call):
+        if isinstance(body, Upload) or blocks:
             attempt_s += limits.HTTP_RESTORE_S_MAX if is_backup else limits.WAIT_S_MAX
         return Request(
             method,
@@ -201,10 +203,11 @@ class Forwarder:
             repeatable=method in ("GET", "HEAD") or is_renewal or has_key,
             attempt_s=attempt_s,
             retry_s=0.0 if is_relayed(call) else self._retry_s(),  # only the first edge of a chain waits
-            streams=(is_backup or call.route == "watch") and method == "GET",
+            streams=(is_backup or is_watch) and method == "GET",
             history=self._history,
             is_renewal=is_renewal,
-            blocks=_blocks(call),
+            blocks=blocks,
+            is_watch=is_watch,
             needs_leader=(method not in ("GET", "HEAD") and not is_renewal and not is_backup) or is_quick_key_read,
         )
 
@@ -238,7 +241,7 @@ class Forwarder:
         raise Forbidden(f"this edge cannot accept /v1/agent writes, because it is not an agent: {registration.refusal}")
 
     async def _send(self, call: Call, request: Request) -> Reply:
-        if _blocks(call):
+        if request.blocks:
             async with call.app.quorum.required() if _is_consistent(call) else contextlib.nullcontext():
                 return await self._send_blocking(call, request)
         if Fact.REPORTS_CHECK not in call.facts or self._registry.level < feature_levels.CONVERGENCE:

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import socket
 import struct
+import weakref
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
@@ -80,6 +81,7 @@ class Request(msgspec.Struct, frozen=True):
         history: returns the history ID that the node must have; empty for any.
         is_renewal: a lease depends on it, so it does not queue behind other requests.
         blocks: it waits for a change, so it takes no slot from other requests. The caller limits their number.
+        is_watch: its response is a stream of changes.
         needs_leader: an attempt ends early if the node is silent or without a leader, and there are other nodes.
     """
 
@@ -94,6 +96,7 @@ class Request(msgspec.Struct, frozen=True):
     history: Callable[[], str] = lambda: ""
     is_renewal: bool = False
     blocks: bool = False
+    is_watch: bool = False
     needs_leader: bool = False
 
 
@@ -219,6 +222,7 @@ class Upstream:
         self._servers = servers or ServerList((), float)
         self._waiting: dict[str, dict[asyncio.Timeout, None]] = {}  # the attempts that need a leader, by node
         self._blocked: dict[asyncio.Timeout, str] = {}  # the attempts that wait for a change, with their nodes
+        self._watches: weakref.WeakKeyDictionary[aiohttp.ClientResponse, str] = weakref.WeakKeyDictionary()
         self._probes: dict[str, asyncio.Task[None]] = {}
         self._session: aiohttp.ClientSession | None = None
         self._renewals, self._others = _Lane(), _Lane()
@@ -234,13 +238,16 @@ class Upstream:
             await self._session.close()
 
     def leave_others(self, url: str) -> None:
-        """Repeat the blocking queries that wait at other nodes, now that the edge follows ``url``.
+        """Repeat the blocking queries and cut the watches at other nodes, now that the edge follows ``url``.
 
-        A paused or cut-off node would hold them until they time out, and they would miss changes.
+        At a paused or cut-off node, they would miss changes.
         """
         for timeout, node in self._blocked.items():
             if node != url and not timeout.expired():
                 timeout.reschedule(0)
+        for stream, node in self._watches.items():
+            if node != url:
+                stream.close()
 
     async def send(self, request: Request) -> Reply:
         """Return the response of the first node that serves the request, or else that of the last one that did not.
@@ -270,6 +277,8 @@ class Upstream:
                 outcome = await self._attempt(url, request, watched=request.needs_leader and len(urls) > 1)
                 if isinstance(outcome, Reply) and not attempts.is_failure(outcome):
                     self._servers.served(url)
+                    if request.is_watch and outcome.stream is not None:
+                        self._watches[outcome.stream] = url
                     return msgspec.structs.replace(outcome, is_repeat=True) if attempts.maybe_applied else outcome
                 self._servers.failed(url)
                 if request.blocks and not has_failed:  # its wait must not use up the time for other nodes

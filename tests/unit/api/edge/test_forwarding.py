@@ -13,6 +13,7 @@ from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
+import aiohttp
 import pytest
 
 from discovery.api.consul.routes import ROUTES as CONSUL_ROUTES
@@ -23,8 +24,9 @@ from discovery.api.edge.upstream import Upstream
 from discovery.api.http import problem
 from discovery.api.routes import ROUTES
 from discovery.client.servers import to_list
-from discovery.command import PutToken
+from discovery.command import Put, PutToken
 from discovery.errors import FieldError, NotApplied, OutcomeUnknown, Unavailable
+from discovery.reserved_keys import edge_keys
 from discovery.reserved_keys.agents import AgentInfo
 from discovery.security import tokens
 from harness.api.server import serving
@@ -350,6 +352,22 @@ async def test_blocking_query_takes_no_slot_and_leaves_a_node_with_the_edge(monk
         pool.leave_others(url(node))
         assert (await query).status == 200
         await pool.close()
+
+
+async def test_watch_of_keys_leaves_a_node_with_the_edge(registry: Any, edge: Any) -> None:
+    registry.apply(Put(edge_keys.MARKER, b""))
+    endless = b"HTTP/1.1 200 OK\r\nX-Registry-History: h1\r\nTransfer-Encoding: chunked\r\n\r\n3\r\n{}\n\r\n"
+    async with scripted_node(endless) as cut_off, edge(url(cut_off)) as client:
+        pool = client.server.app.link.upstream
+        async with client.session.get(f"{url(client)}/api/v1/watch?key_prefix=a") as watch:
+            assert await watch.content.readline() == b"{}\n"
+            rest = asyncio.ensure_future(watch.content.read())
+            pool.leave_others(url(cut_off))
+            assert not (await asyncio.wait([rest], timeout=0.1))[0]
+
+            pool.leave_others("http://127.0.0.2:8500")
+            with pytest.raises(aiohttp.ClientPayloadError):
+                await asyncio.wait_for(rest, 5)
 
 
 async def test_session_renewal_does_not_wait_for_the_copy(registry: Any, edge: Any) -> None:
