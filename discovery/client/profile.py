@@ -87,26 +87,30 @@ def find(environ: Mapping[str, str] = os.environ) -> Path | None:
     return next((path for path in (user_path(environ), SYSTEM_PATH) if os.access(path, os.R_OK)), None)
 
 
-def read(path: Path) -> Profile:
+def read(path: Path, has_token: bool = False) -> Profile:
     """Read a profile, with the cluster's current members among its servers. Raises :class:`InvalidProfile`."""
-    written = read_as_written(path)
+    written = read_as_written(path, has_token)
     if written.ca_file is None:
         return written
     servers = known_cluster.load(written.ca_file).servers(written.servers)
     return dataclasses.replace(written, servers=servers or written.servers)
 
 
-def read_as_written(path: Path) -> Profile:
-    """Read a profile. Relative paths in it are relative to its directory. Raises :class:`InvalidProfile`."""
+def read_as_written(path: Path, has_token: bool = False) -> Profile:
+    """Read a profile. Relative paths in it are relative to its directory. Raises :class:`InvalidProfile`.
+
+    Args:
+        has_token: a token from elsewhere will be sent to its servers.
+    """
     try:
-        return _parse(user_files.read_toml(path), path.parent)
+        return _parse(user_files.read_toml(path), path.parent, has_token)
     except user_files.InvalidFile as error:
         raise InvalidProfile(f"invalid client profile {error}") from error
     except ValueError as error:
         raise InvalidProfile(f"invalid client profile {path}: {error}") from error
 
 
-def _parse(document: Mapping[str, object], directory: Path) -> Profile:
+def _parse(document: Mapping[str, object], directory: Path, has_token: bool) -> Profile:
     if unknown := [key for key in document if key not in _KEYS]:
         raise ValueError(f"unknown key {unknown[0]!r}; the keys are {', '.join(_KEYS)}")
     servers = document.get("servers", [])
@@ -115,7 +119,7 @@ def _parse(document: Mapping[str, object], directory: Path) -> Profile:
         raise ValueError("servers must be a URL or a list of URLs")
     ca_file = _parse_file(document, "ca_file", directory)
     token_file = _parse_file(document, "token_file", directory)
-    urls = tuple(server_url(text, token_file is not None) for text in split_servers(texts))
+    urls = tuple(server_url(text, has_token or token_file is not None) for text in split_servers(texts))
     return Profile(urls or (DEFAULT_SERVER,), ca_file, token_file)
 
 
@@ -162,11 +166,11 @@ def resolve(
         InvalidServer: a server URL is invalid.
         InvalidProfile: the profile is invalid.
     """
-    path = find(environ)
-    profile = read(path) if path else Profile((DEFAULT_SERVER,))
-    entries = split_servers(servers) or split_servers(environ.get(SERVER_VARIABLE, ""))
     variables = environ.get(TOKEN_VARIABLE, ""), environ.get(TOKEN_FILE_VARIABLE), environ.get(JWT_FILE_VARIABLE)
     has_token = any((token, token_file, jwt_file, *variables))
+    path = find(environ)
+    profile = read(path, has_token) if path else Profile((DEFAULT_SERVER,))
+    entries = split_servers(servers) or split_servers(environ.get(SERVER_VARIABLE, ""))
     urls = tuple(dict.fromkeys(_complete(entry, profile, has_token) for entry in entries)) or profile.servers
     foreign = [url for url in urls if url not in profile.servers]
     uses_profile = len(foreign) < len(urls)

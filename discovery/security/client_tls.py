@@ -76,7 +76,7 @@ def describe_error(error: Exception) -> str:
             )
         return f"cannot verify the server's certificate: {error.verify_message}"
     if isinstance(error, ssl.SSLError) and "WRONG_VERSION_NUMBER" in str(error):
-        return "the server does not use TLS; use http:// for an edge, or check whether another program has this port"
+        return "the server does not use TLS; write http:// before it, or check whether another program has this port"
     if isinstance(error, TimeoutError):
         return "timed out"
     if isinstance(error, ConnectionError) and error.errno:

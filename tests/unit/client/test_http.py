@@ -136,7 +136,7 @@ def test_plain_http_to_an_https_server_suggests_https(make_client, tmp_path: Pat
 
 
 def test_https_to_a_plain_server_says_that_it_has_no_tls(make_client, server) -> None:
-    with pytest.raises(Unreachable, match="the server does not use TLS; use http:// for an edge, or check whether"):
+    with pytest.raises(Unreachable, match="the server does not use TLS; write http:// before it, or check whether"):
         make_client(server.url.replace("http", "https")).get("/x")
 
 

@@ -116,6 +116,13 @@ def test_token_leaves_the_host_in_plain_text_only_on_request(credential, typed, 
     assert profile.resolve(environ=variables).servers == (url,)
 
 
+def test_bare_host_in_a_profile_gets_https_for_a_token_from_elsewhere(tmp_path):
+    (tmp_path / "p").write_text('servers = "10.0.0.9"')
+    environ = {profile.VARIABLE: str(tmp_path / "p")}
+    assert profile.resolve(token="x", environ=environ).servers == ("https://10.0.0.9:8500",)
+    assert profile.resolve("10.0.0.9", token="x", environ=environ).servers == ("https://10.0.0.9:8500",)
+
+
 def test_bare_host_without_a_token_gets_plain_http():
     assert profile.resolve("10.0.0.9", environ={profile.VARIABLE: ""}).servers == ("http://10.0.0.9:8500",)
 
