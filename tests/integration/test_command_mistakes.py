@@ -70,6 +70,7 @@ def test_consul_api_deletes_its_whole_tree_as_consul_does(node: Node) -> None:
         "deregister wide wide-0 --server ''",
         "deregister wide wide-0 -n ''",
         "kv import - --prefix ''",
+        "settings --edge-keys --server ''",
     ],
 )
 def test_unset_variable_changes_nothing(node: Node, command: str) -> None:

@@ -24,7 +24,7 @@ _LEADING_OPTIONS: Final = {**dict.fromkeys(CONNECTION_SECTION["Connection option
 """The options that may precede a command's name, each with the number of arguments that it occupies."""
 _NEVER_SUGGESTED: Final = frozenset({"--overlay-public"})
 """The options that turn off a safeguard, and are spelled like a harmless one."""
-_TAKE_ANY_EMPTY: Final = aliases.READS - {"leader"} | {"serve", "edge"}
+_TAKE_ANY_EMPTY: Final = aliases.READS - {"leader", "settings"} | {"serve", "edge"}
 """The commands that only read, and the daemons, whose empty flags clear an option of their configuration file."""
 _MAY_BE_EMPTY: Final = {
     "put": ("value",),
