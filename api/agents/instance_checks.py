@@ -18,6 +18,7 @@ from discovery.api.request.pagination import PAGE_QUERY, SCAN_STEP, Page, names_
 from discovery.api.schema import requests, views
 from discovery.checks import outputs, runner
 from discovery.checks.redaction import public_output
+from discovery.consul.check_definition import shown_output
 from discovery.consul.reader import CatalogReader
 from discovery.model import Event, Instance, InstanceRecord
 from discovery.registry import topics
@@ -165,7 +166,7 @@ def _consul_result(check: consul_records.CheckRecord) -> CheckResult:
     is_liveness = not check.label and check.id == LIVENESS_CHECK
     kind = _CONSUL_TYPES.get(consul_records.LIVENESS if is_liveness else check.kind, check.kind)
     scope: Literal["instance", "node"] = "instance" if check.label else "node"
-    output = public_output(check.output) if check.kind == "http" else check.output
+    output = shown_output(check)
     return CheckResult(check.id, check.name, kind, scope, check.status, output, check.notes, check.agent or None, None)
 
 

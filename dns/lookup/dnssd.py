@@ -2,8 +2,8 @@
 
 Each namespace is a browsing domain. ``_services._dns-sd._udp.<namespace>.svc`` lists its service types, and
 ``_http._tcp.<namespace>.svc`` lists the instances of one type. An instance is named
-``web-0._http._tcp.web.<namespace>.svc`` and has an SRV record and a TXT record with its ``meta``. Each service is thus
-a domain of its own, so instances of different services cannot collide.
+``web-0._http._tcp.web.<namespace>.svc`` and has an SRV record and a TXT record with its public ``meta``. Each service
+is thus a domain of its own, so instances of different services cannot collide.
 
 These names have two more labels than instance hostnames. A name longer than 255 octets (RFC 1035) must never be sent,
 because it would make the entire message or zone transfer unreadable.

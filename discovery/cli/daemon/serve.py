@@ -29,8 +29,8 @@ The first of three nodes. Start the other two with the same list of peers:
       --http 10.0.0.1:8500 --http-anonymous none
 
 \b
-A new cluster from a backup, with hourly backups from then on:
-  discovery serve --restore last.snapshot --backup-dir /var/backups/discovery
+A new cluster from a backup:
+  discovery serve --restore last.snapshot
 
 Every option can also be set in the configuration file or the environment: --dns-workers is the key dns.workers and the
 variable DISCOVERY_DNS_WORKERS. Separate list items in a variable with commas. A flag overrides a variable, and a
