@@ -255,10 +255,6 @@ def test_delete_of_long_keys_is_bounded_in_size(log, refused):
 def test_equal_checks_keep_their_warning_and_move_only_if_they_probe_the_agent(log, first, second, owner):
     items = (Check("tcp", 80),)
     record = log.register(checks=Checks("n1", items, **first)).instance
-    log(
-        commands.ReportChecks(
-            (Verdict(record.namespace, record.service, record.spec.id, record.mod_revision, "warning"),)
-        )
-    )
+    log(commands.ReportChecks((Verdict("default", "web", record.spec.id, record.mod_revision, "warning"),)))
     spec = log.register(checks=Checks("n2", items, **second)).instance.spec
     assert (spec.checks, spec.warning) == (Checks(owner, items, **second), True)
