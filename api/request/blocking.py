@@ -23,6 +23,7 @@ from discovery.registry.topics import ANYTHING, Topic, index_of
 from discovery.system import resources
 
 QUERY: Final = frozenset({"index", "wait"})
+_SPARE_FEEDS: Final = 4  # beyond the limit per client, which an edge may reach with the queries that it forwards
 
 
 class LongPolls:
@@ -47,7 +48,8 @@ class LongPolls:
         # The FOLLOWERS limits count clients that wait for changes, not Raft followers.
         is_full = resources.is_used_up(self.count, limits.FOLLOWERS_MAX, resources.WAITING_SHARE)
         client_limit = (limits.FOLLOWERS_PER_CLIENT_MAX * connection.allowance, resources.CLIENT_WAITING_SHARE)
-        if is_full or (client and resources.is_used_up(client_count, *client_limit)):
+        spare = _SPARE_FEEDS if call.route == "feed" else 0
+        if is_full or (client and resources.is_used_up(client_count - spare, *client_limit)):
             self.refused += 1
             total_max = resources.share(limits.FOLLOWERS_MAX, resources.WAITING_SHARE)
             raise Overloaded(

@@ -198,6 +198,21 @@ async def test_shutdown_fails_a_query_for_a_revision_that_the_node_lacks(client,
     assert (await query).status == 503
 
 
+async def test_forwarded_queries_do_not_keep_an_edge_from_its_feed(
+    client: Any, registry: Any, waiters: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "FOLLOWERS_PER_CLIENT_MAX", 1)
+    monkeypatch.setattr(limits, "OWN_HOST_FACTOR", 1)
+    query = blocked(client, "/api/v1/kv/a", 0)
+    await waiters(1)
+    async with client.session.get(
+        f"http://127.0.0.1:{client.port}/api/v1/feed?since={registry.store.revision}"
+    ) as feed:
+        assert feed.status == 200
+    await change(client, "/api/v1/kv/a")
+    await query
+
+
 async def test_blocking_query_limit_rejects_only_new_ones(
     client: Any, waiters: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
