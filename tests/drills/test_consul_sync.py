@@ -490,3 +490,12 @@ def test_thousands_of_services_need_few_connections(node: Node, tmp_path: Path) 
             pair.register("h7", "s7-7", "s7", Port=81)
             wait(lambda: pair.mirrored("s7-7")["s7"]["ports"][0]["port"] == 81, "a change")
         assert "cannot follow" not in pair.log.read_text()
+
+
+def test_mistyped_filter_removes_nothing(pair: Pair) -> None:
+    pair.register("node-1", "filtered")
+    pair.once("--once", "--tag", pair.name)
+    for typo in ("--tag=typo", "--service=fitlered"):
+        refused = run_sync(pair.folder, "consul", *pair.options, "--once", typo)
+        assert list(pair.mirrored("filtered")) == ["filtered"]
+        assert "matches nothing" in refused.stderr

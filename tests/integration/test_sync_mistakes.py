@@ -78,3 +78,23 @@ def test_other_kubernetes_cluster_is_refused_unless_replacing(node: Node, tmp_pa
         run_cli(*refused.stderr.split("`")[1].split()[1:])
         assert run_sync(tmp_path, "kubernetes", "--api", staging.url, "--once").returncode == 0
         wait_for_dns(node, "shop.default", B)
+
+
+@pytest.mark.parametrize("typo", ["--selector=app=wbe", "--namespace=shpo"])
+def test_changed_filter_that_matches_nothing_is_refused(node: Node, tmp_path: Path, typo: str) -> None:
+    name = typo[2:5]
+    with contextlib.closing(ApiServer()) as api:
+        api.put("services", {"metadata": {"name": name, "labels": {"app": "web"}}, "spec": {"clusterIP": "None"}})
+        api.slice(name, pod("web-0", A))
+        options = "kubernetes", "--api", api.url, "--cluster", name, "--once"
+        assert run_sync(tmp_path, *options).returncode == 0
+
+        refused = run_sync(tmp_path, *options, typo)
+        assert node.query(f"{name}.default").addresses == [A]
+        assert refused.returncode == 1
+        assert "matches nothing" in refused.stderr
+
+        assert run_sync(tmp_path, *options, "--selector=app=web").returncode == 0
+        api.delete("services", name)
+        assert run_sync(tmp_path, *options, "--selector=app=web").returncode == 0
+        wait_for_dns(node, f"{name}.default")

@@ -209,7 +209,9 @@ def kubernetes(
     queue = WorkQueue()
     cache = ObjectCache(namespaces or ("",), set(exclude) - set(namespaces), queue.add)
     connection = Cluster(config, cache, selector or "")
-    source = KubernetesSource(connection, cache, cluster, answer, common.settings.ttl_s, region=region)
+    source = KubernetesSource(
+        connection, cache, cluster, answer, common.settings.ttl_s, region=region, selector=selector or ""
+    )
     logger.info("following %s as cluster %s", config.url, cluster)
     tasks = _export_tasks(config, cluster, exports, grace_s, common) if exports else []
     shared.run_source(Owner(cluster, CLUSTER_META_KEY), None if no_import else source, queue, common, tasks)

@@ -53,8 +53,9 @@ class ConsulAdapter:
         return ("the Consul catalog",)
 
     def identity(self) -> SourceIdentity | None:
-        """Return the datacenter and the node IDs of its servers."""
-        return self._client.identity
+        """Return the datacenter and the node IDs of its servers, with the selection."""
+        identity, selection = self._client.identity, self._selection
+        return identity and identity.filtered(service=selection.names, exclude=selection.excluded, tag=selection.tags)
 
     def follow(self, scope: str, sink: Sink, stopped: threading.Event) -> None:
         """Report the catalog and its changes until ``stopped`` is set. Raises SourceUnavailable."""

@@ -27,7 +27,7 @@ class Selection:
         self.excluded = excluded
         self._labels = set(map(label, names))
         self._excluded_labels = {consul_names.SERVER_SERVICE, *map(label, excluded)}
-        self._tags = {tag.lower() for tag in tags}
+        self.tags = {tag.lower() for tag in tags}
 
     def includes_name(self, name: str) -> bool:
         """Return whether instances of a service may be selected."""
@@ -35,7 +35,7 @@ class Selection:
 
     def includes(self, service: Service) -> bool:
         """Return whether an instance is selected."""
-        has_tags = not self._tags or self._tags <= {tag.lower() for tag in service.tags or ()}
+        has_tags = not self.tags or self.tags <= {tag.lower() for tag in service.tags or ()}
         return has_tags and service.is_ordinary and self.includes_name(service.service)
 
     def mirrors(self, entry: HealthEntry) -> bool:

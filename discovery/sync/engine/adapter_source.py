@@ -84,7 +84,9 @@ class AdapterSource(Source):
 
     def identity(self) -> SourceIdentity | None:
         """Return the identity of the source from which the cached records are."""
-        return self._adapter.identity()
+        identity = self._adapter.identity()
+        matches_nothing = all(scope.loaded for scope in self.scopes) and self.is_empty()
+        return identity and msgspec.structs.replace(identity, matches_nothing=matches_nothing)
 
     def is_empty(self) -> bool:
         """Return whether there are no records."""

@@ -81,18 +81,27 @@ class SourceIdentity(msgspec.Struct, frozen=True):
         ids: values that no other source has. A restore may change them.
         addresses: ``HOST:PORT`` of its servers, as the replicas reach them.
         scope: the settings that say which part of it is mirrored, and to where. A replica may only add to them.
+        filters: the options by which its replicas have selected services. One replica has one.
+        matches_nothing: this replica has loaded the source, and its filter selects nothing.
     """
 
     name: str = ""
     ids: tuple[str, ...] = ()
     addresses: tuple[str, ...] = ()
     scope: tuple[str, ...] = ()
+    filters: tuple[str, ...] = ()
+    matches_nothing: bool = False
 
     @classmethod
     def of(cls, name: str, ids: Iterable[str], urls: Iterable[str], scope: Iterable[str] = ()) -> SourceIdentity:
         """Return the identity of the source at these URLs."""
         addresses = {urlsplit(url).netloc.rpartition("@")[2].lower() for url in urls}
         return cls(name, tuple(sorted(set(filter(None, ids)))), tuple(sorted(addresses)), tuple(scope))
+
+    def filtered(self, **options: Iterable[str]) -> SourceIdentity:
+        """Return the identity of a replica that has these values of its filtering options."""
+        words = [f"--{option} {value}" for option, values in options.items() for value in sorted(values) if value]
+        return msgspec.structs.replace(self, filters=(excerpt(" ".join(words)) or "no filter",))
 
 
 class SourceHealth(msgspec.Struct, frozen=True):

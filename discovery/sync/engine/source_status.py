@@ -46,11 +46,17 @@ def is_same_source(stored: SourceIdentity, own: SourceIdentity) -> bool:
     """Return whether two identities are of one source. A restore changes its IDs, but not its name or addresses."""
     if not set(stored.scope) <= set(own.scope):
         return False
+    if _has_mistyped_filter(stored, own):
+        return False
     if set(stored.ids) & set(own.ids):
         return True
     if stored.name and own.name and stored.name != own.name:
         return False
     return not (stored.ids and own.ids) or bool(set(stored.addresses) & set(own.addresses))
+
+
+def _has_mistyped_filter(stored: SourceIdentity, own: SourceIdentity) -> bool:
+    return own.matches_nothing and bool(stored.filters) and not set(own.filters) <= set(stored.filters)
 
 
 def merge_identities(stored: SourceIdentity, own: SourceIdentity) -> SourceIdentity:
@@ -61,7 +67,8 @@ def merge_identities(stored: SourceIdentity, own: SourceIdentity) -> SourceIdent
 
     ids = union(stored.ids, own.ids)
     addresses = union(stored.addresses, own.addresses)
-    return SourceIdentity(own.name or stored.name, ids, addresses, union(stored.scope, own.scope))
+    scope = union(stored.scope, own.scope)
+    return SourceIdentity(own.name or stored.name, ids, addresses, scope, union(stored.filters, own.filters))
 
 
 def read_identity(registry: RegistryClient) -> SourceIdentity | None:
@@ -92,8 +99,11 @@ class SourceClaim:
         """Raise SourceConflict if the observer's copy of the keys names another source. ``None`` is unknown."""
         stored, owner = self._observer.source, self._registry.owner
         if own is not None and stored is not None and not is_same_source(stored, own):
+            cause = f"mirrors another source: {_describe(stored)}, not {_describe(own)}"
+            if _has_mistyped_filter(stored, own):
+                cause = f"ran with {stored.filters[-1]}, and matches nothing with {own.filters[0]}"
             raise SourceConflict(
-                f"the sync {owner.sync} mirrors another source: {_describe(stored)}, not {_describe(own)}. "
+                f"the sync {owner.sync} {cause}. "
                 f"Correct the options, or choose another {_NAME_OPTIONS.get(owner.kind, '--name')}. "
                 f"To replace the source, stop its replicas and run `discovery kv delete {self._key}`"
             )

@@ -140,7 +140,8 @@ class ObjectCache:
 
     def is_empty(self) -> bool:
         """Return whether there is no Service."""
-        return not self._services
+        with self._lock:  # a list may be half stored
+            return not self._services
 
     def services(self) -> list[Key]:
         """Return the keys of all Services."""
@@ -194,6 +195,7 @@ class KubernetesSource(Source):
         name: the name of the Kubernetes cluster, an RFC 1123 label. It is part of every instance ID.
         grace_s: how long a namespace that was selected by name may be forbidden before it is given up.
         region: the region of the endpoints' zones; empty if instances inherit their locality from their host.
+        selector: the label selector with which the cluster lists Services.
     """
 
     def __init__(
@@ -205,6 +207,7 @@ class KubernetesSource(Source):
         grace_s: float,
         *,
         region: str = "",
+        selector: str = "",
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._cluster = cluster
@@ -213,6 +216,7 @@ class KubernetesSource(Source):
         self._answer_mode: AnswerMode = answer_mode
         self._grace_s = grace_s
         self._region = region
+        self._selector = selector
         self._clock = clock
         self._forbidden_since: dict[str, float] = {}
         self._given_up: set[str] = set()
@@ -253,7 +257,9 @@ class KubernetesSource(Source):
             return None
         name = self._cache.api_uid
         ids = [uid for uids in self._cache.uids.values() for uid in uids]
-        return SourceIdentity.of(name, ids if name else [*ids, self._cluster.url], [self._cluster.url])
+        identity = SourceIdentity.of(name, ids if name else [*ids, self._cluster.url], [self._cluster.url])
+        identity = identity.filtered(namespace=self._cache.scopes, selector=[self._selector])
+        return msgspec.structs.replace(identity, matches_nothing=self.is_empty())
 
     def _is_identified(self) -> bool:
         """Return whether a Service has been listed, or no further list can have one."""

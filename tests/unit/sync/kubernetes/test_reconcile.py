@@ -965,6 +965,7 @@ def test_cluster_wide_refusal_removes_nothing(world: World) -> None:
 def test_removing_a_namespace_does_not_list_the_claims_for_each_service(world: World) -> None:
     for number in range(30):
         world.cluster.set(f"s{number}", namespace="old", clusterIP=f"10.96.0.{number + 1}")
+    world.cluster.set("web", "a")  # namespaces without any Service would look mistyped
     first = world.start(scopes=("old", "default"))
     world.run(2)
     world.kill(first)
