@@ -55,7 +55,7 @@ from discovery.dns.transport.tcp import TcpServer
 from discovery.dns.transport.udp import Server, UdpSocket
 from discovery.dns.zone import static_file
 from discovery.dns.zone.catalog import Origin, Zone
-from discovery.dns.zone.settings import FORWARD_CLIENTS, DnsSettings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.errors import ConfigError
 from discovery.feed import frames
 from discovery.system import liveness, process, shared_range, syscalls
@@ -97,14 +97,14 @@ class Worker:
         logs.setup(settings.log_format, settings.log_level, process=f"dns-{options.index}")
 
         self.responder = NetworkResponder(settings, discovery.__version__, _cookies(settings.cookie_fd))
-        self._limiter = RateLimiter(settings.rate_limit, settings.rate_slip, settings.rate_exempt, time.monotonic)
-        origin = Origin(options.zone.lower(), settings, static=static_file.read(settings))
-        zone_class = _zone_class(settings)
-        self.feed = FeedClient(
-            self.loop, options.feed, options.index, origin, self.responder, time.monotonic, zone_class
-        )
         self._site_clients = SiteClients([host for host, _ in options.listen])
-        clients = ClientList(self._site_clients.expand(settings.clients))
+        exempt = self._site_clients.expand(settings.rate_exempt)
+        self._limiter = RateLimiter(settings.rate_limit, settings.rate_slip, exempt, time.monotonic)
+        origin = Origin(options.zone.lower(), settings, static=static_file.read(settings))
+        self.feed = FeedClient(
+            self.loop, options.feed, options.index, origin, self.responder, time.monotonic, _zone_class(settings)
+        )
+        clients = ClientList(self._site_clients.expand(settings.clients, for_zones=True))
         self._admission = Admission(self.responder, clients, self._follow_site_clients, time.monotonic)
         self.tcp = TcpServer(self.loop, self._admission.around_stream(self.responder.handle_message), time.monotonic)
 
@@ -268,17 +268,16 @@ class Worker:
         self.feed.report(self._samples())
 
     def _follow_site_clients(self) -> None:
-        """Update the lists of clients that the operator has not replaced."""
+        """Update the lists of clients that include the default."""
         hosts = None if self.feed.zone is None else self.feed.zone.hosts
         has_changed = self._site_clients.update(hosts, is_in_shared_range=shared_range.has_host())
         if not has_changed:
             return
         settings = self.responder.settings
-        self._admission.clients.set_ranges(self._site_clients.expand(settings.clients))
-        if settings.rate_exempt == FORWARD_CLIENTS:
-            self._limiter.set_exempt(self._site_clients.ranges)
-        if self.forwarding is not None and settings.forward_clients == FORWARD_CLIENTS:
-            self.forwarding.set_clients(self._site_clients.ranges)
+        self._admission.clients.set_ranges(self._site_clients.expand(settings.clients, for_zones=True))
+        self._limiter.set_exempt(self._site_clients.expand(settings.rate_exempt))
+        if self.forwarding is not None:
+            self.forwarding.set_clients(self._site_clients.expand(settings.forward_clients))
 
     def _awaits_tracker(self) -> bool:
         """Return whether the ports must stay closed until the container tracker has reported.
@@ -334,7 +333,8 @@ class Worker:
         settings = self.responder.settings
         server = AdmittingServer(server, self._admission)
         address = ipaddress.ip_address(host)
-        is_exempt = address.is_loopback and any(address in ipaddress.ip_network(own) for own in settings.rate_exempt)
+        exempt = map(ipaddress.ip_network, self._site_clients.expand(settings.rate_exempt))
+        is_exempt = address.is_loopback and any(address in network for network in exempt)
         if settings.rate_limit and not is_exempt:
             server = RateLimitedServer(server, self.responder, self._limiter)
         if self._query_log is not None:

@@ -46,6 +46,7 @@ from discovery.dns.server.cache import cache_key, common_form
 from discovery.dns.server.deferred import Send
 from discovery.dns.server.edns_options import packed_address
 from discovery.dns.server.responder import Responder, WaitingQuery
+from discovery.dns.server.site_clients import SiteClients
 from discovery.dns.transport.loop import Loop
 from discovery.dns.transport.mmsg import SLOTS
 from discovery.dns.zone import reverse
@@ -105,7 +106,7 @@ class ForwardHandler:
         self._policy = ForwardPolicy(
             lambda: origin if responder.catalog is None else responder.catalog.origin,
             self._routes,
-            settings.forward_clients,
+            SiteClients(()).expand(settings.forward_clients),
         )
         sockets = SocketTransport(loop, clock, random)
         self.forwarder = Forwarder(pools, ForwardCache(), sockets, random, _server_id(listen))

@@ -81,11 +81,13 @@ class SiteClients:
         self.ranges = (*FORWARD_CLIENTS, *public)
         return self.ranges != previous
 
-    def expand(self, clients: Sequence[str]) -> list[str]:
-        """Return the ranges that a value of ``dns.clients`` stands for."""
+    def expand(self, clients: Sequence[str], *, for_zones: bool = False) -> list[str]:
+        """Return the ranges that a list of clients stands for."""
+        if clients == FORWARD_CLIENTS and not for_zones:  # from a supervisor that is not upgraded yet
+            return list(self.ranges)
         ranges = [text for text in clients if text != DEFAULT_CLIENTS]
         if DEFAULT_CLIENTS in clients:
-            ranges += [*self.ranges, str(SHARED_RANGE)]
+            ranges += [*self.ranges, str(SHARED_RANGE)] if for_zones else self.ranges
         return ranges
 
 

@@ -14,7 +14,6 @@ FORWARD_CLIENTS: Final = (
     "127.0.0.0/8", "10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "169.254.0.0/16",
     "::1/128", "fc00::/7", "fe80::/10",
 )  # fmt: skip
-RATE_EXEMPT: Final = FORWARD_CLIENTS
 DEFAULT_CLIENTS: Final = "default"
 
 
@@ -36,7 +35,7 @@ class DnsSettings(msgspec.Struct, frozen=True):
         forward: upstreams for other zones, see :mod:`discovery.config.upstreams`. Empty disables forwarding.
         forward_clients: CIDR ranges that may use forwarding.
         filter_aaaa: whether to remove the IPv6 addresses of forwarded names.
-        clients: CIDR ranges that get the zones. :data:`DEFAULT_CLIENTS` stands for the site's own clients.
+        clients: CIDR ranges that get the zones. In all three lists, :data:`DEFAULT_CLIENTS` means the site's clients.
         txt_meta: the metadata keys that TXT records show, joined by commas, or ``all`` or ``none``.
         consul_zone: the names of the Consul zone, joined by commas, or empty if none is configured.
         consul_auto: without ``consul_zone``, whether to serve ``consul`` while the cluster settings enable it.
@@ -64,13 +63,13 @@ class DnsSettings(msgspec.Struct, frozen=True):
     max_answers: int = limits.DNS_ANSWERS_DEFAULT
     rate_limit: int = 200
     rate_slip: int = 2
-    rate_exempt: tuple[str, ...] = RATE_EXEMPT
+    rate_exempt: tuple[str, ...] = (DEFAULT_CLIENTS,)
     reverse_zones: tuple[str, ...] = REVERSE_ZONES
     ns_addresses: tuple[str, ...] = ()
     networks: dict[str, tuple[str, ...]] = {}
     subnets_host: str = ""
     forward: tuple[str, ...] = ()
-    forward_clients: tuple[str, ...] = FORWARD_CLIENTS
+    forward_clients: tuple[str, ...] = (DEFAULT_CLIENTS,)
     filter_aaaa: bool = False
     clients: tuple[str, ...] = (DEFAULT_CLIENTS,)
     txt_meta: str = "none"

@@ -47,7 +47,7 @@ class Worker:
         self.now_s = 0.0
         registry = Registry().put(instance("web", "a", "10.1.0.1", ports={"http": 80}))
         self.responder = responder(registry, DnsSettings(consul_zone="consul", node="n1"))
-        self.clients = ClientList(SiteClients([]).expand(DnsSettings().clients))
+        self.clients = ClientList(SiteClients([]).expand(DnsSettings().clients, for_zones=True))
         self.admission = Admission(self.responder, self.clients, lambda: None, lambda: self.now_s)
         self.udp = AdmittingServer(self.responder, self.admission)
 

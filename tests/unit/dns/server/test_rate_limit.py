@@ -24,7 +24,7 @@ from discovery.dns.protocol.message import RA, Query
 from discovery.dns.server import rate_limit
 from discovery.dns.server.rate_limit import Action, RateLimitedServer, RateLimiter
 from discovery.dns.server.responder import Responder
-from discovery.dns.zone.settings import RATE_EXEMPT, DnsSettings
+from discovery.dns.zone.settings import FORWARD_CLIENTS, DnsSettings
 from harness.fakes.dns_case import Registry, instance, query_packet
 from harness.fakes.dns_slots import Slots
 from harness.scale import scaled
@@ -49,7 +49,7 @@ class Clock:
 
 
 def make_server(
-    rate: int = 10, slip: int = 2, exempt: tuple[str, ...] = RATE_EXEMPT
+    rate: int = 10, slip: int = 2, exempt: tuple[str, ...] = FORWARD_CLIENTS
 ) -> tuple[RateLimitedServer, Clock]:
     clock = Clock()
     responder = Responder(DnsSettings(), "", Cookies(b"secret"), lambda: NOW)
@@ -183,7 +183,7 @@ def test_memory_is_bounded_under_spoofed_flood(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_check_creates_no_address_objects(monkeypatch: pytest.MonkeyPatch) -> None:
-    limiter = RateLimiter(1, 2, RATE_EXEMPT, Clock())
+    limiter = RateLimiter(1, 2, FORWARD_CLIENTS, Clock())
     monkeypatch.setattr("ipaddress.ip_address", lambda value: pytest.fail("an object for each address"))
     actions = [limiter.check(number.to_bytes(4, "big")) for number in range(1 << 31, (1 << 31) + 1000)]
     assert 1 <= actions.count(Action.ANSWER) <= 4  # 4 networks, which may share counters
@@ -246,6 +246,7 @@ hosts = st.sampled_from(["198.51.100.7", "198.51.100.9", "203.0.113.1", "10.0.0.
 @given(st.lists(st.lists(st.tuples(packets, hosts), min_size=1, max_size=30), max_size=4), st.integers(0, 3))
 def test_batched_and_plain_udp_limit_alike(batches: list[list[tuple[bytes, str]]], slip: int) -> None:
     plain_server, batched_server = make_server(rate=5, slip=slip)[0], make_server(rate=5, slip=slip)[0]
+    batched_server._limiter._key = plain_server._limiter._key  # or two networks may share a counter in only one
     for batch in batches:
         datagrams = [(packet, (item, 1)) for packet, item in batch]
         plain, slotted = plain_server.serve(list(datagrams)), in_slots(batched_server, datagrams)
