@@ -51,7 +51,7 @@ def listed(reader: CatalogReader, entry: ServiceEntry, format: Format | None) ->
 
 def _query(request: ConsulRequest, format: Format) -> Query:
     call = request.call
-    viewpoint = call.viewpoint if call.app.agents.hosts.have_containers else None  # saves a call on a hot path
+    viewpoint = call.viewpoint if call.app.agents.hosts.have_viewpoints else None  # saves a call on a hot path
     return format, call.parameters["name"], call.raw_query, local_address(request), request.datacenter, viewpoint
 
 

@@ -436,7 +436,7 @@ class Call:
     def viewpoint(self) -> Viewpoint | None:
         """The viewpoint of the client's host, or ``None`` if it gets the registered addresses."""
         hosts = self.app.agents.hosts
-        return hosts.viewpoint_of_caller(self.source) if hosts.have_containers else None
+        return hosts.viewpoint_of_caller(self.source) if hosts.have_viewpoints else None
 
     @property
     def agent_scoped(self) -> bool:

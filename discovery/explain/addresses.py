@@ -31,7 +31,7 @@ def diagnose(facts: Facts, resolves: bool | None) -> Iterator[Finding]:
     for obstacle, (host, blocked) in others.items():
         yield _finding(obstacle, f"other hosts, such as {host},", blocked, is_cause=False)
     if "loopback_port" not in {*own, *others}:
-        yield from _about_loopback(facts, named)
+        yield from _about_loopback(facts, named, is_cause=is_cause and not own)
 
 
 def _about_project_names(facts: Facts) -> Iterator[Finding]:
@@ -81,17 +81,17 @@ def _describe(views: list[Json]) -> str:
     return brief(map(describe, views))
 
 
-def _about_loopback(facts: Facts, named: list[Json]) -> Iterator[Finding]:
-    """Yield a finding for loopback addresses that callers on other hosts get."""
+def _about_loopback(facts: Facts, named: list[Json], *, is_cause: bool) -> Iterator[Finding]:
+    """Yield a finding for loopback addresses, which are of no use to callers on other hosts."""
     machines = {node["addresses"][0] for node in facts.nodes} | {host.address for host in facts.fleet.callers}
     if all(map(is_loopback, machines)):
         return
-    stays_on_host = len(machines) == 1 or "host" in facts.policy.get("prefer", ())
+    stays_on_host = not is_cause and (len(machines) == 1 or "host" in facts.policy.get("prefer", ()))
     on_loopback = [each for each in named if any(map(is_loopback, each["addresses"]))]
     if misleading := [each for each in on_loopback if not (stays_on_host and _has_known_host(each))]:
         message = f"A loopback address leads each caller to its own host, and not to {_describe(misleading)}."
         remedy = "Register an address that other hosts reach, or none. Debian resolves a host's own name to 127.0.1.1."
-        yield Finding("warning", "loopback", message, remedy)
+        yield Finding("error" if is_cause else "warning", "loopback", message, remedy)
 
 
 def _has_known_host(view: Json) -> bool:

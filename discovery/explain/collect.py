@@ -210,6 +210,7 @@ class Collector:
             is_on_server_host = own is not None and server in own.agents and own.is_here(self._client_ip)
             if not is_on_server_host:
                 hosts.set_own(hosts.named(server))
+                hosts.note_addresses(address for each in facts.instances for address in each["addresses"])
                 facts.viewpoint = hosts.viewpoint_of_caller(self._client_ip)
         elif facts.position is not None and (depends_on_host or facts.environment):
             host = hosts.named(facts.position.agent)

@@ -184,7 +184,7 @@ class Fleet:
             has_open_port = instance.meta.get(reach.CLUSTER_PORTS) or projects.PROJECT in instance.meta
             return "no_cluster_ports" if is_on_other_host and not has_open_port else None
         if not addresses and reason == "loopback":
-            return "loopback_port"
+            return "loopback_port" if reach.CONTAINER_ID in instance.meta else None  # others have their own finding
 
         is_unrouted = reason == "registered" and is_on_other_host and _seems_unrouted(viewpoint, instance, owner)
         if addresses and not is_unrouted:

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple, Protocol
 
 import msgspec
 
-from discovery.model import ChangeSet, Instance, KeyRecord, is_label
+from discovery.model import ChangeSet, Instance, InstanceRecord, KeyRecord, is_label
 from discovery.registry.waiters import ChangeNotifier
 from discovery.reserved_keys.agents import LIVENESS_CHECK, is_loopback, liveness_key
 from discovery.reserved_keys.core_keys import ALIVE, NODES
@@ -173,15 +173,17 @@ class AgentDirectory:
     # Change notifications
 
     def applied(self, change_set: ChangeSet) -> None:
-        """Index the nodes in ``change_set``."""
+        """Index the nodes in ``change_set``, and note the addresses of its instances."""
         for change in change_set.changes:
+            if isinstance(change.record, InstanceRecord):
+                self.hosts.note_addresses(change.record.spec.addresses)
             if change.resource != "key":
                 continue
             if change.name.startswith(NODES):
                 self._index(change.name, change.record if isinstance(change.record, KeyRecord) else None)
-                self._report_hosts()
             elif change.name.startswith(_AGENT_ALIVE) and change.name.endswith(LIVENESS_CHECK):
                 self.version += 1
+        self._report_hosts()
 
     def replaced(self) -> None:
         """Index all nodes of the current state."""
@@ -191,6 +193,7 @@ class AgentDirectory:
         self.version += 1
         for key, record in self._source.store.keys(NODES):
             self._index(key, record)
+        self.hosts.note_addresses(each for one in self._source.store.all_instances() for each in one.spec.addresses)
         self._report_hosts()
 
     def _index(self, key: str, record: KeyRecord | None) -> None:

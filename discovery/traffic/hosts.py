@@ -134,7 +134,8 @@ class Hosts:
 
     Attributes:
         version: increases whenever a lookup may return another result.
-        have_containers: whether any host is set up to run containers. If none is, all callers get the same addresses.
+        have_containers: whether any host is set up to run containers.
+        have_viewpoints: whether callers on different hosts may get different addresses. Finding that host takes time.
         have_undelivered: whether any instance has the mark :data:`UNDELIVERED`.
         private_environments: those of the hosts with private projects. An empty name stands for hosts without one.
         own_container_names: those on this daemon's host.
@@ -144,10 +145,12 @@ class Hosts:
     def __init__(self, hosts: Iterable[Host] = ()) -> None:
         self.version = 0
         self.have_containers = False
+        self.have_viewpoints = False
         self.have_undelivered = False
         self.private_environments: Collection[str] = ()
         self.own_container_names = ContainerNames("", ())
         self.own: Host | None = None
+        self._has_seen_loopback = False
         self._with_private_projects: Final[dict[str, str]] = {}  # the environment of each such host
         self._container_names: Final[dict[str, ContainerNames]] = {}  # by environment; filled on first use
         self._by_name: Final[dict[str, Host]] = {}
@@ -173,6 +176,13 @@ class Hosts:
         """Note a change of the instances that only this daemon's host may get, and say whether any are left."""
         self.have_undelivered = have_undelivered
         self._changed()
+
+    def note_addresses(self, addresses: Iterable[str]) -> None:
+        """Note the addresses of an instance. From the first on loopback, the caller's host matters."""
+        for address in addresses:
+            if address.startswith(("127.", "::1")) and not self._has_seen_loopback:
+                self._has_seen_loopback = True
+                self._changed()
 
     def put(self, name: str, host: Host | None) -> None:
         """Add or replace a registered agent, or remove it if ``host`` is ``None``."""
@@ -204,6 +214,9 @@ class Hosts:
         self.version += 1
         has_own_containers = self.own is not None and self.own.network.has_containers
         self.have_containers = has_own_containers or bool(self._with_containers)
+        # A cluster on loopback has only one machine.
+        is_on_network = self.own is not None and not reach.is_within(self.own.address, reach.LOOPBACK)
+        self.have_viewpoints = self.have_containers or (self._has_seen_loopback and is_on_network)
         environments = set(self._with_private_projects.values())
         if self.own is not None and self.own.network.has_private_projects:
             environments.add(self.own.network.environment)
@@ -278,7 +291,7 @@ class Hosts:
 
     def viewpoint_of_caller(self, address: str) -> Viewpoint | None:
         """Return the viewpoint of a source address, or ``None`` if its caller gets the registered addresses."""
-        if not self.have_containers:
+        if not self.have_viewpoints:
             return None
         host = self.of_caller(address)
         return None if host is None else self.viewpoint(host)

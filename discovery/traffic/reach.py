@@ -133,8 +133,8 @@ def decide(
         kept = _usable_for_container(viewpoint, addresses)
     else:
         # A script may register this host's container from another host, so require a bridge that exists twice.
-        # Loopback stays too, because it can stand for a program that every host runs.
-        kept = tuple([address for address in addresses if not is_within(address, viewpoint.shared_bridges)])
+        own_ranges = viewpoint.shared_bridges + LOOPBACK
+        kept = tuple([address for address in addresses if not is_within(address, own_ranges)])
     if kept == addresses:
         return Reach(addresses, "registered")
 

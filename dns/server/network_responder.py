@@ -76,7 +76,7 @@ class NetworkResponder(Responder):
         if self._zone is None:
             return False
         hosts = self._zone.hosts
-        return self.settings.has_networks or hosts.have_containers or hosts.have_undelivered
+        return self.settings.has_networks or hosts.have_viewpoints or hosts.have_undelivered
 
     def _follow_hosts(self) -> None:
         """Catch up with the hosts, and keep the limits. Call this only between queries."""

@@ -50,11 +50,11 @@ class Audience(NamedTuple):
 
 def audience_of(client: bytes, network: str | None, hosts: Hosts, undelivered: Undelivered | None = None) -> Audience:
     """Return the audience of a client, given its packed IP address, which may be empty, and its network."""
-    host_matters = hosts.have_containers or hosts.have_undelivered
+    host_matters = hosts.have_viewpoints or hosts.have_undelivered
     host = hosts.of_caller(_address_text(client)) if client and host_matters else None
     is_elsewhere = host is None or host is not hosts.own
     hidden = undelivered if hosts.have_undelivered and is_elsewhere else None
-    if host is None or not hosts.have_containers:
+    if host is None or not hosts.have_viewpoints:
         return Audience(network, hidden=hidden)
     # Containers have a second name server, and musl takes whichever answer comes first. So both must agree.
     is_second_server = host is not hosts.own and host.network.tracks_containers

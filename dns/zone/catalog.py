@@ -467,6 +467,8 @@ class Zone:
                 self._put_address(spec.id, spec.host)
                 return None
             self._note_host((spec.namespace, spec.service, spec.id), spec)
+        elif spec.host or spec.local:
+            self.hosts.note_addresses(spec.addresses)
         roster = self._roster(spec.namespace, spec.service)
         types = roster.types()
         old = self._put(roster, spec)

@@ -108,3 +108,34 @@ def test_status_names_a_client_that_keeps_asking_and_its_remedy_admits_it(site):
     eventually(lambda: ADDRESS in dig(outside, EDGE))
     assert ADDRESS in dig(node, EDGE)
     eventually(lambda: not advice())
+
+
+def test_word_default_keeps_forwarding_for_the_clusters_hosts(site):
+    node, edge, outside = site
+    node.output("discovery check-config --dns-forward-clients default --dns-rate-exempt default")
+    configure(
+        node, 'forward = ["127.0.0.1:9"]\nforward_clients = ["default", "192.0.2.0/24"]\nrate_exempt = ["default"]'
+    )
+    eventually(lambda: "status: SERVFAIL" in dig(edge, NODE, "example.org"))  # the upstream is closed
+    assert "status: REFUSED" in dig(outside, NODE, "example.org")
+    assert "status: REFUSED" in dig(outside, NODE, f"-b {ON_VPN} example.org")
+
+
+def test_loopback_address_is_served_only_on_its_own_host(site):
+    node, edge, _ = site
+    name = "cache.default.svc.cluster.local"
+
+    def answers(machine):
+        return [dig(machine, server, f"+short {name}").split() for server in (NODE, EDGE)]
+
+    node.output("discovery register cache --id here --address 127.0.0.1 --port 80 --ttl none")
+    eventually(lambda: answers(node) == [["127.0.0.1"]] * 2)
+    assert answers(edge) == [[], []]
+    assert "a loopback address" in edge.shell("discovery explain cache --skip-resolver").stdout.lower()
+    for machine, url, is_served in ((node, "https://127.0.0.1:8500", True), (edge, "http://127.0.0.1:8500", False)):
+        curl = 'curl -sSf --cacert /etc/discovery/ca.pem -H "Authorization: Bearer $(cat /etc/discovery/*.token)"'
+        for path in ("v1/health/service/cache", "api/v1/sd/prometheus?service=cache&namespace=default"):
+            assert ("127.0.0.1" in machine.output(f"{curl} '{url}/{path}'")) == is_served
+
+    node.output("discovery register cache --id everywhere --address 127.0.0.2 --port 80 --ttl none --host ''")
+    eventually(lambda: answers(edge) == [["127.0.0.2"]] * 2)

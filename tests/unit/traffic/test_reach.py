@@ -27,10 +27,22 @@ def test_bridge_address_is_withheld_from_another_host_with_that_subnet():
     assert answer(WEB, caller="10.0.0.99") == ["172.17.0.2"]
 
 
-def test_loopback_address_is_withheld_only_for_a_container():
+def test_loopback_address_is_withheld_from_other_hosts():
     assert answer(container("a", "h1", "127.0.0.1")) == []
     assert answer(container("a", "h2", "127.0.0.1")) == ["127.0.0.1"]
-    assert answer(replace(PROCESS, addresses=("127.0.0.1",))) == ["127.0.0.1"]
+    assert answer(replace(PROCESS, addresses=("127.0.0.1",))) == []
+    assert answer(replace(PROCESS, addresses=("::1", "10.0.0.1"))) == ["10.0.0.1"]
+    assert answer(replace(PROCESS, addresses=("127.0.0.1",), host="")) == ["127.0.0.1"]
+
+
+@pytest.mark.parametrize(("own", "matters"), [("10.0.0.1", True), ("127.0.0.1", False)])
+def test_without_containers_only_a_loopback_instance_makes_the_callers_host_matter(own, matters):
+    hosts = Hosts()
+    hosts.set_own(Host("h1", own))
+    hosts.note_addresses(["10.0.0.5"])
+    assert not hosts.have_viewpoints
+    hosts.note_addresses(["::1"])
+    assert hosts.have_viewpoints == matters
 
 
 def test_published_address_replaces_only_a_wrong_one():
