@@ -79,7 +79,8 @@ class AsyncClient(base.BaseClient):
         strong: bool = False,
     ) -> list[Instance]:
         """Return this site's instances that have the status (any if ``None``), the tags and the metadata."""
-        operation = self._operations.service(namespace or self.namespace, base.valid_name("service", service), strong)
+        namespace = base.chosen_namespace(namespace, self.namespace)
+        operation = self._operations.service(namespace, base.valid_name("service", service), strong)
         state = await self._requests.run(operation)
         return base.matching(state.instances, status, tags, meta)
 
@@ -96,7 +97,8 @@ class AsyncClient(base.BaseClient):
         name = base.valid_name("service", service)
         tags = tag_set(tags)
         keys = excluded(exclude)
-        operation = self._operations.service_with_failover(namespace or self.namespace, name, tags, meta, exclude=keys)
+        namespace = base.chosen_namespace(namespace, self.namespace)
+        operation = self._operations.service_with_failover(namespace, name, tags, meta, exclude=keys)
         return base.pick(await self._requests.run(operation), tags, meta, keys)
 
     async def select(
@@ -111,7 +113,8 @@ class AsyncClient(base.BaseClient):
         """Return the groups that :meth:`pick` chooses from, and the effect of each rule of the policy."""
         name = base.valid_name("service", service)
         tags = tag_set(tags)
-        operation = self._operations.service_with_failover(namespace or self.namespace, name, tags, meta, strong)
+        namespace = base.chosen_namespace(namespace, self.namespace)
+        operation = self._operations.service_with_failover(namespace, name, tags, meta, strong)
         state = await self._requests.run(operation)
         return state.select(tags, meta)
 
@@ -128,9 +131,8 @@ class AsyncClient(base.BaseClient):
         Args:
             on_change: called with the ready instances, at first and whenever they change. It cannot be async.
         """
-        return AsyncInstanceCache(
-            self, namespace or self.namespace, base.valid_name("service", service), wait, on_change
-        )
+        namespace = base.chosen_namespace(namespace, self.namespace)
+        return AsyncInstanceCache(self, namespace, base.valid_name("service", service), wait, on_change)
 
     def mount(self, session: object, services: str | Iterable[str] = (), *, zone: str | None = None) -> None:
         """Make an ``AsyncClient`` of httpx or httpx2 call services, like :meth:`discovery.client.Client.mount`."""

@@ -97,6 +97,11 @@ def valid_name(name: str, value: str) -> str:
     return value
 
 
+def chosen_namespace(given: str | None, default: str) -> str:
+    """Return the namespace of a call. An empty one, as from an unset variable, raises :class:`InvalidArgument`."""
+    return default if given is None else valid_name("namespace", given)
+
+
 def valid_callback(name: str, callback: C | None) -> C | None:
     """Return ``callback`` unless calling it would not run it. Raises :class:`InvalidArgument`."""
     if callback is not None and not callable(callback):
@@ -236,7 +241,7 @@ def plan_registration(service: str, namespace: str, options: RegisterOptions) ->
     if ttl is None and "checks" in body:  # without a TTL, an instance with checks would get no lease
         ttl = limits.LEASE_TTL_MS_DEFAULT / 1000
     return RegistrationPlan(
-        key=(options.get("namespace") or namespace, valid_name("service", service), id),
+        key=(chosen_namespace(options.get("namespace"), namespace), valid_name("service", service), id),
         body=body,
         ports=numbers,
         ttl_s=None if ttl is None else seconds("ttl", ttl),

@@ -31,6 +31,8 @@ def parse(text: str, namespace: str) -> tuple[Service, str | None]:
     parts = text.strip().split("/")
     if len(parts) == 1:
         labels = parts[0].removesuffix(".").split(".")
+        if len(labels) == 1 and "." in parts[0]:
+            raise ValueError(f"{text!r} has no namespace after the dot; is a shell variable unset?")
         if len(labels) > 2 and labels[2].lower() != "svc":
             raise ValueError(f"{text!r} is not a service: use SERVICE or NAMESPACE/SERVICE")
         parts = [labels[1] if len(labels) > 1 else namespace, labels[0]]

@@ -103,7 +103,8 @@ class Client(base.BaseClient, _Closing):
         strong: bool = False,
     ) -> list[Instance]:
         """Return this site's instances that have the status (any if ``None``), the tags and the metadata."""
-        operation = self._operations.service(namespace or self.namespace, base.valid_name("service", service), strong)
+        namespace = base.chosen_namespace(namespace, self.namespace)
+        operation = self._operations.service(namespace, base.valid_name("service", service), strong)
         return base.matching(self._run(operation).instances, status, tags, meta)
 
     def pick(
@@ -119,7 +120,8 @@ class Client(base.BaseClient, _Closing):
         name = base.valid_name("service", service)
         tags = tag_set(tags)
         keys = excluded(exclude)
-        operation = self._operations.service_with_failover(namespace or self.namespace, name, tags, meta, exclude=keys)
+        namespace = base.chosen_namespace(namespace, self.namespace)
+        operation = self._operations.service_with_failover(namespace, name, tags, meta, exclude=keys)
         return base.pick(self._run(operation), tags, meta, keys)
 
     def select(
@@ -134,7 +136,8 @@ class Client(base.BaseClient, _Closing):
         """Return the groups that :meth:`pick` chooses from, and the effect of each rule of the policy."""
         name = base.valid_name("service", service)
         tags = tag_set(tags)
-        operation = self._operations.service_with_failover(namespace or self.namespace, name, tags, meta, strong)
+        namespace = base.chosen_namespace(namespace, self.namespace)
+        operation = self._operations.service_with_failover(namespace, name, tags, meta, strong)
         return self._run(operation).select(tags, meta)
 
     def watch(
@@ -150,7 +153,8 @@ class Client(base.BaseClient, _Closing):
         Args:
             on_change: called in a background thread with the ready instances, at first and whenever they change.
         """
-        return InstanceCache(self, namespace or self.namespace, base.valid_name("service", service), wait, on_change)
+        namespace = base.chosen_namespace(namespace, self.namespace)
+        return InstanceCache(self, namespace, base.valid_name("service", service), wait, on_change)
 
     def mount(self, session: object, services: str | Iterable[str] = (), *, zone: str | None = None) -> None:
         """Make a session send URLs such as ``http://orders/`` to the instances of those services.

@@ -232,7 +232,7 @@ def test_tracker_unit_runs_on_a_host_without_a_daemon(tmp_path: Path, engine: st
         site = Site(engine, [node])
         node.install()
         node.output("discovery init --systemd --dns-port 53")
-        token = node.output("discovery tokens create tracker --allow read --allow register:default")
+        token = node.output("discovery tokens create tracker --allow register:default")
         host.install()
         host.import_busybox(engine)
         host.output(f"cd {host.checkout()}\n{code_blocks('deploy/systemd.md', 'Set up a node by hand')[0]}")

@@ -17,10 +17,12 @@ from discovery.cli.common import options, output
 from discovery.cli.common.command import Command, Group
 from discovery.cli.common.progress import Progress
 from discovery.client.http import API, Client, path
+from discovery.reserved_keys.agents import HEARTBEAT_S
 from discovery.text import printable
 
 PATH: Final = API + "cluster"
 POLL_INTERVAL_S: Final = 0.2
+SILENCE_MS_MAX: Final = 2 * HEARTBEAT_S * 1000
 REMAINS: Final = {
     ("node", True): """\
 Its disk still holds the CA key, its certificate, the cluster secret if there is one, and a copy of all data.
@@ -156,11 +158,14 @@ def _list_members(as_json: bool, client: Client) -> None:
     if as_json:
         output.print_json({"members": body["members"], **({} if all_agents is None else {"agents": all_agents})})
         return
+    # A frozen node stays connected to the followers, but does not report its lag. An edge knows no lags.
+    lags = {agent["name"]: agent["lag_revisions"] for agent in all_agents or ()}
+    silent = {name for name, lag in lags.items() if lag is None and lags.get(body["node"]) is not None}
     rows = [
         (
             member["id"],
             member["role"],
-            "yes" if member["alive"] else "no",
+            "no" if not member["alive"] else "suspect" if member["id"] in silent else "yes",
             member["raft"],
             member["http"],
             member["applied"],
@@ -171,7 +176,7 @@ def _list_members(as_json: bool, client: Client) -> None:
         for member in body["members"]
     ]
     headings = ("MEMBER", "ROLE", "ALIVE", "RAFT", "HTTP", "APPLIED", "LAST CONTACT", "VERSION", "LEVEL")
-    click.echo("\n\n".join([output.table(headings, rows), *edge_table(all_agents)]))
+    click.echo("\n\n".join([output.table(headings, rows), *edge_table(all_agents, has_leader=bool(body["leader"]))]))
 
 
 @click.command(cls=Command)
@@ -253,14 +258,14 @@ def is_edge_without_leader(cluster: Mapping[str, Any]) -> bool:
     return not (is_member or cluster["leader"])
 
 
-def edge_table(agents: Sequence[Mapping[str, Any]] | None) -> list[str]:
+def edge_table(agents: Sequence[Mapping[str, Any]] | None, *, has_leader: bool = True) -> list[str]:
     """Return a table of the edges as a list of one item, or an empty list if there are no edges."""
     edges = [agent for agent in agents or () if agent["role"] == "edge"]
     extra = ("locality",) if any(agent.get("locality") for agent in edges) else ()
     rows = [
         (
             agent["name"],
-            _liveness(agent),
+            _liveness(agent, has_leader),
             agent["address"],
             agent["lag_revisions"],
             last_contact(agent),
@@ -273,10 +278,14 @@ def edge_table(agents: Sequence[Mapping[str, Any]] | None) -> list[str]:
     return [output.table(headings, rows)] if rows else []
 
 
-def _liveness(agent: Mapping[str, Any]) -> str:
+def _liveness(agent: Mapping[str, Any], has_leader: bool) -> str:
+    """Say whether an edge is alive. Its status is that of its lease, which only a leader can end or renew."""
     if agent["status"] != "alive":
         return "no"
-    return "suspect" if agent.get("suspect") else "yes"
+    if not has_leader:
+        return "unknown"
+    is_silent = (agent["last_contact_ms"] or 0) > SILENCE_MS_MAX
+    return "suspect" if agent.get("suspect") or is_silent else "yes"
 
 
 def last_contact(agent: Mapping[str, Any]) -> str | None:

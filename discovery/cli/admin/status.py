@@ -402,7 +402,8 @@ def _format_status(facts: ClusterFacts, findings: Sequence[Finding], firewall_co
         parts.append("\n".join(map(_format_finding, findings)))
     if firewall_commands:
         parts.append("\n  ".join(["For this host's firewall, run:", *firewall_commands]))
-    parts += [*_format_failed_hosts(facts), *_format_holds(facts), *_node_table(facts), *edge_table(facts.agents)]
+    parts += [*_format_failed_hosts(facts), *_format_holds(facts), *_node_table(facts)]
+    parts += edge_table(facts.agents, has_leader=facts.has_leader)
 
     cluster = facts.cluster
     pairs = [

@@ -169,7 +169,7 @@ def show(name: str, namespace: str, consistency: str | None, as_json: bool, clie
     option_sections={
         "Selection policy": [_flag(rule) for rule in service_settings.RULES],
         "Eviction brake": ("--min-healthy", "--brake-timeout"),
-        "Write options": ("--if-revision", "--visible"),
+        "Write options": ("--force", "--if-revision", "--visible"),
         **CONNECTION_SECTION,
     },
 )
@@ -182,6 +182,7 @@ def show(name: str, namespace: str, consistency: str | None, as_json: bool, clie
     metavar="SETTING",
     help="Return a setting, such as dns-ttl, or all to the default (repeatable)",
 )
+@click.option("--force", is_flag=True, help="Set the callers of a service that does not exist yet")
 @options.if_revision
 @options.visible
 @options.client
@@ -189,6 +190,7 @@ def set_(
     name: str,
     namespace: str,
     unset: tuple[str, ...],
+    force: bool,
     if_revision: int | None,
     visible: str | None,
     as_json: bool,
@@ -211,7 +213,8 @@ def set_(
     if "allow_from" in changes:
         changes["allow_from"] = _parse_callers(values["allow_from"], target.namespace)
     changes |= {kept.name: kept.default for kept in service_settings.KEPT_IF_OMITTED if kept.name in removed}
-    before, view = _update(client, target, changes, removed, if_revision, visible)
+    may_create = force or "allow_from" not in changes  # after a typo, the real service would keep its callers
+    before, view = _update(client, target, changes, removed, if_revision, visible, may_create=may_create)
     if changes.get("service_address"):
         view = _await_address(client, target, view)
     _print(view, as_json)
@@ -327,12 +330,16 @@ def _update(
     removed: Collection[str],
     if_revision: int | None,
     visible: str | None,
+    *,
+    may_create: bool = True,
 ) -> tuple[Json, Json]:
     """Change and remove settings with compare-and-swap. Return the service before (empty if absent) and after."""
     path = target.path()
     for _ in range(ATTEMPTS_MAX if if_revision is None else 1):
         response = client.get(f"{path}?consistency=strong")
         current = {} if response.status == HTTPStatus.NOT_FOUND else output.require_success(response).json()
+        if not (current or may_create):
+            output.fail(f"{target} does not exist", hint="correct the name, or add --force before its first instance")
         if current and (unknown := sorted(changes.keys() - current.keys())):
             output.fail(f"{response.server} does not support the setting {unknown[0]}", hint="upgrade that server")
         if "aliases" in changes and {"aliases", "all"}.isdisjoint(removed):

@@ -230,7 +230,7 @@ class Mesh:
     def allow(self, service: str, *callers: str) -> None:
         """Replace the callers of a service."""
         flags = " ".join(f"--allow-from '{caller}'" for caller in callers) or "--unset allow-from"
-        self.nodes[0].output(f"discovery service set {service} {flags}")
+        self.nodes[0].output(f"discovery service set {service} {flags} --force")
 
     def run(
         self,
