@@ -242,8 +242,6 @@ async def _correct_instance(
             return "changed"  # by these commands, so the next attempt finds the holds in place
 
     registration = _registration(record, correction.entry.ttl_ms, hold, old)
-    if correction.is_declared and record.spec.status == "not_ready":  # the stored status may be for another target
-        registration = replace(registration, instance=replace(registration.instance, status="not_ready"))
     if same_process.is_successor(store, correction):
         registration = replace(registration, holder=0)
     await registry.write(registration, actor=actor)
@@ -293,8 +291,8 @@ def _registration(record: InstanceRecord, ttl_ms: int, hold: Hold | None, old: I
     """Return the command that restores an instance under the lease ID that its client knows."""
     spec = holds.own(record.spec)
     status = "ready" if hold_of(spec.status) else spec.status
-    if spec.checks is not None:
-        status = "ready" if old is not None and old.spec.status == "ready" else "not_ready"  # until they pass
+    if spec.checks is not None and (old is None or old.spec.status != "ready"):
+        status = "not_ready"  # until they pass
     # Without a lease to name, a registration with a status would count as a new process.
     keeps_drain = not record.lease and old is not None and bool(holds.withholding(old.spec))
     is_reported = spec.status_is_reported and (hold is not None or spec.status == "not_ready")

@@ -120,6 +120,8 @@ def _check_identity(config: Config, raw: RawConfig) -> None:
         raw.reject("id", "is required with peers")
     if not config.data_dir:
         raw.reject("data_dir", "must not be empty")
+    if raw.origins.get("restore") == "--restore" and not config.restore:
+        raw.reject("restore", "must not be empty, or the cluster would start without its data; is a variable unset?")
 
 
 def _check_zones(config: Config, raw: RawConfig) -> None:
@@ -367,7 +369,7 @@ def _check_backup(config: Config, raw: RawConfig) -> None:
 def _check_cidrs(config: Config, raw: RawConfig) -> None:
     for key in ("dns.reverse_zones", "dns.clients", "dns.forward_clients", "dns.rate_exempt", "checks.allow"):
         for text in value_of(config, key):
-            if key == "dns.clients" and text == "default":
+            if text == "default" and key in ("dns.clients", "dns.forward_clients", "dns.rate_exempt"):
                 continue
             try:
                 ipaddress.ip_network(text)

@@ -30,6 +30,7 @@ from discovery.node.backup_files import File
 from discovery.registry.service import Registry
 from discovery.store.snapshot import backup
 from discovery.store.snapshot.writer import Snapshot
+from discovery.store.tables import lineage
 from discovery.system import atomic_file
 
 logger: Final = logging.getLogger(__name__)
@@ -40,6 +41,7 @@ START_DELAY_S: Final = 10.0
 """A node that already has a backup waits this long after its start, when it is busiest or may be about to crash."""
 _MIB: Final = 1024 * 1024
 _RAFT_COPIES: Final = 3  # of the state, which Raft may yet write: its log, a snapshot, and one from the leader
+_HARMLESS_BYTES: Final = _MIB  # a replaced state of this size needs no reserve, so a small disk can take a restore
 _REMEDY: Final = "free space on that disk, or set backup.dir to a directory that the daemon can write"
 _LIMIT_REMEDY: Final = "raise backup.max_mib, or delete the files named *.replaced.snapshot there"
 
@@ -59,6 +61,7 @@ class Backups:
         self._lock = asyncio.Lock()  # for the directory
         self._history = ""
         self._scheduled: list[File] = []  # of that history
+        self._past: set[str] = set()  # that history, and those that restores have replaced
         self._started_s = clock()
         self._has_written = False
         self._failure: Condition | None = None
@@ -118,6 +121,7 @@ class Backups:
         async with self._lock:
             snapshot = self._registry.store.snapshot()
             history = snapshot.head.history
+            self._past = lineage.lived_histories(self._registry.store.audit, history)
             file = await asyncio.to_thread(self._write, snapshot, is_replaced=False)
             await asyncio.to_thread(self._prune, history, file.size)
             await self._list(history)
@@ -194,6 +198,10 @@ class Backups:
                     files.append(file._replace(size=path.stat().st_size))
         return files
 
+    def _counted_files(self) -> list[File]:
+        """Return the files that the limits apply to. A namesake in another cluster may share ``backup.dir``."""
+        return [file for file in self._files() if file.history in self._past or not self._config.backup.dir]
+
     def _copies(self, history: str) -> list[File]:
         return [file for file in self._files() if file.is_replaced and file.history == history]
 
@@ -216,25 +224,25 @@ class Backups:
         file = File(time_s, head.history, is_replaced)
         path = self._path(file)
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        chunks = self._leaving_reserve(backup.write(snapshot, head))
+        chunks = self._leaving_reserve(backup.write(snapshot, head), _HARMLESS_BYTES if is_replaced else 0)
         if not is_replaced:  # the size limit must not stand in the way of a restore
             chunks = self._within_limit(chunks)
-        atomic_file.write(path, chunks, temporary=self._directory / f".discovery-{config.id}.part")
+        atomic_file.write(path, chunks, temporary=self._directory / f".discovery-{config.id}-{head.history}.part")
         logger.info("saved a backup of revision %d to %s", head.revision, path)
         return file._replace(size=path.stat().st_size)
 
-    def _leaving_reserve(self, chunks: Iterable[bytes]) -> Iterator[bytes]:
+    def _leaving_reserve(self, chunks: Iterable[bytes], exempt_bytes: int) -> Iterator[bytes]:
         size = 0
         for chunk in chunks:
             size += len(chunk)
-            if self._spare_bytes(size) < len(chunk):
+            if size > exempt_bytes and self._spare_bytes(size) < len(chunk):
                 reserve_mib = _reserve_bytes(size) // _MIB
                 raise OSError(errno.ENOSPC, f"the disk would have less than the {reserve_mib} MiB that must stay free")
             yield chunk
 
     def _within_limit(self, chunks: Iterable[bytes]) -> Iterator[bytes]:
         max_mib = self._config.backup.max_mib
-        size = sum(file.size for file in backup_files.undoable(self._files(), self._clock()))
+        size = sum(file.size for file in backup_files.undoable(self._counted_files(), self._clock()))
         for chunk in chunks:
             size += len(chunk)
             if size > max_mib * _MIB:
@@ -246,7 +254,7 @@ class Backups:
 
     def _prune(self, history: str, size: int) -> None:
         """Delete old files. On a small disk, make room for the next backup, which may be twice as large."""
-        files, settings = self._files(), self._config.backup
+        files, settings = self._counted_files(), self._config.backup
         disk_bytes = sum(file.size for file in files) + self._spare_bytes(2 * size) - 2 * size
         bytes_max = min(settings.max_mib * _MIB, disk_bytes)
         for file in backup_files.surplus(files, history, settings, bytes_max, self._clock()):

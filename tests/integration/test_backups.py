@@ -38,12 +38,14 @@ def token_names() -> set[str]:
 
 @pytest.fixture(scope="module")
 def staging(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, list[str]]:
-    """The backup of another cluster, and the secrets of its tokens. It has removed an edge called e1."""
+    """The backup of another cluster, and the secrets of its tokens. It has an edge, and has removed one called e1."""
     folder = tmp_path_factory.mktemp("staging")
     with secured_cluster(folder) as cluster:
         secrets = [fill(cluster, "10.9.9.9", "staging"), create_token("staging-admin", "operate")]
         cluster.join()
         run_cli("members", "remove", "e1")
+        cluster.join(id="staging-edge")
+        assert cluster.node.request("PUT", "/v1/agent/service/register", {"Name": "mock"}).status == 200
         run_cli("maintenance", "on", "db", "0")
         run_cli("snapshot", "save", str(folder / "staging.snapshot"))
         run_cli("certs", "save", str(folder / "ca.pem"), "--config-dir", str(cluster.node.home))
@@ -96,6 +98,8 @@ def test_printed_command_undoes_the_restore_of_a_wrong_file(staging, secured: Se
     assert node.request("GET", "kv/setting", token=secret).status == 200
     assert [node.request("GET", "kv/setting", token=each).status for each in staging_secrets] == [401, 401]
     assert token_names() == names - {"leaked"} | {"later"}
+    assert b"staging-edge" not in node.request("GET", "/v1/catalog/nodes").body
+    eventually(lambda: not node.query("mock.default").addresses, what="n1 to drop the service of its namesake")
     eventually(lambda: run_cli("status", code=None).exit_code == 0, what="a healthy cluster")
     run_cli("snapshot", "restore", str(file), "--force", code=1)
 

@@ -97,6 +97,7 @@ def save(file: str, stale: bool, as_json: bool, client: Client) -> None:
             if to_stdout:
                 os.unlink(part.name)  # a closed pipe may end the process
                 part.seek(0)
+                output.prepare_for_secret()
                 shutil.copyfileobj(part, sys.stdout.buffer, BLOCK_BYTES)
                 sys.stdout.buffer.flush()
             else:

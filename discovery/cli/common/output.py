@@ -204,7 +204,7 @@ def prepare_for_secret() -> None:
         try:
             os.fchmod(sys.stdout.fileno(), stat.S_IMODE(mode) & ~stat.S_IRWXO)
         except OSError as error:
-            warn(f"cannot hide the token file from the other users of this host: {error.strerror}")
+            warn(f"cannot hide the output file from the other users of this host: {error.strerror}")
 
 
 def warn_of_restored_tokens(names: Sequence[str]) -> None:

@@ -24,6 +24,7 @@ from discovery.model import OWN_SERVICE, InstanceRecord, KeyRecord, Token
 from discovery.reserved_keys import core_keys, overlay_blocks, own_keys
 from discovery.store.apply import compat, restored_holds, restored_tokens
 from discovery.store.apply.context import ApplyContext, invalid
+from discovery.store.apply.intents import names_of
 from discovery.store.apply.leases import check_history_id
 from discovery.store.snapshot.reader import Loader, frame_decoder, frames
 from discovery.store.snapshot.writer import CONTENT, KeyRow, LeaseRow, NamespaceRow, ServiceRow
@@ -254,15 +255,16 @@ def switch(ctx: ApplyContext, command: Switch) -> Result:
         mark_leases(fresh)
     if command.force:
         _supersede(tables, fresh)
-    _keep_node_instances(tables, fresh)
-    if ctx.level >= feature_levels.AGENTS:
-        _keep_agents(tables, fresh)
-    if ctx.level >= feature_levels.DEPARTURES:
-        _keep_departures(tables, fresh)
     # A repeated undo is an ordinary restore, because nothing is left of the wrong backup.
     is_undo = command.is_undo and not lineage.has_returned(tables.audit, tables.history, command.source)
     kept_after = tables.base if is_undo else -1  # older records are in this backup, or came with the wrong one
+    _keep_node_instances(tables, fresh, kept_after)
+    if ctx.level >= feature_levels.AGENTS:
+        _keep_agents(tables, fresh, kept_after)
+    if ctx.level >= feature_levels.DEPARTURES:
+        _keep_departures(tables, fresh)
     if is_undo:
+        _deregister_strays(tables, fresh)
         restored_tokens.undo(ctx, fresh, command.source)
     elif ctx.level >= feature_levels.CONVERGENCE:
         restored_tokens.keep(ctx, fresh, command.source)
@@ -330,7 +332,7 @@ def _supersede(old: Tables, fresh: Tables) -> None:
             service.instances[instance_id] = replace(instance, mod_revision=revision)
 
 
-def _keep_node_instances(old: Tables, fresh: Tables) -> None:
+def _keep_node_instances(old: Tables, fresh: Tables, after: int) -> None:
     """Keep the running nodes' own registrations. They replace those in the backup with the same ID."""
     for record in _node_instances(old):
         if not _has_exclusive_lease(old, record):
@@ -338,6 +340,8 @@ def _keep_node_instances(old: Tables, fresh: Tables) -> None:
         spec = record.spec
         if (previous := fresh.catalog.instance(spec.namespace, spec.service, spec.id)) is not None:
             _drop_instance(fresh, previous)
+        elif record.mod_revision <= after:
+            continue  # a node of the backup that is being undone
         if record.lease in fresh.leases.records:
             continue  # the node will register itself again
         if record.lease:
@@ -365,13 +369,13 @@ def _drop_marks(fresh: Tables, level: int) -> None:
         fresh.keys.rebuild_index()
 
 
-def _keep_agents(old: Tables, fresh: Tables) -> None:
-    """Keep the live agents that the backup does not know.
+def _keep_agents(old: Tables, fresh: Tables, after: int) -> None:
+    """Keep the live agents that the backup does not know, if they have registered after a revision.
 
     For the others, the backup's records stay, because they agree with the health and addresses of its services. Their
     leases restart with the full TTL, which leaves the agents time to renew them or to register again.
     """
-    for lease_id, agent in _live_agents(old).items():
+    for lease_id, agent in _live_agents(old, after).items():
         keys = agent_records.keys_of(agent)
         if lease_id in fresh.leases.records or any(key in fresh.keys.records for key in keys):
             continue
@@ -384,9 +388,10 @@ def _keep_agents(old: Tables, fresh: Tables) -> None:
                     fresh.leases.attach(lease, key)
 
 
-def _live_agents(tables: Tables) -> dict[int, str]:
-    """Return the names of the agents that have a lease, by lease ID."""
-    leases = (tables.keys.records[key].lease for key in tables.keys.with_prefix(f"{core_keys.ALIVE}/"))
+def _live_agents(tables: Tables, after: int = -1) -> dict[int, str]:
+    """Return the names of the agents that have a lease from after a revision, by lease ID."""
+    records = (tables.keys.records[key] for key in tables.keys.with_prefix(f"{core_keys.ALIVE}/"))
+    leases = (record.lease for record in records if record.mod_revision > after)
     return {id: agent for id in leases if id and (agent := agent_records.lease_agent(tables.leases.records[id]))}
 
 
@@ -399,6 +404,15 @@ def _keep_departures(old: Tables, fresh: Tables) -> None:
         for tables in (old, fresh):
             if (record := tables.catalog.instance(*departure.key[:3])) is not None:
                 fresh.departures.on_registration(record.spec)
+
+
+def _deregister_strays(old: Tables, fresh: Tables) -> None:
+    """Keep agents from putting back the instances that only the undone backup had, on hosts with their names."""
+    records = (record for state in old.catalog.all_services() for record in state.instances.values())
+    specs = {names_of(each.spec): each.spec for each in records if each.spec.agent and each.mod_revision <= old.base}
+    for names in sorted(specs):
+        if fresh.catalog.instance(*names) is None:
+            fresh.departures.on_removal(specs[names], "deregistered", old.revision, agent_failed=False)
 
 
 def _drop_instance(tables: Tables, record: InstanceRecord) -> None:

@@ -3,7 +3,7 @@
 A *history* is the id of a sequence of revisions, and the backups of every release name theirs. A backup is a cluster's
 own if the cluster has that history or descends from it. A rebuilt cluster therefore owns the backups of its
 predecessor, but a cluster does not own those of a copy that was made from it. If the trail lacks a step, the earlier
-backups count as another cluster's.
+backups count as another cluster's. ``apply`` reads these records, so rewording one needs a new feature level.
 """
 
 from __future__ import annotations
@@ -40,6 +40,15 @@ def own_histories(trail: AuditTrail, history: str) -> set[str]:
             parents = set(_PARENT.findall(record.detail)) - found
             found |= parents
             pending += parents
+    return found
+
+
+def lived_histories(trail: AuditTrail, history: str) -> set[str]:
+    """Return a history and those that restores have replaced on the way to it. No other running cluster has them."""
+    records, found = origins(trail), set()
+    while history and history not in found:
+        found.add(history)
+        history = _replaced(records[history]) if history in records else ""
     return found
 
 

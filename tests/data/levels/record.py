@@ -415,6 +415,8 @@ class Recorder:
             c.DropToken("admin"),
             c.DropToken("revoked-in-copy"),
             c.PutToken(Token("x", bytes(32), ("read",))),
+            self.agent("of-copy"),
+            c.Register(Instance("default", "stray", "a", ("10.0.0.1",), host="of-copy"), True, None, True, 0, 0, 0),
         ):
             wrong.apply(c.encode(command), c.Meta(0, 0, self.time_ms))
         for source, history in ((wrong, "wrong"), (before, "undone"), (before, "undone-again")):

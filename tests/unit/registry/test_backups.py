@@ -85,7 +85,7 @@ async def test_each_start_takes_a_backup_that_displaces_no_regular_one(schedule)
 async def test_retention_spares_other_nodes_histories_and_files(schedule):
     foreign = names(-5, history="lost") | names(-5, node="n1-b") | names(-5, is_replaced=True) | {"manual.snapshot"}
     schedule.directory.mkdir()
-    for name in (*foreign, ".discovery-n1.part"):
+    for name in (*foreign, ".discovery-n1-h1.part"):
         (schedule.directory / name).touch()
     await schedule.step(0, 100, 200)
     assert schedule.files() == foreign | names(100, 200)
@@ -124,8 +124,32 @@ async def test_backups_leave_a_reserve_on_the_disk(schedule, monkeypatch):
     await schedule.step(300)
     assert schedule.files() == names(200)
     assert "that must stay free: free space" in schedule.problems()[0]
+    for number in range(3):
+        await schedule.registry.write(Put(f"k{number}", bytes(400_000)))
     with pytest.raises(OSError, match="must stay free"):
         await schedule.backups.save_replaced(schedule.registry.store.snapshot())
+
+
+async def test_small_state_is_saved_for_a_restore_although_the_disk_lacks_the_reserve(schedule, monkeypatch):
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=50 * MIB))
+    await schedule.backups.save_replaced(schedule.registry.store.snapshot())
+    assert schedule.files() == names(0, is_replaced=True)
+
+
+async def test_size_limit_in_a_shared_directory_spares_a_namesake_in_another_cluster(schedule):
+    schedule.config = Config(id="n1", backup=Backup(str(schedule.directory), 100, 2, 1))
+    schedule.restart()
+    for key in "ab":
+        await schedule.registry.write(Put(key, bytes(300_000)))
+    await schedule.step(0)
+    foreign = names(-5, history="other") | names(-5, history="other", is_replaced=True)
+    for name in foreign:
+        (schedule.directory / name).write_bytes(bytes(MIB))
+
+    await schedule.registry.write(Stage(1, 0, b"".join(schedule.registry.store.snapshot().content()), force=True))
+    await schedule.registry.write(Switch(1, 1, "h2", 100, 0, force=True, source="h1"))
+    await schedule.step(100)
+    assert schedule.files() == foreign | names(100, history="h2")
 
 
 async def test_state_above_the_size_limit_stops_backups_but_not_a_restore(schedule):
@@ -204,6 +228,7 @@ def test_retention_keeps_the_limit_the_undo_and_the_latest_regular_backup(seed):
 @pytest.mark.parametrize(
     ("flags", "message"),
     [
+        ({"restore": ""}, "--restore: must not be empty"),
         ({"backup_keep": "0"}, "--backup-keep: must be 1"),
         ({"backup_interval": "0"}, "--backup-interval: must be 1"),
         ({"backup_max_mib": "0"}, "--backup-max-mib: must be 1"),

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from discovery.agent import entries
 from discovery.agent.entries import Correction, Name
-from discovery.command import Deregister, Revoke
+from discovery.command import Deregister, Revoke, Stage, Switch
 from discovery.reserved_keys.agents import FILE_CLIENT, liveness_key
 from harness.api.server import serving
 
@@ -107,6 +107,30 @@ async def test_instance_is_restored_at_the_new_address_of_its_host(client: Any, 
     await client.add_edge("e1", "10.0.0.2")
     assert (await send(client, Correction("restore", NATIVE, "h1", 0, entry))).json == {"outcome": "done"}
     assert registry.store.instance("default", "db", "db-0").spec.addresses == ("10.0.0.2",)
+
+
+async def test_pass_in_a_backup_does_not_count_for_a_restored_target_that_fails(client: Any, registry: Any) -> None:
+    edge = await client.add_edge("e1", "10.0.0.1")
+    await edge.request("PUT", NATIVE_PATH, {"port": 81, "ttl": 60, "checks": [{"type": "tcp"}]})
+    failing = entries.read(registry.store, "e1", NATIVE)
+    await edge.request("PUT", NATIVE_PATH, {"port": 80, "ttl": 60, "checks": [{"type": "tcp"}], "status": "ready"})
+    correction = Correction("restore", NATIVE, "h1", failing.created, failing, is_inherited=True)
+    assert (await send(client, correction)).json == {"outcome": "done"}
+    assert registry.store.instance("default", "db", "db-0").spec.status == "not_ready"
+
+
+async def test_service_of_a_wrong_backup_is_not_restored_after_the_undo(client: Any, registry: Any) -> None:
+    async def restore(saved: Any, history: str, source: str, *, is_undo: bool) -> None:
+        await registry.write(Stage(1, 0, b"".join(saved.content()), saved.level(), force=True))
+        await registry.write(Switch(1, 1, history, saved.head.revision, 0, True, source, is_undo))
+
+    edge = await client.add_edge("e1", "10.0.0.1")
+    right = registry.store.snapshot()
+    await edge.request("PUT", "/v1/agent/service/register", {"Name": "web"})
+    await restore(registry.store.snapshot(), "h2", "staging", is_undo=False)
+    adopted = entries.read(registry.store, "e1", WEB)
+    await restore(right, "h3", "h1", is_undo=True)
+    assert (await send(client, Correction("restore", WEB, "h3", 0, adopted, True))).json == {"outcome": "gone"}
 
 
 async def test_lease_with_a_key_does_not_belong_to_the_agent(client: Any, registry: Any) -> None:

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from discovery import limits
+from discovery.cli.admin.snapshot import save
 from discovery.command import Meta, Put, StartHistory, encode
 from discovery.store import Store
 from discovery.store.snapshot import backup
@@ -48,6 +49,15 @@ def test_save_uses_a_strong_read_and_writes_a_private_file(cli: Cli, server: Any
     assert os.listdir(file.parent) == [file.name]
     assert "revision    10" in result.output
     assert "checksum valid" in result.output
+
+
+def test_save_to_a_redirected_stdout_hides_the_file(server: Any, data: bytes, file: Path) -> None:
+    server.respond_with((200, data))
+    with file.open("w") as out, contextlib.redirect_stdout(out):
+        file.chmod(0o644)
+        save.main(["-", "--server", server.url], standalone_mode=False)
+    assert file.read_bytes() == data
+    assert file.stat().st_mode & 0o777 == 0o640
 
 
 def test_save_stale_does_not_use_a_strong_read(cli: Cli, server: Any, data: bytes, file: Path) -> None:
