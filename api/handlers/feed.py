@@ -36,7 +36,8 @@ async def get(call: Call) -> web.StreamResponse:
     if format.needs_keys and edge_keys.are_withheld(call.store.key):
         raise Conflict(compat.OLD_EDGE)
     # A restore makes all edges load the state at once, and its backup may have the former default.
-    if call.store.key(SETTINGS_KEY) and edge_keys.awaits_default(call.store.key, call.registry.level):
+    has_settings = call.store.restored or call.store.key(SETTINGS_KEY) is not None
+    if has_settings and edge_keys.awaits_default(call.store.key, call.registry.level):
         raise Unavailable("the leader is about to turn off the setting edge_keys; retry")
     if since is None:
         return await _send_state(call)

@@ -10,7 +10,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.command import Put
+from discovery.command import Batch, Guards, Put
 from discovery.registry.leader_loop import LeaderLoop
 from discovery.registry.service import Registry
 from discovery.reserved_keys import edge_keys
@@ -37,7 +37,9 @@ class EdgeKeysDefault(LeaderLoop):
         if store.history and edge_keys.awaits_default(store.key, self._registry.level):
             record = store.key(SETTINGS_KEY)
             settings = replace(stored_settings(store.key), edge_keys=False)
-            command = Put(SETTINGS_KEY, settings.encode(), if_revision=record.mod_revision if record else 0)
+            guards = Guards(keys=((SETTINGS_KEY, record.mod_revision if record else 0),))
+            # Edges wait for this write, so a full quota must not refuse it.
+            command = Batch(guards, puts=(Put(SETTINGS_KEY, settings.encode()),), use_reserve=True)
             await self._registry.write(command, actor=ACTOR)
             logger.info("edges no longer keep keys; `discovery settings --edge-keys` copies them again")
         return True

@@ -9,12 +9,12 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from discovery import feature_levels
+from discovery import feature_levels, limits
 from discovery.access import host_tokens
 from discovery.agent import entries
 from discovery.agent.entries import Correction, Name
 from discovery.api import auth
-from discovery.command import Deregister, DropToken, Put, PutToken
+from discovery.command import Deregister, DropToken, Put, PutToken, Stage, Switch
 from discovery.feed import edge_frames
 from discovery.model import lease_text
 from discovery.node.edge_keys_default import EdgeKeysDefault
@@ -240,6 +240,23 @@ async def test_waiting_read_of_an_edge_token_ends_with_its_permission(site):
     await site.set(edge_keys=False)
     await site.send("admin", "PUT", "/api/v1/kv/hush", b"hush")
     assert (await waiting).status == 401
+
+
+async def test_full_quota_does_not_keep_edges_waiting_for_the_default(site, monkeypatch):
+    site.registry.apply(Put(SETTINGS_KEY, b"{}"))
+    monkeypatch.setattr(limits, "CONSUL_RECORDS_BYTES_MAX", site.registry.store._tables.keys.consul_bytes)
+    monkeypatch.setattr(limits, "CONSUL_RESERVE_PERCENT", 100)
+    await EdgeKeysDefault(site.registry).work()
+    assert edge_keys.are_kept_off(site.registry.store.key)
+
+
+async def test_feed_waits_for_the_default_after_the_restore_of_a_backup_without_settings(site):
+    site.registry.apply(Stage(1, 0, b"", force=True))
+    site.registry.apply(Switch(1, 1, "restored", 0, 0, force=True))
+    level = {edge_frames.LEVEL_HEADER: str(feature_levels.LEVEL)}
+    assert (await site.send("shared", "GET", "/api/v1/feed", headers=level)).status == 503
+    await EdgeKeysDefault(site.registry).work()
+    assert (await site.send("shared", "GET", "/api/v1/feed", headers=level)).status == 200
 
 
 @pytest.mark.parametrize("former", [b"{}", b'{"edge_keys":true,"check_targets":"instance"}'])

@@ -28,6 +28,7 @@ from discovery.feed import edge_frames
 from discovery.feed.frames import FeedError, Splitter
 from discovery.feed.server import FeedHub
 from discovery.model import Token
+from discovery.reserved_keys.agents import NEW_CLUSTER, SETTINGS_KEY
 from discovery.security import tokens
 from discovery.store import Store
 from discovery.store.recovery import with_new_history
@@ -156,6 +157,7 @@ async def test_edge_does_not_take_the_previous_history_of_a_node_that_is_catchin
     """Taking it would mark the cluster's current history as replaced, and the edge would then always reject that."""
     lagging = MemoryRegistry()
     lagging.store = with_new_history(copy(registry), "h0", 0)  # as after an earlier restore
+    lagging.apply(Put(SETTINGS_KEY, NEW_CLUSTER.encode()))
 
     async def catch_up() -> None:
         lagging.store = copy(registry)
