@@ -58,7 +58,7 @@ class Intent(msgspec.Struct, frozen=True, omit_defaults=True):
         node: the instance's Consul node, for which its ID stays reserved.
         address: that of a host.
         unscoped: a hold from before feature level 14. It may have been set for the instance or for its whole host.
-        has_named_maintenance: its maintenance was started as a hold and not as a status, so no status ends it.
+        has_status_maintenance: only a status has started its maintenance, so a status may end it.
     """
 
     holds: tuple[HoldKind, ...] = ()
@@ -69,7 +69,12 @@ class Intent(msgspec.Struct, frozen=True, omit_defaults=True):
     address: str = ""
     unscoped: HoldKind | None = None
     absence: Absence | None = None
-    has_named_maintenance: bool = False
+    has_status_maintenance: bool = False
+
+    @property
+    def has_named_maintenance(self) -> bool:
+        """Whether it has a maintenance that no status ends. Before feature level 14, a status started every one."""
+        return "maintenance" in self.holds and not self.has_status_maintenance and self.unscoped != "maintenance"
 
     def adding(self, kind: HoldKind) -> Intent:
         """Return the intent with one more hold. An ``unscoped`` hold of that kind becomes an ordinary one."""
@@ -80,8 +85,8 @@ class Intent(msgspec.Struct, frozen=True, omit_defaults=True):
         """Return the intent without these holds."""
         remaining = tuple(kind for kind in self.holds if kind not in kinds)
         unscoped = self.unscoped if self.unscoped in remaining else None
-        is_named = self.has_named_maintenance and "maintenance" in remaining
-        return replace(self, holds=remaining, unscoped=unscoped, has_named_maintenance=is_named)
+        is_status = self.has_status_maintenance and "maintenance" in remaining
+        return replace(self, holds=remaining, unscoped=unscoped, has_status_maintenance=is_status)
 
     def at(self, time_ms: int) -> Intent:
         """Return what is left at a log time. Only maintenance outlasts a long absence."""

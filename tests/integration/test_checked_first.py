@@ -134,6 +134,14 @@ def test_operator_cannot_overrule_the_check_of_run(agent: Host, name: str, app: 
             process.terminate()
 
 
+def test_repeated_permanent_registration_keeps_a_drain(agent: Host, name: str) -> None:
+    command = ("register", name, "--id", "a", "--address", HERE, "--ttl", "none", "--status", "ready")
+    run_cli(*command)
+    run_cli("drain", name, "a", code=None)
+    run_cli(*command)
+    assert agent.request("GET", path_of(name)).json()["status"] == "draining"
+
+
 def test_eureka_override_keeps_down(agent: Host, name: str) -> None:
     instance = {"instanceId": "a", "app": name, "ipAddr": "10.0.0.5", "hostName": "10.0.0.5", "status": "DOWN"}
     body = {"instance": instance | {"port": {"$": 80, "@enabled": "true"}, "dataCenterInfo": {"name": "MyOwn"}}}

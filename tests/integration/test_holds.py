@@ -97,4 +97,6 @@ def test_host_drain_from_before_the_upgrade_ends_after_it(tmp_path: Path, monkey
 
         assert set(statuses(node).values()) == {"draining"}
         run_cli("undrain", "--host", "n1")
+        assert statuses(node) == {"leased": "ready", "permanent": "draining"}  # as if it had been registered so
+        run_cli("undrain", "web", "permanent")
         assert set(statuses(node).values()) == {"ready"}

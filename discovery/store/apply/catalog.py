@@ -66,6 +66,8 @@ def register(ctx: ApplyContext, command: Register) -> Result:
 
     # What operators and hosts have said about the instance can outlast a registration.
     replaces_status = record is not None and command.status_given
+    if record is not None and not (record.lease or lease.id) and ctx.level >= feature_levels.CHECKED_FIRST:
+        replaces_status = False  # without a lease, nothing tells a new process from a repeated request
     spec, intent = _with_holds(ctx, spec, command.holder, replaces_status=replaces_status)
     if record is not None and record.spec.marks:
         spec = _with_marks(command, spec, record, lease.id)

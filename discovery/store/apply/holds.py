@@ -34,9 +34,9 @@ def set_hold(ctx: ApplyContext, command: SetHold, *, is_status: bool = False) ->
     else:
         if refusal := _start_refusal(ctx, command, record, intent):
             return refusal
+        if command.kind == "maintenance" and ctx.level >= feature_levels.CHECKED_FIRST:
+            intent = replace(intent, has_status_maintenance=is_status and not intent.has_named_maintenance)
         intent = _with_hold(ctx, intent, command)
-        if command.kind == "maintenance" and not is_status and ctx.level >= feature_levels.CHECKED_FIRST:
-            intent = replace(intent, has_named_maintenance=True)
 
     if record is None or record.spec.is_mirrored:  # the intent waits for a client to register
         if command.action == "expect":

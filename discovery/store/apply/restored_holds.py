@@ -53,8 +53,8 @@ def _combine(current: Intent, saved: Intent) -> Intent:
     """Return an intent with the holds of both. If both have a weight, that of the backup applies."""
     kinds = tuple(sorted({*current.holds, *saved.holds}))
     weight = saved.weight if "weight" in saved.holds else current.weight
-    is_named = current.has_named_maintenance or saved.has_named_maintenance
-    return replace(current, holds=kinds, weight=weight, has_named_maintenance=is_named)
+    is_status = current.has_status_maintenance and not saved.has_named_maintenance
+    return replace(current, holds=kinds, weight=weight, has_status_maintenance=is_status)
 
 
 def _hold_instance(fresh: Tables, names: InstanceKey, intent: Intent) -> None:

@@ -79,7 +79,7 @@ class Outcome(msgspec.Struct, frozen=True):
 
 def native(view: Mapping[str, Any]) -> Native:
     """Convert a native instance from the API."""
-    # A check result changes the revision only together with the status.
+    # Only a pass or a first failure changes the revision of a new instance.
     is_starting = view["status"] == "not_ready" and view["revision"] == view["created_revision"]
     portless = [(_text(address), 0) for address in view["addresses"]]
     endpoints = [*_endpoints(view), *portless]

@@ -282,7 +282,7 @@ class NaiveWithHolds(Naive):
         name = hold_key(key)
         stored = self.keys.get(name)
         if "maintenance" not in kinds:
-            fields["has_named_maintenance"] = False
+            fields["has_status_maintenance"] = False
         value = msgspec.json.encode(replace(self.intent(key), holds=tuple(sorted(kinds)), **fields))
         if stored and not kinds:
             self.drop_row(self.keys, name, (name,))
@@ -328,7 +328,8 @@ class NaiveWithHolds(Naive):
             spec = replace(spec, status=own(old[0]).status, status_is_reported=is_reported)
         kinds = self.held(key)
         absence = self.intent(key).absence
-        if not (command.holder or keeps_status or (absence and absence.is_expected)):
+        is_permanent = old and not (old[1] or lease)
+        if not (command.holder or keeps_status or is_permanent or (absence and absence.is_expected)):
             kinds -= DRAINS
         self.set_held(key, kinds, absence=None)
         return self.served(key, spec)
@@ -349,7 +350,8 @@ class NaiveWithHolds(Naive):
         if command.holder:
             spec = replace(spec, status=command.status, status_is_reported=command.status != "ready")
         elif kind:
-            self.set_held(key, self.held(key) | {kind})
+            fields = {"has_status_maintenance": True} if kind == "maintenance" and kind not in self.held(key) else {}
+            self.set_held(key, self.held(key) | {kind}, **fields)
         else:
             stays_unready = self.held(key) - {"weight"} and spec.status == "not_ready"
             if not (stays_unready or spec.status_is_reported):
@@ -367,7 +369,7 @@ class NaiveWithHolds(Naive):
             return
         fields = {"weight": command.weight} if command.kind == "weight" else {}
         if command.kind == "maintenance":
-            fields["has_named_maintenance"] = True
+            fields["has_status_maintenance"] = False
         if key not in self.instances:
             if command.action == "start":
                 raise Refused("not_found")

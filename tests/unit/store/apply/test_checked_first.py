@@ -107,3 +107,12 @@ def test_status_ends_only_the_maintenance_that_a_status_started(log):
     log(SetStatus(*WEB, "maintenance"))
     log(SetStatus(*WEB, "ready"))
     assert status(log) == "maintenance"
+
+
+def test_status_does_not_end_a_maintenance_from_before_the_upgrade(new_log):
+    log = new_log(level=feature_levels.CHECKED_FIRST - 1)
+    log.register()
+    log(SetHold(*WEB, "maintenance", "start"))
+    log.level = feature_levels.CHECKED_FIRST
+    log(SetStatus(*WEB, "ready"))
+    assert status(log) == "maintenance"

@@ -80,6 +80,12 @@ def move_container(log):
     register(log, holder=lease, status="ready", addresses=("10.9.9.9",))
 
 
+def repeat_permanent(log):
+    register(log, ttl_ms=None)
+    register(log, ttl_ms=None, status="ready")
+    register(log)  # the other events need a lease
+
+
 def restart(log, **fields):
     log.deregister(holder=record(log).lease)
     register(log, **fields)
@@ -115,6 +121,7 @@ EVENTS = {
     "The lease expires, and a new process registers, as after a reboot": reboot,
     "A new process replaces the registration and gives a status": lambda log: register(log, status="ready"),
     "A new process replaces the registration and gives no status": register,
+    "A registration without a lease is repeated, with any status": repeat_permanent,
     "The instance returns after seven days": return_late,
     "The instance restarts on another host": lambda log: restart(log, host="e2"),
     NEIGHBOR: lambda log: register(log, "web-1"),
