@@ -181,11 +181,13 @@ OPTIONS: Final[tuple[Option, ...]] = (
            "Maximum UDP responses per second to one client network; 0 means no limit"),
     Option("dns.rate_slip", "integer", RATE_LIMIT, "N",
            "Send a truncated (TC) response to every Nth query over the rate limit; 0 drops all"),
-    Option("dns.rate_exempt", "list", RATE_LIMIT, "CIDR", "Client network that is exempt from the rate limit"),
+    Option("dns.rate_exempt", "list", RATE_LIMIT, "CIDR",
+           "Client network without a rate limit. The word default stands for private addresses and the hosts"),
     Option("dns.forward", "list", FORWARDING, "UPSTREAM",
            "Upstream for names outside the zone: IP, IP:PORT or the path of a resolv.conf. ZONE= in front limits it "
            "to a zone, and @cname= to the targets of local CNAMEs"),
-    Option("dns.forward_clients", "list", FORWARDING, "CIDR", "Client network that may use forwarding"),
+    Option("dns.forward_clients", "list", FORWARDING, "CIDR",
+           "Client network that may use forwarding. The word default stands for private addresses and the hosts"),
     Option("dns.filter_aaaa", "boolean", FORWARDING, "", "Return no IPv6 addresses for forwarded names"),
     Option("dns.reverse_zones", "list", NAMES, "CIDR", "Network for which reverse (PTR) queries are answered"),
     Option("dns.tsig_keys", "table", TRANSFERS, "NAME=FILE", "Name and file of a TSIG key that may transfer the zone",
@@ -264,14 +266,6 @@ OPTIONS: Final[tuple[Option, ...]] = (
 )  # fmt: skip
 BY_KEY: Final = {option.key: option for option in OPTIONS}
 SECTIONS: Final = ("agent", "http", "dns", "containers", "checks", "backup", "xds", "edge", "raft", "tls", "log")
-FORWARD_CLIENTS: Final = (
-    "127.0.0.0/8", "10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "169.254.0.0/16",
-    "::1/128", "fc00::/7", "fe80::/10",
-)  # fmt: skip
-
-
-RATE_EXEMPT: Final = FORWARD_CLIENTS
-"""Networks exempt from rate limiting: NAT puts many clients behind one address, and musl 1.2.3 cannot use TCP."""
 
 
 CHECKS_ALLOW: Final = ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7", "127.0.0.0/8", "::1/128")
@@ -317,9 +311,9 @@ class Dns(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     max_answers: int = limits.DNS_ANSWERS_DEFAULT
     rate_limit: int = 200
     rate_slip: int = 2
-    rate_exempt: tuple[str, ...] = RATE_EXEMPT
+    rate_exempt: tuple[str, ...] = ("default",)
     forward: tuple[str, ...] = ()
-    forward_clients: tuple[str, ...] = FORWARD_CLIENTS
+    forward_clients: tuple[str, ...] = ("default",)
     reverse_zones: tuple[str, ...] = ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7")
     tsig_keys: dict[str, str] = {}
     notify: tuple[str, ...] = ()
