@@ -100,8 +100,8 @@ def of_metrics(samples: Iterable[tuple[str, Mapping[str, str], float]]) -> Itera
         elif name == "dns_refused_client":
             client = labels.get("client", "")
             remedy = (
-                f'if that client is yours, add it to dns.clients, as in clients = ["default", "{client}"], and reload '
-                "the daemon; otherwise close the DNS port to it"
+                f'if that client is yours, add it to dns.clients, as in clients = ["default", "{client}"], and send '
+                "the daemon SIGHUP; otherwise close the DNS port to it"
             )
             yield Condition("dns_client", f"keeps refusing the DNS queries of {client}", remedy, "advice")
     overdue_s = values.get("backup_overdue_seconds", 0.0)

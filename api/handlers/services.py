@@ -150,6 +150,8 @@ def _check_omissions(record: ServiceRecord | None, body: bytes) -> None:
     if record is None:
         return
     named = {"ports" if field == "port" else field for field in codec.decode_json(body)}
+    if not named:  # `{}` can only mean a reset
+        return
     stored = service_settings.values(record.spec)
     lost = [
         setting.name

@@ -107,7 +107,7 @@ async def put(call: Call) -> web.StreamResponse:
         "history": call.store.history,
         "undo": done.replaced,
         "from": {"revision": head.revision, "history": head.history, "zone": head.zone, "counts": head.counts},
-        "tokens_to_review": done.added_tokens,
+        "tokens_to_review": done.added_tokens if history is None else [],  # an undo knows every revocation
     }
     return await call.write_response(done.result, 200, body)
 
@@ -117,6 +117,8 @@ async def _open_replaced(call: Call, history: str) -> BinaryIO:
     await call.registry.barrier()
     if history == call.store.history:
         raise Conflict(f"there is nothing to undo: the cluster still has history {history}")
+    if lineage.has_returned(call.store.audit, call.store.history, history):  # a repetition would lose the newer writes
+        raise Conflict(f"there is nothing to undo: the cluster has already returned to the state of history {history}")
     try:
         if call.app.replaced_states is None:
             raise OSError("it keeps no backups")

@@ -15,7 +15,7 @@ from discovery.explain import suspects
 from discovery.explain.facts import Facts, Json
 from discovery.explain.target import Target
 from discovery.naming import sites
-from discovery.traffic import health, projects
+from discovery.traffic import health, meta_keys, projects
 from discovery.traffic.reach import CLUSTER_ADDRESS, CLUSTER_PORTS, CONTAINER_ID, Reach
 
 _HOLD: Final = re.compile(r"status .*(draining|maintenance)")  # the event of a hold says nothing about checks
@@ -303,6 +303,8 @@ def _why_not_ready(instance: Json, checks: list[Json], failing: list[Json], even
 
 
 def _why_set_not_ready(instance: Json) -> str:
+    if meta_keys.CHECKED_BY in instance["meta"]:
+        return "fails a check that its client runs, or has not passed it yet"
     if not is_tracked(instance):
         return "was set to not_ready"
     return f"{_describe_container(instance)}, whose HEALTHCHECK or check label is not passing"

@@ -27,7 +27,7 @@ _REWRITES: Final = tuple(
         (r"does not exist \(any more\)", "does not exist or has expired"),
         (r"is held by another lease than", "is held by a lease other than"),
         (r"while instances live$", "while the service has instances"),
-        (r"^there is a token (\S+) already: .*", r"token \1 already exists: revoke it first, or use another name"),
+        (r"^there is a token (\S+) already: .*", r"token \1 already exists: rotate or revoke it, or use another name"),
         (r"^must be new for another request$", "must be unique for each request"),
         (r"exists already: repeat the request with another id$", "already exists: retry with another ID"),
         (r"take a new key for each new request$", "use a new key for each new request"),

@@ -18,12 +18,8 @@ def after_registration(spec: Instance, old: Instance | None, *, asks_for_status:
         spec: has the status of the request, or else that of ``old``.
         old: the instance that it replaces, without holds.
     """
-    if hold_of(spec.status):
+    if spec.checks is None or hold_of(spec.status):
         return spec
-    if spec.checks is None:
-        has_lost_checks = old is not None and old.checks is not None
-        return replace(spec, status="ready") if has_lost_checks and not asks_for_status else spec
-
     if old is not None and _probes(spec) <= _probes(old):
         if hold_of(old.status):  # no result is stored beside such a status
             return replace(spec, status="not_ready", status_is_reported=False)

@@ -90,7 +90,8 @@ def test_printed_command_undoes_the_restore_of_a_wrong_file(staging, secured: Se
     run_cli("tokens", "revoke", "leaked")
     create_token("later", "read")
 
-    run_cli(*undo[1:], env=remote)
+    assert "revoked after the backup" not in run_cli(*undo[1:], env=remote).stderr
+    assert "already returned" in run_cli(*undo[1:], env=remote, code=1).stderr
     for host in (*secured.nodes, edge):
         eventually(lambda host=host: host.query("db.default").addresses == ["10.0.0.5"], what="production's address")
     assert run_cli("kv", "get", "setting").stdout.strip() == "production"

@@ -114,7 +114,8 @@ def test_no_request_overrules_a_failure(agent: Host, name: str, app: Server) -> 
         run_cli(*command, name, "a", code=None)
     assert agent.request("GET", path_of(name)).json()["status"] == "not_ready"
 
-    assert register(agent, name, app, checks=[])["status"] == "ready"
+    assert register(agent, name, app, checks=[])["status"] == "not_ready"
+    assert register(agent, name, app, checks=[], status="ready")["status"] == "ready"
 
 
 def test_operator_cannot_overrule_the_check_of_run(agent: Host, name: str, app: Server) -> None:

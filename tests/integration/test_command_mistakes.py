@@ -40,6 +40,17 @@ def test_only_all_deletes_all_keys(agent: Node) -> None:
     assert keys() == []
 
 
+def test_unset_variable_replaces_no_value_and_chooses_no_cluster(node: Node) -> None:
+    run_cli("kv", "put", "db/password", "old")
+    assert "must not be empty" in run_cli("kv", "put", "db/password", "", code=2).stderr
+    refused = run_cli("kv", "put", "db/password", "staging", env={"DISCOVERY_SERVER": ""}, code=2)
+    assert "DISCOVERY_SERVER is empty" in refused.stderr
+    assert run_cli("kv", "get", "db/password").stdout.strip() == "old"
+
+    run_cli("kv", "put", "db/password", "--file", "/dev/null")
+    assert run_cli("kv", "get", "db/password").stdout.strip() == ""
+
+
 @pytest.mark.parametrize("prefix", ["", "/"])
 def test_native_api_deletes_all_keys_only_on_request(agent: Node, prefix: str) -> None:
     run_cli("kv", "put", "/a", "1")

@@ -72,11 +72,11 @@ def test_plain_manifests_have_the_objects_of_release_0_8_0(tmp_path: Path) -> No
         (tmp_path / name).write_text((ROOT / "deploy/kubernetes" / name).read_text())
     new = kustomize(tmp_path)
 
-    # Later releases have changed only how a node stops, the resolution of CNAMEs, and the TTL.
+    # Later releases have changed only how a node stops, the resolution of CNAMEs, the TTL, and the DNS clients.
     [node] = pod(new)["containers"]
     del node["lifecycle"]
     node["readinessProbe"]["periodSeconds"] = 5
-    added = ("DISCOVERY_DNS_FORWARD", "DISCOVERY_DNS_LINGER", "DISCOVERY_DNS_SERVICE_TTL")
+    added = ("DISCOVERY_DNS_CLIENTS", "DISCOVERY_DNS_FORWARD", "DISCOVERY_DNS_LINGER", "DISCOVERY_DNS_SERVICE_TTL")
     node["env"] = [each for each in node["env"] if each["name"] not in added]
     assert new == old
 

@@ -228,7 +228,7 @@ def test_bad_login_tokens_are_refused_and_leave_no_files(first: Host, new: Host,
         (altered(token, fingerprint="0" * 64), 1, "CA is not the one in the login token"),
         (token[:-9], 2, "login token is incomplete"),
         (first.token(), 2, "not a login token"),
-        ("", 2, "a login token is required"),
+        ("", 2, "must not be empty"),
     ):
         assert message in log_in(tmp_path, text, code=code).stderr
     assert_refused(new, "use this one with `discovery login`", token)

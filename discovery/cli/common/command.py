@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import os
 import sys
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, Final
@@ -27,7 +28,6 @@ _NEVER_SUGGESTED: Final = frozenset({"--overlay-public"})
 _TAKE_ANY_EMPTY: Final = aliases.READS - {"leader", "settings"} | {"serve", "edge"}
 """The commands that only read, and the daemons, whose empty flags clear an option of their configuration file."""
 _MAY_BE_EMPTY: Final = {
-    "put": ("value",),
     "delete": ("key",),  # it has an error of its own
     "register": ("host", "locality", "check_body"),
     "run": ("host", "locality", "command"),
@@ -72,6 +72,9 @@ class Command(click.Command):
     def _refuse_empty(self, ctx: click.Context, args: list[str]) -> None:
         """Refuse what an unset shell variable leaves. Taken as an omission, it would select more, or something else."""
         given, _, params = self.make_parser(ctx).parse_args(args)
+        has_servers = "servers" in ctx.params and "servers" not in given
+        if has_servers and os.environ.get("DISCOVERY_SERVER") == "":  # the profile may name another cluster
+            raise click.UsageError("DISCOVERY_SERVER is empty; give it a URL, or unset it to use the profile", ctx)
         for param in params:
             if param.default == "" or param.name in _MAY_BE_EMPTY.get(self.name or "", ()):
                 continue

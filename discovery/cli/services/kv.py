@@ -99,8 +99,8 @@ def put(
 ) -> None:
     """Set KEY to VALUE or to the contents of a file.
 
-    A VALUE of - reads stdin. The bytes are stored unchanged, including a final newline. A Consul key keeps its flags
-    and its lock.
+    A VALUE of - reads stdin. The bytes are stored unchanged, including a final newline. For an empty value, use --file
+    /dev/null. A Consul key keeps its flags and its lock.
     """
     if (value is None) == (source is None):
         raise click.UsageError("give either a VALUE or --file")

@@ -193,7 +193,7 @@ def resolve_spec(
     spec = ctx.tables.interner.instance(requested, namespace, service, errors, ctx.level)
     if record is not None:
         spec = _inherit(ctx, command, spec, record)
-    if ctx.level >= feature_levels.CHECKED_FIRST and not errors and (spec.checks or (record and record.spec.checks)):
+    if ctx.level >= feature_levels.CHECKED_FIRST and not errors and spec.checks:
         old = None if record is None else ctx.own(record.spec)
         is_return = record is None and command.holder != 0  # its checks may have removed it
         spec = checked.after_registration(spec, old, asks_for_status=command.status_given and not is_return)

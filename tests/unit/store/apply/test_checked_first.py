@@ -66,6 +66,15 @@ def test_pass_counts_only_for_the_same_target(log, checks, address, expected):
     assert status(log) == expected
 
 
+def test_registration_that_forgets_a_failing_check_keeps_the_result(log):
+    log.register(checks=CHECKS)
+    judge(log, "not_ready")
+    log.register()
+    assert status(log) == "not_ready"
+    log.register(status="ready")
+    assert status(log) == "ready"
+
+
 def test_instance_that_its_check_removed_does_not_return_as_ready(log):
     lease = log.register(checks=CHECKS, status="ready").lease.id
     judge(log, "gone")
