@@ -18,7 +18,6 @@ from discovery.api.request.pagination import PAGE_QUERY, SCAN_STEP, Page, names_
 from discovery.api.schema import requests, views
 from discovery.checks import outputs, runner
 from discovery.checks.redaction import public_output
-from discovery.consul.check_definition import shown_output
 from discovery.consul.reader import CatalogReader
 from discovery.model import Event, Instance, InstanceRecord
 from discovery.registry import topics
@@ -166,7 +165,7 @@ def _consul_result(check: consul_records.CheckRecord) -> CheckResult:
     is_liveness = not check.label and check.id == LIVENESS_CHECK
     kind = _CONSUL_TYPES.get(consul_records.LIVENESS if is_liveness else check.kind, check.kind)
     scope: Literal["instance", "node"] = "instance" if check.label else "node"
-    output = shown_output(check)
+    output = public_output(check.output) if check.kind == "http" else check.output
     return CheckResult(check.id, check.name, kind, scope, check.status, output, check.notes, check.agent or None, None)
 
 

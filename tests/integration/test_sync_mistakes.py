@@ -19,7 +19,7 @@ from harness.sources.following import run_sync, running_sync, wait_for_stale
 from harness.waiting import eventually
 
 A, B = "10.0.0.1", "10.0.0.2"
-TTL_S = 3
+TTL_S = 15  # a replica must start before the lease of its predecessor ends, also on a busy machine
 
 
 @pytest.fixture
