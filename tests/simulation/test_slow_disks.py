@@ -92,6 +92,9 @@ def is_replaced_when_its_disk_hangs(engine_type: type[Engine]) -> bool:
     start_hanging_sync(scenario, [scenario.leader])
     for _ in range(20):
         send_heartbeat(scenario, scenario.leader)
+        # A stalled leader asks for no round for its own heartbeats, but still does for those of its followers.
+        scenario.leader.engine.confirm(lambda _: None)
+        scenario.leader.wake()
         scenario.run(0.1)
     return scenario.current_leader() is not scenario.leader
 
