@@ -132,7 +132,10 @@ class Forwarder:
             if (renewed := await self._renew_in_batch(endpoint, call, headers)) is not None:
                 return call.heartbeat_response(renewed)
             request = await self._request(endpoint, call, headers)
-            reply = await self._send(call, request)
+            # A lock's holder must learn of a cut at once, also from the reads with which it retries.
+            needs_quorum = (request.blocks or Fact.SHOWS_KEYS in call.facts) and _is_consistent(call)
+            async with call.app.quorum.required() if needs_quorum else contextlib.nullcontext():
+                reply = await self._send(call, request)
         except ServerError as error:
             if not call.request.raw_path.startswith(CONSUL_PREFIX):
                 raise
@@ -242,8 +245,7 @@ class Forwarder:
 
     async def _send(self, call: Call, request: Request) -> Reply:
         if request.blocks:
-            async with call.app.quorum.required() if _is_consistent(call) else contextlib.nullcontext():
-                return await self._send_blocking(call, request)
+            return await self._send_blocking(call, request)
         if Fact.REPORTS_CHECK not in call.facts or self._registry.level < feature_levels.CONVERGENCE:
             return await self._link.upstream.send(request)
 
@@ -396,7 +398,8 @@ def _blocks(call: Call) -> bool:
 
 
 def _is_consistent(call: Call) -> bool:
-    return any(part.startswith(("consistent", "consistency=strong")) for part in call.raw_query.split("&"))
+    is_read = call.request.method in ("GET", "HEAD")
+    return is_read and any(part.startswith(("consistent", "consistency=strong")) for part in call.raw_query.split("&"))
 
 
 def _target(raw: str) -> str:

@@ -22,6 +22,7 @@ from discovery.api.edge.forwarder import Link
 from discovery.api.edge.routes import is_forwarded
 from discovery.api.edge.upstream import Upstream
 from discovery.api.http import problem
+from discovery.api.request import quorum
 from discovery.api.routes import ROUTES
 from discovery.client.servers import to_list
 from discovery.command import Put, PutToken
@@ -368,6 +369,19 @@ async def test_watch_of_keys_leaves_a_node_with_the_edge(registry: Any, edge: An
             pool.leave_others("http://127.0.0.2:8500")
             with pytest.raises(aiohttp.ClientPayloadError):
                 await asyncio.wait_for(rest, 5)
+
+
+@pytest.mark.parametrize("query", ["consistent", "consistent&index=7"])
+async def test_forwarded_read_of_a_lock_fails_with_the_quorum(registry, edge, monkeypatch, query) -> None:
+    """``consul lock`` holds on until its monitor's query has failed, and then three reads that do not block."""
+    monkeypatch.setattr(quorum, "CONFIRM_S", 0.05)
+    registry.apply(Put(edge_keys.MARKER, b""))
+    registry.stale_ms = 3_000
+    registry.barrier = AsyncMock(side_effect=Unavailable("cut off"))
+    async with scripted_node(None) as cut_off, edge(url(cut_off)) as client:
+        response = await client.request("GET", f"/v1/kv/lock?{query}")
+    assert response.status == 500
+    assert b"lost contact with a quorum" in response.body
 
 
 async def test_session_renewal_does_not_wait_for_the_copy(registry: Any, edge: Any) -> None:
