@@ -83,7 +83,9 @@ def test_consul_zone_at_an_upgraded_edge_and_across_a_cut(tmp_path):
     require_tool("dig", "dnsutils")
     with machines(tmp_path, ["n1", "e1"]) as (node, edge):
         edge.install(source_of("0.7.0"))
-        lines = edge.output(join_commands(node.output("discovery init"))[1]).splitlines()
+        join = join_commands(node.output("discovery init"))[1]
+        node.output("discovery settings --edge-keys")  # an edge of that release cannot follow without them
+        lines = edge.output(join).splitlines()
         daemon = dict(line.split(None, 1) for line in lines if line.startswith(("stop ", "start ")))
         token = node.output("discovery tokens create vault --allow register:default/vault").strip()
         edge.install(Path(discovery.__file__).parents[1])

@@ -70,6 +70,7 @@ def test_list_survives_older_clients_an_upgrade_an_outage_and_a_rebuild(tmp_path
         site.cluster.leader()
         assert "feature level 12" in run_cli(*allow, *flags, code=1).stderr
         assert "mesh_level" in explain("api", "--from", "web", *flags)[1]
+        run_cli("settings", "--edge-keys", f"--server={first.url}", *flags)  # an edge of that release needs them
         for node in site.nodes[1:]:
             upgrade(node)
         eventually(lambda: first.request("GET", "cluster").json()["level"] >= 12, WAIT_S, "level 12")

@@ -100,7 +100,7 @@ class SourceClaim:
         stored, owner = self._observer.source, self._registry.owner
         if own is not None and stored is not None and not is_same_source(stored, own):
             cause = f"mirrors another source: {_describe(stored)}, not {_describe(own)}"
-            if _has_mistyped_filter(stored, own):
+            if is_same_source(stored, msgspec.structs.replace(own, matches_nothing=False)):
                 cause = f"ran with {stored.filters[-1]}, and matches nothing with {own.filters[0]}"
             raise SourceConflict(
                 f"the sync {owner.sync} {cause}. "
