@@ -48,6 +48,7 @@ def test_rotations_lock_out_no_running_host(tmp_path):
     with machines(tmp_path, ["n1", "w1", "old"]) as (n1, w1, old):
         command = join_commands(n1.output("discovery init"))[1]
         old.install(source_of("0.7.0"))
+        n1.output("discovery settings --edge-keys")  # an edge of that release cannot follow without them
         for host in (w1, old):
             host.output(command)
         rotate = "discovery tokens rotate joined-edge-w1 --overlap 0"

@@ -34,6 +34,7 @@ def test_replacement_of_all_nodes(tmp_path):
     with machines(tmp_path, ["n1", "n2", "running", "absent", "old"]) as (n1, n2, running, absent, old):
         join_node, join_edge = join_commands(n1.output("discovery init"))
         daemons = {host: commands(host.output(join_edge)) for host in (running, absent)}
+        n1.output("discovery settings --edge-keys")  # an edge of 0.7.0 cannot follow without them
         old.output(f"PYTHONPATH={source_of('0.7.0')} {join_edge}")
         token = n1.output("discovery tokens create web --allow register:default/web").strip()
         running.output(
