@@ -29,9 +29,11 @@ WEB = {"Name": "web", "Port": 8080, "Check": {"TCP": "localhost:8080", "Interval
 LONGER_THAN_A_LEASE_S = 15
 
 
-def set_up(nodes: list[Machine], edge: Machine, *others: Machine, flags: str = "") -> None:
+def set_up(nodes: list[Machine], edge: Machine, *others: Machine, flags: str = "", settings: str = "") -> None:
     """Create a cluster. The applications on all machines get a token in the file ``app.token``."""
     node_command, edge_command = join_commands(nodes[0].output("discovery init"))
+    if settings:
+        nodes[0].output(f"discovery settings {settings}")
     for node in nodes[1:]:
         node.output(node_command)
     edge.output(f"{edge_command} {flags}")
@@ -160,7 +162,7 @@ def test_clone_of_an_earlier_release_is_refused(tmp_path: Path, version: str) ->
     with machines(tmp_path, ["n1", "w1", "clone"]) as (n1, w1, clone):
         for host in (w1, clone):
             host.install(source_of(version))
-        set_up([n1], w1, clone)
+        set_up([n1], w1, clone, settings="--edge-keys")  # an edge of 0.7.0 cannot follow without them
         eventually(lambda: version in n1.output("discovery members"), 60, "the earlier release")
         eventually(lambda: put(w1, "/v1/agent/service/register", WEB) == 200, 60, "the API")
         serve_web(w1)
