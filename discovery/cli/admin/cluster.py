@@ -165,7 +165,7 @@ def _list_members(as_json: bool, client: Client) -> None:
         (
             member["id"],
             member["role"],
-            "no" if not member["alive"] else "suspect" if member["id"] in silent else "yes",
+            _member_liveness(member, silent),
             member["raft"],
             member["http"],
             member["applied"],
@@ -276,6 +276,12 @@ def edge_table(agents: Sequence[Mapping[str, Any]] | None, *, has_leader: bool =
     ]
     headings = ("EDGE", "ALIVE", "ADDRESS", "LAG", "LAST CONTACT", "VERSION", *map(str.upper, extra))
     return [output.table(headings, rows)] if rows else []
+
+
+def _member_liveness(member: Mapping[str, Any], silent: set[str]) -> str:
+    if not member["alive"]:
+        return "no"
+    return "suspect" if member["id"] in silent else "yes"
 
 
 def _liveness(agent: Mapping[str, Any], has_leader: bool) -> str:

@@ -170,7 +170,10 @@ def delete(
         _confirm(key, stored, client)
     elif prefix and not (yes or delete_all or key.endswith("/")):
         raise click.UsageError(f"the prefix {key!r} also covers keys such as {key + '2/a'!r}; add a / or --yes")
-    scope = {"prefix": "true" if prefix else None, "all": "true" if delete_all else None}
+    scope = {
+        "prefix": "true" if prefix else None,
+        "all": "true" if delete_all else None,  # the server also refuses a wide prefix without it
+    }
     response = client.write("DELETE", http.with_query(key_path(stored), {**scope, "if_revision": if_revision}))
     if response.status == _TOO_MANY_KEYS:
         body = _delete_in_batches(stored, scope, client)
