@@ -125,6 +125,8 @@ KEYS_OFF_EDGES: Final = 16
 """Edges get the keys of users only if an operator has chosen that."""
 UNDO: Final = 16
 """A restore records the history of its backup, spares the token that runs it, and can be undone."""
+FLOOR: Final = 15
+"""The level of the previous release. A peer below it is refused, and a leader raises the cluster to it at once."""
 LEVEL: Final = 16
 """The highest level that this version supports."""
 
