@@ -16,7 +16,7 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
-from discovery import feature_levels, limits, service_settings, validation
+from discovery import feature_levels, service_settings
 from discovery.model import (
     Doubt,
     HoldKind,
@@ -30,7 +30,6 @@ from discovery.model import (
     Token,
     Verdict,
 )
-from discovery.naming import sites
 
 COMMAND_VERSION: Final = 1
 
@@ -596,37 +595,7 @@ _FIELD_LEVELS: Final = {
 
 def level_of(command: Command) -> int:
     """Return the feature level that must be in force before this command may enter the log."""
-    return max(format_level(command), _value_level(command))
-
-
-def _value_level(command: Command | TxnOp | Compare) -> int:
-    """Return the feature level that allows the values in the command's fields."""
-    match command:
-        case Register():
-            return validation.instance_level(command.instance)
-        case Deregister() | SetStatus() | DeleteService() if sites.is_mirror(command.namespace):
-            return feature_levels.SITES
-        case Deregister() | SetStatus() | DeleteService() if validation.is_relaxed(command.namespace, command.service):
-            return feature_levels.NAMES
-        case SetService() if validation.has_relaxed_name(command.service):
-            return feature_levels.NAMES
-        case PutToken():
-            return validation.token_level(command.token)
-        case Put() if validation.is_extended_key(command.key, command.value):
-            return feature_levels.AGENTS
-        case Delete() | Get() | Compare() if validation.is_extended_key(command.key):
-            return feature_levels.AGENTS
-        case Guarded():
-            return _value_level(command.command)
-        case Txn():
-            parts: tuple[TxnOp | Compare, ...] = (*command.compare, *command.then, *command.orelse)
-            return max(map(_value_level, parts), default=feature_levels.BASE)
-        case Batch():
-            has_long_lease = any(grant.ttl_ms > limits.SESSION_LEASE_MS_MAX for grant in command.grants)
-            lease_level = feature_levels.AGENTS if has_long_lease else feature_levels.BASE
-            return max([lease_level, *map(_value_level, command.puts), *map(_value_level, command.instances)])
-        case _:
-            return feature_levels.BASE
+    return format_level(command)
 
 
 def format_level(command: Command) -> int:

@@ -10,7 +10,7 @@ from typing import Final, Literal, Protocol, cast, runtime_checkable
 import msgspec
 from aiohttp import web
 
-from discovery import limits, validation
+from discovery import limits
 from discovery.access import trust
 from discovery.api.agents.admission import admitted
 from discovery.api.handlers.instance_search import can_read_agents
@@ -41,6 +41,7 @@ from discovery.store import Store
 from discovery.traffic import placement
 from discovery.traffic.hosts import HostNetwork, SubnetRoute
 from discovery.traffic.projects import CallerGroup, ContainerService, GroupAddress
+from discovery.validation import address_rules, instance_rules
 
 TEXT_CHARS_MAX: Final = 512
 _UUID: Final = "^([0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12})?$"
@@ -171,7 +172,7 @@ async def register(call: Call) -> web.StreamResponse:
     agent = AgentInfo(**{"name": name, "role": "edge", "datacenter": datacenter, "lock": lock, **AGENT.read(call.body)})
     if agent.name != name:
         codec.reject("name", "must equal the name in the path", agent.name)
-    codec.reject_all(validation.meta(tuple(sorted(agent.meta.items()))))
+    codec.reject_all(instance_rules.meta(tuple(sorted(agent.meta.items()))))
     if agent.datacenter != datacenter:
         raise Conflict(
             f"agent {name} is in the datacenter {agent.datacenter}, but this cluster is {datacenter}: "
@@ -238,8 +239,8 @@ async def remove(call: Call) -> web.StreamResponse:
 
 
 def _address(field: str, value: object) -> str:
-    address = validation.canonical_host(codec.text(field, value))
-    if rule := validation.host_rule(address):
+    address = address_rules.canonical_host(codec.text(field, value))
+    if rule := address_rules.host_rule(address):
         codec.reject(field, rule, value)
     return address
 

@@ -16,7 +16,7 @@ from typing import Any, Final, NoReturn
 from aiohttp import web
 from msgspec.structs import replace
 
-from discovery import feature_levels, validation
+from discovery import feature_levels
 from discovery.api.consul.catalog_access import (
     mirror_refusal,
     nodes_for,
@@ -58,6 +58,7 @@ from discovery.reserved_keys.consul_records import (
 )
 from discovery.reserved_keys.mirrored import NODE_MAINTENANCE, SERVICE_MAINTENANCE
 from discovery.traffic.health import worst
+from discovery.validation import instance_rules
 
 _CATALOG_FIELDS: Final = frozenset({"CreateIndex", "ModifyIndex", "Proxy", "Connect"})
 
@@ -187,7 +188,7 @@ async def _hand_over(request: ConsulRequest, id: str, sync: str) -> web.StreamRe
     call, writer = request.call, writer_for(request)
     if call.registry.level < feature_levels.SITES:
         reject(f"?mirror= needs feature level {feature_levels.SITES}: upgrade all members first")
-    if errors := validation.mirror(Mirror(sync)):
+    if errors := instance_rules.mirror(Mirror(sync)):
         reject(f"Invalid mirror: {errors[0].rule}")
     spec: Instance | None = None
 

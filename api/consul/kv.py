@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from discovery import feature_levels, limits, validation
+from discovery import feature_levels, limits
 from discovery.access.acl import AccessTarget
 from discovery.api.consul.protocol import paths
 from discovery.api.consul.protocol.request import ConsulRequest
@@ -33,6 +33,7 @@ from discovery.registry.write_locks import WriteLocks
 from discovery.reserved_keys import consul_names, core_keys, kv_entry
 from discovery.reserved_keys.kv_entry import KVEntry
 from discovery.store import Store
+from discovery.validation import key_rules
 
 KEY_BYTES_MAX: Final = 4_096
 _HEADER_BYTES: Final = 512  # flags and lock are stored with the value
@@ -284,7 +285,7 @@ async def _delete_tree(request: ConsulRequest, prefix: str) -> web.Response:
     stored_prefixes = consul_names.kv_prefixes(prefix)
     deletes: list[Delete] = []
     for stored_prefix in stored_prefixes:
-        if validation.key(stored_prefix, prefix=True):  # invalid as a prefix, so delete the keys one by one
+        if key_rules.key(stored_prefix, prefix=True):  # invalid as a prefix, so delete the keys one by one
             await request.call.registry.barrier()
             deletes += _listed_deletes(request, stored_prefix)
         else:
@@ -302,7 +303,7 @@ async def _delete_in_steps(request: ConsulRequest, stored_prefix: str) -> None:
     count = min(limits.DELETIONS_PER_COMMAND_MAX, limits.DELETED_KEYS_CHARS_MAX // limits.CONSUL_STORED_KEY_BYTES_MAX)
     step: Command = Delete(stored_prefix, prefix=True, limit=count)
     while deletes := _listed_deletes(request, stored_prefix):
-        if validation.key(stored_prefix, prefix=True):
+        if key_rules.key(stored_prefix, prefix=True):
             step = Txn((), deletes, ())
         await request.call.registry.write(step, actor=request.call.actor)
 

@@ -10,9 +10,10 @@ from collections.abc import Callable, Mapping
 from ipaddress import IPv6Address, ip_address
 from typing import Final, NamedTuple
 
-from discovery import limits, validation
+from discovery import limits
 from discovery.model import is_host_name
 from discovery.reserved_keys.agents import Caller, is_loopback
+from discovery.validation import address_rules, number_rules
 
 DURATION_S: Final = 90
 RENEWAL_S: Final = 30
@@ -54,7 +55,7 @@ class Usable(NamedTuple):
 
 def derive(stated: Stated, caller: Callable[[], Caller]) -> Usable:
     """Return valid values, whatever is stated. ``caller`` is called only if ``ipAddr`` is a placeholder."""
-    ports = {name: port for name, port in stated.ports.items() if 1 <= port <= validation.PORT_MAX}
+    ports = {name: port for name, port in stated.ports.items() if 1 <= port <= number_rules.PORT_MAX}
     return Usable(_address(stated, caller), ports, _ttl_s(stated))
 
 
@@ -83,7 +84,7 @@ def _address(stated: Stated, caller: Callable[[], Caller]) -> str | None:
     client = caller()
     if client.uses_balancer:  # the connection says nothing about the client's host
         return None
-    is_loopback_ip = is_loopback(stated.ip_addr) and not validation.address_rule(stated.ip_addr)
+    is_loopback_ip = is_loopback(stated.ip_addr) and not address_rules.address_rule(stated.ip_addr)
     if is_loopback_ip and is_loopback(client.origin):  # the whole cluster is on one host
         return stated.ip_addr
     # A container that names its host has published its port there. One that names itself may not have.
@@ -107,7 +108,7 @@ def routable_ip(text: str) -> str:
 
 def _shared_name(text: str) -> str:
     """Return the canonical form of a name that means the same host to every caller, or else an empty string."""
-    name = validation.canonical_host(text.strip())
-    is_valid = not validation.host_rule(name) and is_host_name(name)
+    name = address_rules.canonical_host(text.strip())
+    is_valid = not address_rules.host_rule(name) and is_host_name(name)
     means_own_host = f".{name}".endswith(_OWN_HOST_DOMAINS)
     return name if is_valid and not means_own_host else ""

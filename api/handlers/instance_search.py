@@ -11,7 +11,6 @@ from typing import Final
 
 import msgspec
 
-from discovery import validation
 from discovery.api.request.context import Call
 from discovery.api.request.pagination import SCAN_STEP, SLICE, names_after
 from discovery.api.schema import codec, requests
@@ -23,6 +22,7 @@ from discovery.reserved_keys.agents import PERMISSION_TARGET
 from discovery.store import Store
 from discovery.store.tables.instance_index import INDEXED_META, Names
 from discovery.traffic.reach import CLUSTER_ADDRESS, HOST_ADDRESS
+from discovery.validation import address_rules, name_rules
 
 CANDIDATES_MAX: Final = 5_000  # sorting more would stall the event loop, and a scan soon fills a page with so many
 
@@ -140,7 +140,7 @@ def _address(call: Call) -> str | None:
     text = call.option("address")
     if text is None:
         return None
-    address = validation.canonical_host(text.strip())
+    address = address_rules.canonical_host(text.strip())
     if not address:
         codec.reject("address", "must be an IP address or a host name", text)
     return address
@@ -187,7 +187,7 @@ def requested_namespaces(call: Call) -> list[str]:
     if site is None:
         return namespaces
     site = codec.ascii_lower(site)
-    codec.reject_all(validation.site(site))
+    codec.reject_all(name_rules.site(site))
     return [name for name in namespaces if sites.split(name)[1] == site]
 
 

@@ -14,7 +14,7 @@ from typing import Annotated, Final, get_args
 import msgspec
 from aiohttp import web
 
-from discovery import feature_levels, limits, validation
+from discovery import feature_levels, limits
 from discovery.access import acl
 from discovery.access.acl import AccessTarget
 from discovery.api.handlers import instance_search
@@ -41,6 +41,7 @@ from discovery.store import Store
 from discovery.store.tables.catalog import mirror_size
 from discovery.traffic import meta_keys, placement
 from discovery.traffic.reach import CONTAINER_ID
+from discovery.validation import name_rules
 
 LIST_QUERY: Final = frozenset({"status", "tag", "meta"})
 REASONS: Final[tuple[DeregisterReason, ...]] = get_args(DeregisterReason)
@@ -344,7 +345,7 @@ def _validate_item(position: int, beat: Beat) -> Beat:
     """Return the item with normalized names. Raises InvalidInput."""
     namespace, service, instance_id, lease = beat
     names = codec.ascii_lower(namespace), codec.ascii_lower(service), instance_id
-    codec.reject_all(_item_errors(validation.names(*names), position))
+    codec.reject_all(_item_errors(name_rules.names(*names), position))
     return (*names, lease)
 
 

@@ -8,7 +8,7 @@ from typing import Any, Final, cast
 
 from aiohttp import web
 
-from discovery import limits, validation
+from discovery import limits
 from discovery.access.acl import EVERYTHING, AccessTarget, Permission
 from discovery.api.handlers import compat
 from discovery.api.request.context import BYTES, Call
@@ -33,6 +33,7 @@ from discovery.command import Compare, Delete, Get, Put, Txn, TxnOp
 from discovery.errors import NotFound, TooLarge
 from discovery.model import KeyRecord, lease_text
 from discovery.reserved_keys import core_keys, own_keys, sync_keys
+from discovery.validation import key_rules
 
 _LIST_QUERY: Final = ("limit", "after", "folders", "value_bytes")
 GET_QUERY: Final = frozenset({"prefix", *_LIST_QUERY})
@@ -48,14 +49,14 @@ def key_of(call: Call, prefix: bool) -> str:
 
 def validate_key(field: str, key: str, prefix: bool) -> str:
     """Return ``key`` if it is valid. Raises InvalidInput."""
-    if errors := validation.key(key, prefix=prefix):
+    if errors := key_rules.key(key, prefix=prefix):
         codec.reject_all(codec.field_error(field, error.rule, error.value) for error in errors)
     return key
 
 
 def _check_size(field: str, key: str, value: bytes) -> bytes:
     """Return ``value`` if the key can hold it. Raises TooLarge."""
-    if len(value) > (limit := validation.value_limit(key)):
+    if len(value) > (limit := key_rules.value_limit(key)):
         raise TooLarge(f"{field} must be at most {limit} bytes")
     return value
 

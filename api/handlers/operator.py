@@ -13,7 +13,7 @@ from typing import Final
 from aiohttp import web
 from msgspec.structs import replace
 
-from discovery import limits, validation
+from discovery import limits
 from discovery.access.acl import EVERYTHING, AccessTarget
 from discovery.api.handlers import outages, topics
 from discovery.api.http import read_budget
@@ -32,6 +32,7 @@ from discovery.raft.protocol.types import MemberStatus
 from discovery.registry.metrics import conditions_of
 from discovery.registry.topics import index_of
 from discovery.traffic import health
+from discovery.validation import name_rules
 
 EVENTS_QUERY: Final = frozenset({"namespace", "service", "id", "site", "since", "limit", "marks"})
 RESOLVE_QUERY: Final = frozenset({"name", "type", "client"})
@@ -69,7 +70,7 @@ def _selected(call: Call, candidates: list[Event]) -> list[Event]:
     """Return the events that match ``?site=`` and ``?id=``."""
     if (site := call.option("site")) is not None:
         site = codec.ascii_lower(site)
-        codec.reject_all(validation.site(site))
+        codec.reject_all(name_rules.site(site))
         suffix = sites.mirror_namespace("", site)
         candidates = [event for event in candidates if event.namespace.endswith(suffix)]
     if (text := call.option("id")) is not None:

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from aiohttp import web
 from msgspec.structs import replace
 
-from discovery import service_settings, validation
+from discovery import service_settings
 from discovery.api.handlers import instance_search, instances, topics
 from discovery.api.http import read_budget
 from discovery.api.request import candidate_cache, suspects
@@ -33,6 +33,7 @@ from discovery.traffic.hosts import record_seen_from
 from discovery.traffic.reach import Viewpoint
 from discovery.traffic.selection import Decision, Group, Position, Profile, Step
 from discovery.traffic.selection_outcome import outcomes
+from discovery.validation import address_rules, name_rules, number_rules
 
 QUERY: Final = PAGE_QUERY | {"tag", "meta", "port", "host", "locality", "id", "site", "split", "weight"}
 _STALE_STEP: Final = selection.Step("suspect", "No suspect instance is left out, because this server is stale.")
@@ -116,8 +117,8 @@ def _service(call: Call) -> Service:
 def _weight(call: Call) -> int | None:
     """Return ``?weight=``. Raises InvalidInput."""
     weight = call.number("weight")
-    if weight is not None and weight > validation.UINT16_MAX:
-        codec.reject("weight", f"must be at most {validation.UINT16_MAX}", weight)
+    if weight is not None and weight > number_rules.UINT16_MAX:
+        codec.reject("weight", f"must be at most {number_rules.UINT16_MAX}", weight)
     return weight
 
 
@@ -133,7 +134,7 @@ def _site(call: Call, service: Service) -> str | None:
     if own:
         codec.reject("site", "cannot be combined with a mirror namespace; use one of them", text)
     site = codec.ascii_lower(text)
-    codec.reject_all(validation.site(site))
+    codec.reject_all(name_rules.site(site))
     return "" if site == call.app.agent.datacenter else site
 
 
@@ -166,7 +167,7 @@ def _position(call: Call) -> Position:
         return call.app.agent.position
     position = Position(codec.ascii_lower(host or ""), codec.ascii_lower(locality or ""))
     if position.agent:
-        codec.reject_all(validation.host(position.agent))
+        codec.reject_all(address_rules.host(position.agent))
     if position.locality and not is_locality(position.locality):
         codec.reject("locality", LOCALITY_RULE, locality)
     return position

@@ -9,7 +9,7 @@ from typing import Any, Final
 from aiohttp import web
 from msgspec.structs import replace
 
-from discovery import feature_levels, limits, validation
+from discovery import feature_levels, limits
 from discovery.access import acl, join_token, token_lifecycle
 from discovery.api.handlers import topics
 from discovery.api.request.context import IDEMPOTENCY_KEY, Call
@@ -27,6 +27,7 @@ from discovery.model import Token
 from discovery.registry.clocks import cluster_time
 from discovery.reserved_keys import consul_names
 from discovery.security import tokens
+from discovery.validation import token_rules
 
 ATTEMPTS_MAX: Final = 8
 OVERLAP_MS_DEFAULT: Final = 3_600_000
@@ -117,8 +118,8 @@ async def create(call: Call) -> web.StreamResponse:
     now_ms = _now_ms(call)
     expires_ms = 0 if fields.get("ttl") is None else now_ms + fields["ttl"]
     text, token = tokens.generate(codec.ascii_lower(fields["name"]), tuple(fields["allow"]), expires_ms)
-    codec.reject_all(codec.field_error(error.field, error.rule, error.value) for error in validation.token(token))
-    if validation.has_container_rule(token) and join_token.RULES["edge"] not in token.rules:
+    codec.reject_all(codec.field_error(error.field, error.rule, error.value) for error in token_rules.token(token))
+    if token_rules.has_container_rule(token) and join_token.RULES["edge"] not in token.rules:
         rule = "can have a rule for containers only in a join token: use `discovery tokens join --edge --containers`"
         codec.reject("allow", rule)
     if "secret" in fields:

@@ -9,7 +9,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from discovery import feature_levels, limits, validation
+from discovery import feature_levels, limits
 from discovery.api.schema.codec import ascii_lower, parse, reject, reject_all, seconds, text
 from discovery.api.schema.types import (
     DURATION,
@@ -31,9 +31,10 @@ from discovery.errors import FieldError
 from discovery.model import CHECK_TYPES, ON_FAILURE, Check, Checks, Instance, Port, is_host_name
 from discovery.reserved_keys.agents import Caller
 from discovery.syntax import inputs
+from discovery.validation import address_rules, number_rules
 
 _HTTP_TYPES: Final = ("http", "https")
-_HOST: Final = Kind(lambda field, value: validation.canonical_host(text(field, value)), {"type": "string"})
+_HOST: Final = Kind(lambda field, value: address_rules.canonical_host(text(field, value)), {"type": "string"})
 _LABEL: Final = Kind(lambda field, value: ascii_lower(text(field, value)), NAME_SCHEMA)
 _THRESHOLD: Final = integer_range(1, limits.CHECK_THRESHOLD_MAX)
 _ALIAS: Final = Body(
@@ -49,7 +50,7 @@ CHECK: Final = Body(
         "address": Field(_HOST, "One of the instance's addresses (default: the first)"),
         "target": Field(_HOST, "An IP address or host name to probe instead of an address of the instance"),
         "port": Field(
-            number_or_text(integer_range(1, validation.PORT_MAX), _LABEL),
+            number_or_text(integer_range(1, number_rules.PORT_MAX), _LABEL),
             "A port number or the name of one of the instance's ports (default: its first TCP port)",
         ),
         "path": Field(

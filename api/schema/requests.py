@@ -11,7 +11,7 @@ from typing import Annotated, Any, Final, TypedDict, cast
 
 import msgspec
 
-from discovery import limits, service_settings, validation
+from discovery import limits, service_settings
 from discovery.access import mesh
 from discovery.api.schema import codec, views
 from discovery.api.schema.checks import CHECK, has_hidden_values, parse_checks
@@ -44,6 +44,7 @@ from discovery.model import PROTOCOLS, STATUSES, Instance, Mirror, MirroredCheck
 from discovery.reserved_keys.agents import Caller
 from discovery.syntax import inputs
 from discovery.traffic.selection import TIERS
+from discovery.validation import address_rules, instance_rules, name_rules, number_rules, service_rules
 
 
 def _lower(field: str, value: object) -> str:
@@ -80,11 +81,11 @@ def _dns_name(field: str, value: object) -> str:
 
 
 def _canonical(field: str, value: object) -> str:
-    return validation.canonical_address(text(field, value))
+    return address_rules.canonical_address(text(field, value))
 
 
 def _canonical_host(field: str, value: object) -> str:
-    return validation.canonical_host(text(field, value))
+    return address_rules.canonical_host(text(field, value))
 
 
 def _label(field: str, value: object) -> str:
@@ -94,7 +95,7 @@ def _label(field: str, value: object) -> str:
 def _port_text(field: str, value: object) -> dict[str, Any]:
     """Parse ``8080``, ``"53/udp"`` or ``"http=8080"`` into the fields of a port."""
     if not isinstance(value, str):
-        return {"port": codec.integer(field, value, 1, validation.PORT_MAX)}
+        return {"port": codec.integer(field, value, 1, number_rules.PORT_MAX)}
     name, number, protocol = codec.parse(field, inputs.port_spec, value)
     return {"name": name, "port": number, "protocol": protocol}
 
@@ -127,14 +128,14 @@ PERCENT: Final = Kind(_share, {"type": "number", "minimum": 0, "maximum": 100})
 ALIAS: Final = described(Kind(_dns_name, TEXT.schema), "A DNS name, converted to lower case. Its first label may be *")
 PORT: Final = Body(
     {
-        "port": Field(integer_range(1, validation.PORT_MAX), required=True),
+        "port": Field(integer_range(1, number_rules.PORT_MAX), required=True),
         "name": Field(nullable(PORT_NAME), "If no port has a name, the SRV record is at the service name"),
         "protocol": Field(choice(*PROTOCOLS)),
     }
 )
 _PORT_SCHEMA: Final = {
     "anyOf": [
-        integer_range(1, validation.PORT_MAX).schema,
+        integer_range(1, number_rules.PORT_MAX).schema,
         {"type": "string", "pattern": "^[0-9]{1,5}(/(tcp|udp|sctp))?$"},
     ]
 }
@@ -183,8 +184,8 @@ INSTANCE: Final = Body(
             "Attach to this existing lease instead of setting ttl. The object from a response keeps the lease",
         ),
         "hostname": Field(nullable(HOST_LABEL), "The instance's DNS label under the service name"),
-        "weight": Field(integer_range(0, validation.UINT16_MAX), "SRV weight (default 1)"),
-        "priority": Field(integer_range(0, validation.UINT16_MAX), "SRV priority (default 0)"),
+        "weight": Field(integer_range(0, number_rules.UINT16_MAX), "SRV weight (default 1)"),
+        "priority": Field(integer_range(0, number_rules.UINT16_MAX), "SRV priority (default 0)"),
         "dns_ttl": Field(nullable(DNS_TTL)),
         "tags": Field(list_of(TEXT, limits.CONSUL_TAGS_MAX)),
         "meta": Field(map_of(TEXT, limits.META_PAIRS_MAX)),
@@ -210,7 +211,7 @@ INSTANCE: Final = Body(
     },
 )
 SET_STATUS: Final = Body({"status": Field(STATUS, required=True)})
-SET_WEIGHT: Final = Body({"weight": Field(integer_range(0, validation.UINT16_MAX), required=True)})
+SET_WEIGHT: Final = Body({"weight": Field(integer_range(0, number_rules.UINT16_MAX), required=True)})
 _SETTING_KINDS: Final = {
     "type": choice("headless", "virtual", "external"),
     "virtual_ips": list_of(ADDRESS, limits.VIRTUAL_IPS_MAX),
@@ -307,21 +308,21 @@ _fast_decoder: Final = msgspec.json.Decoder(_FastFields)
 def names(namespace: str, service: str, instance_id: str | None = None) -> tuple[str, str, str]:
     """Validate the names in a path, and return them with namespace and service in lower case."""
     namespace, service = codec.ascii_lower(namespace), codec.ascii_lower(service)
-    reject_all(validation.names(namespace, service, instance_id))
+    reject_all(name_rules.names(namespace, service, instance_id))
     return namespace, service, instance_id or ""
 
 
 def label(field: str, raw: str) -> str:
     """Validate a DNS label and return it in lower case."""
     name = codec.ascii_lower(raw)
-    reject_all(validation.label(name, field))
+    reject_all(name_rules.label(name, field))
     return name
 
 
 def name(field: str, raw: str) -> str:
     """Validate a ``namespace``, which may be a mirror namespace, or another name, and return it in lower case."""
     lower = codec.ascii_lower(raw)
-    reject_all(validation.namespace_name(lower) if field == "namespace" else validation.name(lower, field))
+    reject_all(name_rules.namespace_name(lower) if field == "namespace" else name_rules.name(lower, field))
     return lower
 
 
@@ -364,7 +365,7 @@ def _parse_fast(namespace: str, service: str, instance_id: str, body: bytes) -> 
         return None
     ttl_ms = fields["ttl"] * 1000 if "ttl" in fields else None
     ports = _cached_ports(tuple(port_numbers.items())) if port_numbers else ()
-    if ports is None or (ttl_ms is not None and validation.ttl(ttl_ms)):
+    if ports is None or (ttl_ms is not None and number_rules.ttl(ttl_ms)):
         return None
     tags, weight = fields.get("tags", ()), fields.get("weight", 1)
     spec = Instance(
@@ -377,7 +378,7 @@ def _parse_fast(namespace: str, service: str, instance_id: str, body: bytes) -> 
         weight,
         tags=tags,
     )
-    if validation.identity(spec) or validation.address_rule(address) or validation.tags(tags):
+    if instance_rules.identity(spec) or address_rules.address_rule(address) or instance_rules.tags(tags):
         return None
     return Registration(spec, False, ttl_ms, ttl_ms is not None, 0)
 
@@ -386,7 +387,7 @@ def _parse_fast(namespace: str, service: str, instance_id: str, body: bytes) -> 
 def _cached_ports(pairs: tuple[tuple[str, int], ...]) -> tuple[Port, ...] | None:
     """Return the ports for (name, number) pairs, or ``None`` if invalid. Instances of a service repeat them."""
     ports = tuple([Port(codec.ascii_lower(name), number) for name, number in pairs])
-    return None if validation.ports(ports) else ports
+    return None if name_rules.ports(ports) else ports
 
 
 def decoded_registration(
@@ -424,7 +425,7 @@ def decoded_registration(
         warning="mirror" in fields and codec.flag("warning", fields.get("warning") or False),
         mirror=_mirror(fields["mirror"]) if "mirror" in fields else None,
     )
-    reject_all(_rename_address_errors(validation.instance(spec), "address" in fields))
+    reject_all(_rename_address_errors(instance_rules.instance(spec), "address" in fields))
     resubmission = _resubmission(fields, spec, can_complete)
     return Registration(
         spec,
@@ -508,8 +509,8 @@ def _default_address(caller: Caller) -> str:
     """Return the agent's address for a local client, and its own for a remote one."""
     if caller.uses_balancer:
         reject("address", "is required at the external URL, because a load balancer may hide the client's address")
-    address = validation.canonical_host(caller.origin)
-    if validation.host_rule(address):
+    address = address_rules.canonical_host(caller.origin)
+    if address_rules.host_rule(address):
         reject("address", "is required, because the address of the client's host is unknown")
     return address
 
@@ -564,7 +565,7 @@ def service(namespace: str, name: str, body: bytes) -> SetService:
     given["split"] = tuple(sorted(fields.get("split", {}).items()))
     given["allow_from"] = _callers(fields.get("allow_from", ()), namespace)
     spec = service_settings.changed(Service(namespace, name), **given)
-    reject_all(validation.service(spec))
+    reject_all(service_rules.service(spec))
     return msgspec.structs.replace(SetService(spec), **clearing_flags)
 
 

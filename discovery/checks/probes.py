@@ -15,7 +15,7 @@ from functools import partial
 from ipaddress import ip_address
 from typing import Any, Final, TypeVar
 
-from discovery import __version__, validation
+from discovery import __version__
 from discovery.checks import grpc_health, urls
 from discovery.checks.allowlist import NO_PRIVILEGES, Allowlist, Privileges
 from discovery.checks.http_messages import encode_request
@@ -24,6 +24,7 @@ from discovery.checks.resolver import Resolver
 from discovery.checks.results import ProbeResult
 from discovery.model import Check
 from discovery.system import resources
+from discovery.validation import health_rules
 
 REFUSED: Final = "connection refused"
 INVALID_RESPONSE: Final = "invalid response"
@@ -203,7 +204,7 @@ def _next_hop(check: Check, host: str, status: int, location: str) -> Check:
         hop = urls.redirected(check, host, status, location)
     except ValueError:
         raise _ProbeError("redirected to an invalid URL") from None
-    if validation.check("", Check("http", hop.port, path=hop.path)):
+    if health_rules.check("", Check("http", hop.port, path=hop.path)):
         raise _ProbeError("redirected to an invalid URL")
     return hop
 

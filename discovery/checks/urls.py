@@ -8,9 +8,9 @@ from urllib.parse import quote, urljoin, urlsplit
 
 from msgspec.structs import replace
 
-from discovery import validation
 from discovery.model import Check, CheckType, is_host_name
 from discovery.syntax import inputs
+from discovery.validation import address_rules
 
 _PORTS: Final[dict[str, int]] = {"http": 80, "https": 443}
 _VISIBLE: Final = "".join(map(chr, range(0x21, 0x7F)))
@@ -24,11 +24,11 @@ def canonical_host(text: str) -> str:
     Raises:
         ValueError: if it is neither an IP address nor a host name.
     """
-    host = validation.canonical_host(text)
+    host = address_rules.canonical_host(text)
     if ":" in host and (mapped := ipaddress.IPv6Address(host).ipv4_mapped) is not None:
         host = str(mapped)
     host = {"": "localhost", "0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)  # noqa: S104
-    if rule := validation.host_rule(host):
+    if rule := address_rules.host_rule(host):
         raise ValueError(f"the host {rule}")
     return host
 

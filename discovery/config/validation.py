@@ -45,7 +45,7 @@ from discovery.security import client_tls, server_tls, tsig_keyfile
 from discovery.syntax import inputs
 from discovery.system import user_files
 from discovery.system.host import label as host_label
-from discovery.validation import canonical_host, host_rule
+from discovery.validation.address_rules import canonical_host, host_rule
 
 CERT_LIFETIME_S_MIN: Final = 5
 CERT_LIFETIME_S_MAX: Final = 3650 * 86400

@@ -12,7 +12,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery import feature_levels, limits, validation
+from discovery import feature_levels, limits
 from discovery.access import host_tokens
 from discovery.consul.instance_plan import NODE_SERVICES_PER_PLAN
 from discovery.consul.planner import CatalogPlan
@@ -36,6 +36,7 @@ from discovery.reserved_keys.compat import NAME_TAKEN, SAME_ID, reports_network,
 from discovery.reserved_keys.consul_records import NodeRecord, encode, find_node
 from discovery.store import Store
 from discovery.traffic import placement
+from discovery.validation import address_rules
 
 REAP_AFTER_S: Final = 72 * 3600.0
 """The same as Consul's ``reconnect_timeout``."""
@@ -190,7 +191,7 @@ async def register(
         Conflict: the name is taken, or the feature level is too low.
         ServerError: the request may be repeated.
     """
-    address = validation.canonical_host(agent.address)
+    address = address_rules.canonical_host(agent.address)
     id = agent.id or consul_names.node_id(agent.name)
     node = NodeRecord(
         agent.name,

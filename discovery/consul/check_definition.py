@@ -16,7 +16,7 @@ from urllib.parse import unquote_to_bytes, urlsplit
 import msgspec
 from msgspec.structs import replace
 
-from discovery import feature_levels, limits, validation
+from discovery import feature_levels, limits
 from discovery.access.acl import Access
 from discovery.checks import urls
 from discovery.checks.allowlist import Allowlist
@@ -27,6 +27,7 @@ from discovery.errors import Forbidden
 from discovery.model import Check, KeyRecord
 from discovery.reserved_keys.agents import Caller, stored_settings
 from discovery.reserved_keys.consul_records import ACTIVE_KINDS, CheckRecord, Status, key_of
+from discovery.validation import address_rules, health_rules
 
 SCRIPT_OUTPUT: Final = (
     "This check is never run: scripts cannot be registered over HTTP. "
@@ -269,10 +270,10 @@ def _to_check(kind: str, fields: Mapping[str, Any]) -> Check:
     except ValueError as error:
         reject(f"Invalid check: cannot use the address in {name}: {error}")
     if check.type == "https" or check.tls or kind == "http":  # a redirect can lead to HTTPS
-        server_name = validation.canonical_host(string_field(fields, "TLSServerName"))
+        server_name = address_rules.canonical_host(string_field(fields, "TLSServerName"))
         check = replace(check, tls_server_name=server_name, tls_skip_verify=bool_field(fields, "TLSSkipVerify"))
     # The native API has TLS options only for these two types, and narrower limits for times and thresholds.
-    if errors := validation.check(name, replace(check, type="https" if kind == "http" else "grpc")):
+    if errors := health_rules.check(name, replace(check, type="https" if kind == "http" else "grpc")):
         reject(f"Invalid check: {errors[0].field.rpartition('.')[2]} {errors[0].rule}")
     return _with_schedule(check, fields, TIMEOUT_MS_DEFAULT, limits.CHECK_TIMEOUT_MS_MAX)
 

@@ -12,8 +12,9 @@ import difflib
 from collections.abc import Mapping
 from typing import Any, Final, NoReturn
 
-from discovery import limits, validation
+from discovery import limits
 from discovery.syntax import inputs
+from discovery.validation import instance_rules
 
 DATA_FIELDS: Final = frozenset(
     {"meta", "servicemeta", "nodemeta", "taggedaddresses", "servicetaggedaddresses", "header"}
@@ -127,7 +128,7 @@ def string_map(fields: Mapping[str, Any], name: str) -> dict[str, str]:
     mapping = {key: "" if value is None else value for key, value in given.items()}
     if not all(isinstance(value, str) for value in mapping.values()):
         reject(f"Request decode failed: {name} must contain strings")
-    if errors := validation.meta(tuple(sorted(mapping.items()))):
+    if errors := instance_rules.meta(tuple(sorted(mapping.items()))):
         reject(f"Invalid {name}: {errors[0].rule}")
     return mapping
 

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from discovery import feature_levels, validation
+from discovery import feature_levels
 from discovery.command import Register, SetStatus
 from discovery.consul.plan import Plan, PlannedCatalog
 from discovery.model import Instance, InstanceRecord, is_host_name
@@ -23,6 +23,7 @@ from discovery.reserved_keys.consul_records import (
     state_of,
 )
 from discovery.traffic import health, holds, placement
+from discovery.validation import address_rules
 
 NODE_SERVICES_PER_PLAN: Final = 256  # planning does not pause; removing this many takes about 0.1 s
 _READY: Final = state_of(())
@@ -165,8 +166,8 @@ def addresses(address: str, record: ServiceRecord, node: NodeRecord | None = Non
         return (address,)
     tagged = [_tagged_address(record, tag) for tag in _FAMILY_TAGS]
     tagged += [node.tagged_addresses.get(tag, "") for tag in _FAMILY_TAGS] if node else []
-    for other in map(validation.canonical_address, filter(None, tagged)):
-        if (":" in other) != (":" in address) and not validation.address_rule(other):
+    for other in map(address_rules.canonical_address, filter(None, tagged)):
+        if (":" in other) != (":" in address) and not address_rules.address_rule(other):
             return address, other
     return (address,)
 
@@ -180,8 +181,10 @@ def _tagged_address(record: ServiceRecord, tag: str) -> str:
 
 def node_address(node: NodeRecord) -> str:
     """Return a node's address in canonical form, or an empty string if it is neither an IP address nor a host name."""
-    address = validation.canonical_host(node.address.removeprefix("::ffff:") if "." in node.address else node.address)
-    return "" if not address or validation.host_rule(address) else address
+    address = address_rules.canonical_host(
+        node.address.removeprefix("::ffff:") if "." in node.address else node.address
+    )
+    return "" if not address or address_rules.host_rule(address) else address
 
 
 def inherited_addresses(record: ServiceRecord, node: NodeRecord | None) -> tuple[str, ...]:

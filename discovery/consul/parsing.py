@@ -13,7 +13,6 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery import validation
 from discovery.consul import check_definition
 from discovery.consul.fields import (
     bool_field,
@@ -32,6 +31,7 @@ from discovery.reserved_keys import consul_names
 from discovery.reserved_keys.agents import Caller
 from discovery.reserved_keys.consul_records import STATUSES, CheckRecord, NodeRecord, ServiceRecord, Status, instance_of
 from discovery.traffic.default_port import PREFERRED_NAME
+from discovery.validation import address_rules, number_rules
 
 _WEIGHT_MAX: Final = 65_535
 _DEFAULT_WEIGHTS: Final = (1, 1)
@@ -92,7 +92,7 @@ def service(
     return ServiceRegistration(
         record,
         address(own_address, "service address") if own_address else "",
-        integer_field(fields, "Port", validation.PORT_MAX) or (default["Port"] if default else 0),
+        integer_field(fields, "Port", number_rules.PORT_MAX) or (default["Port"] if default else 0),
         _service_checks(record, fields, catalog=catalog),
     )
 
@@ -124,7 +124,7 @@ def _named_ports(fields: Mapping[str, Any]) -> list[dict[str, Any]]:
     return [
         {
             "Name": check_name("Ports.Name", string_field(item, "Name")),
-            "Port": integer_field(item, "Port", validation.PORT_MAX, "Ports."),
+            "Port": integer_field(item, "Port", number_rules.PORT_MAX, "Ports."),
             "Default": bool_field(item, "Default"),
         }
         for item in object_list(fields, "Ports")
@@ -255,8 +255,8 @@ def check_tenancy(fields: Mapping[str, Any]) -> None:
 
 def address(text: str, field: str = "address") -> str:
     """Return an IP address or host name in canonical form. Raises :class:`ConsulError`."""
-    host = validation.canonical_host(_bare_ip(text))
-    if rule := validation.host_rule(host):
+    host = address_rules.canonical_host(_bare_ip(text))
+    if rule := address_rules.host_rule(host):
         reject(f"Invalid {field}: {text[:60]!r} {rule}")
     return host
 
@@ -278,6 +278,6 @@ def _tagged_addresses(fields: Mapping[str, Any]) -> dict[str, Any]:
         if not isinstance(value, Mapping | None):
             reject("Request decode failed: TaggedAddresses must contain objects")
         inner = {fold(key): item for key, item in (value or {}).items()}
-        port = integer_field(inner, "Port", validation.PORT_MAX, f"TaggedAddresses.{name[:60]}.")
+        port = integer_field(inner, "Port", number_rules.PORT_MAX, f"TaggedAddresses.{name[:60]}.")
         addresses[name] = {"Address": string_field(inner, "Address"), "Port": port}
     return addresses

@@ -19,7 +19,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
-from discovery import feature_levels, limits, validation
+from discovery import feature_levels, limits
 from discovery.command import Delete, Revoke
 from discovery.consul import agent_membership
 from discovery.consul.plan import Plan, Write, commit_keys
@@ -40,6 +40,7 @@ from discovery.reserved_keys.consul_records import (
     session_at,
 )
 from discovery.store import Store
+from discovery.validation import key_rules
 
 if TYPE_CHECKING:  # an edge uses this module too, and has no registry
     from discovery.registry.service import Registry
@@ -136,7 +137,7 @@ def _plan_release(plan: Plan, marker: str) -> None:
 
 def _is_valid_marker(marker: str, lock: LockRecord) -> bool:
     """Return whether a marker matches its lock. Clients of ``/api/v1`` can write arbitrary values to these keys."""
-    is_consul_key = lock.key.startswith((consul_names.KV, consul_names.QUERIES)) and not validation.key(lock.key)
+    is_consul_key = lock.key.startswith((consul_names.KV, consul_names.QUERIES)) and not key_rules.key(lock.key)
     return is_consul_key and marker == consul_names.lock_key(lock.session, lock.key)
 
 

@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from discovery import model, validation
+from discovery import model
 from discovery.naming.zones import CONSUL_ZONE
 from discovery.reserved_keys import service_addresses, sync_keys
 from discovery.reserved_keys.agents import read_settings
@@ -22,6 +22,7 @@ from discovery.reserved_keys.prepared_queries import failover_names
 from discovery.reserved_keys.sync_keys import SITE_ROOT
 from discovery.traffic import placement
 from discovery.traffic.hosts import Host, HostNetwork
+from discovery.validation import address_rules
 
 DNS_LOCATIONS: Final = {
     NODES: ("", "node"),
@@ -166,8 +167,8 @@ def _valid_host(text: str) -> tuple[str, ...]:
     """Return an IP address or host name in canonical form, or nothing if ``text`` is neither."""
     if not text:
         return ()
-    host = validation.canonical_host(text)
-    return (host,) if validation.host_rule(host) is None else ()
+    host = address_rules.canonical_host(text)
+    return (host,) if address_rules.host_rule(host) is None else ()
 
 
 def _query(key: str, value: bytes) -> model.Instance:

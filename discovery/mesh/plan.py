@@ -9,13 +9,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
-from discovery import limits, model, validation
+from discovery import limits, model
 from discovery.access import mesh
 from discovery.api.envoy.documents import VERSION_MIN, Version
 from discovery.client import service_names
 from discovery.client.service_names import Service
 from discovery.naming import sites
 from discovery.traffic import default_port
+from discovery.validation import name_rules, number_rules
 
 AUTOMATIC_PORTS: Final = range(21_000, 22_000)  # below the ports that Linux gives to outgoing connections
 _NAME_CHARS_MAX: Final = limits.PORT_LABEL_CHARS_MAX - len(mesh.PORT_PREFIX)
@@ -123,7 +124,7 @@ def _by_name(ports: Sequence[Mapping[str, Any]]) -> dict[str, int]:
 
 def _parse_upstream(text: str, namespace: str) -> tuple[int, Upstream]:
     match = _UPSTREAM.fullmatch(text.strip().lower())
-    if match is None or not 0 < int(match[3]) <= validation.PORT_MAX:
+    if match is None or not 0 < int(match[3]) <= number_rules.PORT_MAX:
         raise ValueError(
             f"--upstream {text!r} must be [NAMESPACE/]SERVICE[:PORT]=LOCAL, such as api=9191 or db:pg=5432"
         )
@@ -134,7 +135,7 @@ def _parse_upstream(text: str, namespace: str) -> tuple[int, Upstream]:
     if sites.is_mirror(service.namespace):
         raise ValueError(f"--upstream {text!r}: the mesh does not reach other sites; name a local service")
     if not all(map(model.is_name, service)):
-        raise ValueError(f"--upstream {text!r}: each name {validation.NAME_RULE}")
+        raise ValueError(f"--upstream {text!r}: each name {name_rules.NAME_RULE}")
     _require_short(port)
     if not model.is_port_label(port):
         raise ValueError(f"--upstream {text!r}: PORT must be the name of a --port of {service}, such as http")

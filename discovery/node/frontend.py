@@ -56,7 +56,7 @@ from discovery.system.state_file import StateFile
 from discovery.system.tasks import BackgroundTasks
 from discovery.traffic.hosts import Host
 from discovery.traffic.projects import CallerGroup, ContainerService
-from discovery.validation import canonical_host, host_rule
+from discovery.validation.address_rules import canonical_host, host_rule
 
 if TYPE_CHECKING:
     from discovery.api.envoy.xds.server import Server as XdsServer

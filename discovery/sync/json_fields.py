@@ -8,8 +8,9 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery import limits, model, validation
+from discovery import limits, model
 from discovery.reserved_keys import consul_names
+from discovery.validation import address_rules, number_rules
 
 _INVALID_ID_CHARS: Final = re.compile(r"[^A-Za-z0-9._:-]+")
 
@@ -29,7 +30,7 @@ def decode(data: bytes) -> dict[str, Any]:
     return value
 
 
-def number(fields: Mapping[str, Any], name: str, maximum: int = validation.UINT16_MAX) -> int:
+def number(fields: Mapping[str, Any], name: str, maximum: int = number_rules.UINT16_MAX) -> int:
     """Return a whole number, or 0 if it is absent or null."""
     value = fields.get(name)
     if value is None:
@@ -52,8 +53,8 @@ def address(fields: Mapping[str, Any], name: str) -> str:
     value = text(fields, name).strip()
     if not value:
         raise InvalidRecord(f"{name} is missing")
-    host = validation.canonical_host(value[1:-1] if value[0] + value[-1] == "[]" else value)
-    if rule := validation.host_rule(host):
+    host = address_rules.canonical_host(value[1:-1] if value[0] + value[-1] == "[]" else value)
+    if rule := address_rules.host_rule(host):
         raise InvalidRecord(f"{name} {rule}")
     return host
 

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from discovery import service_settings, validation
+from discovery import service_settings
 from discovery.api.schema import requests, views
 from discovery.cli.services.service import set_
 from discovery.command import SetService
@@ -14,6 +14,7 @@ from discovery.errors import InvalidInput
 from discovery.feature_levels import BASE, POLICIES
 from discovery.model import Policy, Service
 from discovery.service_settings import SETTINGS
+from discovery.validation import service_rules
 
 WEB = Service("default", "web", policy=Policy(prefer=("zone",)))
 each_integer = pytest.mark.parametrize(
@@ -63,5 +64,5 @@ def test_integer_out_of_bounds_is_refused_by_the_api_and_by_the_store(setting):
     for value in (setting.bounds[0] - 1, setting.bounds[1] + 1):
         with pytest.raises(InvalidInput, match=setting.name):
             parse(**{setting.name: value})
-        errors = validation.service(service_settings.changed(WEB, **{setting.name: value}))
+        errors = service_rules.service(service_settings.changed(WEB, **{setting.name: value}))
         assert [error.field for error in errors] == [setting.name]

@@ -8,8 +8,18 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery import limits, validation
+from discovery import limits
 from discovery.model import Check, Instance, Port, Service
+from discovery.validation import (
+    address_rules,
+    field_errors,
+    health_rules,
+    instance_rules,
+    key_rules,
+    name_rules,
+    number_rules,
+    service_rules,
+)
 
 
 def instance(**fields):
@@ -39,18 +49,18 @@ def broken(errors):
         ("2001:db8:0::1", "must be in canonical form: 2001:db8::1"),
         ("::ffff:10.0.0.7", "must be written as the IPv4 address 10.0.0.7"),
         ("::ffff:a00:7", "must be written as the IPv4 address 10.0.0.7"),
-        ("010.0.0.1", validation.ADDRESS_RULE),
-        ("10.0.0.256", validation.ADDRESS_RULE),
-        ("10.0.0", validation.ADDRESS_RULE),
-        ("10.0.0.7\n", validation.ADDRESS_RULE),
-        ("1\u0660.0.0.7", validation.ADDRESS_RULE),
-        ("web.example", validation.ADDRESS_RULE),
-        ("", validation.ADDRESS_RULE),
-        (":" * 10_000, validation.ADDRESS_RULE),
+        ("010.0.0.1", address_rules.ADDRESS_RULE),
+        ("10.0.0.256", address_rules.ADDRESS_RULE),
+        ("10.0.0", address_rules.ADDRESS_RULE),
+        ("10.0.0.7\n", address_rules.ADDRESS_RULE),
+        ("1\u0660.0.0.7", address_rules.ADDRESS_RULE),
+        ("web.example", address_rules.ADDRESS_RULE),
+        ("", address_rules.ADDRESS_RULE),
+        (":" * 10_000, address_rules.ADDRESS_RULE),
     ],
 )
 def test_addresses(text, rule):
-    assert validation.address_rule(text) == rule
+    assert address_rules.address_rule(text) == rule
 
 
 @pytest.mark.parametrize(
@@ -64,15 +74,15 @@ def test_addresses(text, rule):
     ],
 )
 def test_canonical_address(text, canonical):
-    assert validation.canonical_address(text) == canonical
+    assert address_rules.canonical_address(text) == canonical
 
 
 @given(st.ip_addresses())
 def test_address_rule_agrees_with_ipaddress_module(ip):
     mapped = ip.version == 6 and ip.ipv4_mapped is not None
     valid = not (ip.is_unspecified or ip.is_multicast or mapped)
-    assert (validation.address_rule(str(ip)) is None) is valid
-    assert mapped or validation.canonical_address(str(ip)) == str(ip)
+    assert (address_rules.address_rule(str(ip)) is None) is valid
+    assert mapped or address_rules.canonical_address(str(ip)) == str(ip)
 
 
 @given(st.text(alphabet="0123456789.:abf%", max_size=20))
@@ -80,29 +90,29 @@ def test_address_rule_rejects_non_addresses(text):
     try:
         ipaddress.ip_address(text)
     except ValueError:
-        assert validation.address_rule(text)
+        assert address_rules.address_rule(text)
 
 
 @pytest.mark.parametrize(
     ("fields", "field", "rule"),
     [
-        ({"namespace": "Default"}, "namespace", validation.NAME_RULE),
-        ({"service": "a" * 64}, "service", validation.NAME_RULE),
-        ({"service": "web\n"}, "service", validation.NAME_RULE),
-        ({"id": ""}, "id", validation.INSTANCE_ID_RULE),
-        ({"id": "a/b"}, "id", validation.INSTANCE_ID_RULE),
-        ({"id": "x" * 129}, "id", validation.INSTANCE_ID_RULE),
+        ({"namespace": "Default"}, "namespace", name_rules.NAME_RULE),
+        ({"service": "a" * 64}, "service", name_rules.NAME_RULE),
+        ({"service": "web\n"}, "service", name_rules.NAME_RULE),
+        ({"id": ""}, "id", name_rules.INSTANCE_ID_RULE),
+        ({"id": "a/b"}, "id", name_rules.INSTANCE_ID_RULE),
+        ({"id": "x" * 129}, "id", name_rules.INSTANCE_ID_RULE),
         ({"addresses": ()}, "addresses", "must name at least one address"),
-        ({"addresses": ("10.0.0.7", "x!")}, "addresses[1]", validation.ADDRESS_RULE),
+        ({"addresses": ("10.0.0.7", "x!")}, "addresses[1]", address_rules.ADDRESS_RULE),
         ({"addresses": ("10.0.0.7",) * 2}, "addresses", "must not name an address twice"),
         ({"addresses": tuple(f"10.0.0.{n}" for n in range(17))}, "addresses", "must be at most 16 entries"),
         ({"ports": (Port("a", 1), Port("b", 65_536))}, "ports[1].port", "must be 1..65535"),
-        ({"ports": (Port("-a", 1),)}, "ports[0].name", validation.PORT_LABEL_RULE),
+        ({"ports": (Port("-a", 1),)}, "ports[0].name", name_rules.PORT_LABEL_RULE),
         ({"ports": (Port("123", 1),)}, "ports[0].name", "must not be a number, which would be read as a port number"),
-        ({"ports": (Port("a" * 63, 1),)}, "ports[0].name", validation.PORT_LABEL_RULE),
+        ({"ports": (Port("a" * 63, 1),)}, "ports[0].name", name_rules.PORT_LABEL_RULE),
         ({"ports": (Port("a", 1), Port("a", 2))}, "ports[1].name", "must be unique for tcp"),
         ({"ports": (Port(None, 1),) * 65}, "ports", "must be at most 64 entries"),
-        ({"hostname": "web.0"}, "hostname", validation.NAME_RULE),
+        ({"hostname": "web.0"}, "hostname", name_rules.NAME_RULE),
         ({"weight": -1}, "weight", "must be 0..65535"),
         ({"priority": 65_536}, "priority", "must be 0..65535"),
         ({"dns_ttl": 2**31}, "dns_ttl", "must be 0..2147483647"),
@@ -115,7 +125,7 @@ def test_address_rule_rejects_non_addresses(text):
     ],
 )
 def test_invalid_instance_reports_field_and_rule(fields, field, rule):
-    assert broken(validation.instance(instance(**fields))) == [(field, rule)]
+    assert broken(instance_rules.instance(instance(**fields))) == [(field, rule)]
 
 
 @pytest.mark.parametrize(
@@ -129,17 +139,17 @@ def test_invalid_instance_reports_field_and_rule(fields, field, rule):
     ],
 )
 def test_valid_instance_has_no_errors(fields):
-    assert validation.instance(instance(**fields)) == []
+    assert instance_rules.instance(instance(**fields)) == []
 
 
 def test_invalid_instance_reports_all_errors():
-    errors = validation.instance(instance(namespace="A", id="", addresses=("x!",), weight=-1))
+    errors = instance_rules.instance(instance(namespace="A", id="", addresses=("x!",), weight=-1))
     assert [error.field for error in errors] == ["namespace", "id", "weight", "addresses[0]"]
-    assert validation.summary(errors).count(";") == 3 + validation.LABEL_RULE.count(";")
+    assert field_errors.summary(errors).count(";") == 3 + name_rules.LABEL_RULE.count(";")
 
 
 def test_long_value_is_truncated_in_error():
-    assert len(validation.label("x" * 100_000, "service")[0].value) < 200
+    assert len(name_rules.label("x" * 100_000, "service")[0].value) < 200
 
 
 @pytest.mark.parametrize(
@@ -165,20 +175,20 @@ def test_long_value_is_truncated_in_error():
     ],
 )
 def test_service_settings(fields, expected):
-    errors = validation.service(Service(**{"namespace": "default", "name": "web", **fields}))
+    errors = service_rules.service(Service(**{"namespace": "default", "name": "web", **fields}))
     assert [error.field for error in errors] == expected
 
 
 @pytest.mark.parametrize(("ttl_ms", "good"), [(999, False), (1_000, True), (86_400_000, True), (86_400_001, False)])
 def test_ttl_range_is_one_second_to_one_day(ttl_ms, good):
-    errors = validation.ttl(ttl_ms)
+    errors = number_rules.ttl(ttl_ms)
     assert broken(errors) == ([] if good else [("ttl", "must be 1 s to 24 h")])
     assert good or errors[0].value == ttl_ms / 1000
 
 
 @pytest.mark.parametrize(("number", "good"), [(0, False), (-1, False), (1, True), (2**63 - 1, True), (2**63, False)])
 def test_lease_id_has_63_bits(number, good):
-    assert (validation.lease_id(number) == []) is good
+    assert (number_rules.lease_id(number) == []) is good
 
 
 @pytest.mark.parametrize(
@@ -199,19 +209,19 @@ def test_lease_id_has_63_bits(number, good):
     ],
 )
 def test_keys(key, good):
-    assert (validation.key(key) == []) is good
+    assert (key_rules.key(key) == []) is good
 
 
 def test_only_key_prefix_may_be_empty():
-    assert validation.key("", prefix=True) == []
-    assert validation.key("a/..", prefix=True) != []
+    assert key_rules.key("", prefix=True) == []
+    assert key_rules.key("a/..", prefix=True) != []
 
 
 def test_values_and_conditions():
-    assert validation.value(bytes(limits.VALUE_BYTES_MAX)) == []
-    assert broken(validation.value(bytes(limits.VALUE_BYTES_MAX + 1))) == [("value", "must be at most 524288 bytes")]
-    assert (validation.revision(None), validation.revision(0)) == ([], [])
-    assert broken(validation.revision(-1)) == [("if_revision", "must be 0 or more")]
+    assert key_rules.value(bytes(limits.VALUE_BYTES_MAX)) == []
+    assert broken(key_rules.value(bytes(limits.VALUE_BYTES_MAX + 1))) == [("value", "must be at most 524288 bytes")]
+    assert (number_rules.revision(None), number_rules.revision(0)) == ([], [])
+    assert broken(number_rules.revision(-1)) == [("if_revision", "must be 0 or more")]
 
 
 @pytest.mark.parametrize(
@@ -226,8 +236,8 @@ def test_values_and_conditions():
     ],
 )
 def test_host_is_normalized_and_valid(text, canonical):
-    assert validation.canonical_host(text) == canonical
-    assert validation.hosts((canonical,)) == []
+    assert address_rules.canonical_host(text) == canonical
+    assert address_rules.hosts((canonical,)) == []
 
 
 @pytest.mark.parametrize(
@@ -238,11 +248,11 @@ def test_host_is_normalized_and_valid(text, canonical):
     ],
 )
 def test_mistyped_host_is_rejected(text):
-    assert validation.host_rule(validation.canonical_host(text))
+    assert address_rules.host_rule(address_rules.canonical_host(text))
 
 
 def test_host_name_must_be_the_only_address():
-    [error] = validation.hosts(("10.0.0.7", "db.example"))
+    [error] = address_rules.hosts(("10.0.0.7", "db.example"))
     assert (error.field, "the only address" in error.rule) == ("addresses[1]", True)
 
 
@@ -268,6 +278,6 @@ def test_host_name_must_be_the_only_address():
 )
 def test_invalid_check_option_is_reported_without_secrets(kind, fields, field):
     check = Check(kind, 0 if kind == "alias" else 80, path="/" if kind.startswith("http") else "", **fields)
-    [error] = validation.check("check", check)
+    [error] = health_rules.check("check", check)
     assert error.field == f"check.{field}"
     assert "secret" not in repr(error)

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import click
 
-from discovery import limits, model, validation
+from discovery import limits, model
 from discovery.access import acl, host_tokens, join_token, token_lifecycle
 from discovery.cli.admin import compat, helm_command
 from discovery.cli.common import options, output, targets
@@ -29,6 +29,7 @@ from discovery.security import identity
 from discovery.supervisor import upgrade_status
 from discovery.syntax import inputs
 from discovery.system import user_files
+from discovery.validation import name_rules
 
 PATH: Final = http.API + "tokens"
 FILE: Final = "operator-token"
@@ -349,7 +350,7 @@ def _namespaces(values: Sequence[str], parameter: str) -> list[str]:
 def _label(text: str, parameter: str) -> str:
     name = inputs.name(text)
     if not model.is_label(name):
-        raise click.BadParameter(f"{text!r} {validation.LABEL_RULE}", param_hint=parameter)
+        raise click.BadParameter(f"{text!r} {name_rules.LABEL_RULE}", param_hint=parameter)
     return name
 
 

@@ -15,13 +15,14 @@ from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Any
 
-from discovery import limits, validation
+from discovery import limits
 from discovery.cli.common import output
 from discovery.cli.services import compat
 from discovery.client.http import Body, Client, Response, Unreachable, with_query
 from discovery.client.protocol import CONNECT_TIMEOUT_S
 from discovery.client.service_names import Service
 from discovery.system.host import has_address
+from discovery.validation import address_rules
 
 Instance = Mapping[str, Any]
 
@@ -70,7 +71,7 @@ def choose_id(
     holder, revision = fetch(host_id)
     if instance_id or not addresses:
         return Slot(host_id, holder)
-    wanted = [validation.canonical_host(item if isinstance(item, str) else item["address"]) for item in addresses]
+    wanted = [address_rules.canonical_host(item if isinstance(item, str) else item["address"]) for item in addresses]
     if holder is not None and not set(wanted).isdisjoint(holder["addresses"]):
         return Slot(host_id, holder, revision)
     address_id = default_id(ports, re.sub(r"[.:]", "-", wanted[0]))

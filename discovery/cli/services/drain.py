@@ -9,7 +9,6 @@ from typing import Any, Final, NamedTuple
 
 import click
 
-from discovery import validation
 from discovery.cli.common import options, output, targets
 from discovery.cli.common.command import Command, Group, is_given
 from discovery.cli.services import compat, listing
@@ -20,6 +19,7 @@ from discovery.model import OWN_SERVICE, HoldKind
 from discovery.naming import sites
 from discovery.traffic import reach
 from discovery.traffic.holds import STATUS_OF
+from discovery.validation import number_rules
 
 _ABSENT: Final = "not registered"
 _IDS_CHARS_MAX: Final = 60
@@ -164,7 +164,7 @@ def weight() -> None:
 
 
 @weight.command("set")
-@click.argument("new_weight", metavar="WEIGHT", type=click.IntRange(0, validation.UINT16_MAX))
+@click.argument("new_weight", metavar="WEIGHT", type=click.IntRange(0, number_rules.UINT16_MAX))
 @selection_options
 def set_weight(**selection: Any) -> None:
     """Give instances a weight until `weight reset`.

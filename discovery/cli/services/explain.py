@@ -12,7 +12,6 @@ from typing import Final
 
 import click
 
-from discovery import validation
 from discovery.access import mesh
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Command
@@ -23,6 +22,7 @@ from discovery.explain.collect import Collector
 from discovery.syntax import inputs
 from discovery.traffic import reach
 from discovery.traffic.selection import Position
+from discovery.validation import address_rules, name_rules
 
 NAME_CHARS_MAX: Final = 300  # a DNS name has 253, but NAMESPACE/SERVICE/ID can be longer
 
@@ -57,7 +57,7 @@ def _parse_client(ctx: click.Context, param: click.Parameter, value: str | None)
 def _parse_place(ctx: click.Context, param: click.Parameter, value: str | None) -> str:
     if value is None:
         return ""
-    validate = validation.host if param.name == "from_host" else validation.locality
+    validate = address_rules.host if param.name == "from_host" else name_rules.locality
     if errors := validate(place := value.strip().lower()):
         raise click.BadParameter(f"{value[:NAME_CHARS_MAX]!r} {errors[0].rule}")
     return place

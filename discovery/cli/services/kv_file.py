@@ -12,9 +12,10 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from discovery import limits, validation
+from discovery import limits
 from discovery.reserved_keys import consul_names, core_keys, own_keys
 from discovery.syntax import inputs
+from discovery.validation import key_rules
 
 CONSUL_KEY_BYTES_MAX: Final = 4_096
 BATCH_BYTES_MAX: Final = 256 * 1024  # a larger entry is a batch of its own
@@ -263,7 +264,7 @@ def _validate_native(entry: Entry) -> None:
         raise InvalidExport(f"native keys under {consul_names.KV} belong to the Consul API; pass --consul or --prefix")
     if is_cluster_state(entry.key):
         raise InvalidExport("is one of discovery's own keys; pass --prefix, or restore a backup instead")
-    if errors := validation.key(entry.key):
+    if errors := key_rules.key(entry.key):
         raise InvalidExport(f"key {errors[0].rule}")
     if rule := own_keys.write_rule(entry.key, entry.value):
         raise InvalidExport(f"value {rule}")

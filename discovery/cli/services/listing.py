@@ -11,13 +11,14 @@ from collections.abc import Callable, Mapping, Sequence
 from http import HTTPStatus
 from typing import Any, Final
 
-from discovery import limits, validation
+from discovery import limits
 from discovery.cli.common import options, output
 from discovery.client import http
 from discovery.client.service_names import Service
 from discovery.model import CONTAINER_HOST, STATUSES
 from discovery.naming import environments
 from discovery.traffic.reach import CLUSTER_ADDRESS, CONTAINER_ID, HOST_ADDRESS
+from discovery.validation import address_rules
 
 Filter = Callable[[Mapping[str, Any]], bool]
 
@@ -63,7 +64,7 @@ def on_host(client: http.Client, host: str) -> Filter:
 def wanted_address(text: str) -> str:
     """Convert the value of an ``--address`` that selects instances. A network after ``@`` is ignored."""
     address = options.address(text)
-    return validation.canonical_host(address if isinstance(address, str) else address["address"])
+    return address_rules.canonical_host(address if isinstance(address, str) else address["address"])
 
 
 def at_address(address: str) -> Filter:

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from discovery import validation
 from discovery.cli.common import options, targets
 from discovery.cli.common.command import CONNECTION_SECTION, Command, as_usage_error
 from discovery.cli.services import agent_checks, defaults, instance, run_check, run_manager
@@ -29,6 +28,7 @@ from discovery.mesh import SidecarError
 from discovery.model import Instance, Port
 from discovery.system.sd_notify import Notifier
 from discovery.traffic import meta_keys
+from discovery.validation import address_rules, field_errors, instance_rules, number_rules
 
 if TYPE_CHECKING:
     from discovery.mesh.sidecar import Sidecar
@@ -267,7 +267,7 @@ def _parse_checks(
     """Parse the ``--check-*`` options. ``default_address`` gets a port. Raises :class:`click.UsageError`."""
     first = next(iter(fields["addresses"]), "")
     ports = fields["ports"]
-    address = validation.canonical_host(first["address"] if isinstance(first, dict) else first)
+    address = address_rules.canonical_host(first["address"] if isinstance(first, dict) else first)
     with as_usage_error(run_check.InvalidCheck):
         checks: list[run_check.HttpCheck | run_check.TcpCheck] = [
             *(run_check.parse_http(text, address, ports) for text in http),
@@ -292,15 +292,15 @@ def _validate_instance(service: Service, name: str, ttl: float | None, fields: d
         service.namespace,
         service.name,
         name,
-        tuple(validation.canonical_host(address) for address, _ in addresses),
+        tuple(address_rules.canonical_host(address) for address, _ in addresses),
         tuple(Port(port.get("name", "").lower() or None, port["port"], port["protocol"]) for port in fields["ports"]),
         networks=networks if any(networks) else (),
         host=(fields["host"] or "").lower(),
         locality=(fields["locality"] or "").lower(),
     )
-    errors = validation.instance(spec) + ([] if ttl is None else validation.ttl(round(ttl * 1000)))
+    errors = instance_rules.instance(spec) + ([] if ttl is None else number_rules.ttl(round(ttl * 1000)))
     if errors:
-        raise click.UsageError(validation.summary(errors))
+        raise click.UsageError(field_errors.summary(errors))
 
 
 class Shutdown:

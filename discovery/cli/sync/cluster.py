@@ -9,13 +9,13 @@ from urllib.parse import urlsplit
 
 import click
 
-from discovery import validation
 from discovery.cli.common.command import Command, as_usage_error
 from discovery.cli.sync import common as shared
 from discovery.client.servers import InvalidServer, server_url
 from discovery.naming import sites
 from discovery.sync.engine.model import SourceUnavailable
 from discovery.syntax import inputs
+from discovery.validation import name_rules
 
 if TYPE_CHECKING:
     from discovery.sync.cluster.remote import Identity, Remote
@@ -30,13 +30,13 @@ def _parse_namespaces(ctx: click.Context, param: click.Parameter, values: Sequen
     for name in names:
         if sites.is_mirror(name):
             raise click.BadParameter(f"{name!r} is a mirror namespace; mirror it from its own site with another sync")
-        if errors := validation.name(name, "namespace"):
+        if errors := name_rules.name(name, "namespace"):
             raise click.BadParameter(f"{name!r} {errors[0].rule}")
     return names
 
 
 def _parse_site(value: str) -> str:
-    if errors := validation.site(inputs.name(value)):
+    if errors := name_rules.site(inputs.name(value)):
         raise click.BadParameter(f"{value!r} {errors[0].rule}")
     return inputs.name(value)
 
@@ -134,6 +134,6 @@ def _source_identity(remote: Remote, namespace: str) -> Identity:
 def _site_of(identity: Identity | None) -> str:
     if identity is None or not identity.site:
         raise click.UsageError("the source does not report its datacenter; upgrade it, or pass --site")
-    if errors := validation.site(identity.site):
+    if errors := name_rules.site(identity.site):
         raise click.UsageError(f"the source's datacenter {identity.site!r} {errors[0].rule}; pass --site")
     return identity.site

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from discovery import model, validation
+from discovery import model
 from discovery.cli.common import options
 from discovery.cli.common.command import CONNECTION_SECTION, Sections, as_usage_error
 from discovery.client.http import Client
@@ -26,6 +26,7 @@ from discovery.sync.engine.model import Owner, RunSettings, SourceUnavailable
 from discovery.sync.engine.work_queue import WorkQueue
 from discovery.syntax import inputs
 from discovery.system import log, user_files
+from discovery.validation import field_errors, name_rules, number_rules
 
 if TYPE_CHECKING:
     from discovery.sync.cluster.remote import Remote
@@ -93,7 +94,7 @@ class SourceOptions:
 def validate_label(ctx: click.Context, param: click.Parameter, value: str) -> str:
     """Check that an option is an RFC 1123 label."""
     if not model.is_label(value):
-        raise click.BadParameter(f"{value!r} {validation.LABEL_RULE}")
+        raise click.BadParameter(f"{value!r} {name_rules.LABEL_RULE}")
     return value
 
 
@@ -113,8 +114,8 @@ def _parsed_by(parser: Callable[[str], str]) -> Callable[[click.Context, click.P
 
 
 def _validate_ttl(ctx: click.Context, param: click.Parameter, value: float) -> float:
-    if errors := validation.ttl(round(value * 1000)):
-        raise click.BadParameter(validation.summary(errors))
+    if errors := number_rules.ttl(round(value * 1000)):
+        raise click.BadParameter(field_errors.summary(errors))
     return value
 
 

@@ -18,10 +18,11 @@ import os
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple, TypeVar
 
-from discovery import limits, validation
+from discovery import limits
 from discovery.containers.hooks.cni_protocol import ERR_INVALID_CONFIG, CniError
 from discovery.containers.model import labels, services
 from discovery.syntax import inputs
+from discovery.validation import address_rules, name_rules
 
 KEYS: Final = frozenset(
     {
@@ -165,7 +166,7 @@ def _pod_namespace(args: Mapping[str, str]) -> str:
 
 
 def _derived_name(variable: str, value: str, key: str) -> str:
-    if errors := validation.name(value.lower(), key):
+    if errors := name_rules.name(value.lower(), key):
         raise CniError(
             ERR_INVALID_CONFIG,
             f"{variable} {value[:128]!r} cannot be used as a {key} name: it {errors[0].rule}",
@@ -204,5 +205,5 @@ def result_addresses(previous: Any) -> list[str]:
     """Return the distinct valid addresses in the previous plugins' result, without prefix lengths."""
     ips = previous.get("ips") if isinstance(previous, dict) else None
     cidrs = [ip.get("address") for ip in ips or () if isinstance(ip, dict)] if isinstance(ips, list) else []
-    addresses = (validation.canonical_address(text.partition("/")[0]) for text in cidrs if isinstance(text, str))
-    return [address for address in dict.fromkeys(addresses) if validation.address_rule(address) is None]
+    addresses = (address_rules.canonical_address(text.partition("/")[0]) for text in cidrs if isinstance(text, str))
+    return [address for address in dict.fromkeys(addresses) if address_rules.address_rule(address) is None]

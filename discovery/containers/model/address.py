@@ -14,13 +14,14 @@ import ipaddress
 
 import msgspec
 
-from discovery import limits, validation
+from discovery import limits
 from discovery.containers.model import compose
 from discovery.containers.model.container import Binding, Container, Network
 from discovery.containers.model.labels import HOST, PREFIX, PUBLISHED, ServiceSpec
 from discovery.errors import FieldError
 from discovery.model import Port, is_host_name
 from discovery.traffic.networks import subnet_name
+from discovery.validation import address_rules
 
 _WILDCARD_ADDRESSES = ("", "0.0.0.0", "::")  # noqa: S104 -- compared against, not bound
 _DEFAULT_MODES = ("default", "bridge", "")
@@ -70,7 +71,7 @@ def check_endpoint(container: Container, spec: ServiceSpec, port: Port, options:
     spec = dataclasses.replace(spec, ports=(port,))
     if not spec.overrides_address and spec.address_mode != PUBLISHED:  # a check's port need not be published
         return resolve_endpoint(container, spec, options)
-    own = {validation.canonical_address(ip) for network in container.networks for ip in (network.ipv4, network.ipv6)}
+    own = {address_rules.canonical_address(ip) for network in container.networks for ip in (network.ipv4, network.ipv6)}
     if addresses := tuple(address for address in spec.addresses if address in own):
         return Endpoint(addresses, spec.ports)
     for mode in (PUBLISHED, None):
@@ -101,7 +102,7 @@ def published_address(container: Container, spec: ServiceSpec, options: Options)
         per_port.append({options.host_address if ip in _WILDCARD_ADDRESSES else ip for ip in bound})
     with_all_ports = set.intersection(*per_port)
     usable = [ip for ip in with_all_ports if ip and not is_host_name(ip) and not _is_loopback(ip)]
-    return validation.canonical_address(min(usable)) if usable else ""
+    return address_rules.canonical_address(min(usable)) if usable else ""
 
 
 def _host_endpoint(ports: tuple[Port, ...], options: Options) -> Endpoint | FieldError:
@@ -153,7 +154,7 @@ def _bound_endpoint(host_ip: str, ports: tuple[Port, ...], options: Options) -> 
     warning = ""
     if _is_loopback(host_ip):
         warning = f"its ports are published on {host_ip}, which other hosts and containers cannot reach"
-    return Endpoint((validation.canonical_address(host_ip),), ports, warning)
+    return Endpoint((address_rules.canonical_address(host_ip),), ports, warning)
 
 
 def _usable_bindings(bindings: tuple[Binding, ...], host_address: str) -> list[Binding]:
@@ -187,8 +188,8 @@ def _network_endpoint(container: Container, spec: ServiceSpec, options: Options)
 
 
 def _addresses(network: Network) -> tuple[str, ...]:
-    candidates = (validation.canonical_address(address) for address in (network.ipv4, network.ipv6) if address)
-    return tuple(address for address in candidates if validation.address_rule(address) is None)
+    candidates = (address_rules.canonical_address(address) for address in (network.ipv4, network.ipv6) if address)
+    return tuple(address for address in candidates if address_rules.address_rule(address) is None)
 
 
 def _subnet(network: Network, options: Options) -> str:

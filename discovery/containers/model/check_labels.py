@@ -20,11 +20,11 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from discovery import validation
 from discovery.containers.model.environment import CHECK_TYPES
 from discovery.errors import FieldError
 from discovery.model import Check, CheckType, Port
 from discovery.syntax import inputs
+from discovery.validation import health_rules
 
 PREFIX: Final = "discovery.check."
 PROBES: Final = {PREFIX + kind: kind for kind in CHECK_TYPES}
@@ -131,7 +131,7 @@ def _validate(check: Check) -> list[FieldError]:
     """Apply the registry's rules for checks, and attribute each error to a label."""
     suffixes = {"path": check.type, "service": check.type, "success_threshold": "rise", "failure_threshold": "fall"}
     errors = []
-    for error in validation.check("", replace(check, port=1)):  # the real port is not known yet
+    for error in health_rules.check("", replace(check, port=1)):  # the real port is not known yet
         name = error.field.removeprefix(".")
         errors.append(FieldError(PREFIX + suffixes.get(name, name), error.rule, error.value))
     return errors

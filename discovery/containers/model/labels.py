@@ -35,12 +35,12 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, cast
 
-from discovery import validation
 from discovery.containers.model import check_labels
 from discovery.errors import FieldError
 from discovery.model import Check, Instance, Port, Protocol, is_name
 from discovery.syntax import inputs
 from discovery.traffic.projects import EVERY
+from discovery.validation import address_rules, field_errors, instance_rules, number_rules
 
 PREFIX: Final = "discovery."
 SERVICE: Final = f"{PREFIX}service"
@@ -56,7 +56,7 @@ class InvalidLabels(ValueError):
     """One or more labels are invalid. ``errors`` names each label and the rule that it violates."""
 
     def __init__(self, errors: tuple[FieldError, ...]) -> None:
-        super().__init__(validation.summary(errors))
+        super().__init__(field_errors.summary(errors))
         self.errors = errors
 
 
@@ -180,7 +180,7 @@ class _ParseState:
 
 def _duration_ms(text: str) -> int:
     milliseconds = inputs.duration_ms(text)
-    if errors := validation.ttl(milliseconds):
+    if errors := number_rules.ttl(milliseconds):
         raise inputs.InvalidValue(errors[0].rule)
     return milliseconds
 
@@ -190,13 +190,13 @@ def _list(text: str) -> tuple[str, ...]:
 
 
 def _addresses(text: str) -> tuple[str, ...]:
-    addresses = tuple(map(validation.canonical_address, _list(text)))
-    if errors := validation.addresses(addresses):
+    addresses = tuple(map(address_rules.canonical_address, _list(text)))
+    if errors := address_rules.addresses(addresses):
         remedy = (
             f", {HOST!r} or {PUBLISHED!r}; choose a container network with {PREFIX}network, "
             "and an interface or CIDR of the host with the tracker's --host-address"
         )
-        raise inputs.InvalidValue(errors[0].rule + (remedy if errors[0].rule == validation.ADDRESS_RULE else ""))
+        raise inputs.InvalidValue(errors[0].rule + (remedy if errors[0].rule == address_rules.ADDRESS_RULE else ""))
     return addresses
 
 
@@ -285,7 +285,7 @@ def _parse_label(state: _ParseState, label: str, text: str) -> None:
 
 def _validate(spec: ServiceSpec, port_labels: list[str]) -> list[FieldError]:
     """Apply the registry's validation rules, and attribute each error to a label."""
-    errors = validation.instance(spec.instance("any", _PLACEHOLDER_ADDRESSES))
+    errors = instance_rules.instance(spec.instance("any", _PLACEHOLDER_ADDRESSES))
     return [FieldError(_label_for_field(error.field, port_labels), error.rule, error.value) for error in errors]
 
 

@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 from urllib.parse import quote
 
-from discovery import limits, validation
+from discovery import limits
 from discovery.containers.model import compose
 from discovery.containers.model.container import Container
 from discovery.containers.model.environment import CHECK_PREFIX, CHECK_TYPES, FIELDS, VARIABLE
@@ -31,6 +31,7 @@ from discovery.errors import FieldError
 from discovery.model import Check, CheckType, Port, is_name
 from discovery.reserved_keys import consul_names
 from discovery.syntax import inputs
+from discovery.validation import address_rules, instance_rules
 
 _UNESCAPED_COMMA: Final = re.compile(r"(?<!\\),")
 _IMAGE_ID: Final = re.compile(r"(sha256:)?[0-9a-f]{12,64}|")
@@ -129,7 +130,7 @@ def _spec(
     protocol = () if port.protocol == "tcp" else (port.protocol,)
     id = consul_names.plain_id(values.get("id") or ":".join((container.short_id, str(port.port), *protocol)))
     tags = (*(tag.replace("\\,", ",") for tag in _UNESCAPED_COMMA.split(values.get("tags", "")) if tag), *protocol)
-    if errors := validation.stored_tags(tags):
+    if errors := instance_rules.stored_tags(tags):
         raise InvalidLabels((FieldError(settings["tags"].variable, errors[0].rule),))
     service = name.lower() if is_name(name.lower()) else consul_names.label(name)
     derived = {SERVICE: service, f"{PREFIX}id": id}
@@ -219,7 +220,7 @@ def _host_port_warnings(
 def _port_warning(container: Container, spec: ServiceSpec, port: Port) -> str:
     """Return a message if an address label makes the service use a port that does not lead to the container."""
     published = [binding.host_port for binding in container.bindings(port)]
-    own = {validation.canonical_address(ip) for network in container.networks for ip in (network.ipv4, network.ipv6)}
+    own = {address_rules.canonical_address(ip) for network in container.networks for ip in (network.ipv4, network.ipv6)}
     if not spec.overrides_address or port.port in published or own.intersection(spec.addresses):
         return ""
     return (

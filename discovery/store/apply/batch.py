@@ -8,13 +8,14 @@ from __future__ import annotations
 
 from itertools import islice
 
-from discovery import feature_levels, limits, validation
+from discovery import feature_levels, limits
 from discovery.command import Batch, Deregister, Failure, Guards, Register, Result, SetStatus
 from discovery.errors import FieldError
 from discovery.store.apply import catalog, compat
 from discovery.store.apply.context import ApplyContext, invalid, unknown_lease
 from discovery.store.apply.quotas import Growth, fits_any_keys, fits_any_registration
 from discovery.store.tables.state import Tables
+from discovery.validation import key_rules, name_rules, number_rules
 
 
 def apply(ctx: ApplyContext, batch: Batch) -> Result:
@@ -57,11 +58,11 @@ def target(change: Register | SetStatus | Deregister) -> tuple[str, str, str]:
 def _validate(batch: Batch, level: int) -> list[FieldError]:
     errors: list[FieldError] = []
     for grant in batch.grants:
-        errors += validation.lease_id(grant.id, "id") + validation.stored_ttl(grant.ttl_ms, level)
+        errors += number_rules.lease_id(grant.id, "id") + number_rules.stored_ttl(grant.ttl_ms, level)
     for put in batch.puts:
-        errors += validation.key(put.key, level=level) + validation.value(put.value, put.key, level)
+        errors += key_rules.key(put.key, level=level) + key_rules.value(put.value, put.key, level)
     for change in batch.instances:
-        errors += validation.names(*target(change), level)
+        errors += name_rules.names(*target(change), level)
     if any(put.if_revision is not None for put in batch.puts) or not all(map(_is_plain, batch.instances)):
         errors.append(FieldError("batch", "must not use if_revision, a holder or an instance lease"))
     targets = [*(grant.id for grant in batch.grants), *(put.key for put in batch.puts), *batch.deletes]

@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from discovery import feature_levels, limits, service_settings, validation
+from discovery import feature_levels, limits, service_settings
 from discovery.command import (
     DeleteService,
     Deregister,
@@ -36,6 +36,7 @@ from discovery.store.tables.catalog import ServiceState
 from discovery.store.tables.departures import INVOLUNTARY
 from discovery.traffic import checked, marks, placement, removals
 from discovery.traffic.holds import NO_INTENT, Intent, own
+from discovery.validation import instance_rules, name_rules, number_rules, service_rules
 
 
 class LeaseChoice(msgspec.Struct, frozen=True, gc=False):
@@ -176,11 +177,11 @@ def resolve_spec(
     requested = command.instance
     if requested.declared and ctx.level >= feature_levels.HOLDS:  # it repeats a stored instance
         requested = msgspec.structs.replace(requested, declared=None) if requested.mirror else own(requested)
-    errors = validation.identity(requested, ctx.level)
+    errors = instance_rules.identity(requested, ctx.level)
     if command.if_revision is not None:
-        errors += validation.revision(command.if_revision)
+        errors += number_rules.revision(command.if_revision)
     if command.ttl_ms is not None:
-        errors += validation.ttl(command.ttl_ms)
+        errors += number_rules.ttl(command.ttl_ms)
         if command.join:
             errors.append(FieldError("lease", "must not be given together with ttl"))
 
@@ -264,7 +265,7 @@ def resolve_lease(
     if is_holder and leases[command.holder].implicit:
         return LeaseChoice(command.holder, ttl_ms, implicit=True)
 
-    if errors := validation.lease_id(command.new_lease, "new_lease"):
+    if errors := number_rules.lease_id(command.new_lease, "new_lease"):
         return invalid(errors)
     if command.new_lease in leases:
         return lease_exists(command.new_lease)
@@ -357,7 +358,7 @@ def check_holder(record: InstanceRecord, holder: int) -> Failure | None:
 def deregistration_target(ctx: ApplyContext, command: Deregister) -> InstanceRecord | Failure | None:
     """Return the instance to remove, or the reason why the command is refused, or ``None`` if it is missing."""
     names = (command.namespace, command.service, command.id)
-    if errors := validation.names(*names, ctx.level) + validation.revision(command.if_revision):
+    if errors := name_rules.names(*names, ctx.level) + number_rules.revision(command.if_revision):
         return invalid(errors)
     record = ctx.tables.catalog.instance(*names)
     if refusal := check_revision(command.if_revision, record.mod_revision if record else 0):
@@ -460,7 +461,7 @@ def status_refusal(record: InstanceRecord, command: SetStatus) -> Failure | None
 def status_target(ctx: ApplyContext, command: SetStatus) -> InstanceRecord | Failure:
     """Return the instance whose status is to change, or the reason why the command is refused."""
     names = (command.namespace, command.service, command.id)
-    if errors := validation.names(*names, ctx.level):
+    if errors := name_rules.names(*names, ctx.level):
         return invalid(errors)
     record = ctx.tables.catalog.instance(*names)
     if record is None:
@@ -479,7 +480,7 @@ def set_status(ctx: ApplyContext, command: SetStatus) -> Result:
 def set_service(ctx: ApplyContext, command: SetService) -> Result:
     """Create or replace the settings of a service."""
     spec = command.service
-    if errors := validation.service(spec, ctx.level) + validation.revision(command.if_revision):
+    if errors := service_rules.service(spec, ctx.level) + number_rules.revision(command.if_revision):
         return invalid(errors)
 
     catalog = ctx.tables.catalog
@@ -547,8 +548,8 @@ def _alias_refusal(ctx: ApplyContext, command: SetService, old: Service | None) 
 
 def delete_service(ctx: ApplyContext, command: DeleteService) -> Result:
     """Remove the settings of a service. Fails while it has instances or callers; a missing service is not an error."""
-    errors = validation.names(command.namespace, command.service, level=ctx.level)
-    if errors := errors + validation.revision(command.if_revision):
+    errors = name_rules.names(command.namespace, command.service, level=ctx.level)
+    if errors := errors + number_rules.revision(command.if_revision):
         return invalid(errors)
     catalog = ctx.tables.catalog
     state = catalog.find(command.namespace, command.service)

@@ -53,7 +53,7 @@ from discovery.store.tables.leases import sorted_attachments
 from discovery.store.tables.ledger import LEASES, owner_of
 from discovery.store.tables.state import Tables
 from discovery.traffic import health, holds, marks, removals
-from discovery.validation import summary
+from discovery.validation.field_errors import summary
 
 _KEYS_THAT_END_MARKS: Final = (
     core_keys.SETTINGS,

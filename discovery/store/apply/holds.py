@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from discovery import feature_levels, limits, validation
+from discovery import feature_levels, limits
 from discovery.command import ExpectReturn, Failure, Result, SetHold, SetHostMaintenance, SetStatus
 from discovery.errors import FieldError
 from discovery.model import HoldKind, Instance, InstanceRecord
@@ -17,12 +17,13 @@ from discovery.store.apply.context import ApplyContext, check_revision, invalid
 from discovery.traffic import health, holds
 from discovery.traffic.holds import DRAINS, NO_INTENT, STATUS_OF, Intent
 from discovery.traffic.reach import CONTAINER_ID
+from discovery.validation import instance_rules, key_rules, name_rules, number_rules
 
 
 def set_hold(ctx: ApplyContext, command: SetHold, *, is_status: bool = False) -> Result:
     """Start or end one hold of an instance. Ending a hold that does not exist is not an error."""
     names = (command.namespace, command.service, command.id)
-    if errors := validation.names(*names, ctx.level):
+    if errors := name_rules.names(*names, ctx.level):
         return invalid(errors)
     record = ctx.tables.catalog.instance(*names)
     if refusal := check_revision(command.if_revision, record.mod_revision if record else 0):
@@ -93,8 +94,8 @@ def _start_refusal(
 ) -> Failure | None:
     if command.kind == "host_maintenance":
         return invalid([FieldError("kind", "must be a hold of an instance")])
-    if not 0 <= command.weight <= validation.UINT16_MAX:
-        return invalid([FieldError("weight", f"must be 0..{validation.UINT16_MAX}")])
+    if not 0 <= command.weight <= number_rules.UINT16_MAX:
+        return invalid([FieldError("weight", f"must be 0..{number_rules.UINT16_MAX}")])
     if command.action == "start":
         if record is None:
             return Failure("not_found", f"no instance {command.id} of {command.service}: register it first")
@@ -215,7 +216,7 @@ def set_host_maintenance(ctx: ApplyContext, command: SetHostMaintenance) -> Resu
     host = command.host
     hosts = ctx.tables.keys.holds.hosts
     key = core_keys.key(core_keys.HOLDS, host)
-    if errors := validation.node(host) + validation.key(key, level=ctx.level):
+    if errors := instance_rules.node(host) + key_rules.key(key, level=ctx.level):
         return invalid(errors)
 
     before = hosts.get(host)

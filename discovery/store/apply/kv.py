@@ -10,7 +10,7 @@ from itertools import chain, islice
 from operator import eq, gt, lt, ne
 from typing import Any, Final
 
-from discovery import feature_levels, limits, validation
+from discovery import feature_levels, limits
 from discovery.command import Compare, Delete, Failure, Get, OpResult, Put, Result, Txn, TxnDone, TxnOp
 from discovery.errors import FieldError
 from discovery.model import KeyRecord
@@ -18,6 +18,7 @@ from discovery.store.apply import compat
 from discovery.store.apply.catalog import check_attachment_limit
 from discovery.store.apply.context import ApplyContext, check_revision, invalid, unknown_lease
 from discovery.store.apply.quotas import Growth, fits_any_keys
+from discovery.validation import key_rules, number_rules
 
 _OPERATORS: Final[dict[str, Callable[[Any, Any], bool]]] = {"==": eq, "!=": ne, "<": lt, ">": gt}
 _ABSENT: Final = KeyRecord(b"", 0, 0, 0, 0)
@@ -32,7 +33,7 @@ _TARGETS: Final[dict[str, Callable[[KeyRecord], int | bytes]]] = {
 
 def put(ctx: ApplyContext, command: Put) -> Result:
     """Write a key."""
-    if errors := _put_errors(command, ctx.level) + validation.revision(command.if_revision):
+    if errors := _put_errors(command, ctx.level) + number_rules.revision(command.if_revision):
         return invalid(errors)
     old = ctx.tables.keys.records.get(command.key)
     if refusal := check_revision(command.if_revision, old.mod_revision if old else 0):
@@ -46,8 +47,8 @@ def put(ctx: ApplyContext, command: Put) -> Result:
 
 def delete(ctx: ApplyContext, command: Delete) -> Result:
     """Delete a key, or all keys with a prefix. A missing key is not an error."""
-    errors = validation.key(command.key, prefix=command.prefix, level=ctx.level)
-    errors += validation.revision(command.if_revision)
+    errors = key_rules.key(command.key, prefix=command.prefix, level=ctx.level)
+    errors += number_rules.revision(command.if_revision)
     if command.prefix and command.if_revision is not None:
         errors.append(FieldError("if_revision", "must not be given together with prefix"))
     if errors := errors + _limit_errors(command):
@@ -107,8 +108,8 @@ def _delete(ctx: ApplyContext, op: Delete) -> int:
 
 
 def _put_errors(op: Put, level: int) -> list[FieldError]:
-    errors = validation.key(op.key, level=level) + validation.value(op.value, op.key, level)
-    return errors + validation.lease_id(op.lease) if op.lease else errors
+    errors = key_rules.key(op.key, level=level) + key_rules.value(op.value, op.key, level)
+    return errors + number_rules.lease_id(op.lease) if op.lease else errors
 
 
 def _check_capacity(ctx: ApplyContext, ops: Sequence[TxnOp]) -> Failure | None:
@@ -176,7 +177,7 @@ def _prefix_fields(path: str, errors: Iterable[FieldError]) -> list[FieldError]:
 
 
 def _compare_errors(compare: Compare, level: int) -> list[FieldError]:
-    errors = validation.key(compare.key, level=level)
+    errors = key_rules.key(compare.key, level=level)
     if isinstance(compare.value, bytes) != (compare.target == "value"):
         errors.append(FieldError("value", "must be bytes for target value, a number for any other target"))
     return errors
@@ -191,7 +192,7 @@ def _branch_errors(branch: str, ops: tuple[TxnOp, ...], level: int) -> list[Fiel
 
 
 def _op_errors(op: TxnOp, level: int) -> list[FieldError]:
-    errors = _put_errors(op, level) if isinstance(op, Put) else validation.key(op.key, prefix=op.prefix, level=level)
+    errors = _put_errors(op, level) if isinstance(op, Put) else key_rules.key(op.key, prefix=op.prefix, level=level)
     if not isinstance(op, Get) and op.if_revision is not None:
         errors.append(FieldError("if_revision", "must be a compare of the transaction"))
     if isinstance(op, Delete) and op.limit:

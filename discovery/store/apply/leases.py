@@ -16,7 +16,7 @@ from typing import Final
 
 import msgspec
 
-from discovery import feature_levels, limits, validation
+from discovery import feature_levels, limits
 from discovery.command import Checkpoint, Evict, Failure, Grant, LeaseEffect, Result, Revoke, StartHistory, Unbrake
 from discovery.model import Instance, InstanceRecord
 from discovery.reserved_keys import consul_names
@@ -26,13 +26,14 @@ from discovery.store.apply.quotas import Growth
 from discovery.store.tables.agent_records import lease_agent
 from discovery.store.tables.brakes import Policy, ServiceKey, braked_services, dependent_instances, policy_of
 from discovery.store.tables.leases import LeaseRecord
+from discovery.validation import number_rules
 
 _HISTORY: Final = re.compile(rf"[A-Za-z0-9._-]{{1,{limits.HISTORY_CHARS_MAX}}}")
 
 
 def grant(ctx: ApplyContext, command: Grant) -> Result:
     """Create a lease. As in etcd, the revision does not advance, because no watched data changes."""
-    if errors := validation.lease_id(command.id, "id") + validation.ttl(command.ttl_ms):
+    if errors := number_rules.lease_id(command.id, "id") + number_rules.ttl(command.ttl_ms):
         return invalid(errors)
     leases = ctx.tables.leases.records
     if command.id in leases:

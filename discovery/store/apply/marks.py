@@ -5,7 +5,7 @@ A command that is late, or that the setting ``suspects`` forbids, changes nothin
 
 from __future__ import annotations
 
-from discovery import limits, validation
+from discovery import limits
 from discovery.command import MarkHost, MarkPorts, Result
 from discovery.errors import FieldError
 from discovery.model import InstanceRecord
@@ -14,13 +14,14 @@ from discovery.reserved_keys.agents import liveness_key, stored_settings
 from discovery.store.apply.context import ApplyContext, invalid
 from discovery.store.tables.agent_records import is_agent
 from discovery.traffic import marks
+from discovery.validation import instance_rules
 
 
 def mark_host(ctx: ApplyContext, command: MarkHost) -> Result:
     """Set or clear the mark of an agent's host, and of the instances that are on it now."""
     host = command.host
     keys = ctx.tables.keys
-    if errors := validation.node(host):
+    if errors := instance_rules.node(host):
         return invalid(errors)
     if not command.is_suspect:
         ctx.unmark(host, "host")

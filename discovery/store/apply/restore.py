@@ -16,7 +16,7 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from discovery import feature_levels, limits, service_settings, validation
+from discovery import feature_levels, limits, service_settings
 from discovery.access import host_tokens
 from discovery.command import Failure, Result, Stage, Switch, Unstage, Written
 from discovery.errors import CorruptData, FieldError, InvalidInput
@@ -33,6 +33,15 @@ from discovery.store.tables.catalog import ServiceState
 from discovery.store.tables.changelog import ChangeLog
 from discovery.store.tables.state import StagedRestore, Tables
 from discovery.traffic import holds, marks
+from discovery.validation import (
+    field_errors,
+    instance_rules,
+    key_rules,
+    name_rules,
+    number_rules,
+    service_rules,
+    token_rules,
+)
 
 STEP: Final = 2**30
 """A restore adds this to the revision and serial, to exceed any value that clients saw after the backup was taken."""
@@ -88,7 +97,7 @@ class ValidatingLoader(Loader):
         namespaces = self.tables.catalog.namespaces
         count = len(namespaces) + len(rows)
         for name, _ in rows:
-            _raise_if_invalid(validation.namespace_name(name, self.level))
+            _raise_if_invalid(name_rules.namespace_name(name, self.level))
             self._empty[name,] = None
         super()._namespaces(rows)
         _check_unique("namespace", len(namespaces), count)
@@ -97,12 +106,12 @@ class ValidatingLoader(Loader):
         catalog = self.tables.catalog
         aliases = len(catalog.aliases)
         for namespace, name, _, record in rows:
-            _raise_if_invalid(validation.names(namespace, name, level=self.level))
+            _raise_if_invalid(name_rules.names(namespace, name, level=self.level))
             self._empty.pop((namespace,), None)
             if record is None:
                 self._empty[namespace, name] = None
                 continue
-            _raise_if_invalid(validation.service(record.spec, self.level))
+            _raise_if_invalid(service_rules.service(record.spec, self.level))
             if (record.spec.namespace, record.spec.name) != (namespace, name):
                 raise CorruptData(f"the settings of service {name} are another's")
             if missing := [level for level in service_settings.levels(record.spec) if level > self.level]:
@@ -118,8 +127,8 @@ class ValidatingLoader(Loader):
         count = len(leases) + len(rows)
         for number, ttl_ms, *_ in rows:
             is_legacy = self.level < feature_levels.QUOTAS
-            ttl_errors = validation.ttl(ttl_ms) if is_legacy else validation.stored_ttl(ttl_ms, self.level)
-            _raise_if_invalid(validation.lease_id(number, "id") + ttl_errors)
+            ttl_errors = number_rules.ttl(ttl_ms) if is_legacy else number_rules.stored_ttl(ttl_ms, self.level)
+            _raise_if_invalid(number_rules.lease_id(number, "id") + ttl_errors)
         super()._leases([(number, ttl_ms, version, None, implicit) for number, ttl_ms, version, _, implicit in rows])
         _check_unique("lease", len(leases), count)
 
@@ -128,10 +137,10 @@ class ValidatingLoader(Loader):
             spec = record.spec
             self._empty.pop((spec.namespace, spec.service), None)
             self._track_revision(record.mod_revision)
-            _raise_if_invalid(validation.identity(spec, self.level))
+            _raise_if_invalid(instance_rules.identity(spec, self.level))
             compat.check_instance_level(spec, self.level)
             if spec.declared and self.level >= feature_levels.HOLDS:
-                _raise_if_invalid(validation.identity(holds.own(spec), self.level))
+                _raise_if_invalid(instance_rules.identity(holds.own(spec), self.level))
         super()._instances(rows)
         for record in rows:
             self._check_attachments(record.lease)
@@ -148,7 +157,7 @@ class ValidatingLoader(Loader):
         keys = self.tables.keys
         count = len(keys.records) + len(rows)
         for key, record in rows:
-            _raise_if_invalid(validation.key(key, level=self.level) + validation.value(record.value, key, self.level))
+            _raise_if_invalid(key_rules.key(key, level=self.level) + key_rules.value(record.value, key, self.level))
             self._track_revision(record.mod_revision)
         super()._keys(rows)
         for _, record in rows:
@@ -158,7 +167,7 @@ class ValidatingLoader(Loader):
     def _tokens(self, rows: list[Token]) -> None:
         count = len(self.tables.tokens) + len(rows)
         for token in rows:
-            _raise_if_invalid(validation.token(token, self.level))
+            _raise_if_invalid(token_rules.token(token, self.level))
         super()._tokens(rows if self.level >= feature_levels.CONVERGENCE else [token.basic() for token in rows])
         _check_unique("token", len(self.tables.tokens), count)
 
@@ -177,7 +186,7 @@ class ValidatingLoader(Loader):
 
 def _raise_if_invalid(errors: list[FieldError]) -> None:
     if errors:
-        raise InvalidInput(validation.summary(errors), tuple(errors))
+        raise InvalidInput(field_errors.summary(errors), tuple(errors))
 
 
 def _check_unique(kind: str, loaded: int, rows: int) -> None:
@@ -190,7 +199,7 @@ def stage(ctx: ApplyContext, command: Stage) -> Result:
     tables = ctx.tables
     if not command.force and (refusal := occupied(tables, ctx.level)):
         return refusal
-    if errors := validation.lease_id(command.id, "id"):
+    if errors := number_rules.lease_id(command.id, "id"):
         return invalid(errors)
     staged = tables.staged if command.position else StagedRestore(command.id, ctx.time_ms)
     if staged is None or (staged.id, len(staged.parts)) != (command.id, command.position):

@@ -7,17 +7,18 @@ from __future__ import annotations
 
 import msgspec
 
-from discovery import feature_levels, limits, validation
+from discovery import feature_levels, limits
 from discovery.access.token_lifecycle import is_expired, is_expiring_login
 from discovery.command import DropToken, Failure, PutToken, ReplaceToken, Result
 from discovery.model import Token
 from discovery.store.apply.context import ApplyContext, invalid, limit_reached
+from discovery.validation import token_rules
 
 
 def put(ctx: ApplyContext, command: PutToken) -> Result:
     """Add a token. Expired tokens are removed at the same time, which frees their names."""
     token = command.token if ctx.level >= feature_levels.CONVERGENCE else command.token.basic()
-    if errors := validation.token(token, ctx.level):
+    if errors := token_rules.token(token, ctx.level):
         return invalid(errors)
     tokens = ctx.tables.tokens
     valid = {name: other for name, other in tokens.items() if not is_expired(other, ctx.wall_ms)}
@@ -46,7 +47,7 @@ def replace(ctx: ApplyContext, command: ReplaceToken) -> Result:
     """Replace a token, unless it has changed since the proposer read it."""
     old = command.old
     new = command.new
-    if errors := validation.token(new, ctx.level):
+    if errors := token_rules.token(new, ctx.level):
         return invalid(errors)
     if new.name != old.name or ctx.tables.tokens.get(old.name) != old:
         return Failure("precondition_failed", "the token changed after it was read: read it again and retry")

@@ -18,13 +18,10 @@ from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
 
-from discovery import feature_levels, limits, service_settings, validation
+from discovery import feature_levels, limits, service_settings
 from discovery.compat import canonical_record, canonical_settings, canonical_token
-from discovery.model import Change, ChangeSet, Event, Instance, InstanceRecord, KeyRecord, ServiceRecord, Token
-from discovery.naming import sites
-from discovery.reserved_keys import core_keys, edge_keys
-from discovery.reserved_keys.issuer_record import issuer_level
-from discovery.store.tables.agent_records import is_record
+from discovery.model import Change, ChangeSet, Event, InstanceRecord, KeyRecord, ServiceRecord, Token
+from discovery.reserved_keys import edge_keys
 from discovery.store.tables.arrivals import Arrival
 from discovery.store.tables.audit import AuditRecord, by_id
 from discovery.store.tables.departures import Departure
@@ -183,9 +180,6 @@ class Snapshot:
         self._owners = tables.ledger.copy_owners()
         self._staged: list[StagedRow] = _staged_rows(tables.staged)
         self._audit = tables.audit.rows()
-        self._has_holds = bool(tables.keys.holds.instances or tables.keys.holds.hosts)
-        self._has_suspect_hosts = bool(tables.keys.suspect_hosts)
-        self._issuers = [tables.keys.records[key].value for key in tables.keys.with_prefix(core_keys.ISSUERS)]
         self._drains = tables.drains.rows()
         self._departures = tables.departures.rows()
         self._losses = list(tables.losses.services.values())
@@ -262,43 +256,9 @@ class Snapshot:
         return dict(zip(CONTENT, counts, strict=False)) | {name: len(rows) for name, rows in later.items() if rows}
 
     def level(self) -> int:
-        """Return the feature level required to restore the content, or 0 if the base level will do."""
-        level = max(self._needed_levels(), default=0)
-        if level < feature_levels.SITES:  # otherwise no instance can raise it, so save the time
-            level = max([level, *map(_instance_level, self._specs())])
-        return level if level > feature_levels.BASE else 0
-
-    def _specs(self) -> Iterator[Instance]:
-        return (record.spec for service in self._services for record in service[4].values())
-
-    def _needed_levels(self) -> Iterator[int]:
-        for spec in (service[3].spec for service in self._services if service[3] is not None):
-            yield from service_settings.levels(spec)
-            if validation.has_relaxed_name(spec):
-                yield feature_levels.NAMES
-        yield from map(validation.token_level, self._tokens)
-
-        has_holds = self._has_holds or any(spec.declared or spec.status_is_reported for spec in self._specs())
-        longest_ttl_ms = max((lease.ttl_ms for lease in self._leases.values()), default=0)
-        needs = (
-            (feature_levels.LOGIN_RULES, feature_levels.LOGIN_RULES in map(issuer_level, self._issuers)),
-            (feature_levels.MARKS, self._has_suspect_hosts),  # a lower level would restore their keys
-            (feature_levels.HOLDS, has_holds),
-            (feature_levels.DEPARTURES, self._dated_departures()),
-            (feature_levels.REVOCATIONS, self._revocations),
-            (feature_levels.AUDIT, self._audit),
-            (feature_levels.CONVERGENCE, any(token.serial for token in self._tokens)),  # its other fields can be lost
-            (feature_levels.SITES, any(sites.is_mirror(name) for name, _ in self._namespaces)),
-            (feature_levels.AGENTS, self._has_extended_keys() or longest_ttl_ms > limits.SESSION_LEASE_MS_MAX),
-            (feature_levels.ATOMIC, longest_ttl_ms > limits.LEASE_TTL_MS_MAX),
-            (feature_levels.RETENTION, self._drains),
-            (feature_levels.TOKENS, self._tokens),
-        )
-        yield from (level for level, is_needed in needs if is_needed)
-
-    def _has_extended_keys(self) -> bool:
-        keys = (key for key in self._keys if key.startswith(core_keys.ALL))
-        return any(is_record(key, self._keys) or validation.is_extended_key(key, self._keys[key].value) for key in keys)
+        """Return the feature level required to restore the content: the floor, unless a setting needs more."""
+        specs = (service[3].spec for service in self._services if service[3] is not None)
+        return max([feature_levels.FLOOR, *chain.from_iterable(map(service_settings.levels, specs))])
 
     def _sections(self, ordered: bool, convert: Converter | None = None) -> dict[str, Iterable[Any]]:
         namespaces, services = self._namespaces, self._services
@@ -338,20 +298,6 @@ class Snapshot:
             "away": self._away,
             "marks": () if convert is not None and convert.hides_mark_log else self._mark_events,
         }
-
-
-def _instance_level(spec: Instance) -> int:
-    """Return the feature level that restores an instance, apart from its holds."""
-    if spec.mirror:
-        return feature_levels.SITES
-    needed = validation.instance_level(spec)
-    if spec.has_position:
-        return max(needed, feature_levels.POLICIES)
-    if spec.is_extended:
-        return max(needed, feature_levels.AGENTS)
-    if spec.checks:
-        return max(needed, feature_levels.CHECKS)
-    return max(needed, feature_levels.NETWORKS) if spec.networks else needed
 
 
 def _service_row(service: tuple[Any, ...], convert: Converter | None) -> ServiceRow:

@@ -12,9 +12,10 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
-from discovery import feature_levels, limits, validation
+from discovery import feature_levels, limits
 from discovery.errors import FieldError
 from discovery.model import Checks, Event, Instance, Mirror, Port
+from discovery.validation import address_rules, health_rules, instance_rules, name_rules, number_rules
 
 T = TypeVar("T")
 
@@ -114,24 +115,24 @@ class Interner:
             return InternPool(instances, validate, limits.SHARED_VALUES_MAX, chars_max)
 
         chars_max = limits.SHARED_VALUE_CHARS_MAX
-        self.addresses: InternPool[tuple[str, ...]] = per_host(validation.addresses)
-        self.hosts: InternPool[tuple[str, ...]] = per_host(validation.hosts)
-        self.nodes: InternPool[str] = per_host(validation.node)
-        self.agents: InternPool[str] = per_host(validation.host)
-        self.ttls: InternPool[int] = per_host(validation.ttl)
-        self.localities: InternPool[str] = per_service(validation.locality)
-        self.ports: InternPool[tuple[Port, ...]] = per_service(validation.ports)
-        self.tags: InternPool[tuple[str, ...]] = per_service(validation.tags)
-        self.stored_tags: InternPool[tuple[str, ...]] = per_service(validation.stored_tags, chars_max)
-        self.meta: InternPool[tuple[tuple[str, str], ...]] = per_service(validation.meta, chars_max)
-        self.networks: InternPool[tuple[str | None, ...]] = per_service(validation.networks)
-        self.checks: InternPool[Checks] = per_service(validation.checks, chars_max)
-        self.mirrors: InternPool[Mirror] = per_service(validation.mirror, chars_max)
+        self.addresses: InternPool[tuple[str, ...]] = per_host(address_rules.addresses)
+        self.hosts: InternPool[tuple[str, ...]] = per_host(address_rules.hosts)
+        self.nodes: InternPool[str] = per_host(instance_rules.node)
+        self.agents: InternPool[str] = per_host(address_rules.host)
+        self.ttls: InternPool[int] = per_host(number_rules.ttl)
+        self.localities: InternPool[str] = per_service(name_rules.locality)
+        self.ports: InternPool[tuple[Port, ...]] = per_service(name_rules.ports)
+        self.tags: InternPool[tuple[str, ...]] = per_service(instance_rules.tags)
+        self.stored_tags: InternPool[tuple[str, ...]] = per_service(instance_rules.stored_tags, chars_max)
+        self.meta: InternPool[tuple[tuple[str, str], ...]] = per_service(instance_rules.meta, chars_max)
+        self.networks: InternPool[tuple[str | None, ...]] = per_service(instance_rules.networks)
+        self.checks: InternPool[Checks] = per_service(health_rules.checks, chars_max)
+        self.mirrors: InternPool[Mirror] = per_service(instance_rules.mirror, chars_max)
         self.mirror_parts: InternPool[Any] = per_service(lambda part: [], chars_max)  # validated as part of an origin
         # A pooled value is not validated again, so the rules below feature level 9 need pools of their own.
         level = feature_levels.AGENTS
-        self.legacy_ports: InternPool[tuple[Port, ...]] = per_service(partial(validation.ports, level=level))
-        self.legacy_checks: InternPool[Checks] = per_service(partial(validation.checks, level=level), chars_max)
+        self.legacy_ports: InternPool[tuple[Port, ...]] = per_service(partial(name_rules.ports, level=level))
+        self.legacy_checks: InternPool[Checks] = per_service(partial(health_rules.checks, level=level), chars_max)
 
     def instance(
         self, spec: Instance, namespace: str, service: str, errors: list[FieldError], level: int = feature_levels.LEVEL

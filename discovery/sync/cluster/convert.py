@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from discovery import validation
 from discovery.naming import sites
 from discovery.reserved_keys import consul_names
 from discovery.sync.cluster.changes import instance_path
 from discovery.sync.engine.adapter import Entry, Malformed, Record
 from discovery.sync.engine.model import Body
+from discovery.validation import address_rules
 
 _OPTIONAL: Final = ("ports", "hostname", "tags", "meta", "networks", "warning", "locality")
 """The fields that are copied if they have a value."""
@@ -42,7 +42,7 @@ def qualified_host(host: str, site: str) -> str:
     The result is empty if the host is unknown, or is a Consul node whose name is not a host name.
     """
     name = f"{host.lower()}.{site}"
-    return name if host and not validation.host(name) else ""
+    return name if host and not address_rules.host(name) else ""
 
 
 def _origin(view: Mapping[str, Any]) -> Body:

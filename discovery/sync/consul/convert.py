@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import functools
 
-from discovery import limits, model, validation
+from discovery import limits, model
 from discovery.reserved_keys import consul_names
 from discovery.sync.consul.objects import HealthEntry, Service
 from discovery.sync.engine.adapter import Record
 from discovery.sync.engine.model import Body
 from discovery.traffic import default_port, health, placement
+from discovery.validation import address_rules
 
 label = functools.lru_cache(maxsize=65536)(consul_names.label)
 
@@ -57,7 +58,7 @@ def record(entry: HealthEntry) -> Record:
         "weight": 1 if weights is None else weights.warning if warning else weights.passing,
         "status": status,
         "warning": warning,
-        "host": "" if validation.host(host) else host,
+        "host": "" if address_rules.host(host) else host,
         "locality": placement.from_consul(service.locality or node.locality or {}),
         "mirror": {
             "node": node.node,
@@ -76,7 +77,7 @@ def _addresses(entry: HealthEntry) -> list[str]:
     """Return the address of an instance, and its tagged address of the other IP family if it has one."""
     node, service = entry.node, entry.service
     address = service.address or node.address
-    address = validation.canonical_host(address.removeprefix("::ffff:") if "." in address else address)
+    address = address_rules.canonical_host(address.removeprefix("::ffff:") if "." in address else address)
     if model.is_host_name(address):
         return [address]
     tag = "lan_ipv4" if ":" in address else "lan_ipv6"
@@ -85,8 +86,8 @@ def _addresses(entry: HealthEntry) -> list[str]:
     else:
         other = "" if service.address else (node.tagged_addresses or {}).get(tag, "")
     is_usable = other and (":" in other) != (":" in address)
-    other = validation.canonical_address(other) if is_usable else ""
-    return [address, other] if other and not validation.address_rule(other) else [address]
+    other = address_rules.canonical_address(other) if is_usable else ""
+    return [address, other] if other and not address_rules.address_rule(other) else [address]
 
 
 def _checks(entry: HealthEntry) -> list[Body]:

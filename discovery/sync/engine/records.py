@@ -11,13 +11,13 @@ from typing import Final, NoReturn
 
 import msgspec
 
-from discovery import validation
 from discovery.api.schema import requests, views
 from discovery.errors import RegistryError
 from discovery.model import OWN_SERVICE, InstanceRecord
 from discovery.sync.engine.adapter import Entry, Malformed, Record, Unreadable
 from discovery.sync.engine.model import Key, Outage, Owner, WatchStatus, excerpt, mirrored_body, pack, unpack
 from discovery.sync.engine.work_queue import WorkQueue
+from discovery.validation import field_errors
 
 logger: Final = logging.getLogger(__name__)
 
@@ -52,7 +52,7 @@ def normalize(record: Record, owner: Owner, previous: Packed | None = None) -> P
         view = views.instance(InstanceRecord(spec, 0, 0, 0, 0), None, None, "")
         body = pack(mirrored_body(msgspec.json.decode(msgspec.json.encode(view))))
     except RegistryError as error:
-        return Malformed(record.path, validation.summary(error.errors) or error.detail)
+        return Malformed(record.path, field_errors.summary(error.errors) or error.detail)
     except (AttributeError, TypeError, ValueError, OverflowError, RecursionError) as error:
         return Malformed(record.path, str(error))
     if spec.namespace == OWN_SERVICE[0] or not owner.may_write(spec.namespace):

@@ -16,11 +16,12 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from discovery import limits, model, validation
+from discovery import limits, model
 from discovery.sync import json_fields
 from discovery.sync.engine.adapter import Entry, Malformed, Record
 from discovery.sync.engine.model import Body, Key
 from discovery.sync.json_fields import InvalidRecord
+from discovery.validation import field_errors, name_rules
 
 PRIORITY_DEFAULT: Final = 10  # the defaults of CoreDNS
 WEIGHT_DEFAULT: Final = 100
@@ -70,8 +71,8 @@ def convert(layout: Layout, path: str, value: bytes) -> Entry:
         if not key[1]:
             raise InvalidRecord("the key names no service")
         for role, name in zip(("namespace", "service"), key, strict=True):
-            if errors := validation.name(name, f"the {role} in the key"):
-                raise InvalidRecord(validation.summary(errors))
+            if errors := name_rules.name(name, f"the {role} in the key"):
+                raise InvalidRecord(field_errors.summary(errors))
         return _record(path, key, labels, value)
     except InvalidRecord as error:
         return Malformed(path, str(error))

@@ -19,9 +19,10 @@ import hashlib
 from collections.abc import Iterable, Sequence
 from typing import Final, Literal, NamedTuple
 
-from discovery import limits, model, validation
+from discovery import limits, model
 from discovery.sync.engine.model import CLUSTER_META_KEY, REGION_META_KEY, Body, DesiredState
 from discovery.sync.kubernetes.objects import Endpoint, EndpointPort, EndpointSlice, Ingress, Service
+from discovery.validation import address_rules, number_rules
 
 AnswerMode = Literal["endpoints", "cluster-ip", "load-balancer"]
 ANSWER_MODES: Final[tuple[AnswerMode, ...]] = ("endpoints", "cluster-ip", "load-balancer")
@@ -54,7 +55,7 @@ def desired_state(
         return _external(spec.external_name or "")
     warnings: list[str] = []
     ports = _ports(((port.name, port.port, port.protocol) for port in spec.ports or ()), long_port_names, warnings)
-    if addresses := list(dict.fromkeys(map(validation.canonical_address, _virtual_ips(mode, service)))):
+    if addresses := list(dict.fromkeys(map(address_rules.canonical_address, _virtual_ips(mode, service)))):
         return DesiredState({"type": "virtual", "virtual_ips": addresses, "ports": ports}, {}, tuple(warnings))
     if mode == "load-balancer" and (name := _balancer_hostname(service)):
         return _external(name)
@@ -76,7 +77,7 @@ def located(desired: DesiredState, region: str) -> DesiredState:
 def _located(body: Body, region: str, warnings: list[str]) -> Body:
     meta = body["meta"]
     node, zone = meta.get(_NODE_META_KEY, "").lower(), meta.get(_ZONE_META_KEY, "").lower()
-    body = {**body, "host": "" if validation.host(node) else node}
+    body = {**body, "host": "" if address_rules.host(node) else node}
     if not (region and zone):
         return body
     if not model.is_label(zone):
@@ -119,7 +120,7 @@ def _ports(
         if port is None:
             continue  # means "all ports", which DNS cannot express
         kind = (protocol or "TCP").lower()
-        if kind not in _PROTOCOLS or not 1 <= port <= validation.PORT_MAX:
+        if kind not in _PROTOCOLS or not 1 <= port <= number_rules.PORT_MAX:
             warnings.append(f"skipping port {port}/{kind}: the number or the protocol is not supported")
             continue
         if name and not (model.is_port_label if long_names else model.is_port_name)(name):
@@ -185,7 +186,7 @@ def _body(
         _ZONE_META_KEY: endpoint.zone or "",
     }
     return {
-        "addresses": [validation.canonical_address(endpoint.addresses[0])],
+        "addresses": [address_rules.canonical_address(endpoint.addresses[0])],
         "ports": _ports(((port.name, port.port, port.protocol) for port in ports), long_port_names, warnings),
         "status": status(endpoint),
         "meta": {key: value for key, value in meta.items() if value},

@@ -5,8 +5,9 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery import model, validation
+from discovery import model
 from discovery.reserved_keys import consul_names, core_keys
+from discovery.validation import key_rules
 
 texts = st.text(max_size=200).filter(lambda text: not any("\ud800" <= c <= "\udfff" for c in text))
 
@@ -30,7 +31,7 @@ def test_kv_key_round_trips_and_is_valid(text: str) -> None:
     key = consul_names.kv_key(text)
     assert consul_names.kv_name(key) == text
     if len(key.encode()) <= 512:
-        assert not validation.key(key)
+        assert not key_rules.key(key)
 
 
 @given(st.text("./%\0\na", max_size=8))

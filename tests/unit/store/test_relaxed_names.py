@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from discovery import command as c
-from discovery import validation
 from discovery.feature_levels import AGENTS, NAMES
 from discovery.model import Check, Checks, Instance, Port, Service, Token
 from discovery.reserved_keys import consul_names
 from discovery.store import Store
+from discovery.validation import instance_rules
 from harness.commands import registration
 
 
@@ -98,7 +98,7 @@ def test_underscore_that_was_always_valid_needs_no_new_level(command):
 def test_ambiguous_name_is_refused_with_its_reason(spec, field, reason):
     failure = apply_at(Store(), registration(spec), NAMES)
     assert (failure.field, reason in failure.rule) == (field, True)
-    assert [error.rule for error in validation.instance(spec)] == [failure.rule]
+    assert [error.rule for error in instance_rules.instance(spec)] == [failure.rule]
 
 
 def test_dry_run_names_the_missing_level():

@@ -16,7 +16,7 @@ from xml.etree import ElementTree
 
 import pytest
 
-from discovery import limits, validation
+from discovery import limits
 from discovery.api.edge.forwarder import Link
 from discovery.api.edge.upstream import Upstream
 from discovery.api.eureka import fetches, listing, mapping, overflow
@@ -27,6 +27,7 @@ from discovery.errors import NotApplied
 from discovery.reserved_keys.agents import AgentInfo
 from discovery.security import tokens
 from discovery.store import Store
+from discovery.validation import instance_rules
 from harness.api.registry import MemoryRegistry
 from harness.api.server import Client, serving
 from harness.eureka.differential import LOOSE
@@ -418,7 +419,7 @@ def test_packed_metadata_is_valid_and_complete():
         sizes = rng.choices([1, 1024, 1025], weights=[30, 1, 1], k=rng.randrange(120))
         meta = {f"key{number}": rng.choice('x"😀') * size for number, size in enumerate(sizes)} | {"pin": "1"}
         packed = overflow.pack(meta, {"pin"})
-        assert validation.meta(tuple(sorted(packed.items()))) == [], seed
+        assert instance_rules.meta(tuple(sorted(packed.items()))) == [], seed
         assert packed["pin"] == "1", seed
         assert overflow.unpack(packed.items(), {"pin"}) == meta, seed
 

@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery import validation
 from discovery.containers.hooks.cni_config import CniError, instance_labels
 from discovery.containers.model.check_labels import LABELS
 from discovery.model import Check
+from discovery.validation import health_rules
 from tests.unit.containers.model.test_selection import COMPOSE, HOST, MEMBER, OFF, OWN, STRICT, WEB, state
 
 
@@ -57,7 +57,7 @@ def test_options_apply_to_the_checks_of_their_types():
         ("check.http=", "check.http", "/PATH"),
         ("check.http=http://db.test/up", "check.http", "without a host"),
         ("check.http=healthz", "check.http", "a path starts with /"),
-        ("check.http=80/\x1b", "check.http", validation.PATH_RULE),
+        ("check.http=80/\x1b", "check.http", health_rules.PATH_RULE),
         ("check.http=/up", "check.http", "needs a port"),
         ("check.http=/up port=80,81", "check.http", "needs a port"),
         ("check.tcp=0", "check.tcp", "65535"),
@@ -125,4 +125,4 @@ def test_any_check_label_gives_an_error_or_a_valid_probe_of_the_container(extra)
     assert bool(desired.errors) != bool(desired.claims)
     for claim in desired.claims:
         assert {check.target for check in claim.checks} == {OWN}
-        assert not any(validation.check("check", check) for check in claim.checks)
+        assert not any(health_rules.check("check", check) for check in claim.checks)

@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery import validation
 from discovery.containers.model.labels import InvalidLabels, ServiceSpec, parse_service
 from discovery.errors import FieldError
 from discovery.model import Port
+from discovery.validation import instance_rules
 
 WEB = {"discovery.service": "web"}
 
@@ -134,7 +134,7 @@ def test_arbitrary_labels_yield_errors_or_a_valid_instance(labels: dict[str, str
         errors = error.errors or (FieldError("none", "was named"),)
     assert all(item.field.startswith("discovery.") for item in errors)
     if spec is not None:
-        assert validation.instance(spec.instance("c0ffee", ("10.0.0.7",))) == []
+        assert instance_rules.instance(spec.instance("c0ffee", ("10.0.0.7",))) == []
         assert all(ip_address(address) for address in spec.body(("10.0.0.7",))["addresses"])
         assert all(isinstance(port, Port) for port in spec.ports)
 
