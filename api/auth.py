@@ -27,7 +27,8 @@ from discovery.api.consul.protocol.request import ConsulRequest
 from discovery.api.http.log_limit import REASON_CHARS_MAX, LogLimit
 from discovery.api.http.problem import BadRequest
 from discovery.api.request import containers
-from discovery.api.request.context import Call, ServedRegistry
+from discovery.api.request.backends import ServedRegistry
+from discovery.api.request.context import Call
 from discovery.api.request.facts import Fact
 from discovery.api.request.router import Endpoint, Route, Scope
 from discovery.api.request.token_access import EdgeAccess, TokenAccess, access_of

@@ -27,7 +27,8 @@ from discovery.agent.slow_requests import IfSlow
 from discovery.api.auth import CONSUL_PREFIX, request_token
 from discovery.api.http import problem
 from discovery.api.http.server import connection_of
-from discovery.api.request.context import CLIENT, Call, ServedRegistry
+from discovery.api.request.backends import ServedRegistry
+from discovery.api.request.context import CLIENT, Call
 from discovery.api.request.token_access import access_of
 from discovery.command import Batch, Command, Deregister, Register, SetStatus
 from discovery.errors import NotApplied, Queued, RegistryError, ServerError
@@ -49,8 +50,8 @@ async def _queued(host: Host, call: Call) -> web.StreamResponse:
 def failure(call: Call, error: ServerError) -> web.StreamResponse:
     """Return the response to a write whose outcome is open."""
     if call.request.raw_path.startswith(CONSUL_PREFIX):  # Consul's clients retry after a 500
-        return call.app.respond(500, problem.plain_text(error), problem.TEXT)
-    return call.app.problem(error)
+        return call.responses.build(500, problem.plain_text(error), problem.TEXT)
+    return call.responses.problem(error)
 
 
 class Write(NamedTuple):

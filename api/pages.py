@@ -58,8 +58,8 @@ def _file_response(call: Call, file: str) -> web.Response:
         "Referrer-Policy": "no-referrer",
     }
     if etag in call.request.headers.get(hdrs.IF_NONE_MATCH, ""):
-        return call.app.respond(304, None, "", headers)
-    return call.app.respond(200, data, f"{MEDIA[Path(file).suffix]}; charset=utf-8", headers)
+        return call.responses.build(304, None, "", headers)
+    return call.responses.build(200, data, f"{MEDIA[Path(file).suffix]}; charset=utf-8", headers)
 
 
 def _file_route(name: str, path: str, file: str) -> Route:
@@ -83,7 +83,7 @@ async def ui_file(call: Call) -> web.Response:
 
 async def redirect_to_ui(call: Call) -> web.Response:
     """Redirect to the web UI."""
-    return call.app.respond(302, None, "", {hdrs.LOCATION: "ui"})
+    return call.responses.build(302, None, "", {hdrs.LOCATION: "ui"})
 
 
 def with_pages(api_routes: Sequence[Route]) -> tuple[Route, ...]:
@@ -95,7 +95,7 @@ def with_pages(api_routes: Sequence[Route]) -> tuple[Route, ...]:
 
     async def get_openapi(call: Call) -> web.Response:
         """Get this API's description in OpenAPI 3.1."""
-        return call.app.respond(200, document(), JSON, {hdrs.CACHE_CONTROL: _CACHE_5_MINUTES})
+        return call.responses.build(200, document(), JSON, {hdrs.CACHE_CONTROL: _CACHE_5_MINUTES})
 
     description = Endpoint(get_openapi, "plain", responses={200: dict[str, Any]}, permission="open")
     asset = Endpoint(ui_file, "plain", responses={200: bytes}, media="text/javascript", permission="open")

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from discovery.api.request.context import ServedRegistry
+from discovery.api.request.backends import ServedRegistry
 from discovery.api.request.facts import Fact
 from discovery.api.request.router import Endpoint
 from discovery.errors import NotApplied

@@ -8,7 +8,8 @@ import msgspec
 from aiohttp import web
 
 from discovery.api.agents.admission import admitted
-from discovery.api.request.context import ALREADY_VISIBLE, Call, ServedRegistry
+from discovery.api.request.backends import ServedRegistry
+from discovery.api.request.context import ALREADY_VISIBLE, Call
 from discovery.api.request.token_access import require_agent
 from discovery.api.schema import codec, requests
 from discovery.api.schema.types import Body, Field, Kind, list_of

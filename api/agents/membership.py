@@ -229,13 +229,13 @@ async def heartbeat(call: Call) -> web.StreamResponse:
     headers = ALREADY_VISIBLE | contacts.wall_clock.exchange(name, call.request.headers)
     if digest := call.app.ca_digest():
         headers[trust.HEADER] = digest
-    return call.app.respond_json(call.request, 204, None, headers)
+    return call.responses.json(call.request, 204, None, headers)
 
 
 async def remove(call: Call) -> web.StreamResponse:
     """Remove an agent with its local services, and revoke its token. 409 while it is alive, unless it has joined."""
     token = await agent_membership.remove(call.registry, _name(call), call.actor, even_if_alive=True)
-    return call.app.respond(204, None, JSON, ALREADY_VISIBLE | ({host_removal.REVOKED: token} if token else {}))
+    return call.responses.build(204, None, JSON, ALREADY_VISIBLE | ({host_removal.REVOKED: token} if token else {}))
 
 
 def _address(field: str, value: object) -> str:

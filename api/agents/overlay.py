@@ -145,7 +145,7 @@ async def release(call: Call) -> web.StreamResponse:
     """Take an agent out of the overlay. If it still runs the overlay, it claims its block again."""
     name = _own_name(call)
     await _update(call, lambda table, now_s: overlay_blocks.vacate(table, _held_by(table, name), now_s))
-    return call.app.respond(204, None, JSON, ALREADY_VISIBLE)
+    return call.responses.build(204, None, JSON, ALREADY_VISIBLE)
 
 
 async def open_target(call: Call) -> web.StreamResponse:

@@ -28,7 +28,7 @@ async def post(call: Call) -> web.StreamResponse:
         raise NotFound(f"no edge is registered as agent {name}: register it first")
     async with admitted(call, "results"):
         await call.registry.write(MarkPorts(name, ports), actor=name)
-    return call.app.respond(204, None, JSON, ALREADY_VISIBLE)
+    return call.responses.build(204, None, JSON, ALREADY_VISIBLE)
 
 
 def _port(field: str, value: object) -> PortState:

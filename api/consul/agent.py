@@ -164,7 +164,7 @@ async def register_service(request: ConsulRequest) -> web.StreamResponse:
         request.call.app.group_commit,
     )
     if note := loopback.headers(request.call, [registration.address]):
-        return request.call.app.respond(200, b"", TEXT, note)
+        return request.call.responses.build(200, b"", TEXT, note)
     return request.respond_empty()
 
 

@@ -83,7 +83,7 @@ async def add_slash(request: ConsulRequest) -> web.Response:
 
 
 def _redirect(request: ConsulRequest, path: str) -> web.Response:
-    return request.call.app.respond(301, b"", TEXT, paths.redirect_headers(path, request.call.raw_query))
+    return request.call.responses.build(301, b"", TEXT, paths.redirect_headers(path, request.call.raw_query))
 
 
 async def wait_consistent(request: ConsulRequest, *watched: Topic) -> None:

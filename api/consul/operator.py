@@ -151,7 +151,7 @@ async def metrics(request: ConsulRequest) -> web.Response:
     text = request.call.app.metrics()
     accept = request.call.request.headers.get("Accept", "")
     if request.param("format") == "prometheus" or "application/openmetrics-text" in accept:
-        return request.call.app.respond(200, text, METRICS_TYPE)
+        return request.call.responses.build(200, text, METRICS_TYPE)
     gauges, counters = [], []
     for family in text_string_to_metric_families(text.decode()):
         for sample in (sample for sample in family.samples if math.isfinite(sample.value)):

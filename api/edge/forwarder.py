@@ -34,8 +34,9 @@ from discovery.api.http import problem
 from discovery.api.http.body import read_body, stream_body
 from discovery.api.http.problem import TEXT
 from discovery.api.http.server import connection_of
+from discovery.api.request.backends import ServedRegistry
 from discovery.api.request.blocking import check_open
-from discovery.api.request.context import REVISION, VISIBLE, Call, ServedRegistry
+from discovery.api.request.context import REVISION, VISIBLE, Call
 from discovery.api.request.facts import Fact
 from discovery.api.request.fence import Fence
 from discovery.api.request.router import Endpoint
@@ -140,7 +141,7 @@ class Forwarder:
             if not call.request.raw_path.startswith(CONSUL_PREFIX):
                 raise
             # Consul clients retry after a 500.
-            return call.app.respond(500, problem.plain_text(error), TEXT, problem.headers(error))
+            return call.responses.build(500, problem.plain_text(error), TEXT, problem.headers(error))
         if reply.stream is not None:
             return await (self._relay_watch if request.is_watch else _relay_stream)(call, reply, reply.stream)
         response = _relay(call, reply)
@@ -414,7 +415,7 @@ def _relayed_headers(reply: Reply) -> dict[str, str]:
 
 
 def _relay(call: Call, reply: Reply) -> web.Response:
-    response = call.app.respond(reply.status, reply.body or None, "")
+    response = call.responses.build(reply.status, reply.body or None, "")
     response.headers.popall(hdrs.CONTENT_TYPE, None)
     response.headers.update(_relayed_headers(reply))
     if reply.is_repeat and is_relayed(call):
@@ -423,7 +424,7 @@ def _relay(call: Call, reply: Reply) -> web.Response:
 
 
 async def _relay_stream(call: Call, reply: Reply, source: aiohttp.ClientResponse) -> web.StreamResponse:
-    response = call.app.stream("", {})
+    response = call.responses.stream("", {})
     response.headers.update(_relayed_headers(reply))
     complete = False
     try:

@@ -10,7 +10,8 @@ from msgspec import structs
 
 from discovery.api.auth import concerns_keys_of_users
 from discovery.api.edge.forwarder import Forwarder, require_copy
-from discovery.api.request.context import Call, ServedRegistry
+from discovery.api.request.backends import ServedRegistry
+from discovery.api.request.context import Call
 from discovery.api.request.facts import Fact
 from discovery.api.request.router import Endpoint, Route
 from discovery.model import ChangeSet

@@ -75,10 +75,10 @@ async def _response(call: Call, request: _Request) -> web.Response:
     resources = await _resources(store, names, call.app.agent.position, suspects.are_ignored(call))
     version = f"{digest(codec.encode([resource.digest for resource in resources])):016x}"
     if version == request.version_info:
-        return call.app.respond(304, None, JSON)
+        return call.responses.build(304, None, JSON)
     chunks = [chunk for resource in resources for chunk in resource.chunks]
     document = _item({"version_info": version, "type_url": TYPE}, "resources", chunks)
-    return call.app.respond(200, b"".join(_without_comma(document)), JSON)
+    return call.responses.build(200, b"".join(_without_comma(document)), JSON)
 
 
 async def _parse_names(call: Call, names: list[str]) -> dict[ResourceName, str]:

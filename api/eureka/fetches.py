@@ -17,7 +17,8 @@ from discovery.api.eureka import formats, mapping
 from discovery.api.eureka.listing import DELETED, Entry, EurekaListing
 from discovery.api.http.compression import Compressor, accepts_gzip
 from discovery.api.request import local_reads, suspects
-from discovery.api.request.context import JSON, STALENESS, Application, Call
+from discovery.api.request.application import Application
+from discovery.api.request.context import JSON, STALENESS, Call
 from discovery.api.request.pagination import in_slices
 from discovery.errors import NotFound, Unavailable
 from discovery.registry.sized_cache import SizedCache
@@ -84,7 +85,7 @@ class _Caches:
                 cached = await self._finish(request, listing, await build(call, listing, is_xml))
                 self._responses.put(key, cached, len(cached.body) + len(request.raw_path) + 500)
         call.app.recheck_token(call)
-        return call.app.respond(
+        return call.responses.build(
             200, cached.body, XML if is_xml else JSON, {**cached.headers, STALENESS: str(staleness_ms)}
         )
 
@@ -97,7 +98,7 @@ class _Caches:
         return _Cached(listing.stamp, time.monotonic() + reuse_s, response.body, headers)
 
 
-_caches: Final[WeakKeyDictionary[Application, _Caches]] = WeakKeyDictionary()
+_caches: Final[WeakKeyDictionary[Application[Call], _Caches]] = WeakKeyDictionary()
 
 
 async def respond(build: Build, call: Call) -> web.StreamResponse:

@@ -21,7 +21,8 @@ import msgspec
 
 from discovery import limits
 from discovery.api.eureka import formats, mapping
-from discovery.api.request.context import Application
+from discovery.api.request.application import Application
+from discovery.api.request.context import Call
 from discovery.api.request.pagination import in_slices
 from discovery.mappings import add_counts
 from discovery.model import Instance, InstanceRecord
@@ -87,9 +88,9 @@ class EurekaListing:
         stamp: is replaced whenever the content of a list or a delta changes.
     """
 
-    def __init__(self, app: Application, namespace: str, *, follows_view: bool = False) -> None:
+    def __init__(self, app: Application[Call], namespace: str, *, follows_view: bool = False) -> None:
         self._follows_view: Final = follows_view
-        self._app: Final[Application] = weakref.proxy(app)
+        self._app: Final[Application[Call]] = weakref.proxy(app)
         self._namespace: Final = namespace
         self._source: tuple[weakref.ref[Store], str] | None = None
         self._seen = 0  # the store's revision at the last refresh

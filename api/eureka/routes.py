@@ -24,7 +24,8 @@ from discovery.api.eureka import compat, fetches, formats, mapping, usable
 from discovery.api.handlers import instances
 from discovery.api.http.body import read_body
 from discovery.api.http.log_limit import REASON_CHARS_MAX, LogLimit
-from discovery.api.request.context import Application, Call
+from discovery.api.request.application import Application
+from discovery.api.request.context import Call
 from discovery.api.request.facts import Fact
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec, requests
@@ -40,7 +41,7 @@ logger: Final = logging.getLogger(__name__)
 _BASES: Final = ("/eureka/", "/eureka/v2/", "/eureka/namespaces/{namespace}/")
 _LOST_LEASE: Final = 1  # a registration that names any lease counts as the same process, and so keeps a drain
 _METADATA_ATTEMPTS: Final = 5
-_refusals: Final[WeakKeyDictionary[Application, LogLimit]] = WeakKeyDictionary()
+_refusals: Final[WeakKeyDictionary[Application[Call], LogLimit]] = WeakKeyDictionary()
 
 Handler = Callable[[Call], Awaitable[web.StreamResponse]]
 
@@ -96,7 +97,7 @@ async def register(call: Call) -> web.StreamResponse:
         await compat.register_drained(call, command, record)
     else:
         await call.write_and_wait(command)
-    return call.app.respond(204, None, "")
+    return call.responses.build(204, None, "")
 
 
 async def heartbeat(call: Call) -> web.StreamResponse:
@@ -113,7 +114,7 @@ async def heartbeat(call: Call) -> web.StreamResponse:
             raise NotFound("the client's latest registration is missing")
         if record.spec.follows_host and _is_from_another_address(call, record):
             raise NotFound("the instance got the address of the host that copied it")
-    response = call.app.respond(200, None, "")
+    response = call.responses.build(200, None, "")
     response.body = b""  # lets the server serialize it, which is cheaper
     return response
 
@@ -141,7 +142,7 @@ async def cancel(call: Call) -> web.StreamResponse:
     """Deregister an instance."""
     if not (await call.write_and_wait(Deregister(*_location(call)))).deleted:
         raise NotFound("no such instance")
-    return call.app.respond(200, None, "")
+    return call.responses.build(200, None, "")
 
 
 async def override(call: Call) -> web.StreamResponse:
@@ -168,12 +169,12 @@ async def _end_drain(call: Call) -> web.StreamResponse:
     """End the override, and no other hold."""
     result = await call.write(SetHold(*_location(call), "drain", "end"))
     await call.registry.visible(await holds.after_release(call, result, ("draining",)))
-    return call.app.respond(200, None, "")
+    return call.responses.build(200, None, "")
 
 
 async def _set_status(call: Call, command: SetStatus) -> web.StreamResponse:
     await call.registry.visible(await instance_status.set_status(call, command))
-    return call.app.respond(200, None, "")
+    return call.responses.build(200, None, "")
 
 
 async def update_metadata(call: Call) -> web.StreamResponse:
@@ -189,7 +190,7 @@ async def update_metadata(call: Call) -> web.StreamResponse:
             await call.write_and_wait(instance_status.amendment(record, spec))
         except PreconditionFailed:
             continue
-        return call.app.respond(200, None, "")
+        return call.responses.build(200, None, "")
     raise Unavailable("the instance keeps changing, and its metadata was not updated; retry")
 
 
@@ -232,7 +233,7 @@ async def _translate(handler: Handler, call: Call) -> web.StreamResponse:
     try:
         response = await handler(call)
     except NotFound:
-        return call.app.respond(404, None, "")  # Spring would try to parse a body as an instance
+        return call.responses.build(404, None, "")  # Spring would try to parse a body as an instance
     compat.require_eureka_api(response)
     return response
 

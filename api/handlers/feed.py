@@ -66,7 +66,7 @@ async def _send_state(call: Call) -> web.StreamResponse:
     file = files.open(call.store, _level(call))
     try:
         headers = {**call.read_headers(file.revision), REVISION: str(file.revision), ZONE: call.app.zone}
-        response = call.app.stream(edge_frames.STATE_TYPE, headers | _policy_header(call))
+        response = call.responses.stream(edge_frames.STATE_TYPE, headers | _policy_header(call))
         with aborting_on_error(call.request), contextlib.suppress(ConnectionError):
             await response.prepare(call.request)
             async for chunk in file.chunks():

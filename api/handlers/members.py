@@ -57,7 +57,9 @@ async def remove(call: Call) -> web.StreamResponse:
     if has_joined and id != registry.node_id:  # an older leader does not revoke it, nor does any on a repeat
         await registry.barrier()
         await host_removal.revoke(registry, token, call.actor)
-    return call.app.respond(204, None, JSON, ALREADY_VISIBLE | ({host_removal.REVOKED: token} if has_joined else {}))
+    return call.responses.build(
+        204, None, JSON, ALREADY_VISIBLE | ({host_removal.REVOKED: token} if has_joined else {})
+    )
 
 
 def _is_edge(call: Call, id: str) -> bool:

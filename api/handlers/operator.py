@@ -178,7 +178,7 @@ async def quotas(call: Call) -> web.Response:
 
 async def healthz(call: Call) -> web.Response:
     """Check that the process is alive and its event loop is running."""
-    return call.app.respond(200, b'{"status":"ok"}', JSON)
+    return call.responses.build(200, b'{"status":"ok"}', JSON)
 
 
 async def readyz(call: Call) -> web.Response:
@@ -191,12 +191,12 @@ async def readyz(call: Call) -> web.Response:
     if problems:
         errors = tuple(FieldError(problem.name, problem.detail) for problem in problems)
         raise Unavailable("not ready: " + "; ".join(problem.detail for problem in problems), errors)
-    return call.app.respond(200, b'{"status":"ready"}', JSON)
+    return call.responses.build(200, b'{"status":"ready"}', JSON)
 
 
 async def metrics(call: Call) -> web.Response:
     """Get metrics in the Prometheus text format."""
-    return call.app.respond(200, call.app.metrics() + await outages.metrics(call), METRICS_TYPE)
+    return call.responses.build(200, call.app.metrics() + await outages.metrics(call), METRICS_TYPE)
 
 
 def _client(call: Call) -> str:

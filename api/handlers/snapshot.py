@@ -56,7 +56,7 @@ async def get(call: Call) -> web.StreamResponse:
 async def download(call: Call, headers: dict[str, str], encode: Encoder) -> web.StreamResponse:
     """Stream a backup. ``encode`` yields the chunks of the file, and runs in a thread. Raises Overloaded."""
     if call.request.method == "HEAD":
-        return call.app.respond(200, None, BYTES, {hdrs.CONTENT_TYPE: BYTES, **headers})
+        return call.responses.build(200, None, BYTES, {hdrs.CONTENT_TYPE: BYTES, **headers})
     if call.app.backups >= limits.HTTP_BACKUPS_MAX:
         raise Overloaded(f"this node is already sending {call.app.backups} backups; retry later or use another node")
     call.app.backups += 1
@@ -78,7 +78,7 @@ async def _send(call: Call, headers: dict[str, str], encode: Encoder) -> web.Str
         time_ms=time.time_ns() // 1_000_000,
     )
     chunks = encode(snapshot, head)
-    response = call.app.stream(BYTES, headers)
+    response = call.responses.stream(BYTES, headers)
     await response.prepare(call.request)
     with aborting_on_error(call.request):
         try:

@@ -77,7 +77,7 @@ async def stream_changes(
             watcher.own_store = lambda: call.store
         if since is not None and local_reads.takes_corrections(call):
             watcher.view = call.app.view
-        response = call.app.stream(headers[hdrs.CONTENT_TYPE], {**_headers(call, topic), **headers, **news})
+        response = call.responses.stream(headers[hdrs.CONTENT_TYPE], {**_headers(call, topic), **headers, **news})
         response.force_close()
         writer = await response.prepare(request)
         assert writer is not None

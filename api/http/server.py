@@ -61,6 +61,14 @@ class ErrorRenderer(Protocol):
         """Return the error as a complete response with ``Connection: close``."""
 
 
+class Served(Protocol):
+    """The application that a server belongs to."""
+
+    @property
+    def responses(self) -> ErrorRenderer:
+        """The builder of its responses."""
+
+
 class LongPoll(Protocol):
     """A blocking query or watch that must stop when its connection closes."""
 
@@ -350,7 +358,7 @@ class Connection(web.RequestHandler):
         """Send an error response and close."""
         self._flush()
         if self.transport is not None:
-            self.transport.write(self.server.app.raw_problem(error))
+            self.transport.write(self.server.app.responses.raw_problem(error))
         self._close_gracefully()
 
     def _close_gracefully(self) -> None:
@@ -457,7 +465,7 @@ class Server(web.Server):
         on_shutdown: called after the last connection has closed.
     """
 
-    def __init__(self, handler: Handler, app: ErrorRenderer) -> None:
+    def __init__(self, handler: Handler, app: Served) -> None:
         super().__init__(handler, request_factory=self._new_request)
         self.loop: Final = asyncio.get_running_loop()
         self.app: Final = app

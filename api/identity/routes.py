@@ -20,7 +20,8 @@ from discovery.api.caller import AGENT_TOKEN
 from discovery.api.http.request_guard import RateLimiter
 from discovery.api.identity.audit import IdentityAudit
 from discovery.api.join.authority import Authority
-from discovery.api.request.context import UNCACHED_WRITE, Call, ServedRegistry
+from discovery.api.request.backends import ServedRegistry
+from discovery.api.request.context import UNCACHED_WRITE, Call
 from discovery.api.request.facts import Fact
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.request.token_access import EdgeAccess, TokenAccess

@@ -24,7 +24,8 @@ from discovery.api.http.request_guard import RateLimiter
 from discovery.api.http.server import client_of
 from discovery.api.login import issuers, jwts, rules
 from discovery.api.login.key_urls import RETRY_S, KeyUrls
-from discovery.api.request.context import Call, ServedRegistry
+from discovery.api.request.backends import ServedRegistry
+from discovery.api.request.context import Call
 from discovery.command import DropToken, PutToken, ReplaceToken
 from discovery.conditions import Condition
 from discovery.errors import Forbidden, NotApplied, PreconditionFailed, TooLarge, TooManyRequests, Unauthorized

@@ -13,7 +13,7 @@ import msgspec
 
 from discovery import limits
 from discovery.api.login import issuers, jwts
-from discovery.api.request.context import ServedRegistry
+from discovery.api.request.backends import ServedRegistry
 from discovery.command import Put
 from discovery.conditions import Condition
 from discovery.errors import RegistryError

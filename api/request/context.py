@@ -1,16 +1,11 @@
-"""The request context: a handler's inputs, permission checks and response builders.
-
-The API reaches the registry and the DNS lookup code only through the protocols :class:`ServedRegistry` and
-:class:`Resolver`. It never imports the Raft engine or the DNS server.
-"""
+"""The request context: a handler's inputs, its permission checks, and the headers of its response."""
 
 from __future__ import annotations
 
 import hashlib
 import re
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from contextlib import AbstractContextManager
-from typing import Any, BinaryIO, Final, Protocol
+from typing import Final
 
 import msgspec
 from aiohttp import hdrs, web
@@ -19,20 +14,10 @@ from multidict import istr
 from discovery import feature_levels, limits
 from discovery.access import acl, actors
 from discovery.access.acl import Access, AccessTarget, Permission, permission_error
-from discovery.agent.view import HostView
-from discovery.api.http.body import Uploads
 from discovery.api.request import editions, member_news
-from discovery.api.request.candidate_cache import CandidateCache
-from discovery.api.request.coalescing import Coalescer
+from discovery.api.request.application import Application
 from discovery.api.request.facts import Fact
-from discovery.api.request.list_cache import ListCache
-from discovery.api.request.listing_cache import ListingCache
-from discovery.api.request.member_news import MemberNews
-from discovery.api.request.quorum import QuorumMonitor
 from discovery.api.schema import codec, requests, views
-from discovery.api.schema.views import ConsulView
-from discovery.api.watch.manager import WatchManager
-from discovery.checks.allowlist import Allowlist
 from discovery.command import (
     Command,
     Delete,
@@ -45,21 +30,13 @@ from discovery.command import (
     TxnDone,
     Written,
 )
-from discovery.consul.group_commit import GroupCommit
 from discovery.errors import RegistryError
-from discovery.lease.heartbeats import Beat, HeartbeatResult, Records
-from discovery.lease.leadership import Consensus
-from discovery.model import DEFAULTS_SERVICE, Instance, Lease
+from discovery.model import DEFAULTS_SERVICE
 from discovery.naming import sites
-from discovery.registry.agent_directory import AgentDirectory
-from discovery.registry.metrics import NodeStats
-from discovery.registry.readiness import Problem
-from discovery.registry.token_index import TokenIndex
 from discovery.registry.topics import Topic
-from discovery.registry.waiters import ChangeNotifier
 from discovery.reserved_keys import consul_names, core_keys
-from discovery.reserved_keys.agents import AgentInfo, Caller, is_loopback, read_settings
-from discovery.store import Snapshot, Store
+from discovery.reserved_keys.agents import Caller, is_loopback, read_settings
+from discovery.store import Store
 from discovery.traffic import reach
 from discovery.traffic.reach import Viewpoint
 
@@ -97,245 +74,6 @@ UNCACHED_WRITE: Final = ALREADY_VISIBLE | {hdrs.CACHE_CONTROL: "no-store"}
 """The same for a response that may hold a credential."""
 
 
-class Resolver(Protocol):
-    """The DNS lookup code, applied to this node's state (``GET /api/v1/resolve``)."""
-
-    @property
-    def ttl_max(self) -> int:
-        """The zone's maximum TTL in seconds."""
-
-    @property
-    def service_ttl(self) -> int | None:
-        """The TTL in seconds of a service that sets none. ``None`` means :attr:`ttl_max`."""
-
-    @property
-    def service_zones(self) -> tuple[str, ...]:
-        """The zones in which the names below ``svc`` can only be those of services."""
-
-    def alias_rule(self, alias: str) -> str | None:
-        """Return the rule that keeps this node's zones from serving an alias, or ``None``."""
-
-    def has_static(self, name: str) -> bool:
-        """Return whether this node has a static record with that name."""
-
-    def service_of_alias(self, name: str, type: str = "A") -> tuple[str, str] | None:
-        """Return the namespace and name of the service that answers for a name through an alias, or ``None``."""
-
-    def query(self, name: str, type: str, client: str = "", source: Store | None = None) -> Mapping[str, Any]:
-        """Return ``{"rcode", "answers", "stale"}``. Raises InvalidInput for an invalid name or type."""
-
-
-class ServedRegistry(NodeStats, Protocol):
-    """What the API serves: the ``Registry`` of a node, or the ``Replica`` of an edge."""
-
-    async def write(
-        self,
-        command: Command,
-        *,
-        idempotency: Idempotency | None = None,
-        actor: str = "",
-        timeout_s: float = limits.WRITE_TIMEOUT_S,
-    ) -> Written | TxnDone:
-        """Apply a command through Raft. Raises the errors in :mod:`discovery.errors`."""
-
-    async def visible(self, result: Written | TxnDone, *, cluster: bool = False) -> tuple[bool, list[str]]:
-        """Return whether DNS serves the write, and which nodes did not confirm it."""
-
-    async def heartbeat(self, items: Sequence[Beat], records: Records | None = None) -> HeartbeatResult:
-        """Renew the leases of instances (namespace, service, id, lease or 0). ``records`` saves looking them up."""
-
-    async def renew_lease(self, id: int) -> Lease:
-        """Renew one lease. Raises NotFound."""
-
-    async def remaining(self, lease_ids: Sequence[int], *, recent: bool = False) -> dict[int, int | None]:
-        """Return the remaining milliseconds on the leader's clock, ``None`` if unknown. ``recent`` ones can be old."""
-
-    async def barrier(self) -> None:
-        """Wait until local reads are linearizable. Raises Unavailable."""
-
-    async def wait_for_tokens(self) -> None:
-        """Wait until this node knows every token created before this call. Raises Unavailable."""
-
-    def is_member(self, node: str) -> bool:
-        """Return whether ``node`` is a member of the cluster."""
-
-    @property
-    def removal(self) -> str:
-        """Why this host serves nothing, if it was removed from the cluster; otherwise empty."""
-
-    def readiness(self) -> Sequence[Problem]:
-        """Return the reasons why this node is not ready."""
-
-    @property
-    def waiting(self) -> ChangeNotifier:
-        """The source of change notifications."""
-
-    def consensus(self) -> Consensus:
-        """Return Raft, for membership changes. Raises NotApplied if it has not started."""
-
-
-class LongPolls(Protocol):
-    """A counter of blocking queries and watches."""
-
-    def track(self, call: Call, on_new_edition: Callable[[], object] | None) -> AbstractContextManager[None]:
-        """Count a request within the block. Raises Overloaded at a limit."""
-
-
-class ReplacedStates(Protocol):
-    """A node's files with the states that restores have replaced, by their histories."""
-
-    async def save_replaced(self, snapshot: Snapshot) -> None:
-        """Save a state that is about to be replaced. Raises OSError."""
-
-    async def flush(self) -> None:
-        """After a restore, bring that file up to the last write."""
-
-    async def discard_replaced(self, history: str) -> None:
-        """Delete the file if the history is still the current one."""
-
-    async def open_replaced(self, history: str) -> BinaryIO:
-        """Open a file. Raises OSError."""
-
-
-class Application(Protocol):
-    """The part of :class:`discovery.api.app.App` that handlers use."""
-
-    backups: int
-    restoring: bool
-
-    @property
-    def replaced_states(self) -> ReplacedStates | None:
-        """The copies for undoing a restore, or ``None`` if this server stores no state."""
-
-    def refuse_during_rotation(self) -> None:
-        """Raise Conflict if a new node would get only half of the cluster's credentials."""
-
-    @property
-    def bodies(self) -> Uploads:
-        """The request bodies that are still arriving."""
-
-    @property
-    def long_polls(self) -> LongPolls:
-        """The counter of blocking queries and watches."""
-
-    @property
-    def quorum(self) -> QuorumMonitor:
-        """The consistent reads that are waiting."""
-
-    @property
-    def member_news(self) -> MemberNews:
-        """The list of members that clients learn."""
-
-    @property
-    def listing_cache(self) -> ListingCache:
-        """The cached listings of the web UI."""
-
-    @property
-    def candidate_cache(self) -> CandidateCache:
-        """The cached candidates of large services."""
-
-    @property
-    def group_commit(self) -> GroupCommit:
-        """The Consul registrations that are on their way to the log."""
-
-    @property
-    def list_cache(self) -> ListCache:
-        """The cache of encoded instance lists."""
-
-    @property
-    def coalescer(self) -> Coalescer:
-        """The queued and shared reads."""
-
-    @property
-    def watches(self) -> WatchManager:
-        """The open watches."""
-
-    @property
-    def tokens(self) -> TokenIndex:
-        """The secrets of the tokens, and their recent use."""
-
-    @property
-    def view(self) -> HostView:
-        """The store as the callers on this host see it."""
-
-    def consul_view(self, spec: Instance, store: Store | None = None) -> ConsulView | None:
-        """Return the names of an instance that was registered through the Consul API."""
-
-    @property
-    def registry(self) -> ServedRegistry:
-        """The target of reads and writes."""
-
-    @property
-    def resolver(self) -> Resolver:
-        """The DNS lookup code."""
-
-    @property
-    def allowed(self) -> Allowlist:
-        """The addresses that health checks may connect to."""
-
-    @property
-    def zone(self) -> str:
-        """The DNS suffix."""
-
-    @property
-    def dns_addresses(self) -> Sequence[str]:
-        """The addresses on which this host serves DNS, ``IP:PORT``."""
-
-    @property
-    def is_unit(self) -> bool:
-        """Whether this daemon runs as ``discovery.service``."""
-
-    @property
-    def agent(self) -> AgentInfo:
-        """The description of this node or edge as an agent."""
-
-    @property
-    def agents(self) -> AgentDirectory:
-        """The agents of the cluster, with their hosts."""
-
-    @property
-    def reload(self) -> Callable[[], Awaitable[None]] | None:
-        """Reloads the configuration as SIGHUP does; ``None`` without a supervisor."""
-
-    @property
-    def definition_errors(self) -> Callable[[], int]:
-        """Returns how many errors keep services or checks of this host's files from being registered."""
-
-    def caller(self, call: Call) -> Caller:
-        """Identify the client of a request, and the agent that it called."""
-
-    def rejects_anonymous_reads(self) -> bool:
-        """Return whether every read needs a token."""
-
-    def recheck_token(self, call: Call) -> None:
-        """Check the token again after a wait. Raises Unauthorized if it has expired or was revoked."""
-
-    def on_token_invalid(self, call: Call, end: Callable[[], object]) -> AbstractContextManager[None]:
-        """Call ``end`` if the request's token expires or is revoked within the block."""
-
-    def respond(
-        self, status: int, body: bytes | None, content_type: str, headers: Mapping[str, str] | None = None
-    ) -> web.Response:
-        """Return a response with the common headers."""
-
-    def respond_json(
-        self, request: web.BaseRequest, status: int, body: bytes | None, headers: Mapping[str, str]
-    ) -> web.StreamResponse:
-        """Return a JSON response like :meth:`respond`, but already serialized for most clients."""
-
-    def stream(self, content_type: str, headers: Mapping[str, str]) -> web.StreamResponse:
-        """Return a streamed 200 response with the common headers."""
-
-    def problem(self, error: RegistryError) -> web.Response:
-        """Return the error as problem+json."""
-
-    def ca_digest(self) -> str:
-        """Return the digest of the CAs that clients must trust, or an empty string without the CA key."""
-
-    def metrics(self) -> bytes:
-        """Return the body of ``/metrics``."""
-
-
 class Call:
     """The context of one request: decoded path parameters, query and body, and methods that build its response."""
 
@@ -356,6 +94,7 @@ class Call:
         "raw_query",
         "registry",
         "request",
+        "responses",
         "route",
         "strong",
         "topics",
@@ -363,9 +102,12 @@ class Call:
         "with_etag",
     )
 
-    def __init__(self, app: Application, request: web.BaseRequest, parameters: dict[str, str], raw_query: str) -> None:
+    def __init__(
+        self, app: Application[Call], request: web.BaseRequest, parameters: dict[str, str], raw_query: str
+    ) -> None:
         self.app = app
         self.registry = app.registry
+        self.responses = app.responses
         self.request = request
         self.parameters = parameters
         self.raw_query = raw_query
@@ -518,7 +260,7 @@ class Call:
 
     def json_response(self, value: object, headers: Mapping[str, str] | None = None) -> web.Response:
         """Return a 200 response with ``value`` as JSON, without the headers of a read or a write."""
-        return self.app.respond(200, codec.encode(value), JSON, headers)
+        return self.responses.build(200, codec.encode(value), JSON, headers)
 
     # Reads
 
@@ -534,8 +276,8 @@ class Call:
         if self.with_etag:
             headers[hdrs.ETAG] = f'W/"{self.etag(index)}"'
         if self.allow_raw and content_type is JSON and len(body) < limits.GZIP_BYTES_MIN:
-            return self.app.respond_json(self.request, 200, body, headers)
-        return self.app.respond(200, body, content_type, headers)
+            return self.responses.json(self.request, 200, body, headers)
+        return self.responses.build(200, body, content_type, headers)
 
     def etag(self, index: int) -> str:
         """Return the ETag value: the history ID, the index and the client's read permissions determine the content."""
@@ -551,7 +293,7 @@ class Call:
 
     def not_found(self, error: RegistryError, index: int) -> web.Response:
         """Return a 404 response with the headers of a read, because a missing resource has an index too."""
-        response = self.app.problem(error)
+        response = self.responses.problem(error)
         response.headers.update(self.read_headers(index))
         return response
 
@@ -664,11 +406,11 @@ class Call:
         if missing:
             headers[MISSING] = ", ".join(missing)
         body = None if value is None else codec.encode(value)
-        return self.app.respond_json(self.request, status, body, headers)
+        return self.responses.json(self.request, status, body, headers)
 
     def heartbeat_response(self, value: object) -> web.StreamResponse:
         """Return the response to a heartbeat. It changes no DNS name, so there is nothing to wait for."""
-        return self.app.respond_json(self.request, 200, codec.encode(value), ALREADY_VISIBLE)
+        return self.responses.json(self.request, 200, codec.encode(value), ALREADY_VISIBLE)
 
 
 def _conditional(command: Command, headers: Mapping[str, str]) -> Command:

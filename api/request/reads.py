@@ -113,7 +113,7 @@ class ReadPipeline:
         tag = call.etag(index)
         if tag not in _TAG.findall(header):
             return None
-        return call.app.respond(304, None, "", {**call.read_headers(index), hdrs.ETAG: f'W/"{tag}"'})
+        return call.responses.build(304, None, "", {**call.read_headers(index), hdrs.ETAG: f'W/"{tag}"'})
 
 
 async def _wait(call: Call, endpoint: Endpoint, key: Key | None) -> bool:

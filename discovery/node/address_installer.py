@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from discovery import conditions, limits
 from discovery.agent.view import HostView
-from discovery.api.request.context import ServedRegistry
+from discovery.api.request.backends import ServedRegistry
 from discovery.conditions import Condition
 from discovery.config.schema import Config
 from discovery.containers.model import overlay_files

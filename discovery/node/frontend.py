@@ -24,7 +24,7 @@ from discovery.api.http import tls
 from discovery.api.http.request_guard import zone_patterns
 from discovery.api.http.server import Server
 from discovery.api.join.authority import Authority
-from discovery.api.request.context import ReplacedStates, ServedRegistry
+from discovery.api.request.backends import ReplacedStates, ServedRegistry
 from discovery.checks.allowlist import Allowlist
 from discovery.config.addresses import WILDCARDS, advertised_host, external_host, is_wildcard, split_address
 from discovery.config.schema import Config

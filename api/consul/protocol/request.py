@@ -340,7 +340,7 @@ class ConsulRequest:
         call = self.call
         is_final = self.shared is None and len(body) <= SINGLE_WRITE_BYTES and "pretty" not in self._values
         if is_final and call.request.method == "GET":
-            return call.app.respond_json(call.request, 200, body, self.read_headers(index))
+            return call.responses.json(call.request, 200, body, self.read_headers(index))
         return self._read_response(body, index)
 
     def query_meta(self, index: int, consistency: str = "") -> dict[str, object]:
@@ -365,7 +365,7 @@ class ConsulRequest:
         return registry.has_leader(), registry.staleness_ms()
 
     def _read_response(self, body: bytes, index: int, content_type: str = JSON, status: int = 200) -> web.Response:
-        return self.call.app.respond(status, body, content_type, self.read_headers(index))
+        return self.call.responses.build(status, body, content_type, self.read_headers(index))
 
     def read_headers(self, index: int) -> dict[str, str]:
         """Return the headers with which Consul describes the state that it has read."""
@@ -384,18 +384,18 @@ class ConsulRequest:
         """Return 200 without a body, already serialized if the connection stays open."""
         call = self.call
         if call.request.content.is_eof():
-            return call.app.respond_json(call.request, 200, None, _EMPTY_HEADERS)
-        return call.app.respond(200, b"", TEXT)
+            return call.responses.json(call.request, 200, None, _EMPTY_HEADERS)
+        return call.responses.build(200, b"", TEXT)
 
     def respond_bool(self, value: bool) -> web.StreamResponse:
         """Return the ``true`` or ``false`` of a write whose body has been read, already serialized if possible."""
         if "pretty" in self._values:
             return self.respond_json(value)
-        return self.call.app.respond_json(self.call.request, 200, b"true" if value else b"false", {})
+        return self.call.responses.json(self.call.request, 200, b"true" if value else b"false", {})
 
     def respond_json(self, value: object, status: int = 200) -> web.Response:
         """Return a JSON response without the index headers of a read."""
-        return self.call.app.respond(status, _encode(value), JSON)
+        return self.call.responses.build(status, _encode(value), JSON)
 
 
 def _wrap(body: bytes, envelope: Envelope) -> bytes:
@@ -439,10 +439,10 @@ def with_plain_errors(handler: Handler) -> Callable[[Call], Awaitable[web.Stream
         except ReadRejected:
             raise  # keeps its 503 and Retry-After
         except ConsulError as rejection:
-            return call.app.respond(rejection.status, rejection.text.encode(), TEXT)
+            return call.responses.build(rejection.status, rejection.text.encode(), TEXT)
         except RegistryError as error:
             status = _STATUS.get(error.status, error.status)
-            return call.app.respond(status, problem.plain_text(error), TEXT, problem.headers(error))
+            return call.responses.build(status, problem.plain_text(error), TEXT, problem.headers(error))
         finally:
             if request is not None:
                 call.app.coalescer.release(request.shared)

@@ -27,7 +27,7 @@ from discovery.api.envoy.xds.messages import CLUSTER, ENDPOINTS, LISTENER, ROUTE
 from discovery.api.envoy.xds.resource_cache import ResourceCache
 from discovery.api.envoy.xds.stream import Stream
 from discovery.api.http import listeners
-from discovery.api.request.context import ServedRegistry
+from discovery.api.request.backends import ServedRegistry
 from discovery.errors import Forbidden, Overloaded, RegistryError, Unauthorized
 from discovery.mappings import add_counts
 from discovery.registry.agent_directory import AgentDirectory

@@ -15,7 +15,8 @@ import aiohttp
 import msgspec
 from yarl import URL
 
-from discovery.api import Settings, app, make_app, serve
+from discovery.api import app
+from discovery.api.app import ApiSettings, make_app, serve
 from discovery.api.http.server import Server
 from discovery.api.request.router import Route, Router
 from discovery.model import Token
@@ -181,9 +182,9 @@ class Watch:
         return objects
 
 
-def make_server(registry: Any, settings: Settings) -> Server:
+def make_server(registry: Any, settings: ApiSettings) -> Server:
     """Return the HTTP server of ``registry``. Plain nodes share one router, which is most of a server's cost."""
-    is_plain = (settings.link, settings.elsewhere, settings.host) == (None, None, None)
+    is_plain = settings.link is None and settings.host is None
     with mock.patch.object(app, "Router", _shared_router if is_plain else Router):
         return make_app(registry, resolver=EchoResolver(), settings=settings)
 
@@ -210,7 +211,7 @@ async def serving(
 ) -> AsyncIterator[Client]:
     """Serve ``registry`` and yield a client. ``anonymous`` is the permission of requests without a token."""
     bound = bound_socket()
-    settings = Settings("cluster.local", frozenset({"n1.example.org"}), anonymous, own, rate_limit, **more)
+    settings = ApiSettings("cluster.local", frozenset({"n1.example.org"}), anonymous, own, rate_limit, **more)
     server = make_server(registry, settings)
     runner = await serve(server, [bound], shutdown_timeout_s=0.2)
     try:

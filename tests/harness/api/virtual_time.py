@@ -14,7 +14,7 @@ from urllib.parse import unquote
 import uvloop
 
 from discovery import errors, model
-from discovery.api import Settings
+from discovery.api.app import ApiSettings
 from discovery.client.protocol import API, Response
 from discovery.command import Command, Failure, Register, Revoke, TxnDone, Written
 from discovery.store import Outcome
@@ -102,7 +102,7 @@ class TimedRegistry(MemoryRegistry):
         self.loop.run_until_complete(self._connect())
 
     async def _connect(self) -> None:
-        self._server = make_server(self, Settings())
+        self._server = make_server(self, ApiSettings())
         self._pipe = _Pipe(self._server())
 
     def close(self) -> None:

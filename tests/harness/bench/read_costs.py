@@ -26,8 +26,8 @@ import uvloop
 
 from discovery import limits
 from discovery.api import routes
-from discovery.api.app import App
 from discovery.api.consul import routes as consul
+from discovery.api.dispatch import Dispatcher
 from discovery.api.eureka import listing
 from discovery.api.eureka import routes as eureka
 from discovery.raft.driver import Driver
@@ -206,7 +206,7 @@ def _counting_lines() -> Iterator[Counter[str]]:
         return on_line
 
     def on_call(frame: FrameType, *_: object) -> Any:
-        if frame.f_code is App.handle.__code__:
+        if frame.f_code is Dispatcher.handle.__code__:
             is_in_request.set(True)
         elif frame.f_code is Driver._on_wake.__code__:  # a callback, with its own copy of the context
             is_in_request.set(False)

@@ -156,7 +156,7 @@ async def test_burst_of_reads_is_parsed_over_several_iterations(
 ) -> None:
     add_instances(registry, 0)
     readers = await connect(client, 200)
-    with calls_per_iteration("api.app.App._target") as calls:
+    with calls_per_iteration("api.admission.Admission.target") as calls:
         for reader in readers:
             reader.send(path)
         assert {status for status, _ in await responses(readers)} == {200}
@@ -502,7 +502,7 @@ async def test_large_shared_response_reaches_every_reader(
     await registry.write(Put("new", b""))
     [(status, body)] = set(await responses(readers))
     assert (status, len(json.loads(body)["items"])) == (200, 5)
-    await until(lambda: client.server.app.transfers.size == 0)
+    await until(lambda: client.server.app.dispatcher.transfers.size == 0)
     readers[0].send("/healthz")
     assert (await readers[0].response())[0] == 200
 

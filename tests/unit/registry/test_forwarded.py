@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from discovery.api import Settings, make_app, serve
+from discovery.api.app import ApiSettings, make_app, serve
 from discovery.command import Put
 from discovery.errors import NotApplied
 from discovery.registry import forwarded
@@ -18,7 +18,7 @@ from harness.waiting import until
 
 async def test_write_is_dropped_if_the_edge_leaves_while_the_node_works_on_it(member) -> None:
     registry, listener = member.registry, socket.create_server(("127.0.0.1", 0))
-    server = make_app(registry, resolver=None, settings=Settings())
+    server = make_app(registry, resolver=None, settings=ApiSettings())
     runner = await serve(server, [listener], shutdown_timeout_s=0.2)
     write, outcomes, started, resumed = registry.write, [], asyncio.Event(), asyncio.Event()
 

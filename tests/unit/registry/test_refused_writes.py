@@ -17,7 +17,7 @@ import dns.update
 import pytest
 
 from discovery import feature_levels, limits
-from discovery.api import Settings, make_app, serve
+from discovery.api.app import ApiSettings, make_app, serve
 from discovery.api.consul.routes import ROUTES as CONSUL_ROUTES
 from discovery.api.routes import ROUTES
 from discovery.command import PutToken
@@ -185,7 +185,7 @@ async def client(request, start_members, monkeypatch):
     secret, token = tokens.generate("operator@n1", ("operate",))
     listener = socket.create_server(("127.0.0.1", 0))
     listener.setblocking(False)
-    app = make_app(node.registry, resolver=None, settings=Settings("cluster.local", frozenset(), "none", token))
+    app = make_app(node.registry, resolver=None, settings=ApiSettings("cluster.local", frozenset(), "none", token))
     runner = await serve(app, [listener], shutdown_timeout_s=0.2)
     async with aiohttp.ClientSession(f"http://127.0.0.1:{listener.getsockname()[1]}") as session:
         client = Client(session, node.registry, secret)

@@ -35,8 +35,8 @@ async def hosts(registry, agent_scope, client, monkeypatch):
 
     async with contextlib.AsyncExitStack() as stack:
         paused = await stack.enter_async_context(serving(slow))
-        handle, handled = paused.server.app.counters.count, asyncio.Event()
-        monkeypatch.setattr(type(paused.server.app.counters), "count", _notifying(handle, handled))
+        handle, handled = paused.server.app.dispatcher.counters.count, asyncio.Event()
+        monkeypatch.setattr(type(paused.server.app.dispatcher.counters), "count", _notifying(handle, handled))
 
         async def edge(*nodes, state=None):
             urls, replica = [f"http://127.0.0.1:{target.port}" for target in nodes], copy.copy(registry)

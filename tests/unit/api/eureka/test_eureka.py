@@ -741,7 +741,9 @@ async def test_edge_forwards_writes_and_serves_reads(registry):
 async def test_edge_explains_that_an_old_node_has_no_eureka_api(registry, monkeypatch):
     async with serving(registry) as old, edge_of(registry, old) as edge:
         own = with_token(edge, registry, "orders", "register")
-        monkeypatch.setattr(old.server.app, "_router", SimpleNamespace(match=lambda _: None, nearest=lambda _: None))
+        monkeypatch.setattr(
+            old.server.app.dispatcher, "_router", SimpleNamespace(match=lambda _: None, nearest=lambda _: None)
+        )
         response = await own.request("PUT", ONE)
     assert response.status == 503
     assert "upgrade all nodes" in response.json["detail"]

@@ -340,7 +340,7 @@ async def test_disconnect_before_the_watch_starts_is_not_an_internal_error(
     writer.transport.abort()
     await until(lambda: not client.server.connection_count)
     gone.set()
-    counted = await until(lambda: client.server.app.counters.requests)
+    counted = await until(lambda: client.server.app.dispatcher.counters.requests)
     assert list(counted) == [("watch", "GET", 400)]
     assert not caplog.records
 

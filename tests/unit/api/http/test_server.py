@@ -280,12 +280,12 @@ async def test_client_that_does_not_read_gets_no_further_responses(client: Any, 
     await fill(client)
     reader, writer = await dial(LIST * 20)
     await until(lambda: client.server.sending)
-    assert client.server.app.transfers.size < 6_000_000
+    assert client.server.app.dispatcher.transfers.size < 6_000_000
     assert client.server.requests_count <= 8 + 3
     head = await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), 10)
     assert head.startswith(b"HTTP/1.1 200 ")
     writer.transport.abort()
-    await until(lambda: client.server.app.transfers.size == 0)
+    await until(lambda: client.server.app.dispatcher.transfers.size == 0)
     assert not caplog.records
 
 
@@ -297,7 +297,7 @@ async def test_unread_response_is_dropped_after_the_send_timeout(
     await until(lambda: client.server.sending)
     monkeypatch.setattr(limits, "HTTP_SEND_S_MAX", 0.05)
     await until(lambda: not client.server.sending)
-    await until(lambda: client.server.app.transfers.size == 0)
+    await until(lambda: client.server.app.dispatcher.transfers.size == 0)
 
 
 async def test_unread_responses_share_one_memory_limit(
@@ -309,7 +309,7 @@ async def test_unread_responses_share_one_memory_limit(
         await client.request("PUT", "/api/v1/kv/version", b"%d" % number)
         reader, _ = await dial(LIST)
         await reader.readline()
-        assert client.server.app.transfers.size <= 8_000_000
+        assert client.server.app.dispatcher.transfers.size <= 8_000_000
     assert len(client.server.sending) < 6
     assert (await client.request("GET", "/healthz")).status == 200
 

@@ -124,12 +124,12 @@ async def test_disconnect_after_a_complete_body_is_not_an_internal_error(
         await until(lambda: not client.server.connection_count)
         return await read_body(*arguments)
 
-    monkeypatch.setattr("discovery.api.app.read_body", read_after_the_disconnect)
+    monkeypatch.setattr("discovery.api.dispatch.read_body", read_after_the_disconnect)
     await connect(peer, client)
     peer.sendall(PUT + b"ab")
     await until(waiting.is_set)
     peer.close()
-    counted = await until(lambda: client.server.app.counters.requests)
+    counted = await until(lambda: client.server.app.dispatcher.counters.requests)
     assert [status for _, _, status in counted] == [400]
     assert not caplog.records
 

@@ -15,7 +15,7 @@ import pytest
 from click.testing import CliRunner
 
 from discovery import limits
-from discovery.api import Settings, make_app, serve
+from discovery.api.app import ApiSettings, make_app, serve
 from discovery.api.http import tls
 from discovery.cli.root import group
 from discovery.command import Put
@@ -62,7 +62,7 @@ async def served(
     files = ca.files("n1")
     reloader = CertReloader(files if mtls else msgspec.structs.replace(files, ca=""), "n1", load=load_https)
     bound = socket.create_server(("127.0.0.1", 0))
-    server = make_app(registry, resolver=None, settings=Settings())  # type: ignore[arg-type]
+    server = make_app(registry, resolver=None, settings=ApiSettings())  # type: ignore[arg-type]
     context = tls.context(lambda: reloader.current.server if reloader.current else None, require_client_cert=mtls)
     runner = await serve(server, [bound], ssl_context=context, shutdown_timeout_s=0.2)
     yield Served(bound.getsockname()[1], reloader, server)

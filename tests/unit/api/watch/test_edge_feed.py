@@ -14,6 +14,8 @@ import msgspec
 import pytest
 
 from discovery import limits
+from discovery.api.edge.forwarder import Link
+from discovery.api.edge.upstream import Upstream
 from discovery.api.handlers import feed
 from discovery.api.watch import edge_feed, manager
 from discovery.api.watch.pacing import Pacer
@@ -406,7 +408,7 @@ async def test_edge_serves_reads_and_forwards_writes(registry, client) -> None:
     await registry.write(Put("a", b"1"))
     async with following(client) as edge:
         await until(lambda: edge.follower.following)
-        async with serving(edge.replica, elsewhere=lambda: edge.follower.url) as own:
+        async with serving(edge.replica, link=Link(Upstream(lambda: [edge.follower.url]))) as own:
             assert (await own.request("GET", "/api/v1/kv/a")).body == b"1"
             await registry.write(Put("a", b"2"))
             assert (await own.request("GET", "/api/v1/kv/a?consistency=strong")).body == b"2"
