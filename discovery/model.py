@@ -17,7 +17,7 @@ encoded as arrays, so a new field goes at the end.
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Final, Literal
+from typing import Final, Literal
 
 import msgspec
 from msgspec.structs import astuple
@@ -379,11 +379,6 @@ class Service(msgspec.Struct, frozen=True, gc=False, array_like=True):
         """The failover sites in its policy."""
         return () if self.policy is None else self.policy.failover
 
-    def with_max_addresses(self, count: int) -> Service:
-        """Return the settings with another limit. A policy without any rule is dropped."""
-        policy = msgspec.structs.replace(self.policy or Policy(), max_addresses=count)
-        return msgspec.structs.replace(self, policy=None if policy == Policy() else policy)
-
 
 class ServiceRecord(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """Service settings with their revisions."""
@@ -491,8 +486,6 @@ class ChangeSet(msgspec.Struct, frozen=True, gc=False):
     changes: tuple[Change, ...]
 
 
-Group = ChangeSet  # the released name
-
 EventKind = Literal[
     "registered",
     "updated",
@@ -581,19 +574,3 @@ def is_port_name(text: str) -> bool:
 def is_instance_id(text: str) -> bool:
     """Return whether ``text`` is a valid instance ID: ``[A-Za-z0-9._:-]{1,128}``."""
     return INSTANCE_ID.fullmatch(text) is not None
-
-
-_IN_COMPAT: Final = ("canonical_checks", "canonical_record", "canonical_settings", "canonical_token")
-"""The functions of :mod:`discovery.compat` whose public names are in this module."""
-
-if not TYPE_CHECKING:  # type checkers would accept any name
-
-    def __dir__() -> list[str]:
-        return [*globals(), *_IN_COMPAT]
-
-    def __getattr__(name: str) -> object:
-        if name not in _IN_COMPAT:
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        from discovery import compat
-
-        return getattr(compat, name)

@@ -31,7 +31,7 @@ from discovery.store.apply import (
     audit,
     catalog,
     check_results,
-    compat,
+    drains,
     holds,
     intents,
     kv,
@@ -105,7 +105,7 @@ _HANDLERS: Final[dict[type, Callable[[ApplyContext, Any], Result]]] = {
     commands.Note: _note,
     commands.Notes: _notes,
 }
-_HANDLERS_BEFORE_HOLDS: Final = _HANDLERS | compat.HANDLERS
+_HANDLERS_BEFORE_HOLDS: Final = _HANDLERS | drains.HANDLERS
 _NO_INSTANCES: Final[Mapping[str, InstanceRecord]] = MappingProxyType({})
 
 
@@ -264,10 +264,7 @@ class Store:
 
     def refusal(self, batch: commands.Batch, actor: str, level: int) -> Failure | None:
         """Check a batch against this state without applying it; return the reason it would fail, if any."""
-        needed = commands.level_of(batch)
-        if level < needed and needed >= feature_levels.AGENTS:
-            text = f"this request needs feature level {needed}, but the cluster is at level {level}"
-            return Failure("invalid_input", f"{text}: upgrade all members (see `discovery members`)")
+        level = max(level, feature_levels.FLOOR)  # no write is applied below it
         return batches.refusal(ApplyContext(self._tables, 0, self.time_ms, actor, level), batch)
 
     # Replication to an edge

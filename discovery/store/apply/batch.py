@@ -11,7 +11,7 @@ from itertools import islice
 from discovery import feature_levels, limits
 from discovery.command import Batch, Deregister, Failure, Guards, Register, Result, SetStatus
 from discovery.errors import FieldError
-from discovery.store.apply import catalog, compat
+from discovery.store.apply import catalog, drains, fixed_limits
 from discovery.store.apply.context import ApplyContext, invalid, unknown_lease
 from discovery.store.apply.quotas import Growth, fits_any_keys, fits_any_registration
 from discovery.store.tables.state import Tables
@@ -29,7 +29,7 @@ def apply(ctx: ApplyContext, batch: Batch) -> Result:
             ctx.remove_key(key, "deleted")
     for put in batch.puts:
         ctx.put_key(put.key, put.value, put.lease)
-    handlers = catalog if ctx.level >= feature_levels.HOLDS else compat
+    handlers = catalog if ctx.level >= feature_levels.HOLDS else drains
     for change in batch.instances:
         if isinstance(change, Register):
             handlers.put_permanent(ctx, change)
@@ -101,7 +101,11 @@ def _instance_refusal(ctx: ApplyContext, batch: Batch) -> Failure | None:
         if isinstance(change, Register) and (failure := catalog.permanent_refusal(ctx, change)):
             return failure
         is_limited = ctx.level < feature_levels.QUOTAS
-        if is_limited and isinstance(change, Register) and (failure := compat.limit_refusal(ctx, change.instance)):
+        if (
+            is_limited
+            and isinstance(change, Register)
+            and (failure := fixed_limits.instance_refusal(ctx, change.instance))
+        ):
             return failure
         if not isinstance(change, SetStatus):
             continue
@@ -134,7 +138,7 @@ def _lease_refusal(ctx: ApplyContext, batch: Batch) -> Failure | None:
 def _capacity_refusal(ctx: ApplyContext, batch: Batch) -> Failure | None:
     """Check the net growth against the quotas."""
     if ctx.level < feature_levels.QUOTAS:
-        return compat.batch_limit_refusal(ctx, batch)
+        return fixed_limits.batch_refusal(ctx, batch)
     count = max(len(batch.instances), len(batch.grants))
     if fits_any_registration(ctx.tables, count) and fits_any_keys(ctx.tables, len(batch.puts)):
         return None

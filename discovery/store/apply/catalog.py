@@ -2,7 +2,7 @@
 
 The *holder* of an instance is the lease with which its client registered it. An *implicit* lease was created by a
 registration and ends with its last instance. What operators want for an instance is in :mod:`.intents`.
-Below feature level 14, the handlers in :mod:`.compat` replace those for instances.
+Below feature level 14, the handlers in :mod:`.drains` replace those for instances.
 
 Failure texts are replicated state and must not change; :mod:`discovery.store.failure_text` rewords them for users.
 """

@@ -14,7 +14,8 @@ from discovery import feature_levels, limits
 from discovery.command import Compare, Delete, Failure, Get, OpResult, Put, Result, Txn, TxnDone, TxnOp
 from discovery.errors import FieldError
 from discovery.model import KeyRecord
-from discovery.store.apply import compat
+from discovery.reserved_keys import core_keys
+from discovery.store.apply import fixed_limits
 from discovery.store.apply.catalog import check_attachment_limit
 from discovery.store.apply.context import ApplyContext, check_revision, invalid, unknown_lease
 from discovery.store.apply.quotas import Growth, fits_any_keys
@@ -96,8 +97,17 @@ def _matching(ctx: ApplyContext, op: Delete | Get) -> Iterable[str]:
         return [op.key] if op.key in keys.records else []
     limit = op.limit or None if isinstance(op, Delete) else None
     if ctx.level < feature_levels.OWN_KEYS:
-        return islice(compat.keys_with_prefix(ctx, op), limit)
+        return islice(_with_own_keys(ctx, op), limit)
     return islice(keys.deletable(op.key) if isinstance(op, Delete) else keys.listed(op.key), limit)
+
+
+def _with_own_keys(ctx: ApplyContext, op: Delete | Get) -> Iterable[str]:
+    """Return the keys that a prefix covers below feature level 15. From level 8, it skips agents and settings."""
+    keys = ctx.tables.keys
+    names_folder = isinstance(op, Get) and op.key.startswith(core_keys.ALL)
+    if ctx.level < feature_levels.AGENTS or names_folder:
+        return keys.with_prefix(op.key)
+    return keys.without_agent_records(keys.with_prefix(op.key))
 
 
 def _delete(ctx: ApplyContext, op: Delete) -> int:
@@ -118,7 +128,7 @@ def _check_capacity(ctx: ApplyContext, ops: Sequence[TxnOp]) -> Failure | None:
     if not puts:
         return None
     if ctx.level < feature_levels.QUOTAS:
-        return compat.key_limit_refusal(ctx, puts) or _check_leases(ctx, puts)
+        return fixed_limits.key_refusal(ctx, puts) or _check_leases(ctx, puts)
     if fits_any_keys(ctx.tables, len(puts)):
         return _check_leases(ctx, puts)
     growth = Growth(ctx)

@@ -20,9 +20,9 @@ from discovery import feature_levels, limits, service_settings
 from discovery.access import host_tokens
 from discovery.command import Failure, Result, Stage, Switch, Unstage, Written
 from discovery.errors import CorruptData, FieldError, InvalidInput
-from discovery.model import OWN_SERVICE, InstanceRecord, KeyRecord, Token
+from discovery.model import OWN_SERVICE, Instance, InstanceRecord, KeyRecord, Token
 from discovery.reserved_keys import core_keys, overlay_blocks, own_keys
-from discovery.store.apply import compat, restored_holds, restored_tokens
+from discovery.store.apply import fixed_limits, restored_holds, restored_tokens
 from discovery.store.apply.context import ApplyContext, invalid
 from discovery.store.apply.intents import names_of
 from discovery.store.apply.leases import check_history_id
@@ -138,7 +138,7 @@ class ValidatingLoader(Loader):
             self._empty.pop((spec.namespace, spec.service), None)
             self._track_revision(record.mod_revision)
             _raise_if_invalid(instance_rules.identity(spec, self.level))
-            compat.check_instance_level(spec, self.level)
+            _check_instance_level(spec, self.level)
             if spec.declared and self.level >= feature_levels.HOLDS:
                 _raise_if_invalid(instance_rules.identity(holds.own(spec), self.level))
         super()._instances(rows)
@@ -184,6 +184,16 @@ class ValidatingLoader(Loader):
             raise InvalidInput(f"the backup holds more than {limit} things on one lease, the limit of a registry")
 
 
+def _check_instance_level(spec: Instance, level: int) -> None:
+    """Raise InvalidInput if an instance in a backup has the fields of a later level."""
+    if level < feature_levels.AGENTS and spec.is_extended:
+        raise InvalidInput(f"instance {spec.id} needs feature level {feature_levels.AGENTS}")
+    if level < feature_levels.POLICIES and spec.has_position:
+        raise InvalidInput(f"instance {spec.id} needs feature level {feature_levels.POLICIES}")
+    if level < feature_levels.SITES and spec.mirror is not None:
+        raise InvalidInput(f"instance {spec.id} needs feature level {feature_levels.SITES}")
+
+
 def _raise_if_invalid(errors: list[FieldError]) -> None:
     if errors:
         raise InvalidInput(field_errors.summary(errors), tuple(errors))
@@ -204,7 +214,7 @@ def stage(ctx: ApplyContext, command: Stage) -> Result:
     staged = tables.staged if command.position else StagedRestore(command.id, ctx.time_ms)
     if staged is None or (staged.id, len(staged.parts)) != (command.id, command.position):
         return Failure("conflict", _RESTORE_SUPERSEDED)
-    bytes_max = limits.RESTORE_BYTES_MAX if ctx.level >= feature_levels.QUOTAS else compat.RESTORE_BYTES_MAX
+    bytes_max = limits.RESTORE_BYTES_MAX if ctx.level >= feature_levels.QUOTAS else fixed_limits.RESTORE_BYTES_MAX
     if staged.size + len(command.frames) > bytes_max:
         return Failure("too_large", f"a backup to restore must be at most {bytes_max} bytes")
     loader = _loader_for(staged)
@@ -235,7 +245,7 @@ def _load_part(loader: ValidatingLoader, part: bytes, level: int = feature_level
     try:
         loader.add(part)
         if level < feature_levels.QUOTAS:
-            compat.check_backup_limits(loader.tables)
+            fixed_limits.check_backup(loader.tables)
     except _INVALID_BACKUP_ERRORS as error:
         detail = f"it names what it does not hold: {error}" if isinstance(error, KeyError) else str(error)
         return Failure("invalid_input", f"the backup cannot be restored: {detail}")
@@ -278,7 +288,7 @@ def switch(ctx: ApplyContext, command: Switch) -> Result:
     elif ctx.level >= feature_levels.CONVERGENCE:
         restored_tokens.keep(ctx, fresh, command.source)
     else:
-        compat.keep_tokens(tables, fresh, ctx.level)
+        restored_tokens.keep_all(tables, fresh, ctx.level)
     if ctx.level >= feature_levels.ISSUERS:
         restored_tokens.keep_issuers(tables, fresh, kept_after)
     _drop_marks(fresh, ctx.level)

@@ -32,6 +32,14 @@ def keep(ctx: ApplyContext, fresh: Tables, source: str) -> None:
     fresh.tokens = {**live, **fresh.tokens, **kept}
 
 
+def keep_all(old: Tables, fresh: Tables, level: int) -> None:
+    """Keep the cluster's tokens below feature level 12. On a name clash, the backup's token wins only from level 6."""
+    if level >= feature_levels.EXACT:
+        fresh.tokens = {**old.tokens, **fresh.tokens}
+    else:
+        fresh.tokens.update(old.tokens)
+
+
 def _spare_tokens(ctx: ApplyContext, fresh: Tables, source: str) -> None:
     """Ignore the backup's revocations of the tokens that an undo needs.
 

@@ -19,9 +19,9 @@ from typing import Any, Final, Literal, NamedTuple
 import msgspec
 
 from discovery import feature_levels, limits, service_settings
-from discovery.compat import canonical_record, canonical_settings, canonical_token
 from discovery.model import Change, ChangeSet, Event, InstanceRecord, KeyRecord, ServiceRecord, Token
 from discovery.reserved_keys import edge_keys
+from discovery.store.canonical import canonical_record, canonical_settings, canonical_token
 from discovery.store.tables.arrivals import Arrival
 from discovery.store.tables.audit import AuditRecord, by_id
 from discovery.store.tables.departures import Departure

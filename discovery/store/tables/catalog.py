@@ -13,11 +13,11 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery.compat import canonical_checks
 from discovery.model import Change, Instance, InstanceRecord, Mirror, Service, ServiceRecord
 from discovery.naming import sites
 from discovery.naming.zones import AliasIndex
 from discovery.reserved_keys import consul_names
+from discovery.store.canonical import canonical_checks
 from discovery.store.tables.instance_index import InstanceIndex, Names, terms_of
 from discovery.traffic.marks import host_of
 

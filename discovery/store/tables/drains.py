@@ -1,6 +1,6 @@
 """Drains: ``draining`` and ``maintenance`` statuses set by operators, which outlast the lease of their instance.
 
-These are the rules of feature levels 7 to 13 (:mod:`discovery.store.apply.compat`).
+These are the rules of feature levels 7 to 13 (:mod:`discovery.store.apply.drains`).
 From level 14 the table only shrinks: see :mod:`discovery.store.apply.intents`.
 
 A client that lost its lease registers again without knowing that an operator took it out of service, so the store has

@@ -36,7 +36,7 @@ from discovery.command import (
     Txn,
     Written,
 )
-from discovery.compat import canonical_record, canonical_settings
+from discovery.store.canonical import canonical_record, canonical_settings
 from discovery.store.tables.catalog import Catalog
 from discovery.store.tables.ledger import IDEMPOTENCY_KEYS, Ledger, share
 
@@ -68,7 +68,7 @@ def client_of(key: str) -> str:
 
 
 def canonical_result(result: Result) -> Result:
-    """Return a result in the form that is stored and counted (see :mod:`discovery.compat`)."""
+    """Return a result in the form that is stored and counted (see :mod:`discovery.store.canonical`)."""
     if isinstance(result, Written) and result.instance is not None:
         return msgspec.structs.replace(result, instance=canonical_record(result.instance))
     if isinstance(result, Written) and result.service is not None:

@@ -10,9 +10,9 @@ import msgspec
 from msgspec.structs import replace
 
 from discovery.command import Failure, Meta
-from discovery.compat import canonical_record, canonical_settings
 from discovery.model import Change, InstanceRecord, ServiceRecord
 from discovery.store import Outcome
+from discovery.store.canonical import canonical_record, canonical_settings
 from discovery.store.tables.idempotency import canonical_result
 
 

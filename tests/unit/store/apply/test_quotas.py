@@ -35,7 +35,7 @@ from discovery.command import (
 )
 from discovery.model import Check, Checks, Instance, InstanceRecord, KeyRecord, Port, Service, ServiceRecord, Token
 from discovery.store import Store
-from discovery.store.apply import batch, compat, kv
+from discovery.store.apply import batch, fixed_limits, kv
 from discovery.store.snapshot.writer import CONTENT, NODE_ONLY
 from discovery.store.tables.audit import KINDS, AuditRecord
 from discovery.store.tables.departures import Departure
@@ -144,7 +144,7 @@ def test_state_above_a_limit_opens_and_restores(monkeypatch, limit, value, make)
 
 
 def test_backup_too_large_for_level_6_restores_at_level_7(monkeypatch):
-    monkeypatch.setattr(compat, "RESTORE_BYTES_MAX", 1_000)
+    monkeypatch.setattr(fixed_limits, "RESTORE_BYTES_MAX", 1_000)
     monkeypatch.setattr(limits, "CATALOG_BYTES_MAX", 250)
     source, target = Machine(LEGACY), Machine()
     assert source.accepts(padded("0", size=1_000), "a")

@@ -1,6 +1,6 @@
 """The *canonical* form of records: without the fields of the feature levels that a record does not need.
 
-Sizes and digests are computed from this form, so they equal those of the releases that lack the fields. Everything else
+Sizes and digests are computed from this form, so a new field changes neither for an old log entry. Everything else
 may encode the record itself, because decoders ignore trailing fields that they do not know.
 """
 
