@@ -91,7 +91,7 @@ class _Rehearsal:
 
     def __init__(self, call: Call) -> None:
         self._view: Final = call.app.view
-        self.level: Final = max(call.registry.level, feature_levels.DECLARATIONS)  # 0 if an edge starts in a cut
+        self.level: Final = max(call.registry.level, feature_levels.FLOOR)  # 0 if an edge starts in a cut
         self.waiting: Final = call.registry.waiting
         self.status: Final = call.registry.status
         self.commands: Final[list[Command]] = []

@@ -12,12 +12,11 @@ import msgspec
 from aiohttp import web
 from msgspec.structs import replace
 
-from discovery import feature_levels
 from discovery.access import acl
 from discovery.access.acl import permission_error
 from discovery.agent import entries
 from discovery.agent.entries import Correction, Entry, Outcome
-from discovery.api.agents import compat, lost_holds, same_process, vouchers
+from discovery.api.agents import legacy_holds, lost_holds, same_process, vouchers
 from discovery.api.agents.admission import admitted
 from discovery.api.request.context import AGENT_LOCK, ALREADY_VISIBLE, Call
 from discovery.api.schema import codec
@@ -30,7 +29,6 @@ from discovery.consul.parsing import ServiceRegistration
 from discovery.consul.planner import CatalogPlan
 from discovery.consul.writer import CatalogBackend, CatalogWriter
 from discovery.errors import Conflict, Forbidden, Overloaded, PreconditionFailed
-from discovery.lease.leadership import require_level
 from discovery.model import Instance, InstanceRecord
 from discovery.reserved_keys import consul_names, consul_records
 from discovery.reserved_keys.agents import Caller
@@ -87,7 +85,6 @@ async def apply(
     Raises:
         RegistryError, ConsulError: as for a registration.
     """
-    require_level(registry.status(), feature_levels.CONVERGENCE)
     await registry.barrier()
     try:
         if correction.name.kind == "instance":
@@ -97,10 +94,10 @@ async def apply(
         if isinstance(correction.removal, Deregister):
             return await _take_back_loss(registry, correction.history, correction.removal, access, actor)
         rights = access if _needs_permission(correction) else acl.FULL
-        expectation = same_process.before_restoration(registry.store, registry.level, correction)
+        expectation = same_process.before_restoration(registry.store, correction)
         if commands := [*_service_holds(registry, correction, agent, access), *expectation]:
             # These must precede the service, so first find out whether it would be accepted.
-            trial = CatalogPlan(registry.store, rights, level=registry.level)
+            trial = CatalogPlan(registry.store, rights)
             if _plan(trial, correction, agent) == "done":
                 _authorize(cast(InstanceRecord, correction.entry.instance).spec, access)
                 await lost_holds.write(registry, commands, agent.agent)
@@ -139,8 +136,8 @@ async def keep_hold(registry: CatalogBackend, correction: Correction, agent: str
         return
 
     def plan(catalog: CatalogPlan) -> None:
-        hold = compat.of_service(correction.entry)
-        if hold and not compat.of_service(stored):
+        hold = legacy_holds.of_service(correction.entry)
+        if hold and not legacy_holds.of_service(stored):
             catalog.set_legacy_hold(service, hold)
         for check in correction.entry.checks:
             if check.id == SERVICE_MAINTENANCE + service.id:
@@ -235,7 +232,7 @@ async def _correct_instance(
     if departure == "deregistered":
         return "gone"
     hold = _own_hold(registry, correction, old, departure)
-    expectation = same_process.before_restoration(store, registry.level, correction)
+    expectation = same_process.before_restoration(store, correction)
     if commands := [*lost_holds.commands(registry, correction, agent, access), *expectation]:
         await lost_holds.write(registry, commands, agent)
         if old is not None and store.instance(*entries.location_of(old.spec)) != old:
@@ -282,8 +279,8 @@ def _own_hold(
     if correction.is_declared:  # the status is the client's latest word, and not a copy of the registry's
         return hold_of(record.spec.status)
     recorded = hold_of(holds.own(record.spec).status) if correction.is_inherited else None
-    if registry.level < feature_levels.HOLDS or registry.store.drain(record.spec):
-        return compat.of_restored_instance(registry.store, record, old, departure or recorded)
+    if registry.store.drain(record.spec):
+        return legacy_holds.of_restored_instance(registry.store, record, old, departure or recorded)
     return departure or recorded
 
 
@@ -337,7 +334,7 @@ def _service_holds(
         return []
     if not (correction.is_inherited and _is_own(correction, agent.agent)):
         return []
-    trial = CatalogPlan(registry.store, level=registry.level)
+    trial = CatalogPlan(registry.store)
     trial.put_service(_service_registration(service, record.spec, (), agent))
     placed = cast(ServiceRecord, trial.service(service.node, service.id))
     record = replace(record, spec=replace(record.spec, id=consul_records.instance_of(placed)))
@@ -419,7 +416,7 @@ def _restore_service(
         is_known = correction.is_declared or check.create <= catalog.plan.store.base
         if is_ended and is_known and not consul_records.is_operator_check(check):
             catalog.remove_check(check)
-    compat.restore_to_service(catalog, correction, stored, departure)
+    legacy_holds.restore_to_service(catalog, correction, stored, departure)
     return "done"
 
 

@@ -9,7 +9,6 @@ import msgspec
 from aiohttp import web
 from msgspec.structs import replace
 
-from discovery import feature_levels
 from discovery.api.handlers import instances
 from discovery.api.handlers.instance_search import can_read_agents
 from discovery.api.request.context import Call
@@ -50,7 +49,7 @@ class HeldHost(msgspec.Struct):
 
 
 class Holds(msgspec.Struct):
-    """The holds that the client may read. ``is_supported`` is false below feature level 14."""
+    """The holds that the client may read. ``is_supported`` is always true."""
 
     hosts: list[HeldHost]
     instances: list[InstanceHolds]
@@ -61,7 +60,7 @@ async def list_all(call: Call) -> web.StreamResponse:
     """List the hosts in maintenance and the instances with holds, also those that are not registered."""
     store = call.store
     revision = store.revision
-    body = Holds(hosts=[], instances=[], is_supported=call.registry.level >= feature_levels.HOLDS)
+    body = Holds(hosts=[], instances=[], is_supported=True)
     if can_read_agents(call):
         body.hosts = [HeldHost(name, views.timestamp(each.since_ms)) for name, each in sorted(store.held_hosts.items())]
     async for names in in_slices(store.held_instances()):
@@ -134,7 +133,7 @@ async def after_release(call: Call, result: Written, statuses: Collection[str]) 
 
 
 async def _derive_from_checks(call: Call, spec: Instance, statuses: Collection[str]) -> bool:
-    """End what an operator has put into a Consul service's own status: ``not_ready``, or a hold below level 14.
+    """End what an operator has put into a Consul service's own status: ``not_ready``, or a legacy hold.
 
     Return whether the instance may have changed.
     """

@@ -1,6 +1,6 @@
 """Set the status or the weight of an instance, or remove it, whichever API registered it.
 
-The store applies the rules of holds. Below feature level 14, :mod:`.compat` does.
+The store applies the rules of holds.
 """
 
 from __future__ import annotations
@@ -8,8 +8,7 @@ from __future__ import annotations
 from aiohttp import web
 from msgspec.structs import replace
 
-from discovery import feature_levels
-from discovery.api.agents import compat, holds
+from discovery.api.agents import holds, legacy_holds
 from discovery.api.handlers import instances
 from discovery.api.request.context import Call
 from discovery.api.schema import requests
@@ -29,14 +28,12 @@ async def put(call: Call) -> web.StreamResponse:
     command = SetStatus(*location, requests.SET_STATUS.read(call.body)["status"], holder=call.lease_option())
     command = replace(command, if_revision=call.number("if_revision"))
     if call.flag("keep_drain"):
-        await compat.require_drain_to_last(call, command)
+        await legacy_holds.require_drain_to_last(call, command)
     return await _response(call, command, await set_status(call, command))
 
 
 async def set_status(call: Call, command: SetStatus) -> Written:
     """Apply a client's or an operator's status."""
-    if call.registry.level < feature_levels.HOLDS:
-        return await compat.set_status(call, command)
     result = await call.write(command)
     if command.holder or command.status != "ready":
         return result
@@ -56,13 +53,11 @@ async def put_weight(call: Call) -> web.StreamResponse:
     if is_consul or record.spec.is_mirrored:
         source = "its Consul registration or service file" if is_consul else "the source of its sync"
         raise Conflict(f"the weight of {id} comes from {source}: change it there")
-    command: SetHold | Register = SetHold(namespace, service, id, "weight", "start", weight, revision)
-    if call.registry.level < feature_levels.HOLDS:
-        command = amendment(record, replace(record.spec, weight=weight), revision)
+    command = SetHold(namespace, service, id, "weight", "start", weight, revision)
     return await instances.status_response(call, await call.write(command))
 
 
-def amendment(record: InstanceRecord, spec: Instance, if_revision: int | None = None) -> Register:
+def amendment(record: InstanceRecord, spec: Instance) -> Register:
     """Return the command that replaces a stored instance, unless it has changed, and keeps its status and lease."""
     return Register(
         spec,
@@ -72,7 +67,7 @@ def amendment(record: InstanceRecord, spec: Instance, if_revision: int | None = 
         join=record.lease,
         holder=record.lease,  # so that an operator's drain stays
         new_lease=0,
-        if_revision=record.mod_revision if if_revision is None else if_revision,
+        if_revision=record.mod_revision,
     )
 
 
@@ -81,7 +76,7 @@ async def delete(call: Call) -> web.StreamResponse:
     namespace, service, id = call.instance_in_path()
     record, detail = call.store.instance(namespace, service, id), ""
     if namespace == consul_names.NAMESPACE and record and not record.lease and health.hold_of(record.spec.status):
-        detail = CatalogPlan(call.store, level=call.registry.level).hidden_failure(service, id)
+        detail = CatalogPlan(call.store).hidden_failure(service, id)
     return await instances.delete(call, detail)
 
 

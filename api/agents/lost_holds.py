@@ -11,7 +11,6 @@ import time
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from discovery import feature_levels
 from discovery.access import acl
 from discovery.agent import entries
 from discovery.agent.entries import Correction
@@ -71,7 +70,7 @@ def commands(
 ) -> list[SetHold | SetHostMaintenance]:
     """Return the commands that give an instance its lost holds. If it is to be restored, they must precede that."""
     store, record = registry.store, correction.entry.instance
-    if correction.action not in ("restore", "hold") or record is None or registry.level < feature_levels.HOLDS:
+    if correction.action not in ("restore", "hold") or record is None:
         return []
     if not (correction.is_inherited and store.has_lost(record.mod_revision)):
         return []
@@ -86,16 +85,15 @@ def commands(
     if not is_restoration and same_process.has_restarted(store, spec, is_consul=correction.entry.service is not None):
         kinds -= set(holds.DRAINS)
 
-    node = spec.node if registry.level >= feature_levels.SAME_PROCESS else ""
     found: list[SetHold | SetHostMaintenance] = []
     for kind in sorted(kinds):
         if kind == "host_maintenance":
             member = agent_membership.find(store, agent)
             found.append(SetHostMaintenance(agent.lower(), is_on=True, address=member.address if member else ""))
         elif is_restoration:
-            found.append(SetHold(*names, kind, "expect", spec.weight, node=node))
+            found.append(SetHold(*names, kind, "expect", spec.weight, node=spec.node))
         else:
-            found.append(SetHold(*names, kind, "keep", spec.weight, host=agent, node=node))
+            found.append(SetHold(*names, kind, "keep", spec.weight, host=agent, node=spec.node))
     return found
 
 

@@ -35,7 +35,6 @@ from discovery.reserved_keys.agents import (
     is_locality,
     liveness_key,
 )
-from discovery.reserved_keys.compat import NAME_TAKEN, learns_members
 from discovery.reserved_keys.consul_records import NodeRecord
 from discovery.store import Store
 from discovery.traffic import placement
@@ -55,8 +54,7 @@ class AgentView(msgspec.Struct):
         lag_revisions: how many revisions it was behind at its last contact; null if unknown.
         last_contact_ms: the time since that contact; null if unknown.
         contacted_nodes: the members that have received a heartbeat of this edge since they started.
-        earlier_nodes: the members that had joined when this edge last learned the members. Some earlier edges do
-            so only when they join.
+        earlier_nodes: the members that had joined when this edge last learned the members.
         ca: a digest of the CAs in its host's CA file, ``unwritable``, or empty if it does not update that file.
         conditions: what does not work on its host. The list is empty for an agent that has failed.
         in_maintenance: an operator has put its host into maintenance.
@@ -90,7 +88,7 @@ class Agents(msgspec.Struct):
     """All agents, in name order.
 
     Args:
-        unregistered_edges: the addresses of the edges that follow the responding node, but are too old to register.
+        unregistered_edges: always empty.
     """
 
     agents: list[AgentView]
@@ -117,8 +115,7 @@ async def list_all(call: Call) -> web.StreamResponse:
     agents = agent_membership.all_agents(call.store) if readable else ()
     members = [node for member in registry.status().members if (node := agent_membership.find(call.store, member.id))]
     views = [_view(call, agent, lags.get(agent.name, Lag()), members) async for agent in in_slices(agents)]
-    unregistered = sorted(call.app.member_news.oldest_edges) if readable else []
-    return call.read_response(Agents(views, unregistered), revision, revision)
+    return call.read_response(Agents(views, unregistered_edges=[]), revision, revision)
 
 
 def _view(call: Call, agent: NodeRecord, lag: Lag, members: list[NodeRecord]) -> AgentView:
@@ -158,8 +155,6 @@ def _learned_at(store: Store, agent: NodeRecord) -> int:
     """Return the last revision at which an edge can have learned the members; 0 for a node."""
     if agent.role != "edge":
         return 0
-    if not learns_members(agent.version):
-        return agent.create
     check = store.key(agent_membership.check_key(agent.name))  # it last changed when the edge failed
     return store.revision if check is None or agent_membership.is_alive(store, agent.name) else check.mod_revision
 
@@ -213,7 +208,7 @@ async def _is_gone(call: Call, agent: AgentInfo, holder: NodeRecord) -> bool:
 
 
 def _undecided(agent: AgentInfo, state_of_holder: str) -> TooManyRequests:
-    return TooManyRequests(f"{NAME_TAKEN} {agent.name} {state_of_holder}", (TAKEN_NAME,))
+    return TooManyRequests(f"another agent named {agent.name} {state_of_holder}", (TAKEN_NAME,))
 
 
 async def heartbeat(call: Call) -> web.StreamResponse:

@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.access import host_tokens
 from discovery.api.request.context import ALREADY_VISIBLE, JSON, Call
 from discovery.api.request.token_access import require_agent
@@ -19,7 +19,6 @@ from discovery.api.schema.types import TEXT, Body, Field
 from discovery.command import Delete, Put
 from discovery.consul import agent_membership
 from discovery.errors import Conflict, NotApplied, NotFound, PreconditionFailed
-from discovery.lease.leadership import require_level
 from discovery.registry import host_removal
 from discovery.reserved_keys import openings, overlay_blocks
 from discovery.reserved_keys.consul_records import NodeRecord
@@ -118,8 +117,6 @@ async def claim(call: Call) -> web.StreamResponse:
         codec.reject("block", f"must be a /{overlay_blocks.BLOCK_PREFIX} network in the range", saved)
 
     def with_claim(table: Table, now_s: int) -> Table:
-        if not saved:  # a rebuilt cluster may still be raising its level, and 409 would make the host withdraw
-            require_level(call.registry.status(), feature_levels.ROUTES)
         if (agent := agent_membership.find(call.store, name)) is None:
             raise NotFound(f"there is no agent named {name}")
         abandoned = table.holders.keys() - {host.block for host in _hosts(call, table)}
@@ -152,7 +149,6 @@ async def open_target(call: Call) -> web.StreamResponse:
     """Let a project call every port of private containers. Also succeeds if it may already."""
     opening = _opening_in_path(call)
     await call.registry.barrier()
-    require_level(call.registry.status(), feature_levels.PRIVATE_PROJECTS)
     existing = _openings(call)
     if opening not in existing and len(existing) >= limits.OVERLAY_OPENINGS_MAX:
         raise Conflict(

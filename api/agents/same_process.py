@@ -1,33 +1,24 @@
 """Find out whether a process has outlived its instance, where its registration cannot show that.
 
 The store applies the rule (:func:`discovery.traffic.holds.is_same_process`). Agents and heartbeats can know more
-than the store does, and :func:`expectation` tells it.
+than the store does, and the command ``ExpectReturn`` tells it.
 """
 
 from __future__ import annotations
 
-from discovery import feature_levels
 from discovery.agent import entries
-from discovery.agent.entries import Correction, Location
-from discovery.api.agents import compat
-from discovery.command import ExpectReturn, SetHold
+from discovery.agent.entries import Correction
+from discovery.command import ExpectReturn
 from discovery.model import Instance
 from discovery.reserved_keys import core_keys
 from discovery.store import Store
 from discovery.traffic import holds
 
 
-def expectation(store: Store, level: int, names: Location) -> ExpectReturn | SetHold:
-    """Return the command that says that the process of an instance with a :meth:`Store.absence` still runs."""
-    if level >= feature_levels.SAME_PROCESS:
-        return ExpectReturn(*names)
-    return compat.expectation(store, names)
-
-
-def before_restoration(store: Store, level: int, correction: Correction) -> list[ExpectReturn | SetHold]:
+def before_restoration(store: Store, correction: Correction) -> list[ExpectReturn]:
     """Return the command, if any, with which an agent vouches for the process of an instance that it restores."""
     record = correction.entry.instance
-    if correction.action != "restore" or record is None or level < feature_levels.HOLDS:
+    if correction.action != "restore" or record is None:
         return []
     if record.lease and record.spec.checks is None:  # the lease says as much, unless a check may have removed it
         return []
@@ -35,7 +26,7 @@ def before_restoration(store: Store, level: int, correction: Correction) -> list
     absence = store.absence(*names)
     if absence is None or absence.host not in ("", record.spec.agent) or is_successor(store, correction):
         return []
-    return [expectation(store, level, names)]
+    return [ExpectReturn(*names)]
 
 
 def has_restarted(store: Store, recorded: Instance, *, is_consul: bool) -> bool:

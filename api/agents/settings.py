@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Final
 
 import msgspec
 from aiohttp import web
 
-from discovery import feature_levels
-from discovery.api.agents import compat
 from discovery.api.request.context import Call
 from discovery.api.schema.types import FLAG, Body, Field, choice
 from discovery.command import Put
 from discovery.errors import NotApplied, PreconditionFailed
-from discovery.lease.leadership import require_level
 from discovery.registry import topics
 from discovery.registry.topics import Topic
 from discovery.reserved_keys.agents import SETTINGS_KEY, ClusterSettings, has_chosen_edge_keys, read_settings
@@ -48,26 +44,13 @@ async def get(call: Call) -> web.StreamResponse:
     return call.read_response(_current(call)[0], call.store.index_of_key(SETTINGS_KEY), call.store.revision)
 
 
-def _require_support(call: Call, fields: Mapping[str, object]) -> None:
-    """Raise Conflict if a request turns on a guard that a member or a running edge would ignore."""
-    if not fields.get("edge_keys", True) or fields.get("check_targets", "any") != "any":
-        require_level(call.registry.status(), feature_levels.CONVERGENCE)
-        compat.require_edges_with_guards(call.store)
-
-
 async def put(call: Call) -> web.StreamResponse:
     """Change cluster settings. Settings that the body omits keep their values."""
     fields = BODY.read(call.body)
     for _ in range(ATTEMPTS_MAX):
         await call.registry.barrier()
-        require_level(call.registry.status(), feature_levels.AGENTS)
         current, revision = _current(call)
         settings = msgspec.structs.replace(current, **fields)
-        _require_support(call, fields)
-        if not settings.suspects:
-            require_level(call.registry.status(), feature_levels.MARKS)
-        if fields.get("service_addresses"):
-            require_level(call.registry.status(), feature_levels.SERVICE_ADDRESSES)
         is_chosen = fields.get("edge_keys", has_chosen_edge_keys(call.store.key))
         try:
             # the request is idempotent, and a stored result would outlive a failed attempt

@@ -17,10 +17,10 @@ from weakref import WeakKeyDictionary
 from aiohttp import hdrs, web
 from msgspec.structs import replace
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.access.acl import AccessTarget
-from discovery.api.agents import holds, instance_status, same_process
-from discovery.api.eureka import compat, fetches, formats, mapping, usable
+from discovery.api.agents import holds, instance_status
+from discovery.api.eureka import fetches, formats, mapping, usable
 from discovery.api.handlers import instances
 from discovery.api.http.body import read_body
 from discovery.api.http.log_limit import REASON_CHARS_MAX, LogLimit
@@ -29,7 +29,7 @@ from discovery.api.request.context import Call
 from discovery.api.request.facts import Fact
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec, requests
-from discovery.command import Deregister, SetHold, SetStatus
+from discovery.command import Deregister, ExpectReturn, SetHold, SetStatus
 from discovery.errors import Conflict, NotFound, PreconditionFailed, RegistryError, Unavailable
 from discovery.model import InstanceRecord
 from discovery.registry import tracker_meta
@@ -75,10 +75,7 @@ async def register(call: Call) -> web.StreamResponse:
     registration = replace(registration, is_relayed=is_relayed)
     await call.registry.barrier()
     record = call.store.instance(*_location(call))
-    has_holds = call.registry.level >= feature_levels.HOLDS
     holder = 0 if record is None else record.lease
-    if not holder and not has_holds:
-        holder = _LOST_LEASE
     command = await instances.register_command(call, registration, holder, None)
 
     stored = {} if record is None else dict(record.spec.meta)
@@ -89,12 +86,10 @@ async def register(call: Call) -> web.StreamResponse:
         elif meta | {mapping.DIRTY: stored[mapping.DIRTY]} == stored:  # a new timestamp alone must wake no watcher
             command = replace(command, instance=replace(command.instance, meta=record.spec.meta))
 
-    if is_drained and has_holds:
+    if is_drained:
         await call.write(SetHold(*_location(call), "drain", "expect"))
         # Naming a lease keeps the drain of a permanent instance. For an absent one, it would hide a crash.
         await call.write_and_wait(command if record is None else replace(command, holder=holder or _LOST_LEASE))
-    elif is_drained:
-        await compat.register_drained(call, command, record)
     else:
         await call.write_and_wait(command)
     return call.responses.build(204, None, "")
@@ -130,12 +125,12 @@ async def _expect_return(call: Call, dirty_ms: int) -> None:
     Its registration will have a new timestamp, like that of a new process. Only the heartbeat tells them apart.
     """
     names = _location(call)
-    if call.registry.level < feature_levels.HOLDS or not (call.store.instance(*names) or call.store.absence(*names)):
+    if not (call.store.instance(*names) or call.store.absence(*names)):
         return
     await call.registry.barrier()  # this node may not have applied the removal yet
     absence = call.store.absence(*names)
     if absence is not None and dirty_ms <= absence.wall_ms:
-        await call.write(same_process.expectation(call.store, call.registry.level, names))
+        await call.write(ExpectReturn(*names))
 
 
 async def cancel(call: Call) -> web.StreamResponse:
@@ -231,11 +226,9 @@ async def _translate(handler: Handler, call: Call) -> web.StreamResponse:
         if "id" not in parameters:
             parameters["id"] = _registration(call).id
     try:
-        response = await handler(call)
+        return await handler(call)
     except NotFound:
         return call.responses.build(404, None, "")  # Spring would try to parse a body as an instance
-    compat.require_eureka_api(response)
-    return response
 
 
 def _read(build: fetches.Build) -> Endpoint:

@@ -10,7 +10,6 @@ from urllib.parse import unquote
 import msgspec
 from aiohttp import web
 
-from discovery import feature_levels
 from discovery.access import actors
 from discovery.api.handlers import topics
 from discovery.api.request.context import Call
@@ -48,7 +47,7 @@ class AuditRetention(TypedDict):
 
 
 class AuditRecords(TypedDict):
-    """A page of the audit trail, newest first. ``recording`` is false until all nodes are upgraded."""
+    """A page of the audit trail, newest first. ``recording`` is always true."""
 
     records: list[AuditRecordView]
     recording: bool
@@ -123,7 +122,7 @@ async def list_records(call: Call) -> web.StreamResponse:
     to_ms = time_ms(call, "to")
     wanted = _Filter(call.number("after"), from_ms, to_ms, call.option("actor") or None, call.option("name") or None)
     trail, revision = call.store.audit, call.store.revision
-    about = {"recording": call.registry.level >= feature_levels.AUDIT, "retention": _retention(trail)}
+    about = {"recording": True, "retention": _retention(trail)}
     matching = _matching(trail.records(_kinds(call)), wanted)
     records, next_after = await take_page(matching, page_of(call).limit, lambda record: str(record.id), size_of)
     items = [_view(record) async for record in in_slices(records)]

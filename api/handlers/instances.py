@@ -14,7 +14,7 @@ from typing import Annotated, Final, get_args
 import msgspec
 from aiohttp import web
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.access import acl
 from discovery.access.acl import AccessTarget
 from discovery.api.handlers import instance_search
@@ -217,8 +217,7 @@ def _admit_checks(call: Call, spec: Instance) -> Instance:
         if check.alias is not None:  # the check reveals the health of that service
             namespace, service, _ = check.alias
             call.require("read", AccessTarget(namespace, service))
-    level = call.registry.level
-    return checks.admit(spec, call.caller, call.app.allowed, own_agent=call.app.agent.name, level=level)
+    return checks.admit(spec, call.caller, call.app.allowed, own_agent=call.app.agent.name)
 
 
 async def _remaining_ms(call: Call, result: Written, renewed: bool) -> int | None:
@@ -521,12 +520,12 @@ async def instance_views(call: Call, records: Sequence[InstanceRecord]) -> list[
 def _place(call: Call, spec: Instance, registration: Registration, *, is_resubmission: bool) -> Instance:
     """Return the instance with the host and locality that it inherits from its agent.
 
-    Nothing is inherited below feature level 10, or by a mirrored instance, which keeps those of its source.
+    A mirrored instance keeps those of its source.
 
     Args:
         is_resubmission: the registration repeats a response.
     """
-    if call.registry.level < feature_levels.POLICIES or spec.is_mirrored:
+    if spec.is_mirrored:
         return spec
     agents = AgentDirectory.of(call.registry)
     own = call.app.agent
@@ -548,6 +547,6 @@ def _place(call: Call, spec: Instance, registration: Registration, *, is_resubmi
         spec, agents, host_given=registration.host_given, local_agent=local_agent, locality=locality or ""
     )
 
-    if registration.address_given or not spec.host or call.registry.level < feature_levels.ADDRESSES:
+    if registration.address_given or not spec.host:
         return spec
     return msgspec.structs.replace(spec, follows_host=spec.host in (local_agent, agents.at(spec)))

@@ -10,7 +10,6 @@ from aiohttp import web
 
 from discovery import limits
 from discovery.access.acl import EVERYTHING, AccessTarget, Permission
-from discovery.api.handlers import compat
 from discovery.api.request.context import BYTES, Call
 from discovery.api.request.pagination import folder_of, in_slices, one_key_per_folder, page_of, take_page
 from discovery.api.schema import codec, views
@@ -103,7 +102,6 @@ async def delete(call: Call) -> web.StreamResponse:
     key = key_of(call, prefix)
     if prefix:
         _require_all("key", key, call.flag("all"))
-        await compat.protect_own_keys(call, key)
     result = await call.write(Delete(key, prefix, call.number("if_revision"), limit or 0))
     body: Deleted = {"deleted": result.deleted, "revision": result.revision}
     if limit is not None:
@@ -204,8 +202,8 @@ async def transact(call: Call) -> web.StreamResponse:
         call.require("operate", EVERYTHING)  # repeated comparisons would reveal the hidden value
     for lease in {op.lease for op in (*txn.then, *txn.orelse) if isinstance(op, Put)}:
         await call.require_lease(lease)
-    await _check_writes(call, "then", txn.then)
-    await _check_writes(call, "else", txn.orelse)
+    _check_writes("then", txn.then)
+    _check_writes("else", txn.orelse)
     result = await call.transact(txn)
     body: Transacted = {
         "succeeded": result.succeeded,
@@ -215,13 +213,11 @@ async def transact(call: Call) -> web.StreamResponse:
     return await call.write_response(result, 200, body)
 
 
-async def _check_writes(call: Call, branch: str, ops: Iterable[TxnOp]) -> None:
-    """Refuse a branch that would damage the product's own keys. Raises InvalidInput, Conflict."""
+def _check_writes(branch: str, ops: Iterable[TxnOp]) -> None:
+    """Refuse a branch that would damage the product's own keys. Raises InvalidInput."""
     for position, op in enumerate(ops):
         if isinstance(op, Put):
             _check_record(f"{branch}[{position}].put.value_base64", op.key, op.value)
-        elif isinstance(op, Delete) and op.prefix:
-            await compat.protect_own_keys(call, op.key)
 
 
 def transaction(body: bytes) -> Txn:

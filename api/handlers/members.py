@@ -54,7 +54,7 @@ async def remove(call: Call) -> web.StreamResponse:
     except NotFound:
         if not has_joined or _is_edge(call, id):
             raise
-    if has_joined and id != registry.node_id:  # an older leader does not revoke it, nor does any on a repeat
+    if has_joined and id != registry.node_id:  # the leader does not revoke it on a repeat
         await registry.barrier()
         await host_removal.revoke(registry, token, call.actor)
     return call.responses.build(

@@ -8,13 +8,11 @@ from typing import Final, cast
 import msgspec
 from aiohttp import web
 
-from discovery import feature_levels
 from discovery.api.request.context import ALREADY_VISIBLE, Call
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec
 from discovery.api.schema.types import FLAG, TEXT, Body, Field, choice
 from discovery.errors import Unavailable
-from discovery.lease.leadership import require_level
 from discovery.security.rotation_plan import STEP_RPC, Credential, Progress, StepRequest
 
 STEP_TIMEOUT_S: Final = 9.0
@@ -34,7 +32,6 @@ async def step(call: Call) -> web.StreamResponse:
     await call.registry.barrier()
     call.app.recheck_token(call)  # a stale node may have missed a revocation
     status = call.registry.status()
-    require_level(status, feature_levels.CONVERGENCE)
     if status.leader is None:
         raise Unavailable("no leader is known")
     credential = cast(Credential, fields["credential"])

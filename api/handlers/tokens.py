@@ -9,7 +9,7 @@ from typing import Any, Final
 from aiohttp import web
 from msgspec.structs import replace
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.access import acl, join_token, token_lifecycle
 from discovery.api.handlers import topics
 from discovery.api.request.context import IDEMPOTENCY_KEY, Call
@@ -22,7 +22,6 @@ from discovery.api.schema.responses import NewToken, OldSecretView, RevokedToken
 from discovery.api.schema.types import DURATION, TEXT, Body, Field, Kind, described, list_of, nullable
 from discovery.command import DropToken, PutToken, ReplaceToken, Written
 from discovery.errors import Conflict, InvalidInput, NotApplied, NotFound, PreconditionFailed
-from discovery.lease.leadership import require_level
 from discovery.model import Token
 from discovery.registry.clocks import cluster_time
 from discovery.reserved_keys import consul_names
@@ -125,17 +124,15 @@ async def create(call: Call) -> web.StreamResponse:
     if "secret" in fields:
         text, token = fields["secret"], replace(token, digest=tokens.imported_digest(fields["secret"]))
         await _check_importable(call, token)
-    if call.registry.level >= feature_levels.CONVERGENCE:  # so that every backup of the token has the key
-        token = replace(token, voucher_key=tokens.new_key())
-        token = replace(token, renewed_ms=expires_ms and now_ms)  # the leader dates its creation by its own clock
+    token = replace(token, voucher_key=tokens.new_key())  # now, so that every backup of the token has the key
+    token = replace(token, renewed_ms=expires_ms and now_ms)  # the leader dates its creation by its own clock
     result = await call.write(PutToken(token))
     body: NewToken = {"token": text, "name": token.name, "allow": list(token.rules), "expires": _expires(token)}
     return await call.write_response(result, 201, body)
 
 
 async def _check_importable(call: Call, token: Token) -> None:
-    """Raise Conflict if a node would not accept the secret, or if revoking this token would leave it valid."""
-    require_level(call.registry.status(), feature_levels.SITES)
+    """Raise Conflict if revoking this token would leave its secret valid."""
     await call.registry.wait_for_tokens()
     for other in token_lifecycle.secrets_of(call.store.tokens()):
         if other.digest == token.digest and not token_lifecycle.is_expired(other, _now_ms(call)):
@@ -187,7 +184,6 @@ async def change(call: Call, name: str, changed: Callable[[Token, int], Token]) 
     """Replace a token with a function of it and the time, and return the result. Raises RegistryError."""
     for _ in range(ATTEMPTS_MAX):
         await call.registry.barrier()
-        require_level(call.registry.status(), feature_levels.CONVERGENCE)
         if (old := call.store.token(name)) is None:
             raise _not_found(name)
         if token_lifecycle.login_issuer(name):

@@ -16,7 +16,7 @@ from urllib.parse import quote
 
 from msgspec.structs import replace
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.access import actors, token_lifecycle
 from discovery.access.acl import Access
 from discovery.api.auth import Authorizer
@@ -223,8 +223,7 @@ class _Quota:
         if _is_full(len(valid)):
             detail = "the cluster has too many tokens; ask an operator to check `discovery tokens list`"
             raise TooManyRequests(f"cannot log in: {detail}", (), _RETRY_AFTER_S)
-        logout_leaves_revocation = not expires or self._registry.level < feature_levels.LOGOUTS
-        if logout_leaves_revocation:
+        if not expires:  # its logout leaves a revocation
             self._created[prefix] += 1
 
     def conditions(self) -> Iterator[Condition]:

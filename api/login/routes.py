@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 from aiohttp import hdrs, web
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.api.handlers import topics
 from discovery.api.login import issuers, jwts, key_urls, rules
 from discovery.api.login.exchange import app_of
@@ -22,7 +22,6 @@ from discovery.api.schema.requests import LABEL
 from discovery.api.schema.types import DURATION, TEXT, Body, Field, Kind, list_of, nullable
 from discovery.command import Put
 from discovery.errors import Conflict, NotFound
-from discovery.lease.leadership import require_level
 from discovery.registry import audit
 from discovery.registry.clocks import cluster_time
 from discovery.reserved_keys.issuer_record import Issuer
@@ -131,7 +130,7 @@ def _read_issuer(call: Call) -> Issuer:
         codec.reject("keys_url", "must be an https:// URL without credentials")
     if issuer.keys_ca and (not issuer.keys_url or "PRIVATE KEY" in issuer.keys_ca):
         codec.reject("keys_ca", "must hold only certificates, and needs keys_url")
-    return msgspec.structs.replace(issuer, level=rules.level(issuer.allow))
+    return issuer
 
 
 def _check_rules(new: Issuer, old: Issuer | None) -> None:
@@ -159,7 +158,6 @@ async def put_issuer(call: Call) -> web.StreamResponse:
             codec.reject(str(header), "is not supported here")
     await call.registry.barrier()
     _check_rules(new, issuers.find(call.store, new.name))
-    require_level(call.registry.status(), max(feature_levels.CONVERGENCE, new.level))
     key_set = await _keys(new, issuers.find(call.store, new.name))
     new = msgspec.structs.replace(new, keys=key_set.keys)
 

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import combinations
 from typing import Any, Final, NamedTuple
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.access import acl
 from discovery.model import NAME, is_name
 from discovery.reserved_keys import consul_names, own_keys
@@ -57,14 +57,6 @@ def _split_mapped(template: str) -> tuple[str, str]:
 
 
 # Checking new rules
-
-
-def level(rules: Iterable[str]) -> int:
-    """Return the feature level at which every node reads these rules correctly, or 0 if every release does."""
-    for template, conditions in filter(None, map(parse, rules)):
-        if template.endswith(AS_CONSUL) or any(condition.is_quoted for condition in conditions):
-            return feature_levels.LOGIN_RULES
-    return 0
 
 
 def fault(rule: str, iss: str) -> str:

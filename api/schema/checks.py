@@ -9,7 +9,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.api.schema.codec import ascii_lower, parse, reject, reject_all, seconds, text
 from discovery.api.schema.types import (
     DURATION,
@@ -142,14 +142,13 @@ def has_hidden_values(check: Check) -> bool:
     return HIDDEN in query or check.body == HIDDEN or any(value == HIDDEN for _, value in check.headers)
 
 
-def admit(spec: Instance, caller: Caller, allowlist: Allowlist, *, own_agent: str, level: int) -> Instance:
+def admit(spec: Instance, caller: Caller, allowlist: Allowlist, *, own_agent: str) -> Instance:
     """Validate the check targets of a valid instance, and record the privileges of a local client if they are needed.
 
-    Checks that need none stay valid in every release, and keep their agent when the client registers elsewhere.
+    Checks that need none keep their agent when the client registers elsewhere.
 
     Args:
         allowlist, own_agent: the allowlist and the name of this node.
-        level: the feature level in force.
 
     Raises:
         InvalidInput: if the client may not check one of the targets.
@@ -167,16 +166,11 @@ def admit(spec: Instance, caller: Caller, allowlist: Allowlist, *, own_agent: st
         if (rule := allowlist.registration_violation(host, caller, own_agent))
     )
     usual = Privileges(loopback=allowlist.loopback_only)
-    special = [
-        (field, host)
-        for field, host in targets.items()
-        if caller.agent != own_agent or is_host_name(host) or allowlist.violation(host, usual)
-    ]
-    if not special:
+    needs_privileges = any(
+        caller.agent != own_agent or is_host_name(host) or allowlist.violation(host, usual) for host in targets.values()
+    )
+    if not needs_privileges:
         return spec
-    if level < feature_levels.AGENTS:
-        rule = f"must not be checked below feature level {feature_levels.AGENTS}: upgrade all nodes, or use an IP"
-        reject(special[0][0], f"{rule} address in checks.allow other than loopback", special[0][1])
     return replace(spec, checks=replace(spec.checks, loopback=caller.place == "host", local=caller.is_local))
 
 

@@ -11,7 +11,7 @@ register only once, so the agent must repair the registry if a fault makes it lo
 - :mod:`.client_requests` gives it what clients ask for. :mod:`.commands` works that out during an outage.
 - :mod:`.publisher` shows the slots in DNS and in the :mod:`.view`, with the :mod:`.host_marks`.
 - :mod:`.reconciler` runs the :mod:`.corrector` and the :mod:`.file_applier`, which write through a :mod:`.transport`.
-- :mod:`.saver` writes the :mod:`.record_file`. :mod:`.compat` has what only earlier releases need.
+- :mod:`.saver` writes the :mod:`.record_file`. :mod:`.record_format_1` reads its former format.
 - :mod:`.proofs`, :mod:`.turns`, :mod:`.slow_requests` and :mod:`.dropped_changes` assist those.
 - :mod:`.service` connects these parts, and starts their tasks.
 - :mod:`.port_watch` reports the instances whose ports fail. :mod:`.closed_ports` decides which have closed.

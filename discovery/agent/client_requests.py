@@ -157,7 +157,7 @@ def _takes(host: Host, before: Slot, after: Slot, sent_s: float) -> bool:
     """Return whether a write may count. A stop or a status adds no address, so it has fewer conditions."""
     is_stop = after.declared is None
     adds_nothing = is_stop or after.is_status
-    if not (adds_nothing or host.takes_declarations):
+    if not (adds_nothing or host.is_registered):
         return False
     if before.is_owed:
         return sent_s >= before.changed_s

@@ -9,8 +9,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from discovery import feature_levels
-from discovery.agent import compat, decisions, entries, transitions
+from discovery.agent import decisions, entries, transitions
 from discovery.agent.entries import Correction, Name, Outcome
 from discovery.agent.host import Host
 from discovery.agent.permission import Credentials, Proof
@@ -77,15 +76,11 @@ class Corrector:
         node_checks = record.node_checks(situation.store)
         for slot in list(record.unsettled.values()):
             stored = entries.read(situation.store, record.agent, slot.name)
-            correction = decisions.due(slot, stored, situation, takes_holds=self._takes_holds)
+            correction = decisions.due(slot, stored, situation)
             if correction is None:
                 record.put(transitions.reviewed(slot, stored, node_checks, situation))
             elif situation.now >= self._over_quota.get(slot.name, NEVER):
                 yield _Phase(_ACTIONS.index(correction.action), not correction.entry.is_renewed_by_client), slot.name
-
-    @property
-    def _takes_holds(self) -> bool:
-        return self._host.level >= feature_levels.HOLDS
 
     def _waiting_first(self, due: list[tuple[_Phase, Name]]) -> Iterator[tuple[_Phase, Name]]:
         """Yield the due slots, and between them each one whose client has meanwhile shown that it is alive."""
@@ -101,7 +96,7 @@ class Corrector:
             return
         slot = self._record.slot(name)
         stored = entries.read(situation.store, situation.agent, name)
-        if (correction := decisions.due(slot, stored, situation, takes_holds=self._takes_holds)) is not None:
+        if (correction := decisions.due(slot, stored, situation)) is not None:
             await self._correct(slot, correction)
 
     async def _send_removal(self, planned: Slot) -> None:
@@ -151,10 +146,6 @@ class Corrector:
 
     async def _send(self, correction: Correction, credentials: list[Credentials]) -> Outcome:
         """Try some credentials in turn. Raises the last refusal."""
-        if correction.is_declared and not self._host.takes_declarations:
-            if (plain := compat.without_declaration(correction)) is None:
-                return "done"
-            correction = plain
         *others, last = credentials
         for token, voucher in others:
             with contextlib.suppress(Unauthorized, Forbidden):

@@ -70,7 +70,7 @@ def _with_holds(entry: Entry, store: Store, *, is_restart: bool) -> Entry:
     spec = holds.own(entry.instance.spec)
     stored = store.instance(*entries.location_of(spec))
     if stored is not None and entry.lease and stored.lease == entry.lease and not stored.spec.status_is_reported:
-        # An edge cannot tell a hold from before feature level 14 from the status of the client.
+        # An edge cannot tell a legacy hold from the status of the client.
         spec = replace(spec, status=health.hold_of(holds.own(stored.spec).status) or spec.status)
     spec = store.served(spec)
     if is_restart and spec.declared is not None:  # the drains have ended with the previous process
@@ -92,15 +92,11 @@ def is_served_dead(slot: Slot, node_checks: Sequence[CheckRecord], store: Store)
     )
 
 
-def due(slot: Slot, stored: Entry | None, situation: Situation, *, takes_holds: bool) -> Correction | None:
-    """Return the next correction for a slot. The agent must be in contact.
-
-    Args:
-        takes_holds: the cluster's feature level has holds. It does not just after the restore of an old backup.
-    """
+def due(slot: Slot, stored: Entry | None, situation: Situation) -> Correction | None:
+    """Return the next correction for a slot. The agent must be in contact."""
     history = situation.store.history
     step = Correction("restore", slot.name, history, 0 if stored is None else stored.created)
-    if slot.lost_hold is not None and takes_holds:
+    if slot.lost_hold is not None:
         return replace(step, action="hold", entry=slot.lost_hold, is_inherited=True)
     if slot.must_remove:
         return _removal(slot, stored, replace(step, action="remove"))

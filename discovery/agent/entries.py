@@ -157,8 +157,6 @@ class Correction(msgspec.Struct, frozen=True):
         removal: the client's own deregistration.
         is_new_process: ``entry`` is not the process that the registry has lost, so the drains of that one end.
         may_follow_removal: the host may have removed the entry without learning of it.
-
-    Nodes accept ``hold`` and the last four fields from feature level 14.
     """
 
     action: Literal["restore", "remove", "report", "hold"]

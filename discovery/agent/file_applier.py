@@ -182,7 +182,7 @@ class FileApplier:
         """Declare the services that differ from the registry's."""
         host = self._host
         is_loaded = not host.record.is_ahead_of(self._transport.store)
-        may_declare = host.is_cut_off and host.takes_declarations and is_loaded
+        may_declare = host.is_cut_off and host.is_registered and is_loaded
         declared = {}
         for definition in directory.definitions:
             if definition == self._declared.get(definition.name):
@@ -340,13 +340,8 @@ class FileApplier:
         try:
             await self._transport.deregister(name, token)
         except (ConsulError, ClientError):  # the token has gone with its file, or was revoked along with the service
-            if self._host.is_enabled:
-                removal = plan.removal(self._transport.store, self._basis.agent, name)
-                if await self._transport.correct(removal, "") != "done":
-                    raise
-            elif token:
-                await self._transport.deregister(name, "")
-            else:
+            removal = plan.removal(self._transport.store, self._basis.agent, name)
+            if await self._transport.correct(removal, "") != "done":
                 raise
         logger.info("deregistered %s, which no file defines", name)
 

@@ -15,7 +15,7 @@ from typing import Final, Protocol
 
 from msgspec.structs import replace
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.agent import decisions, entries, transitions
 from discovery.agent.dropped_changes import DroppedChanges
 from discovery.agent.entries import Location, Name
@@ -70,7 +70,7 @@ class State(Protocol):
 
     @property
     def level(self) -> int:
-        """The feature level in force."""
+        """The feature level in force, or 0 on an edge that has heard from no node yet."""
 
     def staleness_ms(self) -> int:
         """Return the time since the copy was last known to be current."""
@@ -158,21 +158,14 @@ class Host:
         return self.state.store
 
     @property
-    def level(self) -> int:
-        """The feature level in force."""
-        return self.state.level
+    def has_heard_from_cluster(self) -> bool:
+        """False on an edge that has started during a cut. Its saved state may be recent, but is not confirmed."""
+        return self.state.level > 0
 
     @property
-    def is_enabled(self) -> bool:
-        """Whether the cluster's feature level is high enough for corrections."""
-        return self.state.level >= feature_levels.CONVERGENCE
-
-    @property
-    def takes_declarations(self) -> bool:
-        """Whether the cluster can accept any declared entry from this agent, and not only a stop or a status."""
-        # An edge that starts during a cut knows no level, but only such a cluster stores the network of its host.
-        node = consul_records.find_node(self.store.key, self.record.agent)
-        return node is not None and (self.state.level >= feature_levels.DECLARATIONS or node.network is not None)
+    def is_registered(self) -> bool:
+        """Whether the store has this agent. If not, it can declare only a stop or a status."""
+        return consul_records.find_node(self.store.key, self.record.agent) is not None
 
     def has_addresses(self, slot: Slot, agent_address: str) -> bool:
         """Return whether each address that a declared entry adds is on this host."""
@@ -313,9 +306,8 @@ class Host:
     @property
     def may_regain_contact(self) -> bool:
         """Whether the record is out of contact, although the store is current again and shows the agent alive."""
-        return (
-            not self.record.in_contact and not self.is_stale and self.is_enabled and self.record.is_alive_in(self.store)
-        )
+        is_current = self.has_heard_from_cluster and not self.is_stale
+        return not self.record.in_contact and is_current and self.record.is_alive_in(self.store)
 
     def regain_contact(self, caught_up_s: float) -> None:
         """Compare the record with the store, which has all writes from before ``caught_up_s``.
@@ -359,7 +351,7 @@ class Host:
             self.record.version += 1
             self.changed()
 
-        if self.is_edge and self.is_enabled and not self.is_cut_off:
+        if self.is_edge and self.has_heard_from_cluster and not self.is_cut_off:
             with contextlib.suppress(RegistryError, TimeoutError):
                 async with asyncio.timeout(VOUCHER_WAIT_S):
                     await self.proofs.request_vouchers(on_change)

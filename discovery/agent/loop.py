@@ -12,14 +12,12 @@ import logging
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple, Protocol
 
-from discovery.agent import compat
 from discovery.agent.reconciler import Reconciler
 from discovery.conditions import Condition
 from discovery.errors import (
     ClientError,
     Forbidden,
     HostRemoved,
-    MethodNotAllowed,
     NotFound,
     Overloaded,
     RegistryError,
@@ -33,14 +31,13 @@ from discovery.reserved_keys.agents import (
     TAKEN_NAME,
     AgentInfo,
 )
-from discovery.reserved_keys.compat import contested_fields
 from discovery.retry.backoff import retry_delay_s
 
 logger: Final = logging.getLogger(__name__)
 
 RETRY_S: Final = 0.25
 RETRY_S_MAX: Final = 1.0
-UNSUPPORTED_RETRY_S: Final = 10.0
+REFUSED_RETRY_S: Final = 10.0
 """The pause after a refusal that only an operator can resolve."""
 LAST_RENEWAL_TIMEOUT_S: Final = 1.0
 READY_WAIT_S: Final = 2.0
@@ -83,7 +80,6 @@ class AgentLoop:
         self._describe = describe
         self._transport = transport
         self._accepted: _Accepted | None = None
-        self._registrar = compat.Registrar()
         self._contested_fields: set[str] = set()  # those of the latest refusal
         self._decided = asyncio.Event()
         self._wake = asyncio.Event()
@@ -171,8 +167,6 @@ class AgentLoop:
                 return RETRY_S
             try:
                 await self._transport.renew(agent.name, self._accepted.registration)
-                if registration := await self._registrar.complete(agent, self._transport.register):
-                    self._accepted = _Accepted(agent, registration)
                 return HEARTBEAT_S
             except NotFound:
                 logger.info("the registration of agent %s was lost; registering again", agent.name)
@@ -181,7 +175,7 @@ class AgentLoop:
         if self.reconciler is not None and not self.is_duplicate:
             await self.reconciler.send_removals()
         before = self._accepted
-        self._accepted = _Accepted(agent, await self._registrar.register(agent, self._transport.register))
+        self._accepted = _Accepted(agent, await self._transport.register(agent))
         self.refusal = ""
         self._contested_fields = set()
         self.is_contested = False
@@ -194,20 +188,18 @@ class AgentLoop:
     def _on_refusal(self, error: RegistryError) -> float:
         """Log a refusal once, and return the seconds until the next attempt."""
         if error.status in (408, 429):  # the request was not refused, only not served
-            if TAKEN_NAME.field in contested_fields(error) and not self.registered:
+            if TAKEN_NAME.field in _contested_fields(error) and not self.registered:
                 self.is_contested = True
             return RETRY_S_MAX
 
         refusal = error.detail
-        pause_s = UNSUPPORTED_RETRY_S
+        pause_s = REFUSED_RETRY_S
         if isinstance(error, HostRemoved):
             self.on_removal(True)
         elif isinstance(error, Unauthorized | Forbidden):
             rule = f"register:{PERMISSION_TARGET.namespace}/{PERMISSION_TARGET.service}"
             remedy = f"give it a token with the rule {rule} (--token-file)"
             refusal = f"{error.detail}; {remedy}"
-        elif isinstance(error, NotFound | MethodNotAllowed):
-            refusal = "the cluster runs a release without agents; upgrade its nodes"
         else:
             pause_s = HEARTBEAT_S
 
@@ -215,7 +207,12 @@ class AgentLoop:
             logger.warning("cannot register as an agent: %s", refusal)
         self._accepted = None
         self.refusal = refusal
-        self._contested_fields = contested_fields(error)
+        self._contested_fields = _contested_fields(error)
         self.is_contested = self._is_copy
         self._decided.set()
         return pause_s
+
+
+def _contested_fields(refusal: RegistryError) -> set[str]:
+    """Return the fields that a refused agent shares with another one."""
+    return {error.field for error in refusal.errors} if refusal.status in (409, 429) else set()

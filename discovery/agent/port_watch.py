@@ -14,7 +14,7 @@ import math
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from typing import Final
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.agent.closed_ports import ClosedPorts, Endpoint, is_watchable
 from discovery.agent.entries import Location, location_of
 from discovery.agent.host import Host, State
@@ -31,7 +31,7 @@ logger: Final = logging.getLogger(__name__)
 
 POLL_S: Final = 0.2
 SLOW_POLL_S: Final = 2.0
-"""The interval for what rarely changes: the host's addresses, the setting and the feature level."""
+"""The interval for what rarely changes: the host's addresses and the setting."""
 REPEAT_S: Final = 2.0
 """How long the local store may take to show an acknowledged report."""
 RETRY_S: Final = 0.5
@@ -207,8 +207,7 @@ class PortWatch:
 
     @property
     def _is_enabled(self) -> bool:
-        has_older_nodes = 0 < self._state.level < feature_levels.MARKS  # an edge that starts in a cut knows no level
-        return not has_older_nodes and not self._host.is_duplicate() and stored_settings(self._state.store.key).suspects
+        return not self._host.is_duplicate() and stored_settings(self._state.store.key).suspects
 
     def _doubts(self, ports: ClosedPorts, now: float) -> dict[Location, PortFinding]:
         """Return the instances against which the host has weaker evidence than a refusal."""
@@ -220,8 +219,7 @@ class PortWatch:
         doubts.update(dict.fromkeys(ports.at(self._stalled), "queue"))
         if now - self._container_doubts_s < DOUBT_S_MAX:
             doubts |= self._container_doubts
-        has_older_nodes = 0 < self._state.level < feature_levels.DOUBTS
-        if doubts and (has_older_nodes or not self._is_enabled):
+        if doubts and not self._is_enabled:
             return {}
         return doubts
 
@@ -260,7 +258,7 @@ class PortWatch:
 
     def _due_reports(self) -> tuple[PortState, ...]:
         is_agent = self._host.record.is_alive_in(self._state.store) and not self._host.is_duplicate()
-        if not is_agent or self._state.level < feature_levels.MARKS:
+        if not is_agent or not self._host.has_heard_from_cluster:
             return ()
         now = self._host.clock()
         due = [report for report, send_s in self._reports.items() if send_s <= now]

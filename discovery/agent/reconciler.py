@@ -65,7 +65,7 @@ class Reconciler:
             self.files.end_pass()
 
             is_starting = self.files.is_starting and clock() < warn_at_s < math.inf
-            lacks_contact = self.host.is_enabled and not self.host.record.in_contact
+            lacks_contact = self.host.has_heard_from_cluster and not self.host.record.in_contact
             await asyncio.sleep(PASS_INTERVAL_S)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(STARTUP_POLL_S if is_starting or lacks_contact else POLL_S):

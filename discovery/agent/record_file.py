@@ -17,7 +17,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from discovery.agent import compat
+from discovery.agent import record_format_1
 from discovery.agent.permission import Proof
 from discovery.agent.proofs import Proofs
 from discovery.agent.record import Contents, HostRecord
@@ -93,7 +93,7 @@ class RecordFile:
 
     def _decode(self, data: bytes, header: _Header, proofs: Proofs) -> Contents:
         if header.format == 1:
-            contents = compat.read_format_1(data, proofs.load)
+            contents = record_format_1.read(data, proofs.load)
         else:
             contents = msgspec.json.decode(data, type=_Saved, dec_hook=lambda _, text: proofs.load(str(text))).contents
         if header.agent == self._agent:

@@ -2,10 +2,6 @@
 
 The h2 library implements HTTP/2. This module adds the gRPC framing and the two small messages; grpcio would add 10 MB
 and its own threads. h2 takes over 1 MB, so it is loaded for the first gRPC check.
-
-Upgrade constraint: a running node may import this module on its first gRPC check, after a newer version is installed.
-Its other ``discovery`` modules are then still the old ones. Keep the path of this module and the signature of
-:func:`ask`, and import from ``discovery`` only ``limits``, with the names that every release has.
 """
 
 from __future__ import annotations
@@ -39,15 +35,6 @@ class _Response(msgspec.Struct):
     data: bytearray = msgspec.field(default_factory=bytearray)
     ended: bool = False
     events: int = 0
-
-
-async def ask(address: str, port: int, service: str) -> str:
-    """Connect without TLS and call :func:`check`. Only a node that awaits its upgrade calls this (see above)."""
-    reader, writer = await asyncio.open_connection(address, port)
-    try:
-        return await check(reader, writer, f"[{address}]:{port}" if ":" in address else f"{address}:{port}", service)
-    finally:
-        writer.close()
 
 
 def load_library() -> None:

@@ -17,7 +17,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from discovery.drill import provider
-from discovery.drill.cluster import ClusterError, TargetCluster
+from discovery.drill.cluster import NO_HOST, ClusterError, TargetCluster
 from discovery.drill.context import NAMESPACE, DrillContext
 from discovery.drill.dns_client import DnsClient, Endpoint, dns_client
 from discovery.drill.expiry_workload import CALLED_PREFIX, exempt_from_brake
@@ -102,7 +102,7 @@ class CalledService:
                 if name not in self._down:
                     self._servers.append(await stack.enter_async_context(dns_client(probe.host, probe.port)))
             for _ in range(STEADY_PROVIDERS):
-                await self._add_steady(LOOPBACK, 0, context.target.no_host)
+                await self._add_steady(LOOPBACK, 0, NO_HOST)
             if not await poll(self.resolves_without_victim, context.scale.confirm_s):
                 raise ClusterError(f"{self._dns_name} did not resolve at every server; see `discovery status`")
             yield

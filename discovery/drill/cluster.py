@@ -24,7 +24,8 @@ NAMESPACE: Final = "system"  # where the nodes themselves are registered
 SERVICE: Final = "discovery"
 PAGE_SIZE: Final = 10_000
 DEFAULT_ZONE: Final = "cluster.local"
-SUSPECT_LEVEL: Final = 14  # the feature level from which hosts can be suspect
+NO_HOST: Final = {"host": ""}
+"""The fields that keep a registration off the drill's host, where a suspect mark could hide it."""
 API_ERRORS: Final = (aiohttp.ClientError, OSError, ValueError, KeyError, TypeError, TimeoutError)
 
 
@@ -55,7 +56,6 @@ class TargetCluster:
     Attributes:
         edges: the DNS addresses of the edges that the drill queries.
         unqueried_edges: the other live edges.
-        level: the feature level.
     """
 
     def __init__(self, http: aiohttp.ClientSession, nodes: Sequence[NodeAddress], zone: str = DEFAULT_ZONE) -> None:
@@ -64,12 +64,6 @@ class TargetCluster:
         self.nodes: Mapping[str, NodeAddress] = {address.node: address for address in nodes}
         self.edges: Mapping[str, tuple[str, int]] = {}
         self.unqueried_edges: Sequence[str] = ()
-        self.level = 0
-
-    @property
-    def no_host(self) -> dict[str, str]:
-        """The fields that keep a registration off the drill's host, where a suspect mark could hide it."""
-        return {"host": ""} if self.level >= SUSPECT_LEVEL else {}
 
     @property
     def urls(self) -> list[str]:
@@ -234,8 +228,7 @@ async def discover_cluster(http: aiohttp.ClientSession, servers: Sequence[str], 
     reasons = []
     for url in servers:
         try:
-            view = await client.get(url, "/api/v1/cluster")
-            members = view["members"]
+            members = (await client.get(url, "/api/v1/cluster"))["members"]
             path = f"/api/v1/namespaces/{NAMESPACE}/services/{SERVICE}/instances"
             catalog = {instance["id"]: instance for instance in (await client.get(url, path))["instances"]}
         except API_ERRORS as error:
@@ -246,9 +239,7 @@ async def discover_cluster(http: aiohttp.ClientSession, servers: Sequence[str], 
         names = [name for instance in catalog.values() for name in instance["dns"]]
         zone = plan.zone or next((name.partition(".svc.")[2] for name in names), DEFAULT_ZONE)
         nodes = [_node_address(member, catalog.get(member["id"]), plan) for member in members]
-        target = TargetCluster(http, nodes, zone)
-        target.level = view.get("level") or 0
-        return target
+        return TargetCluster(http, nodes, zone)
     raise ClusterError("no server responded: " + "; ".join(reasons))
 
 

@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from discovery.drill.cluster import ClusterError, TargetCluster
+from discovery.drill.cluster import NO_HOST, ClusterError, TargetCluster
 from discovery.drill.expiry_workload import SERVICE_PREFIX, ExpiringGroup, exempt_from_brake, watch_removal
 from discovery.drill.faults import Fault, FaultInjector, InjectionError, confirm
 from discovery.drill.plan import UNDO, Plan
@@ -109,7 +109,7 @@ class DrillContext:
             namespace=NAMESPACE,
             prefix=f"live-{run_id}-",
             zone=target.zone,
-            fields=target.no_host,
+            fields=NO_HOST,
         )
         self.expected = self.live_instances.names()
         names = list(self.expected)
@@ -292,7 +292,7 @@ class DrillContext:
         """Register a group of instances, in services of their own, that will later stop sending heartbeats."""
         self._group_count += 1
         prefix = f"{SERVICE_PREFIX}{self.run_id}-{self._group_count}-"
-        group = ExpiringGroup(self.target.urls, count, ttl_s, NAMESPACE, prefix, self.target.zone, self.target.no_host)
+        group = ExpiringGroup(self.target.urls, count, ttl_s, NAMESPACE, prefix, self.target.zone, NO_HOST)
         await exempt_from_brake(self.target, NAMESPACE, [name.partition(".")[0] for name in group.names()])
         await group.register(self.target.http)
         await group.detect_max_answers({node: address.dns for node, address in self.target.nodes.items()})

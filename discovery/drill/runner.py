@@ -21,7 +21,6 @@ import aiohttp
 from discovery import __version__
 from discovery.drill import sandbox
 from discovery.drill.cluster import (
-    SUSPECT_LEVEL,
     ClusterError,
     NoResponse,
     RequestDenied,
@@ -168,11 +167,9 @@ def _skip_reason(
         return sandbox.unavailable_reason()
     if scenario.section and not getattr(options.plan, scenario.section, None):
         return f"needs a --config file with a [{scenario.section}] section"
-    if scenario.section == "host" and options.plan and options.plan.host:
-        if target.level < SUSPECT_LEVEL:
-            return f"needs feature level {SUSPECT_LEVEL}: upgrade all nodes"
-        if options.plan.host.name in target.nodes and len(target.nodes) < 3:
-            return "the cluster would lose its quorum with that node: set host.name to an edge"
+    host = options.plan.host if scenario.section == "host" and options.plan else None
+    if host and host.name in target.nodes and len(target.nodes) < 3:
+        return "the cluster would lose its quorum with that node: set host.name to an edge"
     if scenario.actions and injector is None:
         return injector_error
     for node in target.nodes:
@@ -358,16 +355,11 @@ async def _unlock(target: TargetCluster, path: str, progress: Callable[[str], No
 
 
 async def _remove_writes(target: TargetCluster, progress: Callable[[str], None]) -> None:
-    """Delete the drill keys in batches, because a request can delete only so many.
-
-    A cluster at feature level 1 has no such limit and rejects the ``limit`` parameter with 409.
-    """
+    """Delete the drill keys in batches, because a request can delete only so many."""
     path = f"/api/v1/kv/{KEY_PREFIX}/?prefix=true"
     more = True
     while more:
         status, body = await target.request("DELETE", f"{path}&limit={DELETIONS_PER_COMMAND_MAX}")
-        if status == 409:
-            status, body = await target.request("DELETE", path)
         if status >= 300:
             progress(f"FAILED to delete the keys under {KEY_PREFIX}/; do it manually: {body.get('detail') or status}")
         more = status < 300 and bool(body.get("more"))

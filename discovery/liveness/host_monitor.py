@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.command import MarkHost, encode
 from discovery.conditions import Condition
 from discovery.errors import InvalidInput, RegistryError
@@ -72,10 +72,10 @@ class HostMonitor:
         return self._detector.conditions(time.monotonic(), self._registry.lead.ready)
 
     async def run(self, feeds: Feeds) -> None:
-        """Watch the hosts until canceled, whenever the feature level and the settings allow marks."""
+        """Watch the hosts until canceled, whenever the settings allow marks."""
         acknowledgments = Acknowledgments(feeds)
         while True:
-            while not self._is_enabled():  # noqa: ASYNC110 -- the feature level has no notification
+            while not self._is_enabled():  # noqa: ASYNC110 -- a removal has no notification
                 await asyncio.sleep(SURVEY_S)
             try:
                 while self._is_enabled():
@@ -87,7 +87,7 @@ class HostMonitor:
             self._surveyed = None
 
     def _is_enabled(self) -> bool:
-        if self._registry.removal or self._registry.level < feature_levels.MARKS:
+        if self._registry.removal:
             return False
         return stored_settings(self._registry.store.key).suspects
 

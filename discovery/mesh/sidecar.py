@@ -203,8 +203,6 @@ class Sidecar:
             )
 
     def _remedy(self, what: str, error: errors.RequestRejected) -> str:
-        if isinstance(error, errors.NotFound):
-            return "\nA server does not support the mesh. Upgrade all nodes and this host's edge."
         if not isinstance(error, errors.Unauthorized | errors.Forbidden):
             return ""
         upstreams = {_following(upstream.service): upstream.service for upstream in self._plan.upstreams.values()}

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.command import Batch, Guards, Put
 from discovery.conditions import Condition
 from discovery.errors import PreconditionFailed, RegistryError
@@ -174,11 +174,10 @@ class AddressAllocator(LeaderLoop):
         return Table() if stored is None else overlay_blocks.read(stored.value)
 
     def _follow_overlay(self) -> None:
-        is_supported = self._registry.level >= feature_levels.SERVICE_ADDRESSES
-        basis = (is_supported, self._registry.store.key(overlay_blocks.KEY), self._agents.hosts.version)
+        basis = (self._registry.store.key(overlay_blocks.KEY), self._agents.hosts.version)
         if basis != self._basis:
             self._basis = basis
-            self._range = self._table().range if is_supported else ""
+            self._range = self._table().range
             self._inner_subnets = self._agents.hosts.inner_subnets(self._range) if self._range else ()
 
     def _queue_sweep(self) -> None:

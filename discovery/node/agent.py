@@ -4,28 +4,19 @@ from __future__ import annotations
 
 from typing import Final
 
-from discovery import feature_levels
 from discovery.agent.loop import AgentLoop
 from discovery.agent.reconciler import Reconciler
 from discovery.consul import agent_membership
 from discovery.errors import Conflict, NotApplied
 from discovery.model import ChangeSet
 from discovery.node.client_files import ClientFiles
-from discovery.raft.protocol.types import RaftStatus
 from discovery.registry.readiness import Problem
 from discovery.registry.service import Registry
 from discovery.reserved_keys.agents import AgentInfo
-from discovery.reserved_keys.compat import storable
 
 REQUEST_TIMEOUT_S: Final = 1.0
 _DATACENTER: Final = "datacenter"  # an RPC kind, which must not change
 REGISTERING: Final = Problem("agent", "this node is registering as an agent", frozenset({"writes"}))
-
-
-def supports_agents(status: RaftStatus) -> bool:
-    """Return whether neither this process nor any member is known to lack the feature level ``AGENTS``."""
-    levels = (member.level for member in status.members if member.level is not None)
-    return min((feature_levels.supported(), *levels)) >= feature_levels.AGENTS
 
 
 class NodeAgent:
@@ -36,7 +27,7 @@ class NodeAgent:
         reconciler: as in :class:`AgentLoop`.
 
     Attributes:
-        loop: registers the node as soon as the feature level allows it. Run it as a task.
+        loop: registers the node as soon as the cluster has a state. Run it as a task.
     """
 
     def __init__(
@@ -56,8 +47,7 @@ class NodeAgent:
 
     async def finish_startup(self) -> None:
         """Wait briefly for the registration. Call this once the node is otherwise ready."""
-        if supports_agents(self._registry.status()):
-            await self.loop.wait_decided()
+        await self.loop.wait_decided()
         self._registry.startup_problem = None
 
     def update(self, agent: AgentInfo) -> None:
@@ -66,9 +56,7 @@ class NodeAgent:
         self.loop.wake()
 
     def _describe(self) -> AgentInfo | None:
-        registry = self._registry
-        is_possible = registry.store.history and registry.status().level >= feature_levels.AGENTS
-        return self._files.describe(storable(self._agent, registry.level)) if is_possible else None
+        return self._files.describe(self._agent) if self._registry.store.history else None
 
     # Transport
 

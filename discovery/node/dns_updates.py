@@ -14,7 +14,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.command import Command, Guarded, Idempotency, Register, Txn, Written
 from discovery.consul.check_rules import has_checks
 from discovery.dns.primary import records, update
@@ -135,12 +135,11 @@ class UpdateHandler:
         """
         store = self._registry.store
         command = update.plan(request, self._origin, store, lambda spec: has_checks(store, spec))
-        if isinstance(command, Register) and self._registry.level >= feature_levels.POLICIES:
+        if isinstance(command, Register):
             command = replace(
                 command, instance=placement.by_address(command.instance, AgentDirectory.of(self._registry))
             )
         dependencies = update.dependencies(request, self._origin, store)
-        # Guarded commands need this feature level (supported by all members). Below it, only the instance is guarded.
-        if not dependencies or self._registry.status().level < feature_levels.EXACT:
+        if not dependencies:
             return command
         return Guarded(command, store.revision, dependencies)

@@ -19,13 +19,11 @@ from typing import Any, Final, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from discovery import feature_levels
 from discovery.access import join_token, trust
 from discovery.command import DropToken
 from discovery.consul import agent_membership
 from discovery.errors import Conflict, InvalidInput, NotApplied, NotFound, OutcomeUnknown, RegistryError, Unavailable
 from discovery.feed.frames import Sample
-from discovery.lease.leadership import require_level
 from discovery.node.certificates import Certificates
 from discovery.node.keyrings import LINKS_MAX, CaKeyring, Keyring, Material, compute
 from discovery.raft.node import Raft
@@ -125,7 +123,6 @@ class Rotator:
             raise NotApplied("the previous step of a rotation is still running")
         async with self._stepping:
             term, credential = await self._raft.confirm(), request.credential
-            require_level(self._raft.status(), feature_levels.CONVERGENCE)
             members = [member.id for member in self._raft.status().members]
             results = await self._ask_all(members, _REPORT_RPC, _Order(term, credential), Report)
             reports = {node: result for node, result in results.items() if isinstance(result, Report)}
@@ -338,7 +335,7 @@ def _left_behind(agents: Mapping[str, str | None]) -> Iterator[str]:
     """Name the hosts that go on trusting the old CA. The link certificate keeps them working."""
     for state, remedy in (
         (None, "start them, and they follow"),
-        ("", "upgrade them, or replace their own CA file with a node's tls.ca"),
+        ("", "replace their own CA file with a node's tls.ca"),
         (trust.UNWRITABLE, "run `discovery upgrade` as root there, so that the daemon can write the CA file"),
     ):
         if names := [name for name, ca in agents.items() if ca == state]:

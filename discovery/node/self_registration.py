@@ -16,7 +16,6 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
-from discovery import feature_levels
 from discovery.command import Deregister, Register, Written
 from discovery.config.addresses import split_address
 from discovery.errors import RegistryError
@@ -115,10 +114,9 @@ class SelfRegistration:
         """
         await self._registry.barrier()
         existing = self._registry.store.instance(*self._name())
+        agents = AgentDirectory.of(self._registry)
         spec = self._instance
-        if self._registry.level >= feature_levels.POLICIES:
-            agents = AgentDirectory.of(self._registry)
-            spec = placement.inherit(spec, agents, host_given=False, local_agent=spec.id, locality=self._locality)
+        spec = placement.inherit(spec, agents, host_given=False, local_agent=spec.id, locality=self._locality)
         command = Register(
             instance=spec,
             status_given=True,

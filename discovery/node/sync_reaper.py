@@ -19,7 +19,7 @@ from typing import Final
 
 import msgspec
 
-from discovery import errors, feature_levels, model
+from discovery import errors, model
 from discovery.command import Delete, DeleteService, Put, SetService, Written
 from discovery.registry.leader_loop import LeaderLoop
 from discovery.registry.service import Registry
@@ -121,7 +121,7 @@ class SyncReaper(LeaderLoop):
         if spec == model.Service(spec.namespace, spec.name):
             assert isinstance(result, Written)
             assert result.service is not None
-            revision = result.service.mod_revision if self._registry.level >= feature_levels.POLICIES else None
+            revision = result.service.mod_revision
             with contextlib.suppress(errors.Conflict, errors.PreconditionFailed):  # it has instances or new settings
                 await self._registry.write(DeleteService(spec.namespace, spec.name, revision), actor=ACTOR)
 

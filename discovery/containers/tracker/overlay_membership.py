@@ -54,7 +54,7 @@ class OverlayMembership:
             await self._update()
         except Unreachable as error:
             if not self._saved_block():
-                remedy = "upgrade all nodes, and correct any other problem of this host or the cluster"
+                remedy = "correct any other problem of this host or the cluster"
                 self._raised = [Condition("overlay", f"has no block of the overlay yet: {error}", remedy)]
         except OSError as error:
             self._raised = [conditions.unsaved("the overlay's hosts", error)]

@@ -20,8 +20,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from msgspec.structs import replace
-
 from discovery import limits
 from discovery.client import bulk
 from discovery.client.async_http import AsyncClient, Queued, Response, Unreachable
@@ -47,7 +45,6 @@ from discovery.containers.tracker.telemetry import ID_TAKEN, REJECTED_BY_REGISTR
 from discovery.retry.backoff import retry_delay_s
 from discovery.system.tasks import wait_for_event
 from discovery.traffic import reach, removals
-from discovery.traffic.health import hold_of
 
 logger: Final = logging.getLogger(__name__)
 
@@ -426,23 +423,12 @@ class Reconciler:
                 renewal.schedule(now, ok=lost is not None)
                 if lost and key in lost and self._mark_lost(key, renewal.lease):
                     self._trigger(key)
-                elif lost is not None and (current := self.planner.registered.get(key)) and hold_of(current.status):
-                    self._start_task(self._restore_hold(key, current))
 
     async def renew_last(self) -> None:
         """Renew all leases at shutdown, so that the next tracker has the whole TTL to adopt them."""
         with contextlib.suppress(*REGISTRY_ERRORS, TimeoutError):
             async with asyncio.timeout(LAST_RENEWAL_TIMEOUT_S):
                 await self._renew(list(self._renewals.items())[:HEARTBEAT_BATCH_MAX])
-
-    async def _restore_hold(self, key: Key, current: Registered) -> None:
-        """Report a paused or stopping container again if an operator has made it ready, as below feature level 14."""
-        with contextlib.suppress(*REGISTRY_ERRORS):  # the next heartbeat tries again
-            async with self._request_slots:
-                response = await self._client.send("GET", instance_path(key))
-            if response.ok and response.value["status"] == "ready" and self.planner.registered.get(key) is current:
-                self.planner.mark_registered(key, replace(current, status="ready"))
-                self._trigger(key)
 
     async def _renew(self, due: list[tuple[Key, Renewal]]) -> set[Key]:
         """Send one batch of heartbeats, and return the instances that their leases no longer hold."""

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-from discovery.command import Failure, Found, Meta, Register, encode
+from discovery.command import Failure, Meta, Register, StartHistory, encode
 from discovery.model import Instance, Port
 from discovery.raft import Raft, RaftConfig
 from discovery.store import Store
@@ -80,7 +80,7 @@ async def _write_and_crash(folder: Path, count: int) -> None:
     raft = Raft(RaftConfig(folder.name, ZONE, folder, {}, f"{_HOST}:1"), machine)
     await raft.start([socket.create_server((_HOST, 0))])
     await asyncio.wait_for(machine.leading.wait(), _TIMEOUT_S)
-    await raft.propose(encode(Found("0123456789abcdef")), _TIMEOUT_S)
+    await raft.propose(encode(StartHistory("0123456789abcdef")), _TIMEOUT_S)
     for start in range(0, count, _BATCH_SIZE):
         commands = map(_register, range(start, min(count, start + _BATCH_SIZE)))
         results = await asyncio.gather(*(raft.propose(encode(command), _TIMEOUT_S) for command in commands))

@@ -1,73 +1,20 @@
-"""Read the record that earlier releases have saved, and send their nodes only what they know. No I/O."""
+"""Read a host record in format 1, which kept each entry in up to five lists. No I/O."""
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Awaitable, Callable
-from typing import Final, Literal
+from collections.abc import Callable
+from typing import Literal
 
 import msgspec
 from msgspec.structs import replace
 
 from discovery.agent import results
-from discovery.agent.entries import Correction, Entry, Location, Name
+from discovery.agent.entries import Entry, Location, Name
 from discovery.agent.permission import OPEN, OWN, Proof
 from discovery.agent.record import Contents
 from discovery.agent.results import Result
 from discovery.agent.slot import Slot
 from discovery.command import Deregister
-from discovery.errors import InvalidInput
-from discovery.reserved_keys.agents import AgentInfo
-
-RECORD_RETRY_RENEWALS: Final = 3
-_Register = Callable[[AgentInfo], Awaitable[str]]
-
-
-class Registrar:
-    """The sender of an agent's description. Nodes of 0.7.0 reject the ID of its record."""
-
-    def __init__(self) -> None:
-        self._retry_in = 0  # renewals until complete() acts; 0 if the cluster has the record's ID
-
-    async def register(self, agent: AgentInfo, send: _Register) -> str:
-        """Register the agent, without the ID of its record if the node rejects that. Return the registration."""
-        self._retry_in = 0
-        try:
-            return await send(agent)
-        except InvalidInput:
-            if not agent.record:
-                raise
-        registration = await send(replace(agent, record="", boot="", ca=""))
-        self._retry_in = RECORD_RETRY_RENEWALS
-        return registration
-
-    async def complete(self, agent: AgentInfo, send: _Register) -> str | None:
-        """Send a rejected ID again every few renewals, in case of an upgrade. Return the new registration, if any."""
-        if self._retry_in == 0:
-            return None
-        self._retry_in -= 1
-        if self._retry_in > 0:
-            return None
-        self._retry_in = RECORD_RETRY_RENEWALS
-        with contextlib.suppress(InvalidInput):
-            registration = await send(agent)
-            self._retry_in = 0
-            return registration
-        return None
-
-
-def without_declaration(delivery: Correction) -> Correction | None:
-    """Return a delivery as a plain correction, for feature levels below 14, or ``None`` if it needs none."""
-    if delivery.action == "remove" and not delivery.created:
-        return None
-    entry = delivery.entry
-    if entry.instance is not None and entry.status != "ready":  # they would turn a drain into ready
-        spec = replace(entry.instance.spec, status="not_ready", status_is_reported=False)
-        entry = replace(entry, instance=replace(entry.instance, spec=spec))
-    return Correction(delivery.action, delivery.name, delivery.history, delivery.created, entry)
-
-
-# Format 1 of the record, up to 0.10.0. It kept each entry in up to five lists.
 
 
 class _Item(msgspec.Struct):
@@ -118,7 +65,7 @@ class _Saved(msgspec.Struct):
     declarations: list[tuple[Name, _Declaration]] = []
 
 
-def read_format_1(data: bytes, load_proof: Callable[[str], Proof]) -> Contents:
+def read(data: bytes, load_proof: Callable[[str], Proof]) -> Contents:
     """Return the contents of a file in format 1. An entry for which it has no voucher gets no proof."""
     saved = msgspec.json.decode(data, type=_Saved)
     old = saved.contents
@@ -154,7 +101,7 @@ def _from_item(name: Name, item: _Item, saved: _Saved, *, is_stopped: bool) -> S
     slot = Slot(name, copy, history, copy.created, copy.location, results=found, is_stopped=item.is_leaving)
     if not is_stopped or copy.is_container or copy.location is None:
         return replace(slot, is_distrusted=is_stopped)
-    # Up to 0.9, that list also had the processes that had stopped during a cut.
+    # In the oldest files, that list also has the processes that had stopped during a cut.
     stop = Deregister(*copy.location, holder=copy.lease)
     return replace(slot, must_remove=True, stop=stop, is_stopped=True, results={})
 
