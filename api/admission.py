@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import Callable, Mapping
 from typing import Final
@@ -18,14 +19,16 @@ from discovery.api.http.server import client_of, connection_of
 from discovery.api.identity import routes as identity
 from discovery.api.request.backends import ServedRegistry
 from discovery.api.request.context import HISTORY, Call
+from discovery.api.request.facts import Fact
 from discovery.api.request.router import QUERY_BY_KIND, Endpoint, Route
 from discovery.api.schema.codec import parse_query
-from discovery.api.startup import require_state
 from discovery.errors import Forbidden, NotApplied, Unavailable
 
 _ABSOLUTE: Final = re.compile(r"https?://([^/?#]*)(.*)", re.IGNORECASE)
 _VERSIONS: Final = (HttpVersion11, HttpVersion10)
 _ELECTION_MS: Final = 500
+_STATE_WAIT_S: Final = 1.0  # a new cluster gets its state just after the election
+_STATE_POLL_S: Final = 0.05
 FOREIGN_PATTERNS: Final = frozenset(route.pattern for route in integrations.ROUTES)
 """The routes of the APIs of other products."""
 
@@ -97,7 +100,7 @@ class Admission:
         if self._registry.removal and (is_foreign or route.pattern.startswith("/api/v1/")):
             raise Unavailable(self._registry.removal)
         if not self._registry.store.history and self._is_member:  # no history ID: the node has no state yet
-            await require_state(self._registry, endpoint)
+            await _require_state(self._registry, endpoint)
 
         call.route = route.name
         call.facts = endpoint.facts
@@ -136,3 +139,17 @@ class Admission:
     def _is_cut_off(self) -> bool:
         """Return whether an edge does better to try another node than to wait here for a leader."""
         return not self._registry.has_leader() and self._registry.staleness_ms() >= _ELECTION_MS
+
+
+async def _require_state(registry: ServedRegistry, endpoint: Endpoint) -> None:
+    """Wait briefly for the state if the endpoint needs it. Raises NotApplied if there is still none.
+
+    An empty state would make clients believe that their services, keys and tokens do not exist.
+    """
+    if endpoint.permission == "open" or Fact.NEEDS_NO_STATE in endpoint.facts:
+        return
+    for _ in range(round(_STATE_WAIT_S / _STATE_POLL_S)):
+        await asyncio.sleep(_STATE_POLL_S)
+        if registry.store.history:
+            return
+    raise NotApplied("the cluster has not formed yet, or this node has not received its state; retry, or see /readyz")

@@ -3,9 +3,8 @@
 An instance is *published* if it appears in DNS: it is ready, or it is not ready and the service sets
 ``publish_not_ready``.
 
-A small service is *packed* (:mod:`discovery.dns.zone.packing`). Its indexes are built when a query needs them, and are
-dropped when the service changes or the zone's budget runs out. A large service would take too long to index during a
-query, so it is *resident*: its indexes are permanent and are updated incrementally. See ``docs/internals/dns.md``.
+A roster keeps the instances of a small service *packed* (:mod:`.packed`), and those of a large one *resident*
+(:mod:`.resident`). See ``docs/internals/dns.md``.
 """
 
 from __future__ import annotations
@@ -13,11 +12,8 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence, Set
 from functools import lru_cache, partial
 from itertools import count, takewhile
-from sys import intern
 from types import MappingProxyType
 from typing import Final, NamedTuple, Protocol
-
-from msgspec.structs import replace
 
 from discovery.dns.protocol import codes
 from discovery.dns.zone import build, packing
@@ -32,11 +28,12 @@ from discovery.dns.zone.instance import (
     PublishedInstance,
     address_rdata,
     dependencies,
-    intern_ports,
     srv_rdata,
 )
 from discovery.dns.zone.instance_index import ByPort, InstanceIndex
+from discovery.dns.zone.packed import PackedRoster
 from discovery.dns.zone.priority import PriorityRoundRobin
+from discovery.dns.zone.resident import ResidentRoster
 from discovery.dns.zone.selector import Selector
 from discovery.dns.zone.settings import DnsSettings
 from discovery.dns.zone.tag_index import Criteria, InstanceGroup, TagIndex
@@ -59,14 +56,7 @@ VIRTUAL_WEIGHT: Final = 1  # the default weight of an instance
 # A service that exceeds either limit becomes resident. They bound the time that a query spends on indexing.
 PACKED_INSTANCES_MAX: Final = 64
 PACKED_BYTES_MAX: Final = 16 * 1024
-PACKED_UPDATES_MAX: Final = 32  # see ServiceRoster._update_indexes
 SPARSE_RATIO: Final = 8  # see ServiceRoster.keep_if_sparse
-# Upper estimates of the memory of indexes, in bytes.
-_ADDRESSES_BYTES: Final = 400
-_PLAIN_RECORD_BYTES: Final = 56  # an address without a TTL or a priority of its own
-_INDEX_BYTES: Final = 1_500
-_INSTANCE_BYTES: Final = 400
-_ITEM_BYTES: Final = 400  # an address, port, tag or metadata pair of an instance
 
 
 def is_published(spec: Instance, settings: Service | None) -> bool:
@@ -112,20 +102,13 @@ class ServiceRoster:
     """
 
     __slots__ = (
-        "_addresses",
         "_audiences",
-        "_budget",
-        "_count",
-        "_generation",
+        "_form",
         "_had_alias",
-        "_index",
         "_min_healthy_ppm",
-        "_network",
         "_network_builds",
-        "_packed",
         "_turns",
         "_types",
-        "_unpublished",
         "address_record",
         "name",
         "namespace",
@@ -150,23 +133,14 @@ class ServiceRoster:
         self.virtual = NO_ADDRESSES  # the service's virtual IPs
         self.network_rosters: Mapping[str, ServiceRoster] = _NO_NETWORK_ROSTERS
         self._network_builds = _NO_BUILDS  # of the network rosters of a resident service
-        self._network = network
         self._audiences: dict[Audience, _AudienceRoster | None] | None = None  # None for one that needs no roster
         self.position: Position | None = None  # of the roster's clients, if it is not that of this agent
-        self._budget = budget
-        self._count = 0  # of published instances
-        self.suspects = 0  # among those
+        self.suspects = 0  # among the published instances
         self._min_healthy_ppm = 0
         self._types = _NO_TYPES  # of published instances
         self._had_alias = False
-        self._generation = 0  # how often the indexes were dropped
         self._turns: Iterator[int] | None = None  # outlives the indexes, so that shares hold across rebuilds
-        self._addresses: Addresses | None = None
-        self._index: InstanceIndex | None = None
-        self._packed = packing.EMPTY  # all instances while packed
-        self._unpublished: dict[str, Instance] | None = None  # a dictionary exactly if resident
-        if budget is None:
-            self._make_resident()
+        self._form = ResidentRoster(network) if budget is None else PackedRoster(network, budget)
 
     # Lookups
 
@@ -178,32 +152,32 @@ class ServiceRoster:
     @property
     def addresses(self) -> Addresses:
         """The addresses of all published instances. They are indexed separately, because most queries need no more."""
-        return self._addresses or self._build_addresses()
+        return self._form.addresses or self._form.build_addresses(self._had_alias)
 
     @property
     def published(self) -> dict[str, PublishedInstance]:
         """The published instances by ID."""
-        return (self._index or self._build_index()).published
+        return (self._form.index or self._form.build_index()).published
 
     @property
     def hosts(self) -> dict[bytes, PublishedInstance | HostGroup]:
         """The published instances by hostname and by unique label."""
-        return (self._index or self._build_index()).hosts
+        return (self._form.index or self._form.build_index()).hosts
 
     @property
     def ports(self) -> ByPort:
         """The published instances by protocol and port name."""
-        return (self._index or self._build_index()).ports
+        return (self._form.index or self._form.build_index()).ports
 
     @property
     def with_ports(self) -> PriorityRoundRobin[PublishedInstance]:
         """The published instances that have a port."""
-        return (self._index or self._build_index()).with_ports
+        return (self._form.index or self._form.build_index()).with_ports
 
     @property
     def with_named_ports(self) -> PriorityRoundRobin[PublishedInstance]:
         """The published instances that have a named port."""
-        return (self._index or self._build_index()).with_named_ports
+        return (self._form.index or self._form.build_index()).with_named_ports
 
     def for_network(self, network: str | None) -> ServiceRoster:
         """Return the roster for the clients on a network, or raise :class:`build.IndexIncomplete`."""
@@ -225,9 +199,9 @@ class ServiceRoster:
 
     def index(self) -> TagIndex:
         """Return the index that the Consul zone uses. It is built on first use, so other services do not pay for it."""
-        index = self._index or self._build_index()
+        index = self._form.index or self._form.build_index()
         if index.tags is None:
-            index.tags = TagIndex(index.published.values(), self._charge if self._unpublished is None else _ignore)
+            index.tags = TagIndex(index.published.values(), self._form.charge)
         return index.tags
 
     def selects(self) -> bool:
@@ -262,7 +236,7 @@ class ServiceRoster:
 
     def selector(self, origin: SelectionOrigin) -> Selector:
         """Return the index for tag queries and the selection policy. It is built on first use."""
-        index = self._index or self._build_index()
+        index = self._form.index or self._form.build_index()
         if index.selector is None:
             index.selector = self._new_selector(origin, self.settings.policy if self.settings is not None else None)
         if self.suspects:
@@ -271,7 +245,7 @@ class ServiceRoster:
 
     def _new_selector(self, origin: SelectionOrigin, policy: Policy | None) -> Selector:
         self._turns = self._turns or count(next(origin.turns))
-        charge = self._charge if self._unpublished is None else _ignore
+        charge = self._form.charge
         instances, settings = self.published.values(), origin.settings
         position = self.position or origin.position
         return Selector(instances, policy, position, settings.max_answers, self._turns, charge, settings.only_passing)
@@ -279,7 +253,7 @@ class ServiceRoster:
     def keep_selected(self, origin: SelectionOrigin) -> None:
         """Build the pool of a resident service that :meth:`selects`, so that it grows with the service."""
         for roster in (self, *self.network_rosters.values()):
-            if roster._unpublished is not None:
+            if isinstance(roster._form, ResidentRoster):
                 roster.selector(origin).start_pool()
 
     def prepare_policy(
@@ -293,8 +267,10 @@ class ServiceRoster:
         prepared = []
         growing = {network for network, rest in self._network_builds.items() if not rest.is_done}
         for roster in (self, *[roster for network, roster in self.network_rosters.items() if network not in growing]):
-            index = roster._index if roster._unpublished is not None else None
-            if index is not None and (index.selector is None or not index.selector.has_cells_for(policy)):
+            if not isinstance(roster._form, ResidentRoster):
+                continue
+            index = roster._form.index
+            if index.selector is None or not index.selector.has_cells_for(policy):
                 selector = roster._new_selector(origin, policy)
                 yield from takewhile(lambda _: has_time(), selector.prepare(index.selector))
                 prepared.append((index, selector))
@@ -302,13 +278,13 @@ class ServiceRoster:
 
     def _set_policy(self, policy: Policy | None) -> None:
         """Pass a policy to the selector, or drop the selector if its cells no longer apply."""
-        index = self._index
+        index = self._form.index
         if index is None or index.selector is None:
             return
         if index.selector.has_cells_for(policy):
             index.selector.set_policy(policy)
-        elif self._unpublished is None:
-            self.drop_indexes()
+        elif isinstance(self._form, PackedRoster):
+            self._form.drop_indexes()
         else:
             index.selector = None
 
@@ -339,19 +315,19 @@ class ServiceRoster:
 
     def exists(self) -> bool:
         """Return whether the name exists. A headless service needs a published instance (Kubernetes spec 2.4.1)."""
-        return self._count > 0 or (self.settings is not None and self.settings.type != "headless")
+        return self._form.count > 0 or (self.settings is not None and self.settings.type != "headless")
 
     def has_instances(self) -> bool:
         """Return whether any instance is published."""
-        return self._count > 0
+        return self._form.count > 0
 
     def is_empty(self) -> bool:
         """Return whether the roster has no settings, no address and no instances, and can be discarded."""
-        return self.settings is None and self.address_record is None and self.is_vacant()
+        return self.settings is None and self.address_record is None and self._form.is_vacant()
 
     def is_vacant(self) -> bool:
         """Return whether the roster has no instances, published or not."""
-        return not self._count and not self._unpublished and self._packed == packing.EMPTY
+        return self._form.is_vacant()
 
     def ttl_cap(self, server: DnsSettings) -> int:
         """Return the TTL of the service's records in seconds. An instance can only lower it."""
@@ -386,112 +362,25 @@ class ServiceRoster:
 
     def instance(self, instance_id: str) -> Instance | None:
         """Return an instance, published or not."""
-        if self._unpublished is None:
-            return packing.drop(self._packed, instance_id)[1]
-        published = self.published.get(instance_id)
-        return self._unpublished.get(instance_id) if published is None else published.spec
+        return self._form.instance(instance_id)
 
     def snapshot(self) -> bytes | dict[str, PublishedInstance]:
         """Return the packed form, or the published instances of a resident service. Later changes affect neither."""
-        return self._packed if self._unpublished is None else self.published.copy()
-
-    # The indexes of a packed service
-
-    def _build_addresses(self) -> Addresses:
-        specs = self._unpack_published()
-        texts: list[str] = []
-        is_plain = not self._had_alias and self._network is None
-        for spec in specs:
-            texts += spec.addresses
-            is_plain = is_plain and not spec.networks and spec.dns_ttl is None and spec.priority == specs[0].priority
-        if is_plain:  # the common case takes a fifth of the time
-            addresses = Addresses.of(texts)
-        else:
-            addresses = Addresses()
-            for spec in specs:
-                addresses.add_instance(PublishedInstance(spec, None, self._network))
-        self._addresses = addresses
-        self._charge(_ADDRESSES_BYTES + len(texts) * (_PLAIN_RECORD_BYTES if is_plain else _ITEM_BYTES))
-        return addresses
-
-    def _build_index(self) -> InstanceIndex:
-        index, items = InstanceIndex(), 0
-        for spec in self._unpack_published():
-            index.add(PublishedInstance(spec, None, self._network))
-            items += _items(spec)
-        self._index = index
-        self._charge(_INDEX_BYTES + self._count * _INSTANCE_BYTES + items * _ITEM_BYTES + len(self._packed))
-        return index
-
-    def _update_indexes(self, instance_id: str, spec: Instance | None) -> None:
-        """Drop the indexes after an instance was replaced with ``spec`` or removed, or update them.
-
-        Only indexes with a selector are updated, because it is slow to build. The budget gets nothing back for what an
-        update removes, so they are still dropped after some updates.
-        """
-        index = self._index
-        selector = index.selector if index is not None and index.tags is None else None
-        if index is None or selector is None or selector.updates >= PACKED_UPDATES_MAX or self._packed == packing.EMPTY:
-            self.drop_indexes()
-            return
-        selector.updates += 1
-        if self._addresses is not None:
-            self._addresses = None
-            self._generation += 1
-        old = index.published.get(instance_id)
-        if spec is None or not is_published(spec, self.settings):
-            if old is not None:
-                index.remove(old)
-            return
-        new = PublishedInstance(spec if spec.checks is None else replace(spec, checks=None), old, self._network)
-        if old is not None and new.can_replace(old):
-            index.replace(old, new)
-        else:
-            if old is not None:
-                index.remove(old)
-            index.add(new)
-        self._charge(_INSTANCE_BYTES + (_items(spec) + len(spec.tags)) * _ITEM_BYTES + len(packing.pack((spec,))))
-
-    def _unpack_published(self) -> list[Instance]:
-        """Return the published instances, shuffled again each time the indexes were dropped.
-
-        A new index starts its rotations again. In a fixed order, a service that is rebuilt between queries would send
-        all clients to the same instance.
-        """
-        specs = packing.unpack(self._packed)
-        if len(specs) != self._count:
-            specs = [spec for spec in specs if is_published(spec, self.settings)]
-        if generation := self._generation:
-            specs = [specs[position] for position in _shuffled(len(specs), generation)]
-        return specs
-
-    def _charge(self, size: int) -> None:
-        if self._budget is not None:
-            self._budget.charge(self, size)
-
-    def drop_indexes(self) -> None:
-        """Drop the indexes of a packed service."""
-        if self._addresses is not None or self._index is not None:
-            self._addresses = self._index = None
-            self._generation += 1
-            if self._budget is not None:
-                self._budget.release(self)
+        return self._form.snapshot()
 
     def keep_if_sparse(self, used: int) -> None:
         """Become resident if a query that spans many services needs only ``used`` of this service's many instances.
 
         Otherwise such a query could index far more instances than it returns, each time it is repeated.
         """
-        if self._unpublished is None and self._count > SPARSE_RATIO * used:
-            self._make_resident()
+        if isinstance(self._form, PackedRoster) and self._form.count > SPARSE_RATIO * used:
+            self._make_resident(self._form)
 
-    def _make_resident(self) -> None:
-        specs = packing.unpack(self._packed)
-        self.drop_indexes()
-        self._packed, self._unpublished = packing.EMPTY, {}
-        self._addresses, self._index = Addresses(), InstanceIndex()
-        for spec in specs:
-            self._put_resident(spec, self._unpublished)
+    def _make_resident(self, packed: PackedRoster) -> None:
+        packed.drop_indexes()
+        self._form = resident = ResidentRoster(packed.network, packed.publish_not_ready)
+        for spec in packing.unpack(packed.data):
+            resident.put(spec)
 
     # Changes
 
@@ -511,20 +400,24 @@ class ServiceRoster:
             roster.configure(settings)
         if self.on_change is not None:
             self.on_change(self, None)
-        previous, self.settings = self.settings, settings
+        self.settings = settings
         self._set_policy(settings.policy if settings is not None else None)
         self.virtual = NO_ADDRESSES
         if settings is not None and settings.type == "virtual":
             self.virtual = Addresses()
             for address in settings.virtual_ips:
                 self.virtual.add(address_rdata(address), settings.dns_ttl)
+
+        form = self._form
         publishes = publishes_not_ready(settings)
-        if self._unpublished is not None or publishes == publishes_not_ready(previous):
+        if publishes == form.publish_not_ready:
             return [], []
-        specs = packing.unpack(self._packed)
+        form.publish_not_ready = publishes
+        if isinstance(form, ResidentRoster):
+            return [], []
+        specs = packing.unpack(form.data)
         affected = [spec for spec in specs if spec.status == "not_ready"]
-        self.drop_indexes()
-        self._summarize([spec for spec in specs if is_published(spec, settings)])
+        self._summarize(form.load(form.data, specs))
         for roster in self.network_rosters.values():
             for spec in roster.misplaced():
                 roster.put(spec)
@@ -532,11 +425,7 @@ class ServiceRoster:
 
     def misplaced(self) -> list[Instance]:
         """Return the instances that a resident service has yet to publish or unpublish for its settings."""
-        if self._unpublished is None:
-            return []
-        if publishes_not_ready(self.settings):
-            return [spec for spec in self._unpublished.values() if spec.status == "not_ready"]
-        return [instance.spec for instance in self.published.values() if instance.spec.status == "not_ready"]
+        return self._form.misplaced() if isinstance(self._form, ResidentRoster) else []
 
     def add_network_rosters(self, spec: Instance, networks: Iterable[str]) -> None:
         """Create a roster for each of ``networks`` whose clients see other addresses of ``spec`` than the rest.
@@ -548,8 +437,8 @@ class ServiceRoster:
         for network in networks:
             if network not in self.network_rosters and visible_addresses(network, spec) != routed_addresses(spec):
                 roster = self._empty_copy(network)
-                if self._unpublished is None:
-                    for other in packing.unpack(self._packed):
+                if isinstance(self._form, PackedRoster):
+                    for other in packing.unpack(self._form.data):
                         roster.put(other)
                 else:
                     rest = build.start(self.published.values(), partial(roster._put_unchanged, self.published))
@@ -557,7 +446,8 @@ class ServiceRoster:
                 self.network_rosters = {**self.network_rosters, network: roster}
 
     def _empty_copy(self, network: str | None) -> ServiceRoster:
-        roster = type(self)(*self.key, b"", network, self._budget if self._unpublished is None else None)
+        budget = self._form.budget if isinstance(self._form, PackedRoster) else None
+        roster = type(self)(*self.key, b"", network, budget)
         roster.wire = self.wire
         roster._min_healthy_ppm = self._min_healthy_ppm
         roster.configure(self.settings)
@@ -567,8 +457,7 @@ class ServiceRoster:
         """Create a roster for an audience, if it needs one. Return the number of instances that this copies."""
         if self._audiences is None:
             self._audiences = {}
-        is_packed = self._unpublished is None
-        specs = self._unpack_published() if is_packed else [instance.spec for instance in self.published.values()]
+        specs = self._form.published_specs()
         policy = None if self.settings is None else self.settings.policy
         prefers_others = audience.position is not None and policy is not None and bool(policy.prefer)
         if not prefers_others and all(audience.sees(spec) is spec for spec in specs):
@@ -577,7 +466,7 @@ class ServiceRoster:
         roster = self._empty_copy(audience.network)
         roster.position = audience.position
         rest = build.DONE
-        if is_packed:
+        if isinstance(self._form, PackedRoster):
             seen = list(filter(None, map(audience.sees, specs)))
             if seen and roster.load(seen, has_networks=False) is None:
                 for spec in seen:
@@ -592,8 +481,8 @@ class ServiceRoster:
         if self._audiences is not None:
             self.report_change(None)
             for roster in self._audience_rosters():
-                if roster._unpublished is None:
-                    roster.drop_indexes()  # the budget would keep the roster alive
+                if isinstance(roster._form, PackedRoster):
+                    roster._form.drop_indexes()  # the budget would keep them alive
             self._audiences = None
 
     def _audience_rosters(self) -> list[ServiceRoster]:
@@ -634,15 +523,15 @@ class ServiceRoster:
 
         Return ``None`` without any change if they must be added with :meth:`put`.
         """
-        is_new = self._packed == packing.EMPTY and self._unpublished is None and not self.network_rosters
-        if not is_new or len(specs) > PACKED_INSTANCES_MAX or (has_networks and any(spec.networks for spec in specs)):
+        form = self._form
+        if not isinstance(form, PackedRoster) or form.data != packing.EMPTY or self.network_rosters:
             return None
-        packed = packing.pack(specs)
-        if len(packed) > PACKED_BYTES_MAX:
+        if len(specs) > PACKED_INSTANCES_MAX or (has_networks and any(spec.networks for spec in specs)):
             return None
-        self.drop_indexes()
-        self._packed = packed
-        published = [spec for spec in specs if spec.status == "ready" or is_published(spec, self.settings)]
+        data = packing.pack(specs)
+        if len(data) > PACKED_BYTES_MAX:
+            return None
+        published = form.load(data, specs)
         self._summarize(published)
         return published
 
@@ -651,36 +540,28 @@ class ServiceRoster:
 
         ``shared`` is another roster's object for ``spec``. It is reused if the visible addresses are the same.
         """
-        if self._unpublished is not None:
-            old = self._put_resident(spec, self._unpublished, shared)
+        form = self._form
+        if isinstance(form, ResidentRoster):
+            old = form.put(spec, shared)
         else:
-            packed, old = packing.put(self._packed, spec)
-            if old is not None and not is_published(old, self.settings):
-                old = None
-            if packed == self._packed:
+            data_before = form.data
+            old = form.put(spec)
+            if form.data == data_before:
                 return old
-            self._packed = packed
-            self._update_indexes(spec.id, spec)
-            if len(packed) > PACKED_BYTES_MAX or packing.count(packed) > PACKED_INSTANCES_MAX:
-                self._make_resident()
+            if len(form.data) > PACKED_BYTES_MAX or packing.count(form.data) > PACKED_INSTANCES_MAX:
+                self._make_resident(form)
         self._on_replaced(old, spec if is_published(spec, self.settings) else None)
         if self.network_rosters:
+            own = self.published.get(spec.id) if isinstance(self._form, ResidentRoster) else None
             for roster in self.network_rosters.values():
-                roster.put(spec, self._resident_instance(spec.id))
+                roster.put(spec, own)
         if self._audiences:
             self._pass_to_audiences(self._audiences, spec)
         return old
 
     def drop(self, instance_id: str) -> Instance | None:
         """Remove an instance, if present. Return it if it was published."""
-        if self._unpublished is not None:
-            self._unpublished.pop(instance_id, None)
-            old = self._unpublish_resident(instance_id)
-        else:
-            self._packed, old = packing.drop(self._packed, instance_id)
-            if old is not None and not is_published(old, self.settings):
-                old = None
-            self._update_indexes(instance_id, None)
+        old = self._form.drop(instance_id)
         self._on_replaced(old, None)
         if self.network_rosters or self._audiences:
             for roster in (*self.network_rosters.values(), *self._audience_rosters()):
@@ -692,20 +573,19 @@ class ServiceRoster:
 
         Return ``None`` without any change if they must be removed with :meth:`drop`.
         """
-        if self._unpublished is not None or self.network_rosters:
+        form = self._form
+        if not isinstance(form, PackedRoster) or self.network_rosters:
             return None
-        specs = packing.unpack(self._packed)
+        specs = packing.unpack(form.data)
         kept = [spec for spec in specs if spec.id not in instance_ids]
         self.drop_audiences()
-        self.drop_indexes()
-        self._packed = packing.pack(kept) if kept else packing.EMPTY
-        self._summarize([spec for spec in kept if is_published(spec, self.settings)])
+        data = packing.pack(kept) if kept else packing.EMPTY
+        self._summarize(form.load(data, kept))
         self.report_change(None)
         return [spec for spec in specs if spec.id in instance_ids and is_published(spec, self.settings)]
 
     def _summarize(self, published: Sequence[Instance]) -> None:
         """Compute what the roster knows about its published instances without an index."""
-        self._count = len(published)
         self._types, self._had_alias = _NO_TYPES, False
         self.suspects = 0
         ports = None
@@ -727,12 +607,6 @@ class ServiceRoster:
         """
         if old is None and new is None:
             return
-        had_instances = self._count > 0
-        if old is None:
-            self._count += 1
-        elif new is None:
-            self._count -= 1
-
         had_suspects = self.suspects > 0
         if new is not None and new.marks:
             self.suspects += 1
@@ -745,11 +619,12 @@ class ServiceRoster:
                 self._add_types(_port_types(new.ports))
             if old is not None and old.ports:
                 self._remove_types(old.ports)
-        if not self._count:
+        if not self._form.count:
             self.drop_audiences()  # the name ends, even for an audience that saw none of its instances
         if self.on_change is None:
             return
-        changes_existence = not had_instances or not self._count
+        is_first = old is None and self._form.count == 1
+        changes_existence = is_first or not self._form.count
         if changes_existence or self._had_alias or had_suspects or self.suspects:
             self.on_change(self, None)
         else:
@@ -762,10 +637,10 @@ class ServiceRoster:
     def _remove_types(self, ports: tuple[Port, ...]) -> None:
         """Remove the types of ``ports`` that no published instance has."""
         lost = _port_types(ports)
-        if not self._count:
+        if not self._form.count:
             self._types = _NO_TYPES
-        elif self._unpublished is None:
-            for spec in packing.scan(self._packed):
+        elif isinstance(self._form, PackedRoster):
+            for spec in packing.scan(self._form.data):
                 if is_published(spec, self.settings) and (
                     spec.ports == ports or not (lost := lost - _port_types(spec.ports))
                 ):
@@ -776,63 +651,6 @@ class ServiceRoster:
             for key in lost:
                 if key[1] not in by_port.get(key[0], ()):
                     self._types = _intern(self._types - {key})
-
-    # The indexes of a resident service
-
-    def _resident_instance(self, instance_id: str) -> PublishedInstance | None:
-        return None if self._unpublished is None else self.published.get(instance_id)
-
-    def _put_resident(
-        self, spec: Instance, unpublished: dict[str, Instance], shared: PublishedInstance | None = None
-    ) -> Instance | None:
-        if not is_published(spec, self.settings):
-            unpublished[spec.id] = spec
-            return self._unpublish_resident(spec.id)
-        index, addresses = self._index or self._build_index(), self.addresses
-        old = index.published.get(spec.id)
-        if shared is None:  # share equal values instead of keeping a copy per instance
-            ports = intern_ports(spec.ports)[0]
-            spec = replace(spec, namespace=intern(spec.namespace), service=intern(spec.service), ports=ports)
-            new = PublishedInstance(spec, old, self._network)
-        elif visible_addresses(self._network, spec) == routed_addresses(spec):
-            new = shared
-        else:
-            new = PublishedInstance(shared.spec, old, self._network)
-        if old is not None and new.can_replace(old):
-            addresses.replace_instance(old, new)
-            index.replace(old, new)
-            return old.spec
-        if old is None:
-            unpublished.pop(spec.id, None)
-        else:
-            self._unpublish_resident(spec.id)
-        addresses.add_instance(new)
-        index.add(new)
-        return None if old is None else old.spec
-
-    def _unpublish_resident(self, instance_id: str) -> Instance | None:
-        index = self._index or self._build_index()
-        instance = index.published.get(instance_id)
-        if instance is None:
-            return None
-        self.addresses.remove_instance(instance)
-        index.remove(instance)
-        return instance.spec
-
-
-def _items(spec: Instance) -> int:
-    """Return the number of ``_ITEM_BYTES`` that an instance needs in an index."""
-    has_tiers = spec.priority or spec.dns_ttl is not None
-    return (len(spec.addresses) + len(spec.ports)) * (3 if has_tiers else 1) + len(spec.tags) + len(spec.meta)
-
-
-def _ignore(size: int) -> None:
-    """Charge nothing, because the indexes of a resident service cannot be dropped."""
-
-
-def _shuffled(size: int, seed: int) -> list[int]:
-    """Return the numbers below ``size`` in a pseudo-random order that is the same in every process."""
-    return sorted(range(size), key=lambda position: hash((seed, position, seed)))
 
 
 @lru_cache(1024)

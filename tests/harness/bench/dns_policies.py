@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from discovery.dns.zone.catalog import Zone
-from discovery.dns.zone.service import PACKED_UPDATES_MAX
+from discovery.dns.zone.packed import PACKED_UPDATES_MAX
 from discovery.dns.zone.settings import DnsSettings
 from discovery.model import InstanceRecord, Policy, Service, ServiceRecord
 from harness.bench.dns_peers import Server

@@ -192,7 +192,7 @@ async def test_served_subscriber_is_released_without_a_wakeup(client: Any, regis
     request = subscriber.connection._current_request  # private in aiohttp; only this test needs it
     flight = await server.coalescer.admit(request, lambda: key, woken=True)
     with pytest.raises(ResponseReady):
-        await server.coalescer.publish(flight, server.respond(200, b"shared", "text/plain"), 99, request)
+        await server.coalescer.publish(flight, server.responses.build(200, b"shared", "text/plain"), 99, request)
     assert [(await task).body for task in (first, other)] == [b"shared"] * 2
     await until(lambda: key not in server.coalescer._subscribers)
 

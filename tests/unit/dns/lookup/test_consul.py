@@ -200,7 +200,7 @@ def test_only_services_that_need_a_tag_index_get_one() -> None:
     ):
         server.handle_datagram(query_packet(name, rtype))
     rosters = server.catalog.rosters()  # type: ignore[union-attr]
-    assert [roster.name for roster in rosters if roster._index and roster._index.tags] == [b"web"]
+    assert [roster.name for roster in rosters if roster._form.index and roster._form.index.tags] == [b"web"]
 
 
 @pytest.mark.parametrize(

@@ -20,6 +20,7 @@ from discovery.dns.protocol.cookies import Cookies
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone import build, plan, selector, service
 from discovery.dns.zone.catalog import Zone
+from discovery.dns.zone.packed import PACKED_UPDATES_MAX
 from discovery.dns.zone.settings import DnsSettings
 from discovery.model import Instance, Policy, Service, host_name
 from discovery.traffic import selection
@@ -464,7 +465,7 @@ def test_change_in_a_small_service_visits_only_that_instance(monkeypatch: pytest
     visited, profile = [], selection.profile
     monkeypatch.setattr(selection, "profile", lambda spec, *rest: visited.append(spec.id) or profile(spec, *rest))
     sizes = []
-    for number in range(3 * (service.PACKED_UPDATES_MAX + 1)):
+    for number in range(3 * (PACKED_UPDATES_MAX + 1)):
         zone.put_instance(replace(specs[0], addresses=(f"10.9.0.{number}",)))
         assert bytes((10, 9, 0, number)) in (server.handle_datagram(query_packet(WEB)) or b"")
         sizes.append(zone.budget.bytes)
