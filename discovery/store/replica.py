@@ -34,7 +34,6 @@ class SideData(msgspec.Struct, frozen=True, gc=False, array_like=True):
     Args:
         events_floor: events up to this revision have been dropped.
         granted: those of the leases that a client granted separately.
-        mark_events: an edge below feature level 15 ignores them.
     """
 
     leases: tuple[LeaseTtl, ...] = ()

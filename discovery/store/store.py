@@ -329,10 +329,6 @@ class Store:
         """Return the instances that an agent's marks apply to, sorted by namespace, service and ID."""
         return self._tables.catalog.on_host(host)
 
-    def host_instance_count(self, host: str) -> int:
-        """Return the number of :meth:`host_instances` in O(1)."""
-        return len(self._tables.catalog.hosted.get(host, ()))
-
     def names_at(self, *places: str) -> set[Names]:
         """Return the instances that have one of these addresses or lower-case host names.
 

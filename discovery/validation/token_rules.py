@@ -19,7 +19,7 @@ _FROZEN_RULE_SYNTAX: Final = (  # the frozen wording of acl.RULE_SYNTAX
 
 
 def token(spec: Token, level: int = LEVEL) -> list[FieldError]:
-    """Validate a token. Older versions apply the same rules, so new rule syntax requires a feature level."""
+    """Validate a token. ``apply`` does so too, so new rule syntax requires a feature level."""
     errors = label(spec.name, "name") + check_count("allow", spec.rules, limits.TOKEN_RULES_MAX)
     if not spec.rules:
         errors.append(field_error("allow", "must hold at least one rule"))

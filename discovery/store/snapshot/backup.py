@@ -7,8 +7,7 @@ Format 1::
     content frames (``CONTENT`` in store/snapshot/writer.py), each prefixed with a big-endian u32 length
     a u32 length of 0, then the SHA-256 of all preceding bytes
 
-Format 2 adds the required feature level to the header. It is written only if the content needs a level, so older
-versions still read the backups that they understand and reject the rest.
+Format 2 adds the required feature level to the header. Every new backup has it.
 
 A backup contains namespaces, services, leases, instances, keys, tokens (without secrets), revocations, drains
 (statuses set by operators), departures and the audit trail. It does not contain the change log, events or idempotency
@@ -49,7 +48,7 @@ class Header(msgspec.Struct, frozen=True, kw_only=True):
         history, revision, serial: ID of the sequence of revisions, and the state's revision and zone serial.
         time_ms: when it was taken, in Unix ms.
         counts: number of rows in each section.
-        level: the feature level required to restore it, or 0.
+        level: the feature level required to restore it; 0 in format 1.
         datacenter: that of the node; empty in backups of release 0.7.0 and earlier.
     """
 

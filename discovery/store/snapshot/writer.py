@@ -180,6 +180,7 @@ class Snapshot:
         self._owners = tables.ledger.copy_owners()
         self._staged: list[StagedRow] = _staged_rows(tables.staged)
         self._audit = tables.audit.rows()
+        self._intents = list(tables.keys.holds.instances.values())
         self._drains = tables.drains.rows()
         self._departures = tables.departures.rows()
         self._losses = list(tables.losses.services.values())
@@ -240,10 +241,7 @@ class Snapshot:
         return [departure for departure in self._departures if departure.revision]
 
     def counts(self) -> dict[str, int]:
-        """Return the row count of each section of :meth:`content`.
-
-        The counts from ``tokens`` on are omitted if 0, so that older versions can read the backup.
-        """
+        """Return the row count of each section of :meth:`content`. Those from ``tokens`` on are omitted if 0."""
         instances = sum(len(service[4]) for service in self._services)
         counts = (len(self._namespaces), len(self._services), len(self._leases), instances, len(self._keys))
         later: dict[str, list[Any]] = {
@@ -256,9 +254,14 @@ class Snapshot:
         return dict(zip(CONTENT, counts, strict=False)) | {name: len(rows) for name, rows in later.items() if rows}
 
     def level(self) -> int:
-        """Return the feature level required to restore the content: the floor, unless a setting needs more."""
-        specs = (service[3].spec for service in self._services if service[3] is not None)
-        return max([feature_levels.FLOOR, *chain.from_iterable(map(service_settings.levels, specs))])
+        """Return the feature level required to restore the content. It is never below the floor."""
+        needed = {feature_levels.FLOOR}
+        for _, _, _, record, _ in self._services:
+            if record is not None:
+                needed |= service_settings.levels(record.spec)
+        if any(intent.has_status_maintenance for intent in self._intents):
+            needed.add(feature_levels.CHECKED_FIRST)
+        return max(needed)
 
     def _sections(self, ordered: bool, convert: Converter | None = None) -> dict[str, Iterable[Any]]:
         namespaces, services = self._namespaces, self._services

@@ -129,7 +129,7 @@ class IdempotencyTable:
         """Return the stored result of a repeated request, a failure for an invalid key, or ``None`` for a new request.
 
         Args:
-            level: the feature level in force. Older versions expire entries sooner, and all nodes must agree.
+            level: the feature level in force. At level 1, entries expire sooner.
         """
         self._expire(now_ms - (limits.IDEMPOTENCY_AGE_MS if level >= feature_levels.BOUNDED else _LEGACY_AGE_MS))
         stored = self.results.get(request.key)

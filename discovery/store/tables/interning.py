@@ -142,7 +142,7 @@ class Interner:
         ``namespace`` and ``service`` equal those in ``spec``, but are the string objects that the catalog holds.
         """
         extended = level >= feature_levels.AGENTS  # allows a host name, and more tags
-        has_holds = level >= feature_levels.HOLDS  # earlier versions ignore those fields
+        has_holds = level >= feature_levels.HOLDS  # lower levels ignore those fields
         relaxed = level >= feature_levels.NAMES
         return Instance(
             namespace,

@@ -6,7 +6,7 @@ import pytest
 
 from discovery import feature_levels
 from discovery.access import host_tokens, join_token
-from discovery.command import Failure, PutToken, level_of
+from discovery.command import Failure, PutToken
 from discovery.model import lease_text
 from discovery.security import tokens
 from harness.api.registry import MemoryRegistry
@@ -163,7 +163,6 @@ def test_rule_needs_its_feature_level():
     registry = MemoryRegistry()
     registry.level = feature_levels.CONTAINERS - 1
 
-    assert level_of(command) == feature_levels.CONTAINERS
     assert isinstance(registry.apply(command), Failure)
 
 

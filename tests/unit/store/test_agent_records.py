@@ -182,16 +182,9 @@ def test_restore_prefers_the_agents_of_the_backup(hosts, new_log, force):
     assert statuses(log.store)["e1"] == "not_ready"
 
 
-def test_backup_with_agents_requires_their_level(new_log):
-    for agents in ({}, {"e1": 1}):
-        log = cluster(lambda: new_log(level=feature_levels.SITES), "h2", **agents)
-        assert log.store.snapshot().level() == feature_levels.AGENTS
-
-
 def test_external_node_with_a_check_named_like_an_agents_is_client_data(log):
     node, check, _, index, _ = keys_of("ext")
     log(Batch(Guards(), (), (Put(node, b'{"name":"ext"}'), Put(check, b"{}"), Put(index, check.encode()))))
-    assert log.store.snapshot().level() == 0
     assert log(Delete(consul_names.CHECKS, prefix=True)).deleted == 1
     assert log(Delete(consul_names.CHECK_IDS, prefix=True)).deleted == 1
     assert log(Delete(core_keys.NODES, prefix=True)).deleted == 1

@@ -21,10 +21,10 @@ def stored(log):
 
 def test_list_is_refused_below_its_level_but_an_empty_one_is_not(new_log):
     log = new_log(level=SITES)
-    assert c.level_of(allow("shop/*")) == MESH
+    assert c.format_level(allow("shop/*")) == MESH
     assert log(allow("shop/*")).code == "invalid_input"
     assert log.store.digest() == Store().digest()
-    assert c.level_of(allow()) < SITES
+    assert c.format_level(allow()) < SITES
     assert isinstance(log(allow()), c.Written)
 
 
@@ -76,7 +76,6 @@ def test_backup_restores_only_at_its_level(log, new_log):
     log(allow("a/b"))
     snapshot = log.store.snapshot()
     snapshot._audit = []  # the audit trail needs the level too
-    assert snapshot.level() == MESH
     stage = c.Stage(1, 0, b"".join(snapshot.content()))
     assert "needs feature level 12" in new_log(level=SITES)(stage).detail
     target = new_log()

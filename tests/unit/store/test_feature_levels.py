@@ -74,8 +74,8 @@ def test_delete_is_unbounded_below_bounded_level(monkeypatch):
 
 def test_delete_limit_requires_bounded_level():
     assert isinstance(apply_at(Store(), Delete("p/", prefix=True, limit=1), 2, feature_levels.BASE), Failure)
-    assert commands.level_of(Delete("p/", prefix=True, limit=1)) == feature_levels.BOUNDED
-    assert commands.level_of(Delete("p/", prefix=True)) == feature_levels.BASE
+    assert commands.format_level(Delete("p/", prefix=True, limit=1)) == feature_levels.BOUNDED
+    assert commands.format_level(Delete("p/", prefix=True)) == feature_levels.BASE
 
 
 ON_BLUE = Instance("default", "web", "a", ("10.0.0.1", "10.1.0.1"), networks=(None, "blue"))
@@ -83,8 +83,8 @@ ON_BLUE = Instance("default", "web", "a", ("10.0.0.1", "10.1.0.1"), networks=(No
 
 def test_address_network_requires_networks_level():
     plain = msgspec.structs.replace(ON_BLUE, networks=())
-    assert commands.level_of(registration(ON_BLUE)) == feature_levels.NETWORKS
-    assert commands.level_of(registration(plain)) == feature_levels.BASE
+    assert commands.format_level(registration(ON_BLUE)) == feature_levels.NETWORKS
+    assert commands.format_level(registration(plain)) == feature_levels.BASE
     store = Store()
     assert "feature level 3" in apply_at(store, registration(ON_BLUE), 2, feature_levels.NETWORKS - 1).detail
     assert isinstance(apply_at(store, registration(plain), 3, feature_levels.NETWORKS - 1), Written)
@@ -92,14 +92,14 @@ def test_address_network_requires_networks_level():
     assert store.instance("default", "web", "a").spec == ON_BLUE
 
 
-def test_checks_and_their_backup_require_checks_level():
+def test_checks_require_checks_level():
     checked = msgspec.structs.replace(ON_BLUE, checks=Checks("n1", (Check("tcp", 80),)))
-    assert commands.level_of(registration(checked)) == commands.level_of(ReportChecks(())) == feature_levels.CHECKS
+    assert (
+        commands.format_level(registration(checked)) == commands.format_level(ReportChecks(())) == feature_levels.CHECKS
+    )
     store = Store()
     assert isinstance(apply_at(store, registration(checked), 2, feature_levels.CHECKS - 1), Failure)
-    assert store.snapshot().level() == 0
     assert isinstance(apply_at(store, registration(checked), 3, feature_levels.CHECKS), Written)
-    assert store.snapshot().level() == feature_levels.CHECKS
 
 
 class InstanceBefore(msgspec.Struct, array_like=True):
@@ -127,8 +127,8 @@ def test_instance_without_networks_is_wire_compatible_with_older_versions():
 
 
 def test_stage_requires_level_of_backup():
-    assert commands.level_of(Stage(1, 0, b"")) == feature_levels.BASE
-    assert commands.level_of(Stage(1, 0, b"", feature_levels.NETWORKS)) == feature_levels.NETWORKS
+    assert commands.format_level(Stage(1, 0, b"")) == feature_levels.BASE
+    assert commands.format_level(Stage(1, 0, b"", feature_levels.NETWORKS)) == feature_levels.NETWORKS
 
 
 @pytest.mark.parametrize(
@@ -191,20 +191,19 @@ NEW_VALUES = [
 @pytest.mark.parametrize("command", [command for spec in NEW_FIELDS for command in wrapped(spec)])
 def test_new_field_is_a_no_op_below_agents_level(command):
     store = Store()
-    assert commands.level_of(command) == feature_levels.AGENTS
+    assert commands.format_level(command) == feature_levels.AGENTS
     assert "needs feature level 8" in apply_at(store, command, 2, feature_levels.AGENTS - 1, key="once").detail
     assert store.digest() == Store().digest()
 
 
 def test_warning_result_requires_agents_level():
-    assert commands.level_of(ReportChecks((Verdict("default", "web", "a", 1, "warning"),))) == feature_levels.AGENTS
+    assert commands.format_level(ReportChecks((Verdict("default", "web", "a", 1, "warning"),))) == feature_levels.AGENTS
 
 
 @pytest.mark.parametrize("command", NEW_VALUES)
 def test_new_value_is_a_stored_validation_failure_below_agents_level(command):
     """Older versions decode such a command, so they store its failure under the idempotency key."""
     store = Store()
-    assert commands.level_of(command) == feature_levels.AGENTS
     failure = apply_at(store, command, 2, feature_levels.AGENTS - 1, key="once")
     assert (failure.code, bool(failure.field)) == ("invalid_input", True)
     assert apply_at(store, command, 3, feature_levels.AGENTS, key="once") == failure
@@ -216,7 +215,6 @@ def test_new_data_survives_snapshots_and_restores_only_at_agents_level(command):
     assert apply_at(store, command, 2, feature_levels.AGENTS).changed
     snapshot = store.snapshot()
     assert Store.load(snapshot.chunks()).digest() == store.digest()
-    assert snapshot.level() == feature_levels.AGENTS
     stage = Stage(1, 0, b"".join(snapshot.content()))  # the header does not admit the level
     assert apply_at(target, stage, 2, feature_levels.AGENTS - 1).code == "invalid_input"
     apply_at(target, stage, 3, feature_levels.AGENTS)
@@ -224,10 +222,20 @@ def test_new_data_survives_snapshots_and_restores_only_at_agents_level(command):
     assert (list(target.all_instances()), target.keys("")) == (list(store.all_instances()), store.keys(""))
 
 
-def test_dry_run_names_the_missing_level():
+def test_dry_run_below_the_floor_uses_the_rules_of_the_floor():
+    """Such a write waits until the level has risen, so it must not be refused for good."""
     batch = wrapped(instance(addresses=("db.example",)))[2]
-    assert "needs feature level 8, but the cluster is at level 7" in Store().refusal(batch, "", 7).detail
-    assert Store().refusal(batch, "", feature_levels.AGENTS) is None
+    assert Store().refusal(batch, "", feature_levels.BASE) is None
+
+
+@pytest.mark.parametrize("level", [feature_levels.FLOOR, feature_levels.CHECKED_FIRST])
+def test_backup_needs_more_than_the_floor_only_for_data_of_a_later_level(new_log, level):
+    log = new_log(level=level)
+    spec = log.register().instance.spec
+    assert log.store.snapshot().level() == feature_levels.FLOOR
+
+    log(commands.SetStatus(spec.namespace, spec.service, spec.id, "maintenance"))
+    assert log.store.snapshot().level() == level
 
 
 def test_larger_limits_apply_only_under_the_consul_prefix():

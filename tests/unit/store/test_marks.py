@@ -91,8 +91,8 @@ def test_doubt_is_an_ordinary_mark_for_an_older_edge_and_needs_newer_nodes(log):
     log(command)
 
     assert stored(log).spec.marks == ("port",)
-    assert c.level_of(command) == feature_levels.DOUBTS
-    assert c.level_of(report(log, "port")) == feature_levels.MARKS
+    assert c.format_level(command) == feature_levels.DOUBTS
+    assert c.format_level(report(log, "port")) == feature_levels.MARKS
 
 
 def test_mark_changes_only_the_marks_their_time_and_the_revision(log):

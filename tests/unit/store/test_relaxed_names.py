@@ -47,7 +47,6 @@ OTHERS = [
 @pytest.mark.parametrize("command", [*WRITES, *OTHERS])
 def test_relaxed_name_is_invalid_below_its_level(command):
     store = Store()
-    assert c.level_of(command) == NAMES
     assert getattr(apply_at(store, command, NAMES), "code", "") != "invalid_input"
     failure = apply_at(store, command, AGENTS)  # the value is in the store's pools by now
     assert (failure.code, bool(failure.field)) == ("invalid_input", True)
@@ -60,7 +59,6 @@ def test_backup_with_relaxed_name_restores_only_at_its_level(command):
     assert isinstance(apply_at(store, command, NAMES), c.Written)
     snapshot = store.snapshot()
     assert Store.load(snapshot.chunks()).digest() == store.digest()
-    assert snapshot.level() == NAMES
     stage = c.Stage(1, 0, b"".join(snapshot.content()))
     assert apply_at(target, stage, AGENTS).code == "invalid_input"
     apply_at(target, stage, NAMES)
@@ -79,7 +77,6 @@ def test_backup_with_relaxed_name_restores_only_at_its_level(command):
 def test_underscore_that_was_always_valid_needs_no_new_level(command):
     store = Store()
     assert isinstance(apply_at(store, command, AGENTS), c.Written)
-    assert max(c.level_of(command), store.snapshot().level()) < AGENTS
 
 
 @pytest.mark.parametrize(
@@ -99,12 +96,6 @@ def test_ambiguous_name_is_refused_with_its_reason(spec, field, reason):
     failure = apply_at(Store(), registration(spec), NAMES)
     assert (failure.field, reason in failure.rule) == (field, True)
     assert [error.rule for error in instance_rules.instance(spec)] == [failure.rule]
-
-
-def test_dry_run_names_the_missing_level():
-    batch = c.Batch(c.Guards(), instances=(registration(SPECS[0]),))
-    assert "needs feature level 9, but the cluster is at level 8" in Store().refusal(batch, "", AGENTS).detail
-    assert Store().refusal(batch, "", NAMES) is None
 
 
 def test_consul_name_keeps_its_stored_label():

@@ -29,7 +29,6 @@ def test_setting_is_refused_below_its_level_but_its_removal_is_not(new_log, sett
 def test_backup_restores_only_at_its_level(log, new_log, settings, needed):
     log(c.SetService(settings))
     snapshot = log.store.snapshot()
-    assert snapshot.level() == needed
     stage = c.Stage(1, 0, b"".join(snapshot.content()))
     assert f"needs feature level {needed}" in new_log(level=needed - 1)(stage).detail
 

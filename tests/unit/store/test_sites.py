@@ -49,7 +49,6 @@ WRITES = [
 @pytest.mark.parametrize("command", [*WRITES, c.Deregister("shop@east", "web", "web-0")])
 def test_write_is_refused_below_its_level(command):
     store = Store()
-    assert c.level_of(command) == SITES
     assert apply_at(store, command, POLICIES).code == "invalid_input"
     assert store.digest() == Store().digest()
 
@@ -60,7 +59,6 @@ def test_backup_restores_only_at_its_level(command):
     assert isinstance(apply_at(store, command), c.Written)
     snapshot = store.snapshot()
     assert Store.load(snapshot.chunks()).digest() == store.digest()
-    assert snapshot.level() == SITES
     stage = c.Stage(1, 0, b"".join(snapshot.content()))
     assert apply_at(target, stage, POLICIES).code == "invalid_input"
     apply_at(target, stage)

@@ -105,7 +105,7 @@ def return_late(log):
 def restore(log):
     snapshot = log.store.snapshot()
     log.store = Store()
-    log(Stage(1, 0, b"".join(snapshot.content()), snapshot.level()))
+    log(Stage(1, 0, b"".join(snapshot.content())))
     assert log(Switch(1, 1, "restored", snapshot.head.revision, 10)).changed
     register(log, holder=expire(log))
 
@@ -687,7 +687,7 @@ class TestHoldFromBeforeTheUpgrade:
 
 
 def restore_in_place(log, snapshot):
-    log(Stage(1, 0, b"".join(snapshot.content()), snapshot.level(), force=True))
+    log(Stage(1, 0, b"".join(snapshot.content()), force=True))
     assert log(Switch(1, 1, "restored", snapshot.head.revision, 10, force=True)).changed
 
 

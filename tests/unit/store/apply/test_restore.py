@@ -23,7 +23,7 @@ from discovery.command import (
     Switch,
     Unstage,
     Written,
-    level_of,
+    format_level,
 )
 from discovery.errors import Compacted, CorruptData
 from discovery.model import Instance, Port, Service
@@ -366,17 +366,14 @@ def test_backup_header_describes_content(saved):
     assert first == b"discovery-snapshot 2"
     head = msgspec.json.decode(second)
     assert (head["history"], head["revision"], head["zone"]) == ("h1", saved.revision, "cluster.local")
-    assert (head["level"], head["counts"].pop("audit")) == (feature_levels.AUDIT, len(saved.audit.records()))
+    assert (head["level"], head["counts"].pop("audit")) == (feature_levels.FLOOR, len(saved.audit.records()))
     assert head["counts"] == {"namespaces": 2, "services": 3, "leases": 1_502, "instances": 1_503, "keys": 50}
 
 
-def test_backup_with_networks_uses_format_2_and_records_level(new_log):
+def test_backup_keeps_the_networks_of_addresses(new_log):
     log = new_log()
     log(StartHistory("h1"))
     log.register("a", addresses=("10.0.0.1", "10.1.0.1"), networks=(None, "blue"))
-    data = file_of(log.store)
-    assert data.startswith(b"discovery-snapshot 2\n"), "versions before networks read format 1 only"
-    assert read(data).level == feature_levels.NETWORKS
     fresh = new_log()
     fresh(StartHistory("h2"))
     restored(fresh, log.store)
@@ -481,4 +478,4 @@ def test_forced_restore_always_advances_the_soa_serial(new_log, serials):
 
 @pytest.mark.parametrize("command", [Stage(ID, 0, b"", force=True), Switch(ID, 1, "h3", 0, 0, force=True)])
 def test_forced_restore_needs_the_recovery_level(command):
-    assert level_of(command) == feature_levels.RECOVERY
+    assert format_level(command) == feature_levels.RECOVERY

@@ -19,6 +19,6 @@ def test_blocks_do_not_make_a_cluster_occupied(new_log, level, outcome):
     head = backup.header(saved.store.snapshot(), version="1", node="n1", zone="cluster.local", time_ms=1)
     frames = b"".join(backup.Reader().push(b"".join(backup.write(saved.store.snapshot(), head))))
 
-    applied = fresh.store.apply(encode(Stage(5, 0, frames, head.level)), Meta(99, 1, fresh.time_ms, level))
+    applied = fresh.store.apply(encode(Stage(5, 0, frames)), Meta(99, 1, fresh.time_ms, level))
 
     assert isinstance(applied.result, outcome)

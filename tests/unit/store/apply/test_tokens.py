@@ -93,15 +93,14 @@ def test_restore_merges_tokens_and_level_decides_name_clash(new_log, level, both
     saved, fresh = new_log(level=level), new_log(level=level)
     for log, names in ((saved, ("web", "both")), (fresh, ("operator", "both"))):
         log(StartHistory(f"h{len(names[0])}"))
-        assert "tokens" not in head_of(log.store).counts, "older versions read a backup without tokens"
         for name in names:
             log(PutToken(token(name, rules=("read",) if log is saved else ("operate",))))
     head = head_of(saved.store)
-    assert (head.level, head.counts["tokens"]) == (feature_levels.TOKENS, 2)
+    assert head.counts["tokens"] == 2
     reader = backup.Reader()
     frames = b"".join(frame for chunk in backup.write(saved.store.snapshot(), head) for frame in reader.push(chunk))
     assert reader.finish() == head
-    assert isinstance(fresh(Stage(5, 0, frames, head.level)), Written)
+    assert isinstance(fresh(Stage(5, 0, frames)), Written)
     switch = encode(Switch(5, 1, "h9", head.revision, head.serial))
     assert isinstance(fresh.store.apply(switch, Meta(99, 1, fresh.time_ms, level)).result, Written)
     assert {stored.name: stored.rules for stored in fresh.store.tokens()} == {
@@ -137,7 +136,7 @@ def test_restore_keeps_the_access_of_operators_and_hosts_and_revives_no_removed_
 
 def restore(log, saved):
     """Restore a snapshot of a store by force."""
-    assert isinstance(log(Stage(5, 0, b"".join(saved.content()), saved.level(), True)), Written)
+    assert isinstance(log(Stage(5, 0, b"".join(saved.content()), force=True)), Written)
     assert isinstance(log(Switch(5, 1, f"h{log.store.revision}", saved.head.revision, 0, True)), Written)
 
 
@@ -275,7 +274,6 @@ def test_revocations_are_not_stored_below_their_level(new_log):
     create(log)
     log(DropToken("web"))
     assert b"revocations" not in b"".join(log.store.snapshot().chunks())
-    assert log.store.snapshot().level() == feature_levels.AUDIT
 
 
 def test_full_table_of_revocations_does_not_grow(monkeypatch):

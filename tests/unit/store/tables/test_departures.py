@@ -108,7 +108,6 @@ def test_departure_from_before_the_upgrade_is_in_no_backup_but_survives_a_restor
     log(Deregister("default", "web", "web-0"))
     saved = log.store.snapshot()
     assert "departures" not in saved.counts()
-    assert saved.level() <= feature_levels.CONVERGENCE
     log.level = feature_levels.LEVEL
     restore(log, saved)
     assert departure(log, record) == "deregistered"

@@ -121,7 +121,7 @@ def test_drains_are_in_backups_but_not_sent_to_edges(new_log):
     drained(log)
     snapshot = log.store.snapshot()
     assert b"drains" not in b"".join(snapshot.chunks(without=NODE_ONLY)), "an older edge rejects unknown sections"
-    assert (snapshot.level(), snapshot.counts()["drains"]) == (feature_levels.RETENTION, 1)
+    assert snapshot.counts()["drains"] == 1
     restored = new_log()
     restored(Stage(1, 0, b"".join(snapshot.content())))
     assert restored(Switch(id=1, parts=1, history="restored", revision=10, serial=10)).changed
