@@ -33,7 +33,7 @@ from typing import Any, Final
 from discovery.access import mesh
 from discovery.api.envoy import documents
 from discovery.api.envoy.documents import EXTENSIONS, NO_BREAKERS, UNLIMITED, Document, extension, socket_address
-from discovery.mesh.plan import Plan, Upstream
+from discovery.mesh.plan import PortPlan, Upstream
 
 LOOPBACK: Final = "127.0.0.1"
 COMMAND_HOSTS: Final = (LOOPBACK, "::1")  # where the command may listen; Envoy tries them in this order
@@ -96,7 +96,7 @@ _PROBE_SOCKET: Final = {  # a probe skips TLS, so it neither reaches the command
 }
 
 
-def bootstrap(plan: Plan, any_address: str) -> Document:
+def bootstrap(plan: PortPlan, any_address: str) -> Document:
     """Return the part of the configuration that never changes. ``any_address`` is ``::`` or ``0.0.0.0``."""
     hosts = COMMAND_HOSTS if any_address == "::" else [LOOPBACK]
     clusters = [
@@ -123,7 +123,7 @@ def bootstrap(plan: Plan, any_address: str) -> Document:
 
 
 def listeners(
-    plan: Plan, ports: Mapping[str, int], allowed: Iterable[str], any_address: str, distrusted: str
+    plan: PortPlan, ports: Mapping[str, int], allowed: Iterable[str], any_address: str, distrusted: str
 ) -> Document:
     """Return the listeners for callers and for upstreams.
 
@@ -141,7 +141,7 @@ def listeners(
     return {"resources": [{"@type": f"{_CONFIG}.listener.v3.Listener", **listener} for listener in resources]}
 
 
-def clusters(plan: Plan, distrusted: str) -> Document:
+def clusters(plan: PortPlan, distrusted: str) -> Document:
     """Return the clusters of the upstreams."""
     shared = {"@type": f"{_CONFIG}.cluster.v3.Cluster", **_marked(distrusted)}
     return {"resources": [shared | _upstream_cluster(plan, each) for each in dict.fromkeys(plan.upstreams.values())]}
@@ -206,7 +206,7 @@ def no_endpoints(upstream: Upstream) -> Document:
     return {"resources": [{"@type": f"{_CONFIG}.endpoint.v3.ClusterLoadAssignment", "cluster_name": upstream.resource}]}
 
 
-def inotify_instances(plan: Plan) -> int:
+def inotify_instances(plan: PortPlan) -> int:
     """Return how many inotify instances Envoy needs: one for each file that it watches, and two for a secret."""
     sides = bool(plan.plain) + bool(plan.upstreams)
     watched = 1 + 2 * sides + len({*plan.upstreams.values()})  # the listeners, the CAs and the endpoints
@@ -218,7 +218,7 @@ def _file(path: str, **fields: Any) -> Document:
     return {"path_config_source": {"path": path, **fields}}
 
 
-def _polled(plan: Plan, path: str) -> Document:
+def _polled(plan: PortPlan, path: str) -> Document:
     """Return the source for a file that Envoy polls if it can, because each watched file takes an inotify instance.
 
     Envoy sees a change up to a second late. Use this only if that delay neither admits a caller nor fails a call.
@@ -230,7 +230,7 @@ def _secret_file(name: str) -> str:
     return f"envoy/{name}.json"
 
 
-def _tls(plan: Plan, side: str, port: str, trust: str, peers: Sequence[Document], **fields: Any) -> Document:
+def _tls(plan: PortPlan, side: str, port: str, trust: str, peers: Sequence[Document], **fields: Any) -> Document:
     """Return a transport socket for mutual TLS.
 
     Args:
@@ -262,7 +262,7 @@ def _tcp_filter(prefix: str, cluster: str, **fields: Any) -> Document:
     return extension("tcp", message, stat_prefix=prefix, cluster=cluster, idle_timeout="0s", **fields)
 
 
-def _http_filter(plan: Plan, prefix: str, routes: Sequence[Document], **fields: Any) -> Document:
+def _http_filter(plan: PortPlan, prefix: str, routes: Sequence[Document], **fields: Any) -> Document:
     host = {"name": "all", "domains": ["*"], "routes": routes, "response_headers_to_remove": [*_FAILURE_FLAGS]}
     fields |= {"route_config": {"virtual_hosts": [host]}, "stream_idle_timeout": "0s", "generate_request_id": False}
     return documents.http_manager(prefix, plan.envoy, **fields)
@@ -280,7 +280,7 @@ def _protocols(port: str) -> Document:
 # From callers to the command
 
 
-def _inbound_listener(plan: Plan, name: str, host: str, port: int, callers: Sequence[str]) -> Document:
+def _inbound_listener(plan: PortPlan, name: str, host: str, port: int, callers: Sequence[str]) -> Document:
     chains = [
         {"filter_chain_match": {"server_names": [_server_name(each)]}, **_inbound_chain(plan, name, each, [each])}
         for each in callers
@@ -307,7 +307,7 @@ def _peer(caller: str) -> Document:
     return {"prefix": mesh.identity(namespace, "")} if service == "*" else {"exact": mesh.identity(namespace, service)}
 
 
-def _inbound_chain(plan: Plan, port: str, label: str, callers: Sequence[str]) -> Document:
+def _inbound_chain(plan: PortPlan, port: str, label: str, callers: Sequence[str]) -> Document:
     # A resumed session would skip the check of the certificate.
     no_resumption = {"disable_stateless_session_resumption": True, "disable_stateful_session_resumption": True}
     peers = [*map(_peer, callers)]
@@ -316,7 +316,7 @@ def _inbound_chain(plan: Plan, port: str, label: str, callers: Sequence[str]) ->
     return {"filters": filters, "transport_socket": tls, "transport_socket_connect_timeout": "15s"}
 
 
-def _inbound_filter(plan: Plan, port: str, prefix: str) -> Document:
+def _inbound_filter(plan: PortPlan, port: str, prefix: str) -> Document:
     """Return the filter that passes a caller's connections on to the command.
 
     On an HTTP or gRPC port, the filter puts the caller's identity in the header ``Discovery-Caller``, and removes any
@@ -348,7 +348,7 @@ def _local_cluster(name: str, address: Document, *fallbacks: Document) -> Docume
     return {"name": name, "load_assignment": assignment, "circuit_breakers": NO_BREAKERS}
 
 
-def _metrics_listener(plan: Plan, host: str, port: int) -> Document:
+def _metrics_listener(plan: PortPlan, host: str, port: int) -> Document:
     match = {"path": "/metrics", "headers": [{"name": ":method", "string_match": {"exact": "GET"}}]}
     route = {"cluster": _ADMIN_CLUSTER, "prefix_rewrite": "/stats/prometheus"}
     chain = {"filters": [_http_filter(plan, "metrics", [{"match": match, "route": route}])]}
@@ -362,7 +362,7 @@ def _label(upstream: Upstream) -> str:
     return f"{upstream.port}_to_{upstream.service}"
 
 
-def _outbound_listener(plan: Plan, local: int, upstream: Upstream) -> Document:
+def _outbound_listener(plan: PortPlan, local: int, upstream: Upstream) -> Document:
     if upstream.port in _HTTP_PORTS and not (local in plan.unnamed and str(upstream.service) in plan.raw):
         idempotent = _route(upstream.resource, _IDEMPOTENT_RETRIES, headers=[_IDEMPOTENT])
         proxy = _http_filter(plan, _label(upstream), [idempotent, _route(upstream.resource, _REMOTE_RETRIES)])
@@ -373,7 +373,7 @@ def _outbound_listener(plan: Plan, local: int, upstream: Upstream) -> Document:
     return _listener(f"upstream-{local}", LOOPBACK, local, **fields)
 
 
-def _upstream_cluster(plan: Plan, upstream: Upstream) -> Document:
+def _upstream_cluster(plan: PortPlan, upstream: Upstream) -> Document:
     server, name = _peer(str(upstream.service)), _server_name(str(plan.service))
     return {
         "name": upstream.resource,

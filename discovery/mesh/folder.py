@@ -34,7 +34,7 @@ class Saved(msgspec.Struct, frozen=True):
         allowed: the service's ``allow_from``, or ``None`` if no server has reported it.
         version: the server's label for the CAs at the last renewal. When it changes, the certificate is renewed.
         distrusted: the server's name for the last CA that was distrusted.
-        raw: see :attr:`.Plan.raw`.
+        raw: see :attr:`.PortPlan.raw`.
     """
 
     service: str

@@ -36,7 +36,7 @@ class Upstream(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Plan:
+class PortPlan:
     """The ports that a sidecar listens on and connects to.
 
     A port that the user gave without a name is called ``http``, but it may speak any protocol. Envoy must therefore
@@ -89,7 +89,7 @@ class Plan:
         return (number for number in (previous, *rotated) if number and number not in taken)
 
 
-def parse(service: Service, ports: Sequence[Mapping[str, Any]], upstreams: Sequence[str]) -> Plan:
+def parse(service: Service, ports: Sequence[Mapping[str, Any]], upstreams: Sequence[str]) -> PortPlan:
     """Return the plan for the values of ``--port`` and ``--upstream``. Raises ValueError."""
     named = _by_name(ports)
     metrics = named.pop(mesh.METRICS_PORT, None)
@@ -104,7 +104,7 @@ def parse(service: Service, ports: Sequence[Mapping[str, Any]], upstreams: Seque
         _require_short(name)
     unnamed = [port["port"] for port in ports if "name" not in port]
     unnamed += [local for text, (local, _) in zip(upstreams, parsed, strict=True) if ":" not in text]
-    return Plan(service, plain, fixed, dict(parsed), metrics, frozenset(unnamed))
+    return PortPlan(service, plain, fixed, dict(parsed), metrics, frozenset(unnamed))
 
 
 def _by_name(ports: Sequence[Mapping[str, Any]]) -> dict[str, int]:

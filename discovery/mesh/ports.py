@@ -10,7 +10,7 @@ from typing import Final
 from discovery.access import mesh
 from discovery.mesh import SidecarError
 from discovery.mesh.envoy_config import LOOPBACK
-from discovery.mesh.plan import Plan
+from discovery.mesh.plan import PortPlan
 from discovery.syntax import inputs
 from discovery.system import proc_sockets
 
@@ -26,7 +26,7 @@ class Ports:
         inbound: the mesh port for each plain port, by name.
     """
 
-    def __init__(self, plan: Plan, previous: Mapping[str, int]) -> None:
+    def __init__(self, plan: PortPlan, previous: Mapping[str, int]) -> None:
         self.any_address: Final = "::" if socket.has_dualstack_ipv6() else "0.0.0.0"  # noqa: S104
         self._claims: list[socket.socket] = []
         self.inbound: Final[dict[str, int]] = {}
@@ -36,7 +36,7 @@ class Ports:
             self.close()
             raise
 
-    def _reserve_all(self, plan: Plan, previous: Mapping[str, int]) -> None:
+    def _reserve_all(self, plan: PortPlan, previous: Mapping[str, int]) -> None:
         for local, upstream in plan.upstreams.items():
             port = "" if local in plan.unnamed else f":{upstream.port}"
             self._reserve(LOOPBACK, [local], f"--upstream {upstream.service}{port}")

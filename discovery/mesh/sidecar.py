@@ -30,7 +30,7 @@ from discovery.client.runner import Runner
 from discovery.client.service_names import Service
 from discovery.mesh import SidecarError, envoy_config, folder, ports, proxy, updates
 from discovery.mesh.envoy_config import COMMAND_HOSTS, LOOPBACK
-from discovery.mesh.plan import Plan, Upstream
+from discovery.mesh.plan import PortPlan, Upstream
 from discovery.system import process
 
 REGISTRY_WAIT_S: Final = 5.0  # the longest time for which unreachable servers can delay the start of the command
@@ -63,7 +63,7 @@ class Sidecar:
 
     def __init__(
         self,
-        plan: Plan,
+        plan: PortPlan,
         instance: str,
         path: Path | None,
         connect: Callable[[], http.Client],

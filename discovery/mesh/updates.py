@@ -181,7 +181,7 @@ class Decision(NamedTuple):
         is_refused: whether the servers refuse the sidecar's token. The mesh ports are then closed, so that callers
             retry at other instances.
         distrusted: the last CA that was distrusted. A change closes all connections.
-        raw: see :attr:`.Plan.raw`.
+        raw: see :attr:`.PortPlan.raw`.
     """
 
     allowed: tuple[str, ...] | None
@@ -288,7 +288,7 @@ class Presence:
 
 
 def raw_services(previous: frozenset[str], service: str, instances: Collection[Instance]) -> frozenset[str]:
-    """Return :attr:`.Plan.raw` with ``service`` added or removed, depending on whether an instance has an unnamed port.
+    """Return :attr:`.PortPlan.raw` with ``service`` if one of its instances has an unnamed port, else without.
 
     A service without instances is left as it was, because nothing then shows which protocol it speaks.
     """

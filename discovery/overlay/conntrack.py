@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 from discovery.overlay import access
 from discovery.overlay.nftables import NETLINK_NETFILTER
-from discovery.overlay.plan import ANY_PORT, Plan, gateway
+from discovery.overlay.plan import ANY_PORT, KernelPlan, gateway
 from discovery.reserved_keys.service_addresses import block_of
 from discovery.system import netlink
 from discovery.traffic import reach
@@ -48,7 +48,7 @@ class Flow(NamedTuple):
     movable_port: tuple[int, str] | None = None
 
 
-def forget_stale_flows(plan: Plan) -> None:
+def forget_stale_flows(plan: KernelPlan) -> None:
     """Delete the flows into the range that the plan would translate differently. Raises OSError."""
     is_stale = cache(staleness(plan))
     stale = [original for original, flow in _flows(IPv4Network(plan.tunnel.range)) if is_stale(flow)]
@@ -58,7 +58,7 @@ def forget_stale_flows(plan: Plan) -> None:
             netlink.change(NETLINK_NETFILTER, netlink.message(_CT_DELETE, body))
 
 
-def staleness(plan: Plan) -> Callable[[Flow], bool]:
+def staleness(plan: KernelPlan) -> Callable[[Flow], bool]:
     """Return the test of whether a flow is out of date."""
     tunnel = plan.tunnel
     translations = plan.translations() | plan.services.translations

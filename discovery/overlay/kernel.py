@@ -18,7 +18,7 @@ from typing import Final
 from discovery.conditions import Condition
 from discovery.overlay import conntrack, iptables, nftables, routing, rules, service_table
 from discovery.overlay.host import INTERFACE, HostState
-from discovery.overlay.plan import Balancing, Plan, Tunnel
+from discovery.overlay.plan import Balancing, KernelPlan, Tunnel
 
 logger: Final = logging.getLogger(__name__)
 
@@ -137,7 +137,7 @@ class Kernel:
         self._listing = ""  # how nft listed it then
         self._link: object = None  # the result of _describe_link after the last change
 
-    def apply(self, plan: Plan, state: HostState) -> None:
+    def apply(self, plan: KernelPlan, state: HostState) -> None:
         """Make the kernel agree with a plan. Raises OSError.
 
         Args:
@@ -174,14 +174,14 @@ class Kernel:
             self._link = _describe_link(plan.tunnel, observe())
         _batch("ip", rules.rule_commands(plan.tunnel, state))
 
-    def apply_balancing(self, plan: Plan) -> None:
+    def apply_balancing(self, plan: KernelPlan) -> None:
         """Like :meth:`apply`, for a plan that differs from the last one only in its slots. This is much faster."""
         tables, self._tables = self._tables, ""  # if a step fails, the next call of apply repeats them all
         if self._balance(plan):
             conntrack.forget_stale_flows(plan)
         self._tables = tables
 
-    def _balance(self, plan: Plan) -> bool:
+    def _balance(self, plan: KernelPlan) -> bool:
         """Install the slots, and return whether flows may be out of date now."""
         installed, self._balancing = self._balancing, None
         if installed == plan.balancing:

@@ -32,7 +32,7 @@ from discovery.containers.tracker.tasks import TrackerTasks
 from discovery.overlay import access, changes, kernel, ledger, services
 from discovery.overlay.engines import LocalEngine
 from discovery.overlay.host import HostState
-from discovery.overlay.plan import Plan, Tunnel, closed_bridges, plan_tunnel
+from discovery.overlay.plan import KernelPlan, Tunnel, closed_bridges, plan_tunnel
 from discovery.overlay.probes import Probes
 from discovery.overlay.rules import ALLOWED_MARK
 from discovery.overlay.settings import SettingsFile
@@ -80,7 +80,7 @@ class Overlay:
         self._access_inputs: object = None
         self._kernel = kernel.Kernel()
         self._state = HostState()
-        self._applied: Plan | None = None  # while the kernel is known to agree with it
+        self._applied: KernelPlan | None = None  # while the kernel is known to agree with it
         self._probes = Probes(self._woken.set)
         self._logged: Sequence[Condition] = ()
         self._failing_since_s = math.inf
@@ -194,7 +194,7 @@ class Overlay:
         wanted, dead_peers = self._services.value, self._probes.dead_peers
         rules, balancing = self._planner.plan(wanted, tunnel, state, targets_by_address, dead_peers, time.time())
         allowed = self._plan_access(tunnel, groups, targets_by_address.values(), callers)
-        await self._apply(Plan(tunnel, targets_by_address, closed, rules, balancing, allowed), state)
+        await self._apply(KernelPlan(tunnel, targets_by_address, closed, rules, balancing, allowed), state)
         self._probes.doubt({*wanted.suspect_hosts, *wanted.failed_s})
 
         entries = {id: ClusterAddress(each.container.started_at) for id, each in containers.items()}
@@ -249,7 +249,7 @@ class Overlay:
             return [Condition("overlay_full", what, remedy)]
         return []
 
-    async def _apply(self, plan: Plan, state: HostState) -> None:
+    async def _apply(self, plan: KernelPlan, state: HostState) -> None:
         applied = self._applied
         if applied is None or plan != replace(applied, balancing=plan.balancing):
             await asyncio.to_thread(self._kernel.apply, plan, state)

@@ -84,7 +84,7 @@ class Balancing(msgspec.Struct, frozen=True):
     dead_peers: frozenset[OverlayHost] = frozenset()
 
 
-class Plan(msgspec.Struct, frozen=True):
+class KernelPlan(msgspec.Struct, frozen=True):
     """What the kernel should have.
 
     Args:

@@ -11,7 +11,7 @@ from typing import Final
 from discovery.overlay import access
 from discovery.overlay.access import Access
 from discovery.overlay.host import INTERFACE, MAIN_TABLE, RULE_PROTOCOL, HostState
-from discovery.overlay.plan import MTU, PORT, VNI, Plan, Tunnel, gateway, mac
+from discovery.overlay.plan import MTU, PORT, VNI, KernelPlan, Tunnel, gateway, mac
 
 TABLE: Final = "discovery_overlay"
 TABLES: Final = (f"ip {TABLE}", f"ip6 {TABLE}", f"bridge {TABLE}")
@@ -247,7 +247,7 @@ _CALLER_CHAIN: Final = Template("""
     }""")
 
 
-def tables(plan: Plan) -> str:
+def tables(plan: KernelPlan) -> str:
     """Return the transaction that replaces the overlay's tables, and touches no others."""
     elements: defaultdict[str, set[str]] = defaultdict(set)
     chains = _caller_chains(plan.access or Access())
@@ -287,7 +287,7 @@ def tables(plan: Plan) -> str:
     return _DELETE_TABLES + _RULES.substitute(values)
 
 
-def _elements(plan: Plan) -> Iterator[tuple[str, str]]:
+def _elements(plan: KernelPlan) -> Iterator[tuple[str, str]]:
     """Yield each element with the name of its set or map."""
     for peer in plan.tunnel.peers:
         yield "peers", peer.address
@@ -327,7 +327,7 @@ def _caller_chains(allowed: Access) -> dict[frozenset[str], str]:
     return {addresses: f"from_group_{number}" for number, addresses in enumerate(reached)}
 
 
-def _access_elements(plan: Plan, chains: Mapping[frozenset[str], str]) -> Iterator[tuple[str, str]]:
+def _access_elements(plan: KernelPlan, chains: Mapping[frozenset[str], str]) -> Iterator[tuple[str, str]]:
     """Like :func:`_elements`, for private projects."""
     if plan.access is None:
         return
@@ -414,7 +414,7 @@ def forwarding_commands(tunnel: Tunnel, installed: set[str]) -> Iterator[str]:
         yield f"fdb replace {mac(peer)} dev {INTERFACE} dst {peer.address}"
 
 
-def port_commands(plan: Plan, state: HostState) -> Iterator[str]:
+def port_commands(plan: KernelPlan, state: HostState) -> Iterator[str]:
     """Yield the ``ip`` commands that open new bridge ports to calls. Run them after :func:`tables`."""
     bridges = {each.bridge for target in plan.targets.values() for each in target.attachments}
     if plan.access is not None:

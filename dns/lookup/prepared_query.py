@@ -49,7 +49,7 @@ def evaluate(query: Instance, name: str, nodes: ServiceRoster | None) -> Selecti
     node_meta = frozenset(("meta", text) for kind, text in pairs if kind == "node_meta")
     on_nodes = None
     if node_meta or PASSING in pairs:
-        # Instances have their node and warning only from feature level 8 on, which is when agents register.
+        # A saved state without agents also lacks the node and the warning of each instance.
         if nodes is None or nodes.index().with_tag(consul_keys.AGENT_TAG.encode()) is None:
             return None
         if node_meta:

@@ -13,7 +13,7 @@ from discovery.dns.protocol import codes
 from discovery.dns.protocol.sections import RRSet
 from discovery.dns.zone.catalog import ADDRESS_TYPES
 from discovery.dns.zone.instance import PublishedInstance
-from discovery.dns.zone.plan import Group, Plan
+from discovery.dns.zone.plan import AnswerPlan, Group
 from discovery.dns.zone.rotation import T
 from discovery.dns.zone.selector import Pool, Ports
 from discovery.dns.zone.service import ServiceRoster
@@ -25,7 +25,7 @@ _RECORD_HEAD_BYTES: Final = 10  # a pointer, type, class, TTL
 class Planned(msgspec.Struct):
     """The plan that an RRset came from, and a function that builds each of its answers."""
 
-    plan: Plan[Any]
+    plan: AnswerPlan[Any]
     build: Callable[[Group[Any], list[Any]], tuple[RRSet, list[RRSet]]]
 
     def answer(self, group: Group[Any], items: list[Any]) -> tuple[RRSet, list[RRSet]]:
@@ -83,7 +83,7 @@ def _next_instances(pool: Pool, ports: Ports) -> list[PublishedInstance]:
 def _from_plan(
     settings: DnsSettings,
     roster: ServiceRoster,
-    plan: Plan[PublishedInstance],
+    plan: AnswerPlan[PublishedInstance],
     rtype: int,
     key: tuple[bytes, bytes] | None,
 ) -> LookupResult:
@@ -100,7 +100,7 @@ def _from_plan(
 
 
 def next_answer(
-    roster: ServiceRoster, plan: Plan[T], build: Callable[[Group[T], list[T]], tuple[RRSet, list[RRSet]]]
+    roster: ServiceRoster, plan: AnswerPlan[T], build: Callable[[Group[T], list[T]], tuple[RRSet, list[RRSet]]]
 ) -> LookupResult:
     """Return the plan's next answer. ``build`` returns the answer and the additional section for some items."""
     if len(plan.groups) > 1 and not plan.answer_bytes:

@@ -31,8 +31,7 @@ _KEY_BYTES: Final = 16
 def load_siphash() -> Any:
     """Return the class that computes SipHash-2-4 (RFC 9018 section 4.4). Raise ``ConfigError`` if it is missing.
 
-    It is not imported with this module, because an upgrade in place may install this package without its new
-    dependencies. A worker that restarts then must still serve.
+    It is not imported with this module, because the package has no wheel for musl, and a worker must serve without it.
     """
     try:
         return importlib.import_module("siphash24").siphash24

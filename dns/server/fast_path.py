@@ -27,7 +27,7 @@ from discovery.dns.server.cache import ROTATIONS_MAX, TAGGED, ResponseCache, coo
 from discovery.dns.server.nxdomain_cache import NxdomainCache
 from discovery.dns.zone.catalog import ADDRESS_SIZES, NEGATIVE_TTL_S, Catalog, Origin, has_namespace
 from discovery.dns.zone.instance import ENTIRE_SERVICE, Addresses, Dependency, PublishedInstance
-from discovery.dns.zone.plan import Group, Plan
+from discovery.dns.zone.plan import AnswerPlan, Group
 from discovery.dns.zone.selector import Pool
 from discovery.dns.zone.service import ServiceRoster
 from discovery.dns.zone.service_addresses import NO_OFFER
@@ -272,7 +272,7 @@ class FastPath:
         entry = self._cache.put_plan(request.key, request.roster, plan, encode, dependency)
         return None if entry is None else entry()
 
-    def _planned_addresses(self, request: _Request, plan: Plan[bytes], dependency: Dependency) -> bytes | None:
+    def _planned_addresses(self, request: _Request, plan: AnswerPlan[bytes], dependency: Dependency) -> bytes | None:
         template = request.template
         records_bytes = max([group.size for group in plan.groups]) * _RECORD_BYTES[template.rtype]
         size = request.end + _TYPE_BYTES + records_bytes + len(template.opt) + cookie_reserve(plan, template.opt)

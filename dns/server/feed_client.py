@@ -15,7 +15,7 @@ import logging
 import os
 import socket
 from collections import defaultdict, deque
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from typing import Final, TypeVarTuple
 
 from discovery import limits
@@ -104,7 +104,7 @@ class FeedClient:
         self._bodies: deque[bytes] = deque()
         self._work: Iterator[None] | None = None
         self._building: tuple[frames.Begin, Zone] | None = None  # the full sync in progress
-        self._confirmed: set[frames.InstanceKey] | None = None  # the overrides of this connection, if its node has any
+        self._confirmed: set[frames.InstanceKey] = set()  # the overrides that came on this connection
         self._out = bytearray()
         self._ack_due = False
         self._events = 0
@@ -317,7 +317,7 @@ class FeedClient:
             case frames.End():
                 return self._on_end(frame)
             case frames.Resume():
-                return self._on_resume(frame)
+                self._on_resume(frame)
             case frames.Overrides():
                 return self._on_overrides(frame)
             case frames.Updated():
@@ -347,11 +347,10 @@ class FeedClient:
         if self._building is None or self._building[0].revision != frame.revision:
             raise frames.FeedError("received End without a matching Begin")
         begin, zone = self._building
-        overrides = {} if self._confirmed is None else self._overrides
-        for key, spec in overrides.items():
+        for key, spec in self._overrides.items():
             zone.override(key, spec)
             yield
-        self._zone, self._overrides = zone, overrides
+        self._zone = zone
         self.history, self.revision, self._format = begin.history, begin.revision, begin.format
         self._review_marks()
         self._zone.start_journal()
@@ -362,27 +361,22 @@ class FeedClient:
         self._ack_due = True
         self.on_full_sync()
 
-    def _on_resume(self, frame: frames.Resume) -> Iterator[None]:
+    def _on_resume(self, frame: frames.Resume) -> None:
         if self._zone is None or (frame.history, frame.revision) != (self.history, self.revision):
             raise frames.FeedError("received Resume for a state that the worker does not have")
         self._building = None  # discard any incomplete full sync
         self._format = frame.format
-        if self._confirmed is None:
-            yield from self._end_overrides(list(self._overrides))
         self._ack_due = True
 
     def _on_overrides(self, frame: frames.Overrides) -> Iterator[None]:
-        confirmed = self._confirmed = self._confirmed or set()
         for key, spec in frame.put:
-            confirmed.add(key)
+            self._confirmed.add(key)
             self._overrides[key] = spec
             self._change_zone(Zone.override, key, spec)
             yield
-        confirmed.difference_update(frame.ended)
-        yield from self._end_overrides(self._overrides.keys() - confirmed if frame.ends_inherited else frame.ended)
-
-    def _end_overrides(self, keys: Iterable[frames.InstanceKey]) -> Iterator[None]:
-        for key in keys:
+        self._confirmed.difference_update(frame.ended)
+        ended = self._overrides.keys() - self._confirmed if frame.ends_inherited else frame.ended
+        for key in ended:
             self._overrides.pop(key, None)
             self._change_zone(Zone.end_override, key)
             yield

@@ -247,7 +247,7 @@ class Group(Generic[T]):
         return [first, *items]
 
 
-class Plan(Generic[T]):
+class AnswerPlan(Generic[T]):
     """The groups that answer one query, and the order in which they take turns.
 
     Args:

@@ -26,7 +26,7 @@ from discovery.dns.protocol import codes
 from discovery.dns.protocol.name import Labels, TagReadings
 from discovery.dns.zone import build
 from discovery.dns.zone.instance import PublishedInstance
-from discovery.dns.zone.plan import MERGED_MAX, Group, Part, Plan
+from discovery.dns.zone.plan import MERGED_MAX, AnswerPlan, Group, Part
 from discovery.dns.zone.rotation import RoundRobin
 from discovery.dns.zone.tag_index import CRITERIA_MAX, TagFilter, TagSets
 from discovery.model import Policy
@@ -249,7 +249,7 @@ class Pool:
         self._ladders: _Ladders | None = None  # once it has had many cells
         self._filter: TagFilter | None = None  # only while the pool grows
         self._untested: dict[_CellKey, _Untested] = {}
-        self._plans: dict[tuple[int, Ports], Plan[Any] | None] = {}
+        self._plans: dict[tuple[int, Ports], AnswerPlan[Any] | None] = {}
         self._selected: _Selected | None = None  # regardless of ports
         self._ports: frozenset[tuple[bytes, bytes]] | None = None
         self.bytes = self._plan_bytes = 0
@@ -364,17 +364,17 @@ class Pool:
             return self._cells
         return self._ladders.tops(self._cells, self._context.needed())
 
-    def addresses(self, rtype: int, ports: Ports = None) -> Plan[bytes] | None:
+    def addresses(self, rtype: int, ports: Ports = None) -> AnswerPlan[bytes] | None:
         """Return the plan for A, AAAA or CNAME, or ``None`` if the name has no record of that type."""
         key = (rtype, ports)
         return self._plans[key] if key in self._plans else self._store(key, self._address_plan(rtype, ports))
 
-    def instances(self, rtype: int, ports: Ports) -> Plan[PublishedInstance] | None:
+    def instances(self, rtype: int, ports: Ports) -> AnswerPlan[PublishedInstance] | None:
         """Return the plan for SRV, SVCB or HTTPS, or ``None`` if no instance has the ports."""
         key = (rtype, ports)
         return self._plans[key] if key in self._plans else self._store(key, self._instance_plan(ports))
 
-    def _store(self, key: tuple[int, Ports], plan: Plan[Any] | None) -> Plan[Any] | None:
+    def _store(self, key: tuple[int, Ports], plan: AnswerPlan[Any] | None) -> AnswerPlan[Any] | None:
         if len(self._plans) >= PLANS_MAX:
             self.drop_plans()
         self._plans[key] = plan
@@ -424,7 +424,7 @@ class Pool:
             groups.append((group, others + needed if having else keys))
         return groups if _with_records(groups, rtype) else whole
 
-    def _address_plan(self, rtype: int, ports: Ports) -> Plan[bytes] | None:
+    def _address_plan(self, rtype: int, ports: Ports) -> AnswerPlan[bytes] | None:
         """Build the plan for A, AAAA or CNAME.
 
         Whether a type has records must not depend on the group, because resolvers cache NODATA. A family is therefore
@@ -464,7 +464,7 @@ class Pool:
         scale = 1.0 if untested is None else untested.total / max(1, untested.total - len(untested.instances))
         return Part(key.priority, key.weight, cell.instances.elements, cell.records[rtype], key.records(rtype), scale)
 
-    def _instance_plan(self, ports: Ports) -> Plan[PublishedInstance] | None:
+    def _instance_plan(self, ports: Ports) -> AnswerPlan[PublishedInstance] | None:
         selected = self._select(ports)
         if not selected:
             return None
@@ -496,9 +496,9 @@ def _best_priority(keys: Sequence[_CellKey]) -> list[_CellKey]:
     return [key for key in keys if key.priority == best]
 
 
-def _plan(groups: Sequence[Group[Any]], selected: _Selected, turn: int) -> Plan[Any]:
+def _plan(groups: Sequence[Group[Any]], selected: _Selected, turn: int) -> AnswerPlan[Any]:
     ttls = [key.ttl for _, keys in selected for key in keys if key.ttl is not None]
-    return Plan(groups, [group.weight for group, _ in selected], min(ttls, default=None), turn)
+    return AnswerPlan(groups, [group.weight for group, _ in selected], min(ttls, default=None), turn)
 
 
 def _cell_bytes(key: _CellKey) -> int:

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from discovery.overlay import kernel
 from discovery.overlay.host import HostState
-from discovery.overlay.plan import Plan, Tunnel
+from discovery.overlay.plan import KernelPlan, Tunnel
 from discovery.overlay.targets import Attachment, Target
 from discovery.reserved_keys.overlay_blocks import OverlayHost
 from harness.cluster.hosts import Hosts, hosts
@@ -38,7 +38,7 @@ class Host(Namespace):
     def __init__(self, stack: contextlib.ExitStack, network: Hosts, number: int) -> None:
         super().__init__(stack, network.names[number], f"host{number}")
         self.member = OverlayHost(self.name, network.address(number), f"10.210.{number}.0/24")
-        self.plan = Plan(Tunnel(RANGE, self.member))
+        self.plan = KernelPlan(Tunnel(RANGE, self.member))
         self.kernel = kernel.Kernel()
         self.set_sysctl("ipv4/ip_forward", 1)
         self.add_bridge("br0", "172.17.0")

@@ -6,14 +6,14 @@ from socket import IPPROTO_TCP, IPPROTO_UDP, inet_aton
 import pytest
 
 from discovery.overlay import conntrack
-from discovery.overlay.plan import Plan, Tunnel
+from discovery.overlay.plan import KernelPlan, Tunnel
 from discovery.overlay.targets import Attachment, Target
 from discovery.reserved_keys.overlay_blocks import OverlayHost
 from discovery.system import netlink
 
 PEER = OverlayHost("n2", "10.0.0.2", "10.210.2.0/24")
 TUNNEL = Tunnel("10.210.0.0/16", OverlayHost("n1", "10.0.0.1", "10.210.1.0/24"), (PEER,))
-PLAN = Plan(TUNNEL, {"10.210.1.2": Target((Attachment("br0", "172.17.0.2"), Attachment("br1", "172.18.0.2")))})
+PLAN = KernelPlan(TUNNEL, {"10.210.1.2": Target((Attachment("br0", "172.17.0.2"), Attachment("br1", "172.18.0.2")))})
 CALLER = "172.17.0.9"
 NEW, DELETE = 0x100, 0x102
 NESTED = 0x8000

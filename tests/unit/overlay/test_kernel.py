@@ -11,12 +11,12 @@ from msgspec.structs import replace
 
 from discovery.overlay import conntrack, kernel, nftables, routing, rules
 from discovery.overlay.host import HostState, Link, Route
-from discovery.overlay.plan import Plan, Tunnel
+from discovery.overlay.plan import KernelPlan, Tunnel
 from discovery.overlay.targets import Attachment, Target
 from discovery.reserved_keys.overlay_blocks import OverlayHost
 
 TUNNEL = Tunnel("10.210.0.0/16", OverlayHost("n1", "10.0.0.1", "10.210.1.0/24"))
-PLAN = Plan(TUNNEL, {"10.210.1.2": Target((Attachment("docker0", "172.17.0.2"),))})
+PLAN = KernelPlan(TUNNEL, {"10.210.1.2": Target((Attachment("docker0", "172.17.0.2"),))})
 ACCEPT = "-m mark --mark 0x1000/0x1000 -m conntrack --ctorigdst 10.210.0.0/16 -j ACCEPT"
 
 FORWARDING = "bridge -json fdb show dev discovery0"
@@ -87,10 +87,10 @@ def test_only_what_the_plan_changes_is_applied(programs):
     programs.apply()
     programs.count(offered=5, passed=5)
     assert programs.apply() == []
-    assert programs.apply(Plan(TUNNEL)) == [SET_TABLES, FORGET_FLOWS]
+    assert programs.apply(KernelPlan(TUNNEL)) == [SET_TABLES, FORGET_FLOWS]
 
     peer = OverlayHost("n2", "10.0.0.2", "10.210.2.0/24")
-    assert SET_LINK in programs.apply(Plan(replace(TUNNEL, peers=(peer,))))
+    assert SET_LINK in programs.apply(KernelPlan(replace(TUNNEL, peers=(peer,))))
 
 
 @pytest.mark.parametrize(
@@ -126,12 +126,12 @@ def test_deleted_table_is_restored(programs):
     assert programs.apply() == [SET_TABLES, FORGET_FLOWS]
 
 
-@pytest.mark.parametrize("next_plan", [PLAN, Plan(TUNNEL)])
+@pytest.mark.parametrize("next_plan", [PLAN, KernelPlan(TUNNEL)])
 def test_tables_are_replaced_after_a_change_that_failed_halfway(programs, next_plan):
     programs.apply()
     programs.failing = {FORGET_FLOWS}
     with pytest.raises(kernel.CommandFailed):
-        programs.apply(Plan(TUNNEL))
+        programs.apply(KernelPlan(TUNNEL))
     programs.failing = set()
     assert programs.apply(next_plan) == [SET_TABLES, FORGET_FLOWS]
 
@@ -150,7 +150,7 @@ def test_each_dropped_call_counts_once(programs):
         programs.kernel.poll()
         assert programs.kernel.dropped_calls == dropped
 
-    programs.apply(Plan(TUNNEL))  # new tables have new counters
+    programs.apply(KernelPlan(TUNNEL))  # new tables have new counters
     programs.count(offered=2, passed=0)
     programs.kernel.poll()
     assert programs.kernel.dropped_calls == 7

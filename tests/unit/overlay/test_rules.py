@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from discovery.overlay import rules
 from discovery.overlay.host import HostState, Link, Route
-from discovery.overlay.plan import Plan, Tunnel
+from discovery.overlay.plan import KernelPlan, Tunnel
 from discovery.overlay.targets import Attachment, Target
 from discovery.reserved_keys.overlay_blocks import OverlayHost
 
@@ -33,7 +33,7 @@ UPDATE = [
 
 def elements(target, closed_bridges=()):
     """Return the elements of each set and map that has any."""
-    text = rules.tables(Plan(TUNNEL, {"10.210.1.2": target}, closed_bridges))
+    text = rules.tables(KernelPlan(TUNNEL, {"10.210.1.2": target}, closed_bridges))
     return {name: listed.split(", ") for name, listed in re.findall(r"(\w+) { type .* elements = { (.*) };", text)}
 
 
@@ -75,7 +75,7 @@ def test_name_of_a_bridge_is_neither_syntax_nor_a_wildcard():
 
 
 def test_transaction_deletes_each_table_before_it_defines_it():
-    text = rules.tables(Plan(TUNNEL))
+    text = rules.tables(KernelPlan(TUNNEL))
     tables = re.findall(r"(?m)^table (.*) {", text)
     assert tables == list(rules.TABLES)
     for table in tables:
@@ -128,7 +128,7 @@ def test_only_new_ports_on_the_bridges_of_targets_are_opened():
         Link("grouped", master="br0", group=7),
         Link("done", master="br0", group=4790, has_hairpin=True),
     )
-    assert list(rules.port_commands(Plan(TUNNEL, {"10.210.1.2": WEB}), HostState(links))) == [
+    assert list(rules.port_commands(KernelPlan(TUNNEL, {"10.210.1.2": WEB}), HostState(links))) == [
         "link set dev new group 4790",
         "link set dev new type bridge_slave hairpin on",
         "link set dev grouped type bridge_slave hairpin on",
@@ -136,13 +136,13 @@ def test_only_new_ports_on_the_bridges_of_targets_are_opened():
 
 
 def test_reverse_path_is_checked_only_where_old_kernels_allow_it():
-    chains = rules.tables(Plan(TUNNEL)).split("    chain ")
+    chains = rules.tables(KernelPlan(TUNNEL)).split("    chain ")
     [checking] = [chain for chain in chains if " fib " in chain]
     assert "hook prerouting" in checking
 
 
 def test_rules_have_the_values_of_the_tunnel():
-    text = rules.tables(Plan(TUNNEL))
+    text = rules.tables(KernelPlan(TUNNEL))
     assert 'oifname "discovery0" snat to 10.210.1.1\n' in text
     assert "ip daddr != 10.0.0.1 drop" in text
     assert "ip daddr 10.210.0.0/16 drop" in text

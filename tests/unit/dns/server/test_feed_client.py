@@ -481,7 +481,7 @@ def test_updates_get_servfail_before_feed_buffer_overflows(rig: Rig) -> None:
 @pytest.mark.parametrize(
     "start", [[frames.Resume("h", 10)], [frames.Begin("i", 1, 1), frames.Items((WEB,)), frames.End(1)]]
 )
-def test_older_node_ends_the_overrides_of_its_predecessor(rig: Rig, start: list[frames.FromNode]) -> None:
+def test_overrides_of_a_predecessor_last_until_the_node_ends_them(rig: Rig, start: list[frames.FromNode]) -> None:
     rig.connect()
     rig.send(frames.Overrides(((("default", "web", "a"), None),)))
     rig.sync(WEB)
@@ -491,6 +491,8 @@ def test_older_node_ends_the_overrides_of_its_predecessor(rig: Rig, start: list[
     rig.clock.now += 1
     rig.connect()
     rig.send(*start)
+    assert rig.addresses() == set()
+    rig.send(frames.Overrides(ends_inherited=True))
     assert rig.addresses() == {"10.0.0.1"}
 
 
