@@ -1,12 +1,13 @@
 """Feature levels, which let a cluster run mixed versions during an upgrade.
 
 Each node announces the highest level that it supports. The level *in force* is replicated with the membership
-(:mod:`discovery.raft.protocol.configuration`). It starts at :data:`BASE`, the leader raises it once every member has
-announced a higher one, and it never decreases. Every new or changed command, log entry, peer message or snapshot
-section gets a level and is used only when that level is in force (docs/decisions/011-feature-levels.md).
+(:mod:`discovery.raft.protocol.configuration`). It starts at :data:`BASE` and never decreases. The leader raises it to
+:data:`FLOOR` at once, and further once every member has announced a higher one. Every new or changed command, log
+entry, peer message or snapshot section gets a level and is used only when that level is in force
+(docs/decisions/011-feature-levels.md).
 
 Release 0.1.0 supports level 6, 0.7.0 level 11, 0.8.0 level 12, 0.9.0 level 13, 0.10.0 level 14, 0.11.0 level 15, and
-0.12.0 level 16. The levels between the releases occur only in stored data.
+0.12.0 level 16. The levels below the floor occur only in stored data.
 """
 
 from __future__ import annotations
@@ -130,6 +131,13 @@ FLOOR: Final = 15
 LEVEL: Final = 16
 """The highest level that this version supports."""
 
+FLOOR_RELEASE: Final = "0.11.0"
+"""The release whose level is :data:`FLOOR`."""
+REMEDY: Final = (
+    "stop all nodes and edges that are older, and start the new version on their data; "
+    f"or upgrade them to {FLOOR_RELEASE} first (docs/upgrade.md)"
+)
+
 _VARIABLE: Final = "DISCOVERY_TESTING_LEVEL"
 
 
@@ -140,7 +148,12 @@ class UnsupportedFeatureLevel(ConfigError):
 def supported(env: Mapping[str, str] = os.environ) -> int:
     """Return the highest level that this process supports. Tests lower it with ``DISCOVERY_TESTING_LEVEL``."""
     text = env.get(_VARIABLE, "")
-    return max(BASE, min(LEVEL, int(text))) if text.isdecimal() else LEVEL
+    return max(FLOOR, min(LEVEL, int(text))) if text.isdecimal() else LEVEL
+
+
+def refusal(program: str) -> str:
+    """Return the message for a program below the floor, such as "the member n2"."""
+    return f"{program} is older than {FLOOR_RELEASE} and cannot work with the new version: {REMEDY}"
 
 
 def check(in_force: int, known: int, where: str) -> None:

@@ -60,7 +60,7 @@ class Outages(msgspec.Struct):
 
 def suspects_now(call: Call) -> set[Names]:
     """Return the instances whose marks have outlasted a reload."""
-    return failed_suspects(call.registry.store, call.registry.status().level, time.time_ns() // 1_000_000)
+    return failed_suspects(call.registry.store, time.time_ns() // 1_000_000)
 
 
 async def _survey(call: Call, store: Store) -> Survey:

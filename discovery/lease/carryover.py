@@ -25,7 +25,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.command import LeaseEffect
 from discovery.errors import InvalidInput, NotApplied, RegistryError
 from discovery.lease.evictions import Evictor
@@ -96,7 +96,7 @@ class Carryover:
 
     async def _prepare(self) -> None:
         """Record the start of a transfer, unless this node has lost its majority and heartbeats may be failing."""
-        if not self._leadership.ready or self._raft.status().level < feature_levels.HANDOVER:
+        if not self._leadership.ready:
             return
         term, store, started = self._leadership.term, self._store(), self._leadership.now()
         with contextlib.suppress(RegistryError, TimeoutError):

@@ -21,7 +21,7 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.errors import InvalidInput, NotApplied, OutcomeUnknown, Overloaded, RegistryError
 from discovery.lease.batcher import Batcher
 from discovery.lease.checkpoints import Checkpointer
@@ -367,8 +367,6 @@ class HeartbeatService:
     def _relay(self) -> str | None:
         """Return a peer that may still reach the leader. A node that is cut off from all has none."""
         status = self._raft.status()
-        if status.level < feature_levels.CONVERGENCE:
-            return None
         peers = [member for member in status.members if member.alive and member.id != status.node]
         if status.member_role == "voter" and not self._raft.is_stalled():  # a stalled node records no contact
             peers = [

@@ -7,8 +7,6 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from discovery import feature_levels
-from discovery.command import Command, level_of
 from discovery.errors import Conflict
 from discovery.lease.lessor import LeaseClock, Lessor
 from discovery.raft.protocol.types import RaftStatus
@@ -61,17 +59,6 @@ class Consensus(Protocol):
     @property
     def admin(self) -> Admin:
         """Membership changes and leadership transfers."""
-
-
-def require_feature_level(command: Command, raft: Consensus) -> Command:
-    """Return the command if the cluster's feature level allows it.
-
-    Otherwise raise Conflict, keeping it out of the log.
-    """
-    needed = level_of(command)
-    if needed > feature_levels.BASE:
-        require_level(raft.status(), needed)
-    return command
 
 
 def require_level(status: RaftStatus, needed: int) -> None:

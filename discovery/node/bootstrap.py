@@ -32,8 +32,7 @@ from discovery import feature_levels
 from discovery.access import host_tokens
 from discovery.command import Failure, Meta, Put, Stage, Switch, encode
 from discovery.conditions import Condition
-from discovery.errors import ConfigError, CorruptData, NotApplied, NotFound, Overloaded, RegistryError, ServerError
-from discovery.node.agent import supports_agents
+from discovery.errors import ConfigError, CorruptData, NotApplied, Overloaded, RegistryError, ServerError
 from discovery.raft.node import Raft
 from discovery.registry import host_removal, lost_data, restored_tokens
 from discovery.registry.agent_contacts import Lag
@@ -68,7 +67,7 @@ class Offer(msgspec.Struct, frozen=True):
     """A member's response to the bootstrap request.
 
     Args:
-        pending: whether the member was given a backup or awaits one. An older leader then does not start empty.
+        pending: whether the member was given a backup or awaits one.
         backup: the revision and history of that backup, as text; empty until the file is verified.
         awaits: whether the member awaits a backup, and has none.
         may_start_empty: whether an operator has ordered an empty start.
@@ -110,7 +109,7 @@ def _commands(file: Path, splitter: backup.Splitter) -> Iterator[Stage | Switch]
     """
     restore_id, position = secrets.randbits(62) + 1, 0
     for position, part in enumerate(_parts(file, splitter)):
-        yield Stage(restore_id, position, part, max(splitter.header.level, feature_levels.RECOVERY))
+        yield Stage(restore_id, position, part, splitter.header.level)
     head = splitter.header
     serial = backup.restored_serial(head.serial, time.time_ns() // 1_000_000)
     yield Switch(restore_id, position + 1, secrets.token_hex(8), head.revision, serial, source=head.history)
@@ -340,14 +339,11 @@ class Bootstrap:
         restored_tokens.report({}, registry.store)
 
     async def _prepare_empty_history(self) -> None:
-        """Require that no member has a backup, and write the settings of a new cluster.
-
-        A cluster with an older member keeps the old settings. Otherwise its upgrade would change the scope of IDs.
-        """
+        """Require that no member has a backup, and write the settings of a new cluster."""
         if (source := await self._source()) is not None:
             raise NotApplied(f"{source} is restoring a backup")
         registry = self._registry
-        if supports_agents(registry.status()) and not registry.store.history and not registry.store.key(SETTINGS_KEY):
+        if not registry.store.history and not registry.store.key(SETTINGS_KEY):
             command = Put(SETTINGS_KEY, NEW_CLUSTER.encode(), if_revision=0)
             await registry.write(command, actor=registry.node_id)
 
@@ -359,8 +355,6 @@ class Bootstrap:
         try:
             response = await self._raft.request(node, REQUEST, b"", REQUEST_TIMEOUT_S)
             return msgspec.msgpack.decode(response, type=Offer)
-        except NotFound:  # a member that does not know this request has no backup either
-            return Offer()
         except (RegistryError, msgspec.MsgspecError) as error:
             if self._raft.starts_empty():
                 return Offer()

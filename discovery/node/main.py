@@ -48,13 +48,13 @@ from discovery.node.certificates import Certificates
 from discovery.node.client_files import ClientFiles, find_ca_file
 from discovery.node.control import Control, run_supervised, when_unlocked
 from discovery.node.dns_updates import UpdateHandler
-from discovery.node.edge_keys_default import EdgeKeysDefault
 from discovery.node.empty_rules import EmptyRules
 from discovery.node.frontend import Frontend, report_liveness
 from discovery.node.local_services import NodeTransport, check_runner
 from discovery.node.member_reaper import MemberReaper
 from discovery.node.relocation import Relocator
 from discovery.node.rotation import Rotator
+from discovery.node.setting_defaults import SettingDefaults
 from discovery.node.sync_reaper import SyncReaper
 from discovery.raft.admin import MemberHooks
 from discovery.raft.core.syncobj_patch import verify_source
@@ -204,7 +204,7 @@ class Node:
         self._tasks.spawn("clock", self._registry.agents.wall_clock.run())
         self._tasks.spawn("hosts", self._host_monitor.run(WatchManager.of(self._registry)))
         self._tasks.spawn("locality", Relocator(self._registry).run())
-        self._tasks.spawn("edge keys", EdgeKeysDefault(self._registry).run())
+        self._tasks.spawn("setting defaults", SettingDefaults(self._registry).run())
         self._tasks.spawn("sync settings", SyncReaper(self._registry).run())
         allocator = AddressAllocator(self._registry)
         self._registry.conditions.append(allocator.conditions)

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from itertools import filterfalse
 from typing import Final
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.command import Relocate, Relocation
 from discovery.model import ChangeSet, InstanceRecord
 from discovery.naming import sites
@@ -45,9 +45,6 @@ class Relocator(LeaderLoop):
         self._due: set[tuple[str, str, str]] = set()
         registry.waiting.catalog_listeners.append(self)
 
-    def _is_active(self) -> bool:
-        return self._registry.lead.ready and self._registry.level >= feature_levels.POLICIES
-
     def reset(self) -> None:
         """Examine all instances in the next term."""
         self._scanned = None
@@ -56,7 +53,7 @@ class Relocator(LeaderLoop):
         """Update the queued instances, and all of them if an agent has changed or the last attempt failed."""
         due, self._due = self._due, set()
         scanned, self._scanned = self._scanned, None
-        if not self._is_active():
+        if not self._registry.lead.ready:
             return True
         store = self._registry.store
         await self._update(filter(None, (store.instance(*names) for names in due)))
@@ -102,7 +99,7 @@ class Relocator(LeaderLoop):
 
     def applied(self, change_set: ChangeSet) -> None:
         """Queue the outdated instances in ``change_set``."""
-        if not self._is_active():
+        if not self._registry.lead.ready:
             return
         for change in change_set.changes:
             if isinstance(change.record, InstanceRecord) and self._move(change.record):

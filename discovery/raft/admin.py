@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.errors import Conflict, InvalidInput, NotApplied, NotFound, OutcomeUnknown, RegistryError, Unavailable
 from discovery.raft.membership import Membership
 from discovery.raft.protocol.addresses import same_address
@@ -110,18 +110,12 @@ class Admin:
 
         Raises:
             NotFound: there is no such member.
-            Conflict: the feature level is too low, another member is running at the address, or it is too long.
+            Conflict: another member is running at the address, or it is too long.
             NotApplied, OutcomeUnknown: no leader made the change in time.
         """
         self._raft.dial_at(node, raft)  # the quorum may depend on that member
         await self._raft.read_barrier(timeout_s)
-        status = self._raft.status()
-        if status.level < feature_levels.RECOVERY:
-            raise Conflict(
-                f"changing an address needs feature level {feature_levels.RECOVERY}, but the cluster is at "
-                f"{status.level}; upgrade all members; until then, pass the new address to each with --peer"
-            )
-        for other in status.members:
+        for other in self._raft.status().members:
             # raft_mismatch is the address that the member advertises, if that differs from the stored one.
             if other.id != node and other.alive and same_address(other.raft_mismatch or other.raft, raft):
                 raise Conflict(f"{raft} is in use by {other.id}; each member needs its own address")
@@ -280,7 +274,7 @@ class AddressUpdater:
     async def _is_confirmed(self, address: str) -> bool:
         others = [peer for peer in self._members.active.members if peer != self._members.node]
         for peer in others:
-            with contextlib.suppress(RegistryError):  # disconnected, or an older version
+            with contextlib.suppress(RegistryError):  # it is not connected
                 configured = await self._raft.request(peer, _CONFIGURED_ADDRESS_RPC, b"", _ADDRESS_RETRY_S)
                 if same_address(configured.decode(errors="replace"), address):
                     return True

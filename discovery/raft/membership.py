@@ -110,7 +110,7 @@ class Membership:
         fields = {name: getattr(applied, name) for name in ("members", "former", "index", "level")}
         self.identity = msgspec.structs.replace(identity, **fields)
         if applied.level > identity.level:
-            logger.info("cluster raised to feature level %d: all members support it", applied.level)
+            logger.info("cluster raised to feature level %d", applied.level)
         logger.info("applied the configuration at index %d; members: %s", applied.index, format_ids(applied.members))
         return True
 

@@ -243,10 +243,6 @@ class Raft:
         if self._engine is not None:
             self._engine.before_round = callback
 
-    def on_copy(self, callback: Callable[[str, str], None]) -> None:
-        """Replace :attr:`MemberHooks.on_copy`."""
-        self._peers.on_copy = callback
-
     def on_transfer(self, before: Callable[[], Awaitable[None]], after: Callable[[], Awaitable[None]]) -> None:
         """Set the hooks that :meth:`hand_over` awaits before and after each attempt, whether or not it succeeds."""
         self._before_transfer, self._after_transfer = before, after

@@ -13,7 +13,7 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-from discovery.errors import CorruptData, DiskFull, NotFound, RegistryError
+from discovery.errors import CorruptData, DiskFull, RegistryError
 from discovery.feature_levels import UnsupportedFeatureLevel
 from discovery.raft.core.engine import Engine
 from discovery.raft.driver import Driver
@@ -71,7 +71,7 @@ class PeerManager:
         self.running: tuple[Engine, Driver] | None = None
         self.accepted: set[str] = set()
         """The connected nodes of this cluster. Only their messages reach the engine and the RPC handlers."""
-        self.on_copy = on_copy
+        self._on_copy = on_copy
         self._empty_peers: set[str] = set()  # connected nodes whose data directory belongs to no cluster yet
         self._last_configurations: tuple[Configuration, Configuration] | None = None
         self._stored_identity = members.identity
@@ -130,9 +130,9 @@ class PeerManager:
 
     def _on_original_pinged(self, copy: Announcement, host: str, ping: asyncio.Future[bytes]) -> None:
         """Report a copy whose original still runs. Ignore a recovered one for good, if this cluster has a leader."""
-        responded = isinstance(ping.exception(), NotFound | None)  # NotFound: the peer runs, but knows no ping
+        responded = ping.exception() is None
         if responded and copy.cluster == self._members.identity.cluster:
-            self.on_copy(copy.node, host)
+            self._on_copy(copy.node, host)
         elif responded and self.running is not None and self.running[0].status().leader:
             self._members.ignore_copy(copy)
             self._reevaluate()

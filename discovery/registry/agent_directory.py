@@ -21,7 +21,7 @@ _AGENT_ALIVE: Final = f"{ALIVE}/"  # a node check has an empty service
 
 
 class Source(Protocol):
-    """The part of :class:`discovery.registry.Registry` that the directory uses."""
+    """The part of :class:`discovery.registry.service.Registry` that the directory uses."""
 
     @property
     def store(self) -> Store:

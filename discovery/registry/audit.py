@@ -12,14 +12,14 @@ logger: Final = logging.getLogger("discovery.audit")
 
 
 class Writer(Protocol):
-    """The part of :class:`discovery.registry.Registry` that replicates commands."""
+    """The part of :class:`discovery.registry.service.Registry` that replicates commands."""
 
     async def write(self, command: Command, *, actor: str = "") -> Written | TxnDone:
         """Apply a command through Raft."""
 
 
 async def note(registry: Writer, actor: str, kind: AuditKind, action: str, name: str, detail: str = "") -> None:
-    """Replicate one record. Without a quorum, or below feature level 12, write it to the log instead."""
+    """Replicate one record. Without a quorum, write it to the log instead."""
     try:
         await registry.write(Note(kind, action, name, detail), actor=actor)
     except RegistryError as error:

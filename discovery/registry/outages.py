@@ -8,7 +8,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.model import DRILL_NAMESPACE, OWN_SERVICE, STATUSES, Instance
 from discovery.naming import sites
 from discovery.store import Store
@@ -43,13 +43,11 @@ def is_surveyed(namespace: str, service: str) -> bool:
     return (namespace, service) != OWN_SERVICE and namespace != DRILL_NAMESPACE and not sites.is_mirror(namespace)
 
 
-def failed_suspects(store: Store, level: int, now_ms: int) -> set[Names]:
+def failed_suspects(store: Store, now_ms: int) -> set[Names]:
     """Return the instances that have been suspect for longer than a reload takes. Those that are ready count as failed.
 
     ``store`` must be the replicated state, because the marks that an agent adds to its own view have no time.
     """
-    if level < feature_levels.MARK_HISTORY:
-        return set()
     failed = set()
     for names in store.suspects:
         record = store.instance(*names)

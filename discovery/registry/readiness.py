@@ -7,8 +7,9 @@ from typing import Final
 
 import msgspec
 
-from discovery import limits
+from discovery import feature_levels, limits
 from discovery.conditions import Condition
+from discovery.raft.protocol.status import MemberStatus
 from discovery.raft.protocol.types import RaftStatus
 
 CACHE_S: Final = 0.05
@@ -50,6 +51,8 @@ def problems(
     reasons = []
     if status.member_role == "removed":
         reasons.append(Problem("member", REMOVED, ALL))
+    if status.level < feature_levels.FLOOR and (refusal := old_members_refusal(status)):
+        reasons.append(Problem("version", refusal, frozenset({"writes"})))
     if status.disk.stalled:
         reasons.append(Problem("disk", status.disk.stalled, frozenset({"reads", "writes"})))
     elif status.leader is None:
@@ -73,8 +76,25 @@ def problems(
     return reasons
 
 
+def _old_members(status: RaftStatus) -> list[MemberStatus]:
+    """Return the members that were below the floor when they last connected."""
+    return [member for member in status.members if member.level is not None and member.level < feature_levels.FLOOR]
+
+
+def old_members_refusal(status: RaftStatus) -> str:
+    """Return why this node refuses members that are too old, or "" if it knows of none."""
+    members = _old_members(status)
+    if not members:
+        return ""
+    versions = ", ".join(f"{member.id}: {member.version}" for member in members)
+    return feature_levels.refusal(f"a part of the cluster ({versions})")
+
+
 def conditions(status: RaftStatus) -> Iterator[Condition]:
-    """Yield the conditions of a node or an edge whose state is not current."""
+    """Yield the conditions of a node that refuses a member, and of a node or an edge whose state is not current."""
+    for member in _old_members(status):
+        what = f"refuses {member.id}, whose version {member.version} is older than {feature_levels.FLOOR_RELEASE}"
+        yield Condition("old_member", what, feature_levels.REMEDY)
     if status.reverted_by and not status.caught_up:
         what = (
             f"has an older copy of its data directory: it lacks entries that {status.reverted_by} has seen it store, "

@@ -48,7 +48,7 @@ from discovery.lease.carryover import Carryover
 from discovery.lease.checkpoints import Checkpointer
 from discovery.lease.evictions import Evictor
 from discovery.lease.heartbeats import MISSING, Beat, HeartbeatResult, HeartbeatService, Records, summary
-from discovery.lease.leadership import Consensus, Leadership, log_task_failure, require_feature_level
+from discovery.lease.leadership import Consensus, Leadership, log_task_failure, require_level
 from discovery.lease.remaining import RemainingTimes
 from discovery.model import Lease, lease_text
 from discovery.raft.protocol.types import RaftStatus, Role
@@ -70,6 +70,7 @@ CATCH_UP_POLL_S: Final = 0.01
 FRESHNESS_POLL_S: Final = 0.1
 BOOTSTRAP_RETRY_S: Final = 0.1
 WRITE_S_MIN: Final = 1.0  # for a write that has used up its time waiting for this node to catch up
+FLOOR_WAIT_S: Final = 1.0  # a new leader raises the level with its second entry
 _VISIBLE: Final = "visible"
 _EFFECT_LEASE: Final = attrgetter("id")
 _YES = b"\x01"
@@ -401,13 +402,15 @@ class Registry:
         Raises:
             TooLarge: the encoded command exceeds the limit and was not proposed.
             ClientError: the state machine rejected it, or the feature level is too low. Nothing changed.
-            NotApplied: it was definitely not applied.
+            NotApplied: it was definitely not applied, for example because the cluster is still below the floor.
             OutcomeUnknown: retry with the same idempotency key.
         """
         raft = self.consensus()
-        level = self.level  # at the highest level, every value is allowed
-        if level < feature_levels.LEVEL or format_level(command) > level:
-            require_feature_level(command, raft)
+        level = self.level
+        if level < feature_levels.FLOOR:
+            timeout_s = await self._wait_for_floor(timeout_s)
+        if (needed := format_level(command)) > level:
+            require_level(raft.status(), needed)
         data = encode(command, idempotency, actor)
         if len(data) > limits.COMMAND_BYTES_MAX:
             raise TooLarge(f"the command has {len(data)} bytes, at most {limits.COMMAND_BYTES_MAX} are allowed")
@@ -428,6 +431,25 @@ class Registry:
             raise to_exception(result)
         assert isinstance(result, Written | TxnDone)
         return result
+
+    async def _wait_for_floor(self, timeout_s: float) -> float:
+        """Wait until a leader has raised a new or older cluster to the floor, and return the time left.
+
+        Raises:
+            NotApplied: there is no leader, or the level has not risen.
+        """
+        if refusal := readiness.old_members_refusal(self.consensus().status()):
+            raise NotApplied(refusal)
+        timeout_s = await self.prepare_write(timeout_s)
+        deadline = self._clock() + FLOOR_WAIT_S
+        while self.level < feature_levels.FLOOR:
+            if self._clock() >= deadline:
+                raise NotApplied(
+                    f"the leader has not raised the cluster to feature level {feature_levels.FLOOR} yet: "
+                    "try again, and start any members that are down"
+                )
+            await asyncio.sleep(CATCH_UP_POLL_S)
+        return timeout_s
 
     async def prepare_write(self, timeout_s: float) -> float:
         """Wait until this node keeps up with a leader, check the request's token again, and return the time left.
@@ -545,8 +567,6 @@ class Registry:
     async def wait_for_tokens(self) -> None:
         """Wait until ``store`` has every token that any node created before this call. Raises Unavailable."""
         await self.barrier()
-
-    tokens = wait_for_tokens  # its released name
 
     def staleness_ms(self) -> int:
         """Return the time since the local state was last known to hold everything committed."""

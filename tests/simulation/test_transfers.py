@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from discovery import feature_levels
 from discovery.command import Grant, Revoke, encode
 from discovery.lease import carryover
 from discovery.raft.protocol import messages
@@ -117,13 +116,6 @@ def test_every_batch_is_carried_over(monkeypatch):
     scenario.run(0.5)
     lead = scenario.new.registry.lead
     assert all(7490 < left_ms < 7600 for left_ms in lead.lessor.remaining(ids, lead.now()).values())
-
-
-def test_ttls_restart_below_the_feature_level(monkeypatch):
-    monkeypatch.setattr(feature_levels, "HANDOVER", feature_levels.LEVEL + 1)
-    scenario = Scenario()
-    scenario.transfer(scenario.old, scenario.new)
-    assert 3.0 <= scenario.expire() < 3.25
 
 
 def refused_heartbeats(node: str) -> int:

@@ -103,46 +103,38 @@ class ConfChanges:
             raise NotApplied("another membership change is not committed yet; only one at a time is allowed")
 
     def _check_level(self, change: Change) -> None:
-        """Require that all members support configuration entries, and that a new node supports the cluster's level."""
+        """Require that the cluster has reached the floor, and that a new node supports the cluster's level."""
         level = self._core.configurations.active.level
-        if level < feature_levels.MEMBERS:
-            if blockers := self._level_blockers(feature_levels.MEMBERS):
-                raise Conflict(
-                    f"changing members needs feature level {feature_levels.MEMBERS}, but the cluster is at {level}, "
-                    f"held back by {'; '.join(blockers)}. Upgrade and start those nodes first"
-                )
-            raise NotApplied(f"the cluster is being raised to feature level {feature_levels.MEMBERS}; try again")
+        if level < feature_levels.FLOOR:
+            raise NotApplied(f"the cluster is being raised to feature level {feature_levels.FLOOR}; try again")
         peer_level = self.peer_levels.get(change.node, level)
-        if isinstance(change, Add | Admit) and peer_level < level:
+        if not isinstance(change, Add | Admit):
+            return
+        if peer_level < feature_levels.FLOOR:
+            raise Conflict(feature_levels.refusal(change.node))
+        if peer_level < level:
             raise Conflict(
                 f"{change.node} supports feature level {peer_level}, but the cluster is at {level}: install the "
                 f"version that the other members run"
             )
 
-    def _level_blockers(self, level: int) -> list[str]:
-        """Describe each member that keeps the cluster below ``level``."""
-        core = self._core
-        levels = {core.node_id: core.configurations.known_level, **self.peer_levels}
-        blockers = []
-        for peer in sorted(core.configurations.active.members):
-            if peer not in levels:
-                blockers.append(f"{peer}, which has not connected yet")
-            elif levels[peer] < level:
-                blockers.append(f"{peer}, which supports only level {levels[peer]}")
-        return blockers
-
     def _common_level(self) -> int:
-        """Return the highest level that all members support. One that never connected counts as the current level."""
+        """Return the highest level that all members support. One that never connected counts as the current level.
+
+        No member holds the level below the floor. An older one is refused, so it is no part of any quorum of this
+        leader. Once it learns the new level, it exits before it reads an entry that it would misunderstand.
+        """
         core = self._core
         active = core.configurations.active
         others = (self.peer_levels.get(peer, active.level) for peer in active.members if peer != core.node_id)
-        return min((core.configurations.known_level, *others))
+        common = min((core.configurations.known_level, *others))
+        return max(common, feature_levels.FLOOR)
 
     def _append(self, after: Configuration, actor: str = "") -> None:
         """Append a configuration together with its audit record. Without an actor, that names the leader."""
         core, before = self._core, self._core.configurations.active
         assert is_single_change(before, after), "only one voter may change at a time"
-        note = describe_change(before, after) if before.level >= feature_levels.AUDIT else None
+        note = describe_change(before, after)
         record = b"" if note is None else self._stamp([(NO_CALLER, encode(note, None, actor or core.node_id))])
         core.append_configuration(encode_entry(after, record))
 

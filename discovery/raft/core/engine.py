@@ -611,6 +611,8 @@ class Engine:
         forwarded = self._forwarded
         if not (proposals.has_queued or len(forwarded)) or self._transfer.active:
             return
+        if core.configurations.active.level < feature_levels.FLOOR:
+            return  # the commands wait for the entry that raises the level, so that they are applied under its rules
         budget = self._settings.window_bytes
         entry_limit = self._settings.entry_bytes - 64 * 1024
         while budget > 0 and (proposals.has_queued or len(forwarded)):
@@ -638,10 +640,9 @@ class Engine:
             core.wal.add(self._stamped(items[start:]), core.last_index + 1, core.term)
 
     def _stamped(self, items: list[messages.Item]) -> bytes:
-        """Return a regular entry with the current log time and, if all members support that, the wall clock."""
+        """Return a regular entry with the current log time and the wall clock."""
         wall_ms = self._wall_ms()
-        has_wall_clock = self._core.configurations.active.level >= feature_levels.AUDIT
-        return entries.pack(self._log_clock.stamp(frozen.now, wall_ms), items, wall_ms if has_wall_clock else 0)
+        return entries.pack(self._log_clock.stamp(frozen.now, wall_ms), items, wall_ms)
 
     def _on_apply(self) -> None:
         """Apply committed entries. After about ``_APPLY_MAX`` commands, leave the rest to the next pass."""
@@ -881,9 +882,11 @@ class Engine:
         is_needed = bool(retry.cause) or self._snapshot_threshold_reached()
         if not is_needed or frozen.now < retry.retry_at:
             return
+        members = core.configurations.at(core.applied)
+        if members.level < feature_levels.FLOOR:
+            return  # the older release must be able to take its data directory back
         self._saving = True
         self._bytes_at_snapshot = core.wal.bytes_written
-        members = core.configurations.at(core.applied)
         self._jobs.append(SaveSnapshot(core.applied, core.term_at(core.applied), self._machine.snapshot(), members))
 
     def _snapshot_threshold_reached(self) -> bool:

@@ -10,7 +10,6 @@ forgotten vote harmless: its log then has an entry of the current term, which no
 
 from __future__ import annotations
 
-from discovery import feature_levels
 from discovery.raft.core.currency import Currency
 from discovery.raft.core.syncobj import FOLLOWER, Core
 from discovery.raft.core.syncobj_patch import frozen
@@ -38,12 +37,8 @@ class RevertedDiskGuard:
         if self._currency.is_known:
             return True
         core = self._core
-        has_waited = frozen.now >= self._wait_until or core.voters <= self._reminded_by or not self._is_enabled
+        has_waited = frozen.now >= self._wait_until or core.voters <= self._reminded_by
         return has_waited and not self.reported_by
-
-    @property
-    def _is_enabled(self) -> bool:
-        return self._core.configurations.active.level >= feature_levels.REMINDERS
 
     def note_held(self, peer: str, index: int) -> None:
         """Record that a connected member has the committed entries up to ``index`` on its disk."""
@@ -65,8 +60,7 @@ class RevertedDiskGuard:
 
     def remind(self, peer: str) -> None:
         """Tell a member that has just connected what its log must contain."""
-        if self._is_enabled:
-            self._core.outbox.early.append((peer, Reminder(self._core.term, self._held_by(peer))))
+        self._core.outbox.early.append((peer, Reminder(self._core.term, self._held_by(peer))))
 
     def on_reminder(self, peer: str, message: Reminder) -> None:
         """Compare this node's log with what a peer has seen it hold."""

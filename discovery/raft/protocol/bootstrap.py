@@ -35,7 +35,7 @@ class Announcement(msgspec.Struct, frozen=True, array_like=True):
         version: its program version.
         index: the log index of the applied configuration that ``members`` comes from; 0 for the initial one.
         learners: the ids of the non-voting members.
-        level: the highest feature level that it supports; versions without feature levels omit it.
+        level: the highest feature level that it supports.
         cluster_level: the cluster's feature level, as far as it has applied the log.
         supersedes: ids of the clusters that its cluster replaced through ``discovery recover``.
         has_backup: whether it was started with a backup to restore.
@@ -104,6 +104,8 @@ def bootstrap_cluster(
     others = set(configured) - {identity.node}
     if identity.bootstrapped or not others <= set(peers):
         return None
+    if any(is_too_old(peers[peer]) for peer in others):
+        return None
     ids = tuple(sorted(configured))
     if any(
         peers[peer].cluster or peers[peer].configured != ids or peers[peer].zone != identity.zone for peer in others
@@ -122,7 +124,7 @@ def join_cluster(identity: Identity, peer: Announcement) -> Identity | None:
 
     Return ``None`` unless the peer lists both itself and this node as members, with their current incarnations.
     """
-    if identity.bootstrapped or not peer.cluster or peer.zone != identity.zone:
+    if identity.bootstrapped or not peer.cluster or peer.zone != identity.zone or is_too_old(peer):
         return None
     members = {
         node: Member(raft, incarnation, role="learner" if node in peer.learners else "voter")
@@ -149,10 +151,17 @@ def is_foreign(identity: Identity, peer: Announcement) -> bool:
     return identity.bootstrapped and peer.cluster not in ("", identity.cluster)
 
 
+def is_too_old(peer: Announcement) -> bool:
+    """Return whether the peer is below the floor. This node neither works with it nor forms a cluster with it."""
+    return peer.level < feature_levels.FLOOR
+
+
 def classify_peer(identity: Identity, peer: Announcement) -> tuple[PeerKind, str]:
     """Classify a peer, and return the reason for the log if it is not a member."""
     if peer.zone != identity.zone:
         return "stranger", f"{peer.node} serves zone {peer.zone}, but this node serves {identity.zone}"
+    if is_too_old(peer) and not is_foreign(identity, peer):
+        return "stranger", feature_levels.refusal(f"{peer.node} (version {peer.version})")
     if not identity.bootstrapped:
         return _classify_before_bootstrap(identity, peer)
     if identity.fenced_by:

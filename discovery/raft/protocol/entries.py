@@ -35,7 +35,7 @@ _decoder: Final = msgspec.msgpack.Decoder(list[Item])
 
 
 def pack(time_ms: int, items: list[Item], wall_ms: int = 0) -> bytes:
-    """Encode a regular entry. ``wall_ms`` must be 0 below feature level 12."""
+    """Encode a regular entry."""
     if wall_ms > 0 and wall_ms != time_ms:
         items = [(_WALL_CLOCK, wall_ms.to_bytes(8, "big")), *items]
     return REGULAR + time_ms.to_bytes(8, "big") + _encoder.encode(items)

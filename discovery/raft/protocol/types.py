@@ -375,7 +375,7 @@ class EngineAPI(Protocol):
         """Report a connected node with an empty data directory. It may be a learner that the leader is waiting for."""
 
     def level_announced(self, peer: str, level: int) -> None:
-        """Record the highest feature level that a node supports. The level is not raised until all have announced."""
+        """Record the highest feature level that a node supports. A rise above the floor needs that of all members."""
 
     def removal_reported(self, index: int) -> None:
         """Record that other nodes applied a configuration at ``index`` that excludes this node."""

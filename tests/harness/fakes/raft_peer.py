@@ -6,6 +6,7 @@ import socket
 from collections.abc import Mapping
 from typing import Any, Final
 
+from discovery.feature_levels import LEVEL
 from discovery.raft.protocol import messages
 from discovery.raft.protocol.bootstrap import Announcement
 from discovery.raft.transport.pool import Transport
@@ -57,7 +58,7 @@ class Peer:
 
 def announcement(node: str) -> Announcement:
     """Return the announcement of an empty node."""
-    return Announcement(node, "i", "", "cluster.local", IDS, (), "127.0.0.1:1", "", "0")
+    return Announcement(node, "i", "", "cluster.local", IDS, (), "127.0.0.1:1", "", "0", level=LEVEL)
 
 
 def frame(number: int, payload: bytes = b"") -> bytes:

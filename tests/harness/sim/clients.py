@@ -8,7 +8,6 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from discovery import feature_levels
 from discovery.command import Idempotency, Put, Register, Written, encode
 from discovery.model import Instance
 from harness.sim.invariants import Violation
@@ -63,10 +62,9 @@ class LeaseHolder:
         """Register. If ``holder`` names a lease, that lease is kept and its TTL restarts."""
         sent = self._world.now
         lease = self._clients.new_lease(self._ttl_s)
-        spec = Instance("default", "web", self.name, ("10.0.0.1",))
-        if self._has_host_name and node.registry.status().level >= feature_levels.AGENTS:
+        if self._has_host_name:
             spec = Instance("default", "web", self.name, ("db.example",), node="e1", warning=True, local=True)
-        elif node.registry.status().level >= feature_levels.POLICIES:
+        else:
             spec = Instance("default", "web", self.name, ("10.0.0.1",), host="e1", locality="eu/a")
         command = Register(spec, False, int(self._ttl_s * 1000), True, 0, holder, lease)
 

@@ -159,12 +159,12 @@ class ScriptedNode(VirtualTime):
         """Take as long as a round."""
         await self.confirm()
 
-    async def propose(self, data: bytes, timeout_s: float, term: int) -> Any:
-        """Commit a command, which must be bound to the current term."""
+    async def propose(self, data: bytes, timeout_s: float, term: int | None = None) -> Any:
+        """Commit a command, unless it is bound to an earlier term."""
         envelope = decode(data)
         assert isinstance(envelope, Envelope)
         self.proposals.append(envelope.command)
-        is_current = term == self.term
+        is_current = term in (None, self.term)
         is_late = self.commit_s > timeout_s
         await asyncio.sleep(self.commit_s)
         if not is_current:

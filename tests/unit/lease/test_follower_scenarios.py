@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.errors import InvalidInput, NotApplied, OutcomeUnknown, Overloaded
 from discovery.lease import carryover, heartbeats, remaining
 from discovery.raft.protocol.status import MemberStatus
@@ -178,16 +178,10 @@ def test_first_read_of_remaining_times_hardly_waits_for_a_silent_leader(follower
 
 
 @pytest.mark.parametrize(
-    ("role", "level", "expected"),
-    [
-        ("voter", feature_levels.CONVERGENCE, ["n5", "n6", "n5", "n6"]),
-        ("learner", feature_levels.CONVERGENCE, ["n3", "n4", "n5", "n6"]),
-        ("voter", feature_levels.CONVERGENCE - 1, []),
-    ],
+    ("role", "expected"), [("voter", ["n5", "n6", "n5", "n6"]), ("learner", ["n3", "n4", "n5", "n6"])]
 )
-def test_reachable_peers_are_tried_in_turn(follower, role, level, expected):
+def test_reachable_peers_are_tried_in_turn(follower, role, expected):
     follower.member_role = role
-    follower.level = level
     silent = (status("n2", alive=False), status("n3", contact_ms=None), status("n4", contact_ms=600))
     lose_leader(follower, *silent, status("n5", contact_ms=400), status("n6"))
     for _ in range(4):
@@ -285,8 +279,7 @@ def test_next_leader_continues_the_ttls_except_those_that_have_restarted(node, f
 @pytest.mark.parametrize(
     ("setting", "value", "sent"),
     [
-        ("level", feature_levels.HANDOVER, ["n2"]),
-        ("level", feature_levels.HANDOVER - 1, []),
+        ("round_error", None, ["n2"]),
         ("round_error", NotApplied("no quorum"), []),
         ("round_s", carryover.STEP_TIMEOUT_S + 0.1, []),
         ("term", 2, []),

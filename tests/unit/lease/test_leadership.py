@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from types import SimpleNamespace
 
 import pytest
 
-from discovery.command import DropToken
 from discovery.errors import Conflict
-from discovery.lease.leadership import require_feature_level
+from discovery.feature_levels import FLOOR, LEVEL
+from discovery.lease.leadership import require_level
 from discovery.raft.protocol.status import MemberStatus, RaftStatus
 from discovery.system.tasks import BackgroundTasks
 
 UNREACHABLE = (False, None)
-CURRENT = (True, 7)
+CURRENT = (True, LEVEL)
 
 
 @pytest.mark.parametrize(
@@ -22,7 +21,7 @@ CURRENT = (True, 7)
     [
         (None, (UNREACHABLE, UNREACHABLE), "the cluster has not formed because n1 cannot reach n2, n3 (check the"),
         ("n1", (CURRENT, UNREACHABLE), "the level cannot rise because n1 cannot reach n3 (check the"),
-        ("n1", ((True, 3), (True, 4)), "upgrade n2 to a version that supports it"),
+        ("n1", ((True, FLOOR), CURRENT), "upgrade n2 to a version that supports it"),
         ("n1", (CURRENT, CURRENT), "the level rises once a leader has heard from every member, so retry"),
     ],
     ids=["not formed", "member unreachable", "member outdated", "about to rise"],
@@ -32,17 +31,12 @@ def test_feature_level_error_names_cause(leader, peers, cause):
         MemberStatus(f"n{number}", "", "", "follower", alive, None, None, level=level)
         for number, (alive, level) in enumerate((CURRENT, *peers), 1)
     )
-    status = RaftStatus("n1", "follower", 1, leader, False, 1, 1, 1, members, 0.0, level=1)
+    status = RaftStatus("n1", "follower", 1, leader, False, 1, 1, 1, members, 0.0, level=FLOOR)
     with pytest.raises(Conflict) as caught:
-        require_feature_level(DropToken("a"), SimpleNamespace(status=lambda: status))
+        require_level(status, LEVEL)
     detail = caught.value.detail
-    assert detail.startswith(f"this request needs feature level 4, but the cluster is at level 1: {cause}")
+    assert detail.startswith(f"this request needs feature level {LEVEL}, but the cluster is at level {FLOOR}: {cause}")
     assert detail.endswith("; nothing was written")
-
-
-def test_command_is_allowed_from_its_own_level(node):
-    node.level = 4
-    assert require_feature_level(DropToken("a"), node) == DropToken("a")
 
 
 def test_failed_background_task_is_fatal_but_a_canceled_one_is_not(node):

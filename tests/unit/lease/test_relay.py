@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import asyncio
 
-import pytest
-
-from discovery import feature_levels
 from discovery.errors import NotApplied
 from harness.commands import leased
 from harness.waiting import until
@@ -19,9 +16,8 @@ def cut(first, second) -> None:
         transport.send = lambda to, frames, send=transport.send, peer=peer: to == peer.name or send(to, frames)
 
 
-async def cut_off_follower(start_members, leader, followers, level):
-    nodes = await start_members(3, level)
-    await until(lambda: all(node.registry.level == level for node in nodes))
+async def cut_off_follower(start_members, leader, followers):
+    nodes = await start_members(3)
     follower = followers(nodes)[0]
     await follower.registry.write(leased("a", 60_000, new_lease=7))
     cut(leader(nodes), follower)
@@ -30,7 +26,7 @@ async def cut_off_follower(start_members, leader, followers, level):
 
 
 async def test_heartbeats_go_through_the_third_node(start_members, leader, followers) -> None:
-    follower = await cut_off_follower(start_members, leader, followers, feature_levels.LEVEL)
+    follower = await cut_off_follower(start_members, leader, followers)
     result = None
     async with asyncio.timeout(20):
         while result is None:
@@ -40,10 +36,3 @@ async def test_heartbeats_go_through_the_third_node(start_members, leader, follo
                 await asyncio.sleep(0.05)
     assert (result.ttls, result.missing) == ([60_000, None], [("default", "web", "b")])
     assert follower.registry.lead.leader is None
-
-
-async def test_nothing_is_relayed_to_an_older_release(start_members, leader, followers) -> None:
-    follower = await cut_off_follower(start_members, leader, followers, feature_levels.SITES)
-    await asyncio.sleep(0.3)  # for the first pre-vote responses
-    with pytest.raises(NotApplied, match="no leader is known"):
-        await follower.registry.renew_lease(7)

@@ -7,21 +7,20 @@ import pytest
 
 from discovery import feature_levels
 from discovery.errors import ConfigError, Conflict, NotApplied
-from discovery.feature_levels import BASE, LEVEL, UnsupportedFeatureLevel
+from discovery.feature_levels import BASE, FLOOR, LEVEL, UnsupportedFeatureLevel
 from discovery.raft.membership import Membership
-from discovery.raft.protocol.bootstrap import Announcement, classify_peer, join_cluster
+from discovery.raft.protocol.bootstrap import Announcement, bootstrap_cluster, classify_peer, join_cluster
 from discovery.raft.protocol.configuration import (
     Add,
     Configuration,
     ConfigurationHistory,
     Member,
-    Remove,
     encode_entry,
     initial_configuration,
 )
 from discovery.raft.protocol.identity import Identity
 from discovery.raft.storage.data_dir import FORMAT, DataDirectory
-from harness.fakes.raft_network import FakeNetwork
+from harness.fakes.raft_network import SMALL, FakeNetwork
 
 D = Add("d", "10.0.0.4:8300", "http://d")
 
@@ -50,82 +49,81 @@ def test_level_rises_when_all_members_support_it():
     assert levels_of(led_by_a({})) == {LEVEL}
 
 
-def test_level_is_held_back_by_one_old_member():
-    net = led_by_a({"c": BASE})
-    assert levels_of(net) == {BASE}
+def test_level_is_held_at_the_floor_by_a_member_of_the_previous_release():
+    net = led_by_a({"c": FLOOR})
+    assert levels_of(net) == {FLOOR}
     upgrade(net, "c")
     assert levels_of(net) == {LEVEL}
 
 
 def test_level_rises_after_the_last_node_of_a_rolling_upgrade():
-    net = led_by_a({"a": BASE, "b": BASE, "c": BASE})
+    net = led_by_a({"a": FLOOR, "b": FLOOR, "c": FLOOR})
     for name in ("c", "b"):
         upgrade(net, name)
         net.propose(name, name.encode())
         net.run(1.0)
-        assert levels_of(net) == {BASE}
+        assert levels_of(net) == {FLOOR}
     upgrade(net, "a")
     assert levels_of(net) == {LEVEL}
     assert [node.machine.applied for node in net.nodes.values()] == [[b"c", b"b"]] * 3
 
 
-def test_level_is_held_back_by_a_member_that_never_announced():
+def without_c() -> FakeNetwork:
+    """Return a cluster below the floor, without a leader, in which only ``a`` and ``b`` know of each other."""
     net = FakeNetwork(3, voters=3, level=BASE)
-    net["c"].restart()
-    for name in ("a", "b"):
-        net[name].restart()  # forgets the peers' announced levels
+    for node in net.nodes.values():
+        node.restart()  # forgets the peers' announced levels
     net.join("a", "b")
+    return net
+
+
+def test_absent_member_holds_the_level_at_the_floor_and_no_lower():
+    net = without_c()
     net.elect("a")
     net.run(1.0)
-    assert net.leaders() == ["a"]
-    assert net["a"].engine.members()[1].level == BASE
+    assert net["a"].engine.members()[1].level == FLOOR
     net.join("c")
     net.run(1.0)
     assert levels_of(net) == {LEVEL}
 
 
-def test_level_is_not_held_back_by_a_down_member_that_announced_earlier():
-    net = FakeNetwork(3, voters=3, levels={"b": BASE}, level=BASE)
+def test_refused_member_does_not_hold_the_level_below_the_floor():
+    net = without_c()
+    net["a"].engine.level_announced("c", FLOOR - 1)
     net.elect("a")
-    net.run(0.3)
+    net.run(1.0)
+    assert net["a"].engine.members()[1].level == FLOOR
+
+
+def test_command_that_awaits_the_first_leader_is_applied_at_the_floor():
+    net = without_c()
+    net.propose("a", b"early")
+    net.elect("a")
+    net.run(1.0)
+    assert net["b"].machine.applied == [b"early"]
+    assert [meta.level for meta in net["b"].machine.metas] == [FLOOR]
+
+
+def test_node_writes_no_snapshot_below_the_floor():
+    """The older release could not read it, and must be able to take the directory back."""
+    net = FakeNetwork(3, voters=3, level=BASE, settings=msgspec.structs.replace(SMALL, snapshot_bytes=1))
+    for node in net.nodes.values():
+        node.engine._changes.tick = lambda: None  # like a leader of the older release
+    net.elect("a")
+    net.run(1.0)
+    assert net["b"].status.applied > 1
+    assert net["b"].snapshots.latest() is None
+    del net["a"].engine._changes.tick
+    net.run(1.0)
+    assert net["b"].snapshots.latest() is not None
+
+
+def test_level_is_not_held_back_by_a_down_member_that_announced_earlier():
+    net = led_by_a({"b": FLOOR})
     net.isolate("c")
     net.stopped.add("c")
     upgrade(net, "b")
     assert levels_of(net) == {LEVEL}
-
-
-def test_membership_change_is_rejected_below_the_required_level():
-    net = led_by_a({"c": BASE}, 4)
-    for change in (D, Remove("c")):
-        result = net.change("a", change)
-        assert isinstance(result, Conflict)
-        assert "held back by c, which supports only level 1" in result.detail
-    assert sorted(net["a"].engine.members()[0].members) == ["a", "b", "c"]
-    upgrade(net, "c")
-    net["a"].results.clear()
-    net.change("a", D)
-    net.run(0.3)
-    assert "d" in net["a"].engine.members()[0].voters()
-
-
-def test_old_member_misses_a_membership_change_without_the_level_check(monkeypatch):
-    """This is why the level exists: the old version ignores the entry and counts different majorities."""
-    monkeypatch.setattr("discovery.raft.core.conf_change.ConfChanges._check_level", lambda *_: None)
-    monkeypatch.setattr(
-        ConfigurationHistory, "on_append", ignore_configurations_below_level(ConfigurationHistory.on_append)
-    )
-    net = led_by_a({"c": BASE}, 4)
-    net.change("a", D)
-    net.run(0.3)
-    assert "d" in net["a"].engine.members()[0].voters()
-    assert "d" not in net["c"].engine.members()[0].voters()
-
-
-def ignore_configurations_below_level(on_append):
-    def old_on_append(self, command, index):
-        return False if self.known_level < feature_levels.MEMBERS else on_append(self, command, index)
-
-    return old_on_append
 
 
 def test_membership_change_during_a_level_raise_can_be_retried():
@@ -140,17 +138,20 @@ def test_membership_change_during_a_level_raise_can_be_retried():
     assert "d" in net["a"].engine.members()[0].voters()
 
 
-def test_adding_a_node_below_the_cluster_level_is_rejected():
-    net = led_by_a({"d": BASE}, 4)
-    assert levels_of(net) - {BASE} == {LEVEL}
+@pytest.mark.parametrize(
+    ("level", "reason"),
+    [(FLOOR, f"d supports feature level {FLOOR}, but the cluster is at {LEVEL}"), (FLOOR - 1, feature_levels.REMEDY)],
+    ids=["previous release", "older release"],
+)
+def test_adding_a_node_below_the_cluster_level_is_rejected(level, reason):
+    net = led_by_a({"d": level}, 4)
     result = net.change("a", D)
     assert isinstance(result, Conflict)
-    assert f"d supports feature level 1, but the cluster is at {LEVEL}" in result.detail
+    assert reason in result.detail
 
 
 def test_command_is_applied_with_the_level_at_its_log_index():
-    net = FakeNetwork(3, voters=3, levels={"c": BASE}, level=BASE)
-    net.elect("a")
+    net = led_by_a({"c": FLOOR})
     net.propose("a", b"before")
     net.run(0.3)
     upgrade(net, "c")
@@ -158,14 +159,14 @@ def test_command_is_applied_with_the_level_at_its_log_index():
     net.run(0.3)
     for node in net.nodes.values():
         applied_levels = dict(zip(node.machine.applied, [meta.level for meta in node.machine.metas], strict=True))
-        assert applied_levels == {b"before": BASE, b"after": LEVEL}
+        assert applied_levels == {b"before": FLOOR, b"after": LEVEL}
 
 
 def test_old_version_does_not_start_on_a_newer_log():
     net = led_by_a({})
-    net.levels["b"] = BASE
+    net.levels["b"] = FLOOR
     with pytest.raises(
-        UnsupportedFeatureLevel, match=rf"feature level {LEVEL}, but this version supports only up to 1.*Install"
+        UnsupportedFeatureLevel, match=rf"feature level {LEVEL}, but this version supports only up to {FLOOR}.*Install"
     ):
         net["b"].restart()
 
@@ -192,12 +193,29 @@ def announcement(level: int, cluster_level: int, cluster: str = "c") -> Announce
 
 @pytest.mark.parametrize(
     ("cluster_level", "peer_level", "expected"),
-    [(BASE, BASE, "member"), (LEVEL, BASE, "stranger"), (LEVEL, LEVEL, "member")],
+    [(BASE, FLOOR, "member"), (FLOOR, FLOOR, "member"), (LEVEL, FLOOR, "stranger"), (LEVEL, LEVEL, "member")],
 )
 def test_peer_below_the_cluster_level_is_rejected(cluster_level, peer_level, expected):
     kind, reason = classify_peer(identity(cluster_level), announcement(peer_level, BASE))
     assert kind == expected
     assert not reason or "install the version that the other members run" in reason
+
+
+@pytest.mark.parametrize("cluster", ["", "c"], ids=["empty", "member"])
+def test_peer_below_the_floor_is_refused_with_the_remedy(cluster):
+    kind, reason = classify_peer(identity(FLOOR - 1, cluster=cluster), announcement(FLOOR - 1, FLOOR - 1))
+    assert kind == "stranger"
+    assert reason == feature_levels.refusal("n2 (version 0)")
+
+
+@pytest.mark.parametrize(("level", "is_possible"), [(FLOOR - 1, False), (FLOOR, True)])
+def test_empty_node_forms_a_cluster_only_with_peers_from_the_floor_on(level, is_possible):
+    empty = identity(BASE, cluster="")
+    configured = {"n1": "10.0.0.1:1", "n2": "10.0.0.1:2"}
+    founded = bootstrap_cluster(empty, configured, {"n2": announcement(level, BASE, cluster="")})
+    joined = join_cluster(empty, announcement(level, BASE))
+    assert (founded is not None) == is_possible
+    assert (joined is not None) == is_possible
 
 
 def test_joining_node_adopts_the_cluster_level():
@@ -256,4 +274,4 @@ def test_node_does_not_join_a_cluster_above_its_level(tmp_path):
 def test_testing_level_variable_can_only_lower_the_level():
     assert feature_levels.supported({}) == LEVEL
     levels = [feature_levels.supported({"DISCOVERY_TESTING_LEVEL": text}) for text in ("1", str(LEVEL + 1), "0", "x")]
-    assert levels == [1, LEVEL, 1, LEVEL]
+    assert levels == [FLOOR, LEVEL, FLOOR, LEVEL]

@@ -8,6 +8,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from discovery.feature_levels import LEVEL
 from discovery.raft.membership import Membership
 from discovery.raft.protocol.bootstrap import Announcement
 from discovery.raft.protocol.configuration import Configuration, FormerMember, Member
@@ -94,7 +95,7 @@ def test_peers_that_are_only_configured_are_dialed(n3):
 def n1_announcement(incarnation: str, cluster: str = "c", index: int = ADDED_AT) -> Announcement:
     """Return an announcement of n1 with the given incarnation."""
     return Announcement(
-        "n1", incarnation, cluster, "cluster.local", tuple(ADDRESSES), (), ADDRESSES["n1"], "", "", index=index
+        "n1", incarnation, cluster, "cluster.local", tuple(ADDRESSES), (), ADDRESSES["n1"], "", "", index, level=LEVEL
     )
 
 

@@ -178,7 +178,7 @@ class Client:
         return response.status
 
 
-@pytest.fixture(params=[feature_levels.ATOMIC - 1, feature_levels.LEVEL], ids="level{}".format)
+@pytest.fixture(params=[feature_levels.FLOOR, feature_levels.LEVEL], ids="level{}".format)
 async def client(request, start_members, monkeypatch):
     [node] = await start_members(1, request.param)
     await until(lambda: node.registry.status().level == request.param)

@@ -35,7 +35,6 @@ def traces(store):
 
 async def test_leader_that_removes_itself_loses_its_token_and_stops_serving(start_members, leader, followers, worker):
     nodes = await start_members(3)
-    await until(lambda: all(node.registry.level >= 8 for node in nodes))
     removed, others = leader(nodes), followers(nodes)
     for node in nodes:
         await add_host(node.registry, node.name)
@@ -55,7 +54,6 @@ async def test_leader_that_removes_itself_loses_its_token_and_stops_serving(star
 
 async def test_next_leader_finishes_a_removal(member):
     registry = member.registry
-    await until(lambda: registry.level >= 8)
     for id in ("n1", "gone"):
         await add_host(registry, id)
     await registry.write(PutToken(tokens.generate("operator-alice", ("operate",))[1]))
@@ -67,7 +65,6 @@ async def test_next_leader_finishes_a_removal(member):
 async def test_tombstones_are_limited(member, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(limits, "REMOVED_HOSTS_MAX", 2)
     registry = member.registry
-    await until(lambda: registry.level >= 8)
     for name in map(host_tokens.of_edge, "abc"):
         await registry.write(PutToken(tokens.generate(name, host_tokens.EDGE_RULES)[1]))
         await host_removal.revoke(registry, name, "test")

@@ -648,9 +648,8 @@ def test_learner_is_promoted_after_a_slow_round_and_a_quick_one():
 # -- audit records
 
 
-@pytest.mark.parametrize("level", [11, 12])
-def test_each_committed_change_applies_its_audit_record_from_level_12(level):
-    net = led_by_a(level=level, levels={"c": level})
+def test_each_committed_change_applies_its_audit_record():
+    net = led_by_a()
     for change in [msgspec.structs.replace(D, actor="10.0.0.9 ops")] * 2 + [Update("d", "d:1", ""), Remove("d", "::1")]:
         net.change("a", change)
         net.run(0.3)
@@ -666,4 +665,4 @@ def test_each_committed_change_applies_its_audit_record_from_level_12(level):
         (Note("member", "removed", "d", "voter at d:1"), "::1"),
     ]
     for name in "abc":
-        assert net[name].machine.notes == (expected if level == 12 else [])
+        assert net[name].machine.notes == expected

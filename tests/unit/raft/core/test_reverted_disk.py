@@ -6,7 +6,6 @@ import copy
 
 import pytest
 
-from discovery import feature_levels
 from discovery.errors import CorruptData
 from discovery.raft.core.reverted_disk import RevertedDiskGuard
 from discovery.raft.protocol.messages import Reminder, RequestVote
@@ -42,9 +41,8 @@ def cluster_where_b_forgot_a_write_that_c_lacks():
     return net
 
 
-@pytest.mark.parametrize("level", [12, 13])
-def test_reverted_follower_catches_up_without_a_change_of_leader(level):
-    net = led_by_a(level=level, levels=dict.fromkeys("abc", level))
+def test_reverted_follower_catches_up_without_a_change_of_leader():
+    net = led_by_a()
     old_disk = copy.deepcopy(net["c"].disk)
     write(net, b"x")
     revert(net, "c", old_disk)
@@ -139,12 +137,3 @@ def test_majority_elects_soon_after_a_start_without_the_third_node():
     net.join("a", "b")
     net.run(1.5)
     assert len(net.leaders()) == 1
-
-
-def test_earlier_release_gets_no_reminder():
-    level = feature_levels.REMINDERS - 1
-    net = led_by_a(level=level, levels={"c": level})
-    net["c"].restart()
-    net.join("c")
-    net["a"].step()
-    assert not any(isinstance(message, Reminder) for _, _, message in net.queue)

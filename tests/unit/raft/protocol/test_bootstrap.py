@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from discovery.feature_levels import LEVEL
 from discovery.raft.protocol.bootstrap import Announcement, bootstrap_cluster, classify_peer, cluster_id, join_cluster
 from discovery.raft.protocol.configuration import Member
 from discovery.raft.protocol.identity import Identity
@@ -23,6 +24,7 @@ def empty_identity(node: str, incarnation: str | None = None) -> Identity:
 
 def announcement(identity: Identity, configured=IDS) -> Announcement:
     return Announcement(
+        level=LEVEL,
         node=identity.node,
         incarnation=identity.incarnation,
         cluster=identity.cluster,
@@ -137,7 +139,7 @@ def test_learner_with_an_unapplied_incarnation_is_not_rejected(cluster, kind):
     """It may be the leader by now. Or its data directory is intact, and the leader must learn its incarnation."""
     members = {"n1": Member("10.0.0.1:1", "n1"), "n4": Member("10.0.0.4:1", "", role="learner")}
     behind = Identity(FORMAT, "n1", "cluster.local", "n1", "c", members, index=4)
-    n4 = Announcement("n4", "n4", cluster, "cluster.local", ("n4",), (), "10.0.0.4:1", "", "0")
+    n4 = Announcement("n4", "n4", cluster, "cluster.local", ("n4",), (), "10.0.0.4:1", "", "0", level=LEVEL)
     assert classify_peer(behind, n4)[0] == kind
 
 

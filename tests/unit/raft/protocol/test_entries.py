@@ -109,9 +109,8 @@ def test_unpack_rejects_invalid_entries():
         entries.unpack(entries.REGULAR + bytes(8) + b"\xff")
 
 
-@pytest.mark.parametrize(("level", "expected_ms"), [(11, 0), (12, 10**12)])
-def test_entries_carry_the_wall_clock_only_if_all_members_support_it(level, expected_ms):
-    net = FakeNetwork(3, voters=3, level=level, levels={"c": level})
+def test_entries_carry_a_wall_clock_that_differs_from_log_time():
+    net = FakeNetwork(3, voters=3)
     net.elect("a")
     for command in (b"before", b"after"):
         net.propose("a", command)
@@ -120,5 +119,5 @@ def test_entries_carry_the_wall_clock_only_if_all_members_support_it(level, expe
     net.run(0.3)
     machine = net["c"].machine
     assert machine.applied == [b"before", b"after"]
-    assert [meta.wall_ms for meta in machine.metas] == [0, expected_ms]
+    assert [meta.wall_ms for meta in machine.metas] == [0, 10**12]
     assert machine.metas[1].time_ms - machine.metas[0].time_ms < 1000
