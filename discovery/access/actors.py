@@ -3,7 +3,7 @@
 ====================  =====================================================================
 ``ADDRESS TOKEN``     an HTTP request with a token
 ``ADDRESS``           one without
-``… via EDGE``        from feature level 12, either of them if an edge forwarded the request
+``… via EDGE``        either of them if an edge forwarded the request
 ``dns:KEY``           a DNS update
 any other word        a node, or one of its components
 ====================  =====================================================================

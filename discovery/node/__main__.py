@@ -1,4 +1,4 @@
-"""Entry point of ``python -m discovery.node``. Supervisors of earlier releases start the process by this name."""
+"""Entry point of ``python -m discovery.node``. A running supervisor starts its new child by this name in an upgrade."""
 
 import gc
 import sys

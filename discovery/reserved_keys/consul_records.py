@@ -40,7 +40,7 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
             another system.
         url, version: the API URL and the release of an agent.
         left: the agent was removed. Its node lasts as long as it has services of remote clients.
-        external: ``catalog/register`` created it at feature level 8. Older nodes show a passing ``serfHealth``.
+        external: ``catalog/register`` created it at feature level 8.
         locality: in Consul's JSON form.
         record, boot, ca, lock, network: as in :class:`discovery.reserved_keys.agents.AgentInfo`.
         create, modify: the revisions of the key, filled in by :func:`read`.

@@ -1,7 +1,7 @@
 """Regular expressions from clients, in Go's syntax and matched in linear time by RE2. No I/O.
 
-An upgrade in place replaces this package without installing new dependencies. The daemon therefore starts without
-``google-re2``, and only a request that needs a regular expression fails.
+``google-re2`` has no wheel for musl. The daemon therefore starts without it, and only a request that needs a regular
+expression fails.
 
 The library is loaded on first use, because few DNS workers ever need it. Unlike a late import from this package, that
 is safe during an upgrade: all its files are loaded together, and it imports nothing of ours.

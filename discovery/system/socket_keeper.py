@@ -2,8 +2,8 @@
 
 The supervisor and the worker share a Unix socket pair. The worker deposits its sockets there (SCM_RIGHTS, unix(7)),
 where the unread message keeps them open. When the worker exits, the supervisor takes them and offers them to the next
-one. A socket that nobody reads swallows queries, so the offer expires. It also does if the successor is of a release
-that ignores the channel. A reload offers the sockets while the old worker still reads them.
+one. A socket that nobody reads swallows queries, so the offer expires. A reload offers the sockets while the old
+worker still reads them.
 """
 
 from __future__ import annotations

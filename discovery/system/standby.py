@@ -1,7 +1,7 @@
 """The side of a new process in a live upgrade: load while the old process still serves, and then wait for it to exit.
 
-The supervisor names a socket in an environment variable, which a process of an earlier release ignores. The process
-sends one message: :data:`LOADED`, or why it has failed. The supervisor responds with :data:`TAKE_OVER`.
+The supervisor names a socket in an environment variable. The process sends one message: :data:`LOADED`, or why it has
+failed. The supervisor responds with :data:`TAKE_OVER`.
 """
 
 from __future__ import annotations

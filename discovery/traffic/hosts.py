@@ -42,7 +42,7 @@ class SubnetRoute(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class HostNetwork(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The network of an agent's host. It needs feature level 14.
+    """The network of an agent's host.
 
     Args:
         addresses: its IP addresses, except those on its container bridges.
@@ -51,7 +51,7 @@ class HostNetwork(msgspec.Struct, frozen=True, omit_defaults=True):
         routes: with the overlay, its routes to subnets that have none of its own addresses.
         project_names: the services in ``default`` whose names unrelated containers have on user-defined networks.
         name_servers: where its daemon serves DNS, as ``IP:PORT``.
-        has_service_addresses: its kernel balances the service addresses. This and the rest need feature level 15.
+        has_service_addresses: its kernel balances the service addresses.
         silent_peers: the hosts from which its tunnel gets no response.
         has_private_projects, environment: the options ``containers.private_projects`` and ``containers.environment``.
         container_services: those of its private projects, and in an environment also of its other containers.

@@ -1,7 +1,7 @@
 """The rules by which an instance gets its host and locality if its registration leaves them out. No I/O.
 
-They apply from feature level 10. :func:`inherit` completes a registration, :func:`keep` makes a repeated one change
-nothing, and :func:`follow` brings a stored instance up to date with the agents. See ``docs/reference/agents.md``.
+:func:`inherit` completes a registration, :func:`keep` makes a repeated one change nothing, and :func:`follow`
+brings a stored instance up to date with the agents. See ``docs/reference/agents.md``.
 """
 
 from __future__ import annotations

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from discovery import feature_levels
 from harness.cluster.cli import run_cli
 from harness.cluster.nodes import Node
 from harness.cluster.secured import secured_cluster
@@ -78,25 +77,3 @@ def test_maintenance_lasts_through_a_reboot_and_a_restore(tmp_path: Path) -> Non
         assert "its hold has ended" in run_cli("maintenance", "off", "web", "b").stdout
         run_cli("undrain", "web", "--all")
         assert json.loads(run_cli("status", "--json").stdout)["holds"]["instances"] == []
-
-
-def test_host_drain_from_before_the_upgrade_ends_after_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("DISCOVERY_TESTING_LEVEL", str(feature_levels.HOLDS - 1))
-    with secured_cluster(tmp_path) as secured:
-        node = secured.node
-        node.register("web", "leased", "127.0.3.1", ttl=600, host="n1")
-        node.register("web", "permanent", "127.0.3.2", ttl=None, host="n1")
-        assert "ends when an instance restarts" in run_cli("maintenance", "on", "--host", "n1").stderr
-        run_cli("maintenance", "off", "--host", "n1")
-        run_cli("drain", "--host", "n1")
-
-        monkeypatch.delenv("DISCOVERY_TESTING_LEVEL")
-        node.kill()
-        node.restart()
-        eventually(lambda: node.request("GET", "holds").json()["is_supported"])
-
-        assert set(statuses(node).values()) == {"draining"}
-        run_cli("undrain", "--host", "n1")
-        assert statuses(node) == {"leased": "ready", "permanent": "draining"}  # as if it had been registered so
-        run_cli("undrain", "web", "permanent")
-        assert set(statuses(node).values()) == {"ready"}

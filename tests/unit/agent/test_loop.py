@@ -9,7 +9,6 @@ import pytest
 from msgspec.structs import replace
 
 from discovery import errors
-from discovery.agent import compat
 from discovery.agent import loop as agent_loop
 from discovery.agent.loop import AgentLoop
 from discovery.reserved_keys.agents import COPIED_ID, HEARTBEAT_S, TAKEN_NAME, AgentInfo
@@ -95,7 +94,6 @@ async def test_host_that_is_moving_does_not_renew_at_shutdown() -> None:
     ("error", "remedy"),
     [
         (errors.Forbidden("denied"), "register:system/agents"),
-        (errors.NotFound("no such path"), "upgrade its nodes"),
         (errors.Conflict("use another --id"), "use another --id"),
     ],
 )
@@ -111,17 +109,12 @@ async def test_refusal_is_logged_once_and_retried(
     assert (cluster.loop.registered, cluster.loop.refusal) == (True, "")
 
 
-@pytest.mark.parametrize(
-    ("detail", "fields"),
-    [("any text", (TAKEN_NAME, COPIED_ID)), ("another agent named h4 is alive and has the same ID", ())],
-    ids=["fields", "text of a released node"],
-)
 @pytest.mark.parametrize(("kind", "lasts"), [(errors.TooManyRequests, False), (errors.Conflict, True)])
 async def test_only_a_refused_name_stays_contested_during_an_outage(
-    kind: type[errors.RegistryError], lasts: bool, detail: str, fields: tuple[errors.FieldError, ...]
+    kind: type[errors.RegistryError], lasts: bool
 ) -> None:
     cluster = Cluster()
-    cluster.errors = [kind(detail, fields), errors.NotApplied("no leader")]
+    cluster.errors = [kind("any text", (TAKEN_NAME, COPIED_ID)), errors.NotApplied("no leader")]
     await cluster.run(1)
     assert cluster.loop.is_contested
     await cluster.run(1)
@@ -145,22 +138,3 @@ async def test_readiness_does_not_hang_on_registration(monkeypatch: pytest.Monke
     assert await cluster.loop._step() < HEARTBEAT_S
     await asyncio.wait_for(cluster.loop.wait_decided(), 30)
     assert (cluster.loop.registered, cluster.calls.empty()) == (False, True)
-
-
-async def test_record_id_is_left_out_until_the_cluster_accepts_it() -> None:
-    class OldCluster(Cluster):
-        is_old = True
-
-        async def register(self, agent: AgentInfo) -> str:
-            self._record(f"register {agent.record}")
-            if self.is_old and agent.record:
-                raise errors.InvalidInput("record is not a known field")
-            return agent.record or "none"
-
-    cluster = OldCluster()
-    cluster.agent = AgentInfo("h4", "10.0.0.4", record="r1", boot="b1")
-    renewals = ["renew none"] * compat.RECORD_RETRY_RENEWALS
-    assert await cluster.run(len(renewals) + 3) == ["register r1", "register ", *renewals, "register r1"]
-    assert (cluster.loop.registered, cluster.loop.refusal) == (True, "")
-    cluster.is_old = False
-    assert await cluster.run(len(renewals) + 6) == [*renewals, "register r1", *["renew r1"] * 5]

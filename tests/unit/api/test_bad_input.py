@@ -11,7 +11,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.api.schema import requests
 from harness.api.server import serving
 from harness.scale import scaled
@@ -150,14 +150,6 @@ async def test_invalid_registration_names_the_field_and_changes_nothing(
     assert rule in response.errors[0][1]
     assert response.revision == before.revision
     assert (await client.request("GET", FIRST)).json["revision"] == before.revision
-
-
-async def test_loopback_check_is_rejected_below_the_level_of_agents(client: Any, registry: Any) -> None:
-    registry.level = feature_levels.EXACT
-    response = await client.request("PUT", FIRST, {"address": "127.0.0.1", "checks": [TCP]})
-    assert_problem(response, 400)
-    [(field, rule)] = response.errors
-    assert (field, "must not be checked below feature level 8" in rule) == ("checks[0].address", True)
 
 
 async def test_field_error_includes_the_value(client: Any) -> None:

@@ -83,14 +83,6 @@ async def test_registration_from_another_host_does_not_use_loopback_of_first_age
     assert registry.store.instance("default", "web", "a").spec.checks.node == "e1"
 
 
-async def test_active_consul_check_needs_feature_level_8(client, registry):
-    registry.level = 6
-    response = await consul(client, **TCP)
-    assert (response.status, b"feature level 8" in response.body) == (400, True)
-    assert (await native(client, target="127.0.0.1")).status == 400
-    assert (await native(client)).status == 201
-
-
 async def test_script_check_stays_critical_and_is_not_loaded(client, registry):
     for _ in range(2):
         assert (await consul(client, Args=["/bin/true"], Interval="1s", Status="passing")).status == 200

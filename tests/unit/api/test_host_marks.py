@@ -6,7 +6,6 @@ import asyncio
 
 import pytest
 
-from discovery import feature_levels
 from discovery.command import MarkHost, MarkPorts, PortState
 from discovery.consul import agent_membership
 from discovery.reserved_keys.agents import AgentInfo
@@ -123,9 +122,3 @@ async def test_setting_ends_all_marks(agent):
 
     assert not agent.registry.store.suspects
     assert not agent.registry.store.suspect_hosts
-
-
-async def test_setting_needs_its_feature_level(agent):
-    agent.registry.level = feature_levels.MARKS - 1
-
-    assert await agent.put("/api/v1/settings", {"suspects": False}) == 409

@@ -132,15 +132,6 @@ async def test_doubt_of_the_tracker_ends_unless_it_is_repeated(site):
     assert [report.finding for (report,) in site.sent] == ["probe", None]
 
 
-async def test_older_nodes_get_no_doubt(site, monkeypatch):
-    monkeypatch.setattr(feature_levels, "DOUBTS", site.registry.level + 1)
-
-    with socket.create_connection(site.server.getsockname()):
-        await site.rounds(20)
-
-    assert not site.sent
-
-
 async def test_refused_report_is_a_condition_until_it_is_delivered(site):
     site.registry.failure = NotApplied("the disk is full")
     site.server.close()
@@ -203,10 +194,15 @@ async def test_setting_ends_the_polling_and_the_hosts_own_mark(site):
     await until(lambda: not site.host.view.store.instance(*WEB).spec.is_suspect)
 
 
-async def test_nothing_is_watched_in_a_cluster_with_older_nodes(site, monkeypatch):
-    monkeypatch.setattr(feature_levels, "MARKS", site.registry.level + 1)
-    await site.wait_idle()
+async def test_edge_that_started_during_a_cut_watches_ports_but_reports_later(site):
+    site.registry.level = 0
+    site.server.close()
+    await until(lambda: site.watch._findings)
+    await site.rounds(5)
     assert not site.sent
+
+    site.registry.level = feature_levels.FLOOR
+    await until(site.is_marked)
 
 
 async def test_registration_and_rounds_do_not_visit_the_other_instances(site):

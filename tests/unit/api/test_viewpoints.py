@@ -115,11 +115,6 @@ async def test_upgraded_edge_keeps_its_network_until_it_reports_one(client):
     assert sorted(await consul_health(client.remote("10.0.0.2"))) == AT_H2
 
 
-async def test_edge_loses_its_network_in_a_downgrade_to_a_release_that_reports_none(client):
-    await client.request("PUT", "/api/v1/agents/h2", {"address": "10.0.0.2", "version": "0.9.0"})
-    assert await consul_health(client.remote("10.0.0.2")) == await consul_health(client.remote("10.0.0.9"))
-
-
 async def test_malformed_subnet_is_refused(client):
     body = {"address": "10.0.0.3", "network": {"bridges": ["docker0"]}}
     response = await client.request("PUT", "/api/v1/agents/h3", body)

@@ -8,7 +8,6 @@ import resource
 import ssl
 import time
 from contextlib import asynccontextmanager
-from pathlib import Path
 
 import msgspec
 import pytest
@@ -320,18 +319,6 @@ async def test_grpc_response_frames_are_limited(prober, frames):
 
     async with server(flood) as port:
         assert "invalid response" in await attempt(prober, Check("grpc", 0), port)
-
-
-def test_grpc_health_imports_only_limits_from_this_package():
-    """A running node of the previous release imports the new module, while its other modules are still the old ones."""
-    source = Path(grpc_health.__file__).read_text()
-    assert re.findall(r"^ *(?:from|import) discovery.*", source, re.M) == ["from discovery import limits"]
-
-
-async def test_grpc_entry_point_of_older_nodes_still_works():
-    async with server(grpc({"": 1, "down": 2}, [])) as port:
-        assert await grpc_health.ask("127.0.0.1", port, "") == ""
-        assert await grpc_health.ask("127.0.0.1", port, "down") == "status NOT_SERVING"
 
 
 def test_grpc_health_messages_match_protobuf_encoding():

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.command import Delete, Deregister, Evict, Put, SetHold, SetService
 from discovery.config.schema import Config, Containers
 from discovery.containers.model import overlay_files
@@ -143,12 +143,10 @@ async def test_first_instance_brings_an_address_that_outlasts_it(web):
     assert web.backends() == []
 
 
-@pytest.mark.parametrize("reason", ["setting is off", "level is too low", "no overlay"])
+@pytest.mark.parametrize("reason", ["setting is off", "no overlay"])
 async def test_nothing_is_written_without_service_addresses(cluster, reason):
     if reason == "setting is off":
         cluster.registry.enable_agents(ClusterSettings())
-    elif reason == "level is too low":
-        cluster.registry.level = feature_levels.SERVICE_ADDRESSES - 1
     else:
         cluster.registry.apply(Delete(overlay_blocks.KEY))
     cluster.start("a", "h2", A)

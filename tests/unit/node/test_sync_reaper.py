@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from discovery import command, errors, feature_levels
+from discovery import command, errors
 from discovery.model import Policy, Service
 from discovery.node.sync_reaper import SyncReaper
 from discovery.reserved_keys import sync_keys
@@ -152,11 +152,6 @@ def test_policy_written_just_before_the_deletion_stays(leader: Leader, monkeypat
 
     monkeypatch.setattr(leader, "write", write)
     assert leader.sweep() == (theirs, False)
-
-
-def test_settings_are_deleted_at_the_level_of_release_0_1(leader: Leader) -> None:
-    leader.level = feature_levels.EXACT
-    assert leader.sweep() == (None, False)
 
 
 # Sites

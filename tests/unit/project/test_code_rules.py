@@ -91,7 +91,6 @@ def test_banned_pattern_is_absent(pattern, where, instead):
 @pytest.mark.parametrize(("pattern", "home"), MECHANISMS, ids=[home for _, home in MECHANISMS])
 def test_mechanism_has_one_copy(pattern, home):
     copies = [relative(path) for path in product_files() if re.search(pattern, text_of(path))]
-    copies = [path for path in copies if path != "discovery/checks/grpc_health.py"]  # release 0.1.0 may import it
     assert copies == [f"discovery/{home}"], f"use discovery/{home} instead"
 
 

@@ -9,7 +9,7 @@ import dns.update
 import pytest
 
 from discovery import feature_levels
-from discovery.command import SINCE, Guarded, Register
+from discovery.command import Register
 from discovery.dns.protocol import codes
 from discovery.dns.zone.settings import DnsSettings
 from discovery.feed import frames
@@ -77,10 +77,3 @@ async def test_valid_prerequisite_survives_concurrent_registrations(member, send
     assert {await send(f"h{index}.web", present=[prerequisite]) for index in range(5)} == {codes.NOERROR}
     others.cancel()
     await asyncio.gather(others, return_exceptions=True)
-
-
-async def test_prerequisites_are_checked_below_guard_feature_level(send, monkeypatch):
-    monkeypatch.setattr(feature_levels, "EXACT", feature_levels.LEVEL + 1)
-    monkeypatch.setitem(SINCE, Guarded, feature_levels.LEVEL + 1)
-    assert await send("a.web", absent=["web.default.svc"]) == codes.NOERROR
-    assert await send("b.web", absent=["web.default.svc"]) == codes.YXDOMAIN

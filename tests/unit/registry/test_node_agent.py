@@ -8,7 +8,7 @@ import pytest
 
 from discovery.consul import agent_membership
 from discovery.errors import Conflict
-from discovery.node.agent import REGISTERING, NodeAgent, supports_agents
+from discovery.node.agent import REGISTERING, NodeAgent
 from discovery.reserved_keys.agents import AgentInfo
 from harness.waiting import until
 
@@ -26,12 +26,12 @@ async def test_node_in_another_datacenter_is_refused(start_members, leader, foll
     assert [agent.name for agent in agent_membership.all_agents(same.registry.store)] == [same.name]
 
 
-async def test_node_becomes_ready_without_agents_below_their_level(start_members):
-    [node] = await start_members(1, 7)
+async def test_node_is_not_ready_for_writes_while_it_registers(start_members):
+    [node] = await start_members(1)
     agent = NodeAgent(node.registry, AgentInfo("n1", "10.0.0.1"))
     task = asyncio.create_task(agent.loop.run())
-    assert (REGISTERING in node.registry.readiness(), supports_agents(node.registry.status())) == (True, False)
+    assert REGISTERING in node.registry.readiness()
     await agent.finish_startup()
+    await until(lambda: agent.loop.registered)
     task.cancel()
-    await agent.loop.renew_last()
-    assert (REGISTERING in node.registry.readiness(), node.registry.store.keys("consul/")) == (False, [])
+    assert REGISTERING not in node.registry.readiness()

@@ -12,6 +12,7 @@ from discovery.agent import entries
 from discovery.agent.entries import Correction, Name
 from discovery.command import Deregister, Revoke, Stage, Switch
 from discovery.reserved_keys.agents import FILE_CLIENT, liveness_key
+from harness.api.legacy_holds import store_legacy_hold
 from harness.api.server import serving
 
 pytestmark = pytest.mark.usefixtures("agent_scope")
@@ -40,6 +41,22 @@ async def test_restored_service_waits_for_its_active_check(client: Any, registry
     entry = entries.read(registry.store, "e1", WEB)
     assert [(check.kind, check.status) for check in entry.checks] == [("ttl", "passing"), ("tcp", "critical")]
     assert entry.instance.spec.status == "not_ready"
+
+
+@pytest.mark.parametrize("hold", ["draining", "maintenance"])
+@pytest.mark.parametrize("name", [WEB, NATIVE], ids=["consul", "native"])
+async def test_legacy_hold_returns_with_its_entry(client: Any, registry: Any, name: Name, hold: Any) -> None:
+    edge = await client.add_edge("e1", "10.0.0.1")
+    await edge.request("PUT", "/v1/agent/service/register", {"Name": "web"})
+    await edge.request("PUT", NATIVE_PATH, {"address": "10.0.0.1", "status": "ready"})
+    location = entries.read(registry.store, "e1", name).location
+    store_legacy_hold(registry, *location[1:], hold)
+    entry = entries.read(registry.store, "e1", name)
+    await registry.write(Deregister(*location, reason="check_failed"))
+
+    assert (await send(client, Correction("restore", name, "h1", 0, entry))).json == {"outcome": "done"}
+
+    assert registry.store.instance(*location).spec.status == hold
 
 
 async def test_deregistration_wins_although_another_host_has_reused_the_id(client: Any, registry: Any) -> None:

@@ -15,6 +15,7 @@ from discovery.model import Instance, Mirror
 from discovery.reserved_keys.agents import FILE_CLIENT
 from discovery.store import Store
 from discovery.store.recovery import with_new_history
+from harness.api.legacy_holds import store_legacy_hold
 from harness.api.server import serving
 
 WEB = "/api/v1/namespaces/default/services/web/instances/web"
@@ -183,10 +184,8 @@ async def test_maintenance_stays_on_its_host_when_consul_services_share_an_id(cl
     [("draining", f"{WEB}/holds/host_drain"), ("maintenance", f"{WEB}/holds/maintenance"), ("maintenance", HOST)],
 )
 async def test_hold_of_a_consul_service_from_before_the_upgrade_lasts_and_ends(client, edge, registry, hold, path):
-    registry.level = registry.apply_level = feature_levels.HOLDS - 1
     await CLIENTS["consul"](edge)
-    await set_status(client, hold)
-    registry.level = registry.apply_level = feature_levels.HOLDS
+    store_legacy_hold(registry, "web", "web", hold)
     await CLIENTS["consul"](edge)
     assert await status(client) == hold
     await send(client, "DELETE", path)

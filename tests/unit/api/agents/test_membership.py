@@ -6,7 +6,6 @@ import uuid
 from types import SimpleNamespace
 from typing import Any
 
-import aiohttp
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -22,7 +21,6 @@ from discovery.reserved_keys.agents import AgentInfo, liveness_key
 from discovery.reserved_keys.consul_records import NodeRecord
 from discovery.security import tokens
 from harness.scale import scaled
-from harness.waiting import until
 
 pytestmark = pytest.mark.usefixtures("agent_scope")
 
@@ -173,12 +171,6 @@ async def test_refused_registration_changes_nothing(
     response = await put_agent(client, name, **fields)
     assert (response.status, registry.index) == (status, index)
     assert text in response.json["detail"]
-
-
-async def test_registration_needs_feature_level(client: Any, registry: Any) -> None:
-    registry.level = 6
-    response = await put_agent(client)
-    assert (response.status, "feature level 8" in response.json["detail"]) == (409, True)
 
 
 async def test_number_of_agents_is_limited(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -388,33 +380,24 @@ async def test_session_on_member_follows_lease_once_member_is_an_agent(
 
 
 async def test_settings_are_updated_in_part(client: Any) -> None:
-    changed = await client.request("PUT", "/api/v1/settings", {"consul_ids": "cluster"})
+    changed = await client.request("PUT", "/api/v1/settings", {"suspects": False})
     stored = await client.request("GET", "/api/v1/settings")
-    assert (
-        changed.json
-        == stored.json
-        == {
-            "consul_ids": "cluster",
-            "consul_zone": True,
-            "edge_keys": False,
-            "check_targets": "any",
-            "suspects": True,
-            "service_addresses": False,
-        }
-    )
-    await create_session(client, "s")
-    assert await sessions(client) == {"s": "discovery"}
+    assert changed.json == stored.json
+    assert stored.json == {
+        "consul_ids": "agent",
+        "consul_zone": True,
+        "edge_keys": False,
+        "check_targets": "any",
+        "suspects": False,
+        "service_addresses": False,
+    }
 
 
-@pytest.mark.parametrize(
-    ("level", "body", "status"),
-    [(8, {"consul_ids": "host"}, 400), (8, {"consul_id": "agent"}, 400), (7, {"consul_zone": False}, 409)],
-)
-async def test_refused_settings_change_nothing(
-    client: Any, registry: Any, level: int, body: dict[str, Any], status: int
-) -> None:
-    registry.level, index = level, registry.index
-    assert ((await client.request("PUT", "/api/v1/settings", body)).status, registry.index) == (status, index)
+@pytest.mark.parametrize("body", [{"consul_ids": "host"}, {"consul_id": "agent"}])
+async def test_refused_settings_change_nothing(client: Any, registry: Any, body: dict[str, Any]) -> None:
+    index = registry.index
+    assert (await client.request("PUT", "/api/v1/settings", body)).status == 400
+    assert registry.index == index
 
 
 async def test_list_shows_which_members_an_edge_can_know(registry: Any, client: Any, leader: Leader) -> None:
@@ -423,25 +406,11 @@ async def test_list_shows_which_members_an_edge_can_know(registry: Any, client: 
         await agent_membership.register(registry, AgentInfo(id, "10.0.1.1", "node"), "")
 
     await join("n1")
-    for name, version in (("old", "0.7.0"), ("new", "0.8.0"), ("away", "0.8.0")):
-        assert (await put_agent(client, name, version=version)).status == 200
+    for name in ("new", "away"):
+        assert (await put_agent(client, name)).status == 200
     await join("n2")
     await leader.fail("away")
     await join("n3")
     agents = (await client.request("GET", "/api/v1/agents")).json["agents"]
     earlier = {agent["name"]: agent["earlier_nodes"] for agent in agents if agent["role"] == "edge"}
-    assert earlier == {"old": ["n1"], "away": ["n1", "n2"], "new": ["n1", "n2", "n3"]}
-
-
-async def test_list_shows_the_edges_of_the_first_release_while_they_follow(registry: Any, client: Any) -> None:
-    async def listed() -> list[str]:
-        return (await client.request("GET", "/api/v1/agents")).json["unregistered_edges"]
-
-    await client.request("PUT", "/api/v1/settings", {"edge_keys": True})
-    feed = f"http://127.0.0.1:{client.port}/api/v1/feed?since={registry.store.revision}"
-    async with aiohttp.ClientSession() as session:
-        async with session.get(feed, headers={"X-Registry-Level": "11"}):
-            assert await listed() == []
-        async with session.get(feed):
-            assert await listed() == ["127.0.0.1"]
-    await until(lambda: not client.server.app.member_news.oldest_edges)
+    assert earlier == {"away": ["n1", "n2"], "new": ["n1", "n2", "n3"]}

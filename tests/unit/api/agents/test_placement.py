@@ -10,6 +10,7 @@ import pytest
 from discovery import feature_levels
 from discovery.command import Revoke
 from discovery.consul import agent_membership
+from discovery.model import Instance
 from discovery.node import relocation
 from discovery.node.relocation import Relocator
 from discovery.registry.agent_directory import AgentDirectory
@@ -203,12 +204,6 @@ async def test_only_an_inherited_address_follows_its_host(hosts):
     assert {entry["ServiceAddress"] for entry in listed} == {"10.0.0.2", "10.0.0.22"}
 
 
-async def test_address_follows_only_from_its_feature_level(hosts):
-    hosts.set_level(feature_levels.ADDRESSES - 1)
-    await hosts.h2.request("PUT", f"{WEB}/a", {})
-    assert await move_h2(hosts) == {"a": "10.0.0.2"}
-
-
 async def test_leader_pauses_after_each_full_batch(hosts, monkeypatch):
     for id in "abcde":
         await hosts.put(hosts.h3, id)
@@ -270,12 +265,10 @@ async def test_upgrade_attributes_only_certain_instances(hosts):
     hosts.set_level(feature_levels.EXACT)
     addresses = {"one": "10.0.0.2", "two": "10.0.0.4", "loopback": "127.0.0.1", "dead": "10.0.0.7", "no": "10.9.0.1"}
     for id, address in addresses.items():
-        assert position(await hosts.put(hosts.n1, id, address=address)) == (None, None)
-    blue = {"addresses": [{"address": "10.0.0.2", "network": "blue"}]}
-    assert (await hosts.n1.request("PUT", f"{WEB}/network", blue)).status == 201
-    await hosts.consul(hosts.n1, "agent/service/register", Name="web", ID="consul", Address="10.0.0.2")
-    assert await hosts.relocator.step()
-    assert {locality for _, locality in hosts.positions().values()} == {""}
+        hosts.registry.register(Instance("default", "web", id, (address,)))
+    hosts.registry.register(Instance("default", "web", "network", ("10.0.0.2",), networks=("blue",)))
+    hosts.registry.register(Instance("default", "web", "consul", ("10.0.0.2",)))
+    assert set(hosts.positions().values()) == {("", "")}
     hosts.set_level(feature_levels.LEVEL)
     for name, address in (("h4", "10.0.0.4"), ("h5", "10.0.0.4"), ("h6", "127.0.0.1"), ("h7", "10.0.0.7")):
         await hosts.start_edge(name, "eu/d", address)
@@ -313,15 +306,3 @@ async def test_catalog_node_passes_on_its_locality(hosts):
         assert (await hosts.n1.request("GET", "/v1/catalog/node/db1")).json["Node"].get("Locality") == locality
         assert await hosts.relocator.step()
         assert list(hosts.positions().values()) == [("db1", expected)] * 2
-
-
-async def test_consul_service_with_cluster_wide_id_inherits_from_its_client(hosts):
-    assert (await hosts.n1.request("PUT", "/api/v1/settings", {"consul_ids": "cluster"})).status == 200
-    service = {"Name": "web", "Address": "10.9.0.1"}
-    await hosts.consul(hosts.h2, "agent/service/register", **service)
-    [before] = hosts.registry.store.instances("default", "web").values()
-    await hosts.consul(hosts.n1.remote("10.0.0.2"), "agent/service/register", **service)
-    assert list(hosts.registry.store.instances("default", "web").values()) == [before]
-    await hosts.start_edge("h2", "eu/c")
-    assert await hosts.relocator.step()
-    assert hosts.positions() == {"web": ("h2", "eu/c")}

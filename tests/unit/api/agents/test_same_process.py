@@ -123,7 +123,7 @@ async def test_survived_cuts_are_no_crashes(client, edge, registry, kind, way):
     assert crashes(registry) == 0
 
 
-@pytest.mark.parametrize("level", [feature_levels.HOLDS, feature_levels.LEVEL])
+@pytest.mark.parametrize("level", [feature_levels.FLOOR, feature_levels.LEVEL])
 @pytest.mark.parametrize(("kind", "way"), RETURNS)
 async def test_survived_cut_keeps_a_drain(client, edge, registry, kind, way, level):
     registry.level = registry.apply_level = level

@@ -738,17 +738,6 @@ async def test_edge_forwards_writes_and_serves_reads(registry):
         assert await status_of(own, "DELETE", ONE) == 200
 
 
-async def test_edge_explains_that_an_old_node_has_no_eureka_api(registry, monkeypatch):
-    async with serving(registry) as old, edge_of(registry, old) as edge:
-        own = with_token(edge, registry, "orders", "register")
-        monkeypatch.setattr(
-            old.server.app.dispatcher, "_router", SimpleNamespace(match=lambda _: None, nearest=lambda _: None)
-        )
-        response = await own.request("PUT", ONE)
-    assert response.status == 503
-    assert "upgrade all nodes" in response.json["detail"]
-
-
 async def test_lookups_equal_the_full_list_after_random_writes(client: Client) -> None:
     rng = random.Random(1)
     for _ in range(40):

@@ -135,8 +135,6 @@ async def test_command_says_why_records_may_be_missing(registry, client, monkeyp
         registry.apply(Put(f"k{number}", b""))
     assert "at most 16 key records are kept" in (await audit(client)).stderr
     assert (await audit(client, "--since", "1h")).stderr == ""
-    registry.level = 11
-    assert "once all nodes run" in (await audit(client, "--kind", "token")).stderr
 
 
 @pytest.mark.parametrize("arguments", [("--since", "1h", "--until", "2h"), ("--actor", "")])

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from discovery import feature_levels, limits
+from discovery import limits
 
 API = "/api/v1/namespaces/shop/services/api"
 
@@ -61,17 +61,9 @@ async def test_only_an_empty_list_removes_the_callers(client: Any) -> None:
     assert (await client.request("DELETE", API)).status == 204
 
 
-async def test_watch_tells_whether_its_settings_can_have_callers(client: Any, level: int) -> None:
+async def test_watch_tells_whether_its_settings_can_have_callers(client: Any, registry: Any) -> None:
     async with client.watch("?namespace=shop&service=api") as watch:
-        assert watch.response.headers["X-Registry-Level"] == str(level)
-
-
-async def test_cluster_below_the_level_refuses_callers(client: Any, registry: Any) -> None:
-    registry.level = feature_levels.SITES
-    response = await client.request("PUT", API, {"allow_from": ["web"]})
-    assert response.status >= 400
-    assert "feature level 12" in response.json["detail"]
-    assert (await client.request("PUT", API, {"allow_from": []})).status == 201
+        assert watch.response.headers["X-Registry-Level"] == str(registry.level)
 
 
 @pytest.mark.parametrize(

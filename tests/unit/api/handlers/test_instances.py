@@ -202,10 +202,8 @@ async def test_status_is_kept_when_a_replacement_omits_it(client: Any) -> None:
     assert (await client.request("PUT", f"{FIRST}?lease={holder}", body)).json["status"] == "draining"
 
 
-@pytest.mark.parametrize("level", [12, 13])
 @pytest.mark.parametrize("api", ["native", "consul"])
-async def test_status_is_set_only_at_the_given_revision(client: Any, registry: Any, api: str, level: int) -> None:
-    registry.level = level
+async def test_status_is_set_only_at_the_given_revision(client: Any, api: str) -> None:
     if api == "native":
         await client.request("PUT", f"{WEB}/instances/a", {"address": "10.0.0.1"})
     else:

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from discovery import feature_levels
 from discovery.api.request import candidate_cache
 from discovery.command import PutToken
 from discovery.feed import edge_frames
@@ -76,7 +75,6 @@ async def test_bulk_registration_accepts_mirrors_with_the_tags_of_consul(client:
 
 
 async def test_mirrored_instance_inherits_no_host(client: Any, registry: Any) -> None:
-    registry.level = feature_levels.SITES
     assert (await add(client, "shop", "local"))["host"] == "n1"
     assert "host" not in await add(client, "shop@east", "a")
     assert "host" not in await add(client, "shop", "b", mirror=MIRROR)

@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from discovery import feature_levels
 from discovery.command import Put
 
 KV = "/api/v1/kv/"
@@ -136,28 +135,6 @@ async def test_delete_that_names_a_hold_ends_it(client: Any, registry: Any, path
     await start_maintenance(client, registry)
     assert (await client.request("DELETE", KV + path)).json["deleted"] == 1
     assert registry.store.instance("default", "db", "db-0").spec.status == "ready"
-
-
-async def test_wide_delete_is_refused_while_older_nodes_would_end_a_maintenance(client: Any, registry: Any) -> None:
-    registry.level = feature_levels.OWN_KEYS - 1
-    await start_maintenance(client, registry)
-    await client.request("PUT", f"{KV}a", b"")
-
-    refusal = await client.request("DELETE", f"{KV}?prefix=true&all=true")
-    assert refusal.status == 409
-    assert "consul/hold/" in refusal.json["detail"]
-    assert (await transact(client, delete={"key": "", "prefix": True, "all": True})).status == 409
-    assert stored(registry) == ["a", HOLD]
-    assert await listed(client, "") == ["a"]
-    assert (await client.request("DELETE", f"{KV}a?prefix=true")).json["deleted"] == 1
-
-
-async def test_wide_delete_works_among_older_nodes_if_it_harms_nothing(client: Any, registry: Any) -> None:
-    registry.enable_agents()
-    registry.level = feature_levels.OWN_KEYS - 1
-    await client.add_edge("e1", "10.0.0.1")
-    await client.request("PUT", f"{KV}a", b"")
-    assert (await client.request("DELETE", f"{KV}?prefix=true&all=true")).json["deleted"] == 1
 
 
 @pytest.mark.parametrize(

@@ -62,15 +62,6 @@ async def test_service_that_cannot_have_an_address_cannot_opt_in(client, path, b
     assert rule in response.errors[0][1]
 
 
-async def test_settings_need_their_feature_level(client, registry):
-    registry.level = feature_levels.SERVICE_ADDRESSES - 1
-
-    assert (await client.request("PUT", "/api/v1/settings", {"service_addresses": True})).status == 409
-    assert (await client.request("PUT", "/api/v1/settings", {"service_addresses": False})).status == 200
-    assert (await client.request("PUT", WEB, {"service_address": False})).status == 400
-    assert (await client.request("PUT", WEB, {"service_address": None})).status == 201
-
-
 async def test_changes_are_audited(client, registry):
     registry.apply(Put(SETTINGS_KEY, b"{}"))
     await client.request("PUT", "/api/v1/settings", {"service_addresses": True})

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from discovery import feature_levels
 from discovery.command import PutToken, SetService
 from discovery.model import Service
 from discovery.security import tokens
@@ -59,7 +58,6 @@ async def test_other_spellings_are_accepted(client: Any, body: dict[str, Any], f
 
 
 async def test_null_and_defaults_store_no_policy(client: Any, registry: Any) -> None:
-    registry.level = feature_levels.EXACT
     defaults = (await client.request("PUT", WEB, dict.fromkeys(ROUTING))).json
     assert (await client.request("PUT", WEB, defaults)).status == 200
     assert registry.store.service("default", "web").spec == Service("default", "web")

@@ -181,8 +181,6 @@ async def test_invalid_requests_change_nothing(closed, registry):
     assert (await closed.client.request("POST", "/api/v1/tokens/web/rotate", {}, keyed)).status == 400
     with pytest.raises(PreconditionFailed):
         await registry.write(ReplaceToken(Token("web", bytes(32), ("read",)), Token("web", bytes(32), ("operate",))))
-    registry.level = feature_levels.SITES
-    assert (await closed.post("/web/rotate")).status == 409
     assert registry.store.tokens() == before
 
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.access import acl
 from discovery.api import auth
 from discovery.api.handlers import instance_search
@@ -519,9 +519,6 @@ async def test_imported_secret_works_unchanged_until_it_is_revoked(closed: Any, 
         path = f"/api/v1/namespaces/{namespace}/services/web/instances"
         return (await closed.request("GET", path, headers=bearer(SECRET))).status
 
-    registry.level = feature_levels.EXACT
-    assert (await import_token(closed, "web", SECRET)).status == 409  # an older node would reject the secret
-    registry.level = feature_levels.SITES
     assert await status() == 401
     assert (await import_token(closed, "web", SECRET)).json["token"] == SECRET
     assert (await status(), await status("other")) == (200, 403)

@@ -17,7 +17,7 @@ from aiohttp import web
 from cryptography.hazmat.primitives import serialization
 from msgspec.structs import replace
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.access import token_lifecycle
 from discovery.api.login import exchange, issuers, key_urls
 from discovery.command import Delete, Put, PutToken, ReplaceToken, Stage, Switch
@@ -304,17 +304,6 @@ async def test_new_condition_that_cannot_match_is_refused(operator, condition, a
     assert advice in response.json["detail"]
 
 
-@pytest.mark.parametrize("rule", ["read:shop/{sub} as consul", 'read if groups is "Platform Team"'])
-async def test_new_syntax_is_kept_from_release_0_9(operator, registry, rule):
-    assert registry.store.snapshot().level() <= 13
-    registry.level = 13
-    assert (await trust(operator, allow=[rule])).status == 409
-    assert (await trust(operator, allow=["read if sub=web"])).status == 200
-    registry.level = feature_levels.LEVEL
-    assert (await trust(operator, allow=[rule])).status == 200
-    assert registry.store.snapshot().level() == 14
-
-
 @pytest.mark.parametrize(
     ("rule", "accepted", "refused"),
     [
@@ -529,14 +518,6 @@ async def test_tokens_without_an_expiry_have_an_hourly_limit(node, operator, reg
     assert conditions(registry, "login_limit")
     clock.monotonic = lambda: 3601.0
     assert not conditions(registry, "login_limit")
-
-
-async def test_all_tokens_have_an_hourly_limit_during_an_upgrade(node, operator, registry, monkeypatch):
-    registry.level = feature_levels.ISSUERS
-    monkeypatch.setattr(limits, "LOGIN_TOKENS_MAX", 1)
-    monkeypatch.setattr(exchange, "time", SimpleNamespace(monotonic=lambda: 1.0))
-    await node.request("POST", "/v1/acl/logout", headers=bearer((await log_in(node)).json["token"]))
-    assert (await log_in(node)).status == 429
 
 
 async def test_subject_at_its_limit_is_a_condition_until_it_can_log_in(node, operator, registry, monkeypatch):

@@ -9,9 +9,10 @@ from typing import Any
 
 import pytest
 
+from discovery import feature_levels
 from discovery.client import renewal
 from discovery.client.async_http import AsyncClient, Response, Unreachable
-from discovery.command import Deregister
+from discovery.command import Deregister, SetStatus
 from discovery.containers.model.desired import Claim, Key
 from discovery.containers.tracker import reconciler as reconciler_module
 from discovery.containers.tracker.plan import DIED, Cause
@@ -234,6 +235,15 @@ async def test_status_and_address_changes_keep_the_lease(reconciler: Reconciler,
     reconciler.set_claims("c1", [claim(status="ready", address="10.0.0.8")])
     await until(lambda: api.instances["c1"].addresses == ("10.0.0.8",))
     assert api.lease("c1") == lease
+
+
+@pytest.mark.parametrize("status", ["maintenance", "draining"])
+async def test_operator_cannot_make_a_paused_container_ready(reconciler: Reconciler, api: Api, status: Any) -> None:
+    reconciler.set_claims("c1", [claim(status=status)])
+    await until(lambda: reconciler.planner.registered)
+    api.registry.level = feature_levels.FLOOR
+    api.registry.apply(SetStatus(*WEB, "ready"))
+    assert api.instances["c1"].status == status
 
 
 async def test_flapping_status_does_not_postpone_heartbeats(reconciler: Reconciler, api: Api) -> None:
