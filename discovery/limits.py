@@ -412,13 +412,11 @@ ETCD_RESPONSE_BYTES_MAX: Final = 64 * 1024 * 1024  # a page of keys, or one mess
 FILE_BYTES_MAX: Final = 16 * 1024 * 1024  # unless the kind of file has a limit of its own
 FILE_DEPTH_MAX: Final = 100  # nested lists and objects
 TOML_FILE_BYTES_MAX: Final = 512 * 1024  # a table of two characters takes about 1 KB of memory
-TOML_KEY_PARTS_MAX: Final = 16  # parts of a dotted key
 TOKEN_FILE_BYTES_MAX: Final = 64 * 1024  # also a password
 PEM_FILE_BYTES_MAX: Final = 2 * 1024 * 1024  # about 1,000 certificates
 PROCFILE_BYTES_MAX: Final = 64 * 1024
-KUBECONFIG_VALUES_MAX: Final = 50_000  # about 1,000 clusters, each with a user and a context
-KV_IMPORT_BYTES_MAX: Final = 4 * KEYS_BYTES_MAX  # a full store in base64, with the JSON around each key
-KV_IMPORT_ENTRY_CHARS_MAX: Final = 4 * VALUE_BYTES_MAX  # a value in base64, even with an escape for each character
+# A full store, if JSON triples every byte as it does in a non-ASCII key, and adds 64 bytes to each entry
+KV_IMPORT_BYTES_MAX: Final = 3 * KEYS_BYTES_MAX + 64 * 1024 * 1024
 
 # Container tracker
 AGENT_EVENTS_MAX: Final = 500  # kept for the container tracker's /events

@@ -32,7 +32,6 @@ from discovery.api.schema import codec
 from discovery.api.schema.types import Body
 from discovery.errors import TooLarge, Unavailable
 from discovery.store import Store
-from discovery.syntax import inputs
 from discovery.traffic.selection import Position
 
 
@@ -140,7 +139,7 @@ ENCODING: Final = Encoding(
 
 def _request(body: bytes) -> _Request:
     try:
-        request = _decoder.decode(codec.parse("body", inputs.without_bom, body))
+        request = _decoder.decode(body.decode("utf-8-sig"))
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         codec.reject("body", f"must be a DiscoveryRequest in JSON: {error}")
     if request.type_url not in ("", TYPE):

@@ -162,7 +162,9 @@ class ReadErrors:
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if isinstance(error, TimeoutError):
-            raise RequestTimeout(f"{self._subject} must arrive within {limits.HTTP_BODY_S_MAX:.0f} s") from None
+            # aiohttp does not report an invalid chunk that arrives after the head. The body just never ends.
+            rule = f"must arrive within {limits.HTTP_BODY_S_MAX:.0f} s, and any chunks must be well-formed"
+            raise RequestTimeout(f"{self._subject} {rule}") from None
         if isinstance(error, ConnectionError):
             raise BadRequest("the client disconnected before the request body was complete") from None
         if isinstance(error, web.RequestPayloadError | HttpProcessingError):

@@ -1,9 +1,9 @@
 """Tolerate a repeated ``Content-Type`` header, which Terraform's Consul provider sends with every body. No I/O.
 
 aiohttp rejects a request that repeats any singleton header, and has no option to allow one. This filter renames each
-``Content-Type`` after the first before aiohttp reads it, so the first one counts, as in Consul. It follows the framing
-of the requests only to leave their bodies alone. It never changes the length of the input or holds any of it back, so
-aiohttp alone decides where a request ends and whether it is valid.
+``Content-Type`` after the first before aiohttp reads it, so the first one counts, as in Consul. It follows the length
+of the requests only to leave their bodies alone, and changes nothing after a chunked one. It never changes the length
+of the input or holds any of it back, so aiohttp alone decides where a request ends and whether it is valid.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ import sys
 from typing import Final
 
 from discovery import limits
-from discovery.api.http.chunk_framing import ChunkFraming
 
 PARTS_PER_PACKET_MAX: Final = 1_000  # heads and bodies; bounds the time that one packet can block the event loop
 
@@ -29,16 +28,15 @@ _ALL_FURTHER_INPUT: Final = sys.maxsize
 class ContentTypeFilter:
     """The position in the requests of one connection."""
 
-    __slots__ = ("_body_left", "_chunks", "_head")
+    __slots__ = ("_body_left", "_head")
 
     def __init__(self) -> None:
         self._head = b""  # the start of an incomplete head
         self._body_left = 0
-        self._chunks: ChunkFraming | None = None
 
     def feed(self, packet: bytes) -> bytes:
         """Return the next bytes of the connection as the parser should get them."""
-        if not (self._head or self._body_left or self._chunks) and _is_plain_request(packet):
+        if not (self._head or self._body_left) and _is_plain_request(packet):
             return packet
         parts = []
         for _ in range(PARTS_PER_PACKET_MAX):
@@ -46,16 +44,11 @@ class ContentTypeFilter:
             packet = packet[len(parts[-1]) :]
             if not packet:
                 return b"".join(parts)
-        self._chunks, self._body_left = None, _ALL_FURTHER_INPUT
+        self._body_left = _ALL_FURTHER_INPUT
         return b"".join((*parts, packet))
 
     def _next_part(self, data: bytes) -> bytes:
         """Return the start of ``data``, up to the end of the current head or body."""
-        if self._chunks is not None:
-            self._chunks.feed(data)
-            if (end := self._chunks.end) is not None:
-                self._chunks = None
-            return data[:end]
         if not self._body_left:
             return self._head_part(data)
         body = data[: self._body_left]
@@ -70,7 +63,7 @@ class ContentTypeFilter:
         self._head = head if end < 0 else b""
         lower = head.lower()
         if end >= 0 and _CHUNKED in lower:
-            self._chunks = ChunkFraming()
+            self._body_left = _ALL_FURTHER_INPUT
         elif end >= 0 and (length := _LENGTH.search(lower)):
             self._body_left = int(length[1])
         elif end < 0 and len(head) > limits.HTTP_HEADER_BYTES_MAX:

@@ -34,7 +34,6 @@ from aiohttp.http_exceptions import LineTooLong
 from discovery import limits
 from discovery.api.http import listeners
 from discovery.api.http.arrivals import READ_PREFIXES, Arrivals
-from discovery.api.http.chunk_framing import ChunkFraming
 from discovery.api.http.content_type import ContentTypeFilter
 from discovery.api.http.problem import BadRequest, HeadersTooLarge, RequestTimeout, internal_error
 from discovery.api.http.raw_response import RawResponse
@@ -111,11 +110,8 @@ class Connection(web.RequestHandler):
 
     __slots__ = (
         "_filter",
-        "_framing",
-        "_head",
         "_head_bytes",
         "_is_body_paused",
-        "_open_body",
         "_pending_checks",
         "_phase",
         "_requests_paused",
@@ -149,11 +145,8 @@ class Connection(web.RequestHandler):
         self.long_poll: LongPoll | None = None
         self.stream: Stream | None = None
         self._phase: Literal["head", "parsed", "handler", "response"] = "head"
-        self._head: Final[list[bytes]] = []  # packets since the last response, until the next request starts
-        self._head_bytes = 0
+        self._head_bytes = 0  # received since the last response, until the next request starts
         self._pending_checks = 0
-        self._open_body: StreamReader | None = None  # a chunked body that is still arriving
-        self._framing: ChunkFraming | None = None
         self._filter: Final = ContentTypeFilter()
         self._requests_paused = False
         self._is_body_paused = False
@@ -171,13 +164,12 @@ class Connection(web.RequestHandler):
         self.server.admit(self)
 
     def connection_lost(self, exc: BaseException | None) -> None:
-        """Unregister, end any long poll, and release the request body, which refers back to this connection."""
+        """Unregister, and end any long poll."""
         self.server.unregister(self)
         self.server.lingering.pop(self, None)
         if self.long_poll is not None:
             self.long_poll.close()
         super().connection_lost(exc)
-        self._open_body = None
 
     def eof_received(self) -> None:
         """Respond to a client that has only closed its sending side, before the transport closes."""
@@ -211,14 +203,11 @@ class Connection(web.RequestHandler):
         return bool(held) and self.parse in held
 
     def parse(self, data: bytes) -> None:
-        """Feed the parser, and track the head or chunked body that ``data`` belongs to."""
+        """Feed the parser, and track the head that ``data`` belongs to."""
         if self.transport is None:
             return  # lingering
-        if self._open_body is not None and not self._check_chunks(data):
-            return  # aiohttp would queue a parse error that it never handles, and that refers to this connection
         _feed_parser(self, self._filter.feed(data))
         if self._phase == "head" or self._phase == "parsed":
-            self._head.append(data)
             self._head_bytes += len(data)
             if data.startswith(_COMMON_METHODS) and data.find(b"\r\n\r\n") > 0:  # certainly a request or a parse error
                 self._phase = "parsed"
@@ -229,38 +218,19 @@ class Connection(web.RequestHandler):
     def _check_head(self) -> None:
         """Apply the time and size limits to a head that is still incomplete."""
         self._pending_checks -= 1
-        if self.is_starting() or not self._head or self.transport is None:
+        if self.is_starting() or not self._head_bytes or self.transport is None:
             return
         self.server.expect_head(self)
         if self._head_bytes > limits.HTTP_HEADER_BYTES_MAX:
             self.reject(HeadersTooLarge(f"the request headers must be at most {limits.HTTP_HEADER_BYTES_MAX} bytes"))
 
-    def start_request(self, request: web.BaseRequest, body: StreamReader) -> None:
+    def start_request(self) -> None:
         """Record that a head is complete and its handler is about to run."""
         if self._unsent is not None:  # the client pipelines its requests
             self._flush()
         self._phase = "handler"
         self.server.awaiting_head.pop(self, None)
-        if not body.is_eof() and hdrs.TRANSFER_ENCODING in request.headers:
-            received = b"".join(self._head)
-            # The start of a pipelined request is unknown, so its framing cannot be checked.
-            if received.startswith(f"{request.method} {request.raw_path} ".encode("utf-8", "surrogateescape")):
-                self._open_body, self._framing = body, ChunkFraming()
-                self._check_chunks(received.partition(b"\r\n\r\n")[2])
-        self._head.clear()
         self._head_bytes = 0
-
-    def _check_chunks(self, data: bytes) -> bool:
-        """Return whether the open body is still valid after ``data``. If not, make the handler's read fail."""
-        body, framing = self._open_body, self._framing
-        assert body is not None
-        assert framing is not None
-        if body.is_eof():
-            self._open_body = None
-            return True
-        if body.exception() is None and not framing.feed(data):
-            body.set_exception(web.RequestPayloadError("invalid chunked encoding"))
-        return body.exception() is None
 
     def pause_reading(self) -> None:
         """Stop reading a body whose buffer is full."""
@@ -307,7 +277,7 @@ class Connection(web.RequestHandler):
         if not request.content.is_eof():
             resp.force_close()  # the rest of the body must not be taken for the next request
         elif type(resp) is RawResponse and resp.keep_alive and hdrs.UPGRADE not in request.headers:
-            self._phase, self._open_body = "head", None  # after a declined upgrade, aiohttp has to restart its parser
+            self._phase = "head"  # after a declined upgrade, aiohttp has to restart its parser
             if not 0 < len(resp.data) <= DEFERRED_BYTES_MAX:
                 return _KEEP_ALIVE, not resp.send(self.transport)
             self._unsent = resp
@@ -315,7 +285,6 @@ class Connection(web.RequestHandler):
             return _KEEP_ALIVE, self.transport is None or self.transport.is_closing()
         self._phase = "response"
         response, disconnected = await super().finish_response(request, resp, start_time)
-        self._open_body = None
         if response.keep_alive:
             self._phase = "head"
             return _KEEP_ALIVE, disconnected  # aiohttp would keep the real response in memory until the next one
@@ -494,7 +463,7 @@ class Server(web.Server):
     ) -> web.BaseRequest:
         request_class = _LastRequest if self.is_draining else web.BaseRequest
         request = request_class(message, body, connection, writer, task, self.loop)
-        connection.start_request(request, body)
+        connection.start_request()
         return request
 
     def flush_soon(self, flush: Callable[[], None]) -> None:

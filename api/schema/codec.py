@@ -126,9 +126,7 @@ def decode_json(body: bytes) -> Any:
     if has_too_many_values(body):
         reject("body", f"must hold at most {limits.JSON_VALUES_MAX} values")
     try:
-        value = _decode_fast(body) or _decoder.decode(inputs.without_bom(body).decode())
-    except inputs.InvalidValue as error:
-        reject("body", str(error))
+        value = _decoder.decode(body.decode("utf-8-sig"))
     except UnicodeDecodeError as error:
         reject("body", f"must be UTF-8: byte {error.start} is invalid")
     except json.JSONDecodeError as error:
@@ -140,20 +138,6 @@ def decode_json(body: bytes) -> Any:
     if b"\\u" in body or (containers > limits.JSON_DEPTH_MAX and inputs.is_too_deep(value, limits.JSON_DEPTH_MAX)):
         _inspect(value, 0)
     return value
-
-
-def _decode_fast(body: bytes) -> Any:
-    """Decode valid JSON without duplicate names, in a third of the time. Return ``None`` if it may be anything else.
-
-    msgspec keeps the last of equal names. The others are then missing from its encoding, and so are their colons.
-    """
-    if b"\\u" in body:  # it may stand for a colon
-        return None
-    try:
-        value = msgspec.json.decode(body)
-        return value if encode(value).count(b":") == body.count(b":") else None
-    except (ValueError, OverflowError, RecursionError):
-        return None
 
 
 def _inspect(value: object, depth: int) -> None:

@@ -109,7 +109,6 @@ spec:
             - { name: DISCOVERY_DNS_FORWARD, value: "@cname=/etc/resolv.conf" }
             # kube-proxy leaves UDP flows on a terminating pod until its readiness probe has failed three times.
             - { name: DISCOVERY_DNS_LINGER, value: 12s }
-            - { name: DISCOVERY_DNS_SERVICE_TTL, value: 1s }
           ports:
             - { name: raft, containerPort: 8300 }
             - { name: http, containerPort: 8500 }

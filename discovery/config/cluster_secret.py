@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Final
 
 from discovery.security.rotation_plan import identify
-from discovery.syntax import inputs
 from discovery.system import user_files
 
 BYTES_MIN: Final = 16  # a shorter secret could be brute-forced from one recorded handshake
@@ -17,10 +16,10 @@ _TEXT_BYTES: Final = bytes(range(0x20, 0x7F)) + b"\t\r\n"
 
 def read(path: str) -> bytes:
     """Return the secret in a file. Raises :class:`~discovery.system.user_files.InvalidFile`."""
-    try:
-        secret = _parse(user_files.read_bytes(path))
-    except inputs.InvalidValue as error:
-        raise user_files.InvalidFile(path, str(error)) from None
+    data = user_files.read_bytes(path)
+    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) and _is_text(data[2:].replace(b"\0", b"")):
+        raise user_files.InvalidFile(path, "is encoded as UTF-16 or UTF-32; save it as UTF-8")
+    secret = _parse(data)
     if len(secret) < BYTES_MIN:
         raise user_files.InvalidFile(path, f"must contain at least {BYTES_MIN} bytes")
     return secret
@@ -46,9 +45,10 @@ def in_use(configured_file: str, data_dir: str) -> bytes | None:
 
 
 def _parse(data: bytes) -> bytes:
-    """Drop surrounding whitespace. Text also loses its byte order mark and CRLF, unless it starts with a bare LF."""
-    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) and _is_text(data[2:].replace(b"\0", b"")):
-        inputs.without_bom(data)  # raises the error that names the encoding
+    """Drop surrounding whitespace. Text also loses its byte order mark and CRLF, unless it starts with a bare LF.
+
+    These rules must never change: nodes that read other bytes from the same file would split their cluster.
+    """
     if data.startswith(b"\n"):
         return data.strip()
     data = data.removeprefix(codecs.BOM_UTF8).strip()

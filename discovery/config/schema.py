@@ -164,9 +164,9 @@ OPTIONS: Final[tuple[Option, ...]] = (
            default_note="2, or 1 at an edge or with fewer than 2 CPUs"),
     Option("dns.linger", "integer", DNS, "TIME",
            "Keep answering queries for this long after SIGTERM, while a load balancer notices that HTTP has stopped"),
-    Option("dns.ttl", "integer", DNS, "TIME", "Default and maximum TTL of records, such as 5 (seconds) or 1m"),
-    Option("dns.service_ttl", "integer", DNS, "TIME",
-           "TTL of a service that sets none, up to --dns-ttl. discovery init writes 1", default_note="--dns-ttl"),
+    Option("dns.ttl", "integer", DNS, "TIME",
+           "Maximum TTL of a service, and TTL of other records, such as 5 (seconds) or 1m"),
+    Option("dns.service_ttl", "integer", DNS, "TIME", "TTL of a service that sets none, up to --dns-ttl"),
     Option("dns.udp_max", "integer", DNS, "BYTES",
            f"Maximum size of a UDP response; 0 means {limits.DNS_UDP_BYTES_MAX} for loopback clients and "
            f"{limits.DNS_UDP_BYTES_DEFAULT} for others"),
@@ -306,7 +306,7 @@ class Dns(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     workers: int = 1
     linger: int = 0
     ttl: int = 5
-    service_ttl: int | None = None
+    service_ttl: int | None = 1  # None comes only from a supervisor of the previous release, and means ttl
     udp_max: int = 0
     max_answers: int = limits.DNS_ANSWERS_DEFAULT
     rate_limit: int = 200

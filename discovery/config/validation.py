@@ -21,7 +21,7 @@ import msgspec
 
 from discovery import limits, model
 from discovery.access.acl import INHERIT
-from discovery.config import cluster_secret, compat, static_names, upstreams
+from discovery.config import cluster_secret, static_names, upstreams
 from discovery.config.addresses import (
     HOST_NAME,
     PEER_RULE,
@@ -278,8 +278,7 @@ def _check_secret(config: Config, raw: RawConfig) -> None:
     if not config.raft.secret_file:
         return
     try:
-        if warning := compat.secret_warning(config.raft.secret_file):
-            raw.warnings.append(warning)
+        cluster_secret.read(config.raft.secret_file)
     except user_files.InvalidFile as error:
         raw.reject("raft.secret_file", error.reason, config.raft.secret_file)
 

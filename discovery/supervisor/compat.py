@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-EXPLICIT_DNS_SETTINGS: Final = ("node", "consul_auto", "max_answers")
+EXPLICIT_DNS_SETTINGS: Final = ("node", "consul_auto", "max_answers", "service_ttl")
 """The settings that are passed even at their default. A worker's own defaults differ, the last in release 0.1.0."""
 
 

@@ -7,7 +7,6 @@ This module imports only the standard library, because the client library uses i
 
 from __future__ import annotations
 
-import codecs
 import ipaddress
 import re
 from collections.abc import Mapping, Sequence
@@ -39,7 +38,6 @@ _BOOLEANS: Final = {
     **dict.fromkeys(("true", "t", "1", "yes", "on"), True),
     **dict.fromkeys(("false", "f", "0", "no", "off"), False),
 }
-_WIDE_MARKS: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE)
 _HOST_NAME: Final = re.compile(r"[a-z0-9_]([a-z0-9_.-]{0,252})")
 
 
@@ -262,15 +260,6 @@ def server_url(text: str, default_port: int = 8500, default_scheme: str = "http"
 def name(text: str) -> str:
     """Return a DNS name or label in lower case, without a trailing dot. It is not validated."""
     return text.strip().lower().removesuffix(".")
-
-
-def without_bom(data: bytes) -> bytes:
-    """Return UTF-8 data without its byte order mark. Reject UTF-16 and UTF-32, with or without a mark."""
-    if data[:2] == b'{"':  # most request bodies
-        return data
-    if data.startswith(_WIDE_MARKS) or (len(data) >= 4 and b"\0\0" in (data[0:4:2], data[1:4:2]) and any(data[:4])):
-        raise InvalidValue("is encoded as UTF-16 or UTF-32; save it as UTF-8")
-    return data.removeprefix(codecs.BOM_UTF8)
 
 
 def is_too_deep(value: object, depth_max: int) -> bool:

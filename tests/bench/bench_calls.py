@@ -25,7 +25,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
-from discovery.cli.setup.configuration import NEW_SERVICE_TTL_S
+from discovery.config.schema import Dns
 from harness.bench import eureka_calls, steady_calls
 from harness.bench.consul_agents import CONSUL_DNS_PORT, consul_agents
 from harness.bench.consul_run import DRAIN_S, TTL_S
@@ -40,7 +40,7 @@ from harness.cluster.setup_hosts import Machine
 ROUNDS = 3  # each provider is the victim once
 DNS_GOALS = {"Frozen": 1 / 3, "Lost host": 1 / 2}  # the failed calls of our DNS caller, as a share of Consul's
 GOAL_ROUNDS = 5  # for those events
-DNS_TTL_S = NEW_SERVICE_TTL_S  # which Consul gets too
+DNS_TTL_S = Dns().service_ttl  # which Consul gets too
 FAULT_MAX_S = TTL_S + 10
 SETTLE_S = 2 * steady_calls.TIMEOUT_S  # for the calls that hang at the end of an event
 LATE_MAX_S = 1.0

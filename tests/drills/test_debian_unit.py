@@ -68,7 +68,7 @@ def test_node_without_a_quorum_finishes_its_boot_and_serves_dns(hosts: list[Host
     assert n1.show("StatusText").startswith("waiting for a leader")
 
     n1.output(f"cp -p {CONFIG} /root/saved")
-    n1.output(f"sed -i 's/^service_ttl = .*/service_ttl = 3/' {CONFIG}; systemctl reload discovery")
+    n1.output(rf"sed -i '/^\[dns\]/a service_ttl = 3' {CONFIG}; systemctl reload discovery")
     eventually(lambda: n1.output(f"{LOOKUP} +noall +answer").split()[1] == "3", TIMEOUT_S, "the new TTL")
     n1.output(f"cp -p /root/saved {CONFIG}; systemctl reload discovery")
 

@@ -42,28 +42,14 @@ def larger_than(size: int) -> str:
     return f"larger than {size} bytes"
 
 
-def doubling_aliases(first: str, second: str) -> str:
-    return f"a0: &a0 {first}\n" + "".join(f"a{n + 1}: &a{n + 1} {second.replace('*', f'*a{n}')}\n" for n in range(40))
-
-
-def export(count: int, value_bytes: int) -> str:
-    rest = f'",\n\t\t"flags": 0,\n\t\t"value": "{"AAAA" * (value_bytes // 3)}"\n\t}}'
-    return "[" + ",\n\t".join(f'{{\n\t\t"key": "app/{n}{rest}' for n in range(count)) + "]"
-
-
-IMPORT = "kv import {file}"
 KUBERNETES = "sync kubernetes --kubeconfig {file}"
 SOURCE = f"--source https://{NOWHERE} --dry-run"
 SERVE = "check-config --data-dir {dir}/data"
 TOO_DEEP = f"deeper than {limits.FILE_DEPTH_MAX} levels"
-LONG_ENTRY = f"entry 1: must not be longer than {limits.KV_IMPORT_ENTRY_CHARS_MAX} characters"
-FULL_STORE = f"at most {limits.KEYS_MAX} keys of {limits.KEYS_BYTES_MAX} bytes"
-MANY_VALUES = f"more than {limits.KUBECONFIG_VALUES_MAX} values"
 LARGE_FILE = larger_than(limits.FILE_BYTES_MAX)
 LARGE_TOKEN = larger_than(limits.TOKEN_FILE_BYTES_MAX)
 LARGE_PEM = larger_than(limits.PEM_FILE_BYTES_MAX)
 LARGE_TOML = larger_than(limits.TOML_FILE_BYTES_MAX)
-LONG_KEY = f"a key of more than {limits.TOML_KEY_PARTS_MAX} parts"
 PROFILE = ("discovery/client.toml", (("DISCOVERY_SERVER", ""),))
 CONFIG = f"{SERVE} --config {{file}}"
 SERVICES = f"{SERVE} --services-dir {{dir}}"
@@ -76,30 +62,12 @@ LONG_RECORD = f"may have {limits.DNS_ZONE_ENTRY_BYTES_MAX} bytes of text"
 
 CASES = {
     # Keys
-    "import-size": Case(IMPORT, HUGE, larger_than(limits.KV_IMPORT_BYTES_MAX)),
-    "import-size-stdin": Case("kv import -", HUGE, larger_than(limits.KV_IMPORT_BYTES_MAX)),
-    "import-endless": Case("kv import /dev/zero", 0, "must be a JSON list"),
-    "import-first-entry": Case(IMPORT, lambda: "[" + "{}," * 20_000_000 + "{}]", "entry 1: key must be"),
-    "import-long-value": Case(IMPORT, lambda: '[{"key": "a", "value": "' + "A" * 60_000_000 + '"}]', LONG_ENTRY),
-    "import-wide-entry": Case(IMPORT, lambda: '[{"key": "a", "b": [' + "{}," * 20_000_000 + "{}]}]", LONG_ENTRY),
-    "import-depth": Case(IMPORT, lambda: "[" * 60_000_000, TOO_DEEP),
-    "import-keys": Case(IMPORT, lambda: export(limits.KEYS_MAX + 1, 9), FULL_STORE),
-    "import-keys-stdin": Case("kv import --consul -", lambda: export(limits.KEYS_MAX + 1, 9), FULL_STORE),
-    "import-bytes": Case(IMPORT, lambda: export(limits.KEYS_BYTES_MAX // 300, 300), FULL_STORE),
+    "import-depth": Case("kv import {file}", lambda: "[" * 60_000_000, "nested too deeply"),
     "value-size": Case("kv put a --file {file}", HUGE, LARGE_FILE),
     # Kubeconfigs
     "kubeconfig-size": Case(KUBERNETES, HUGE, LARGE_FILE),
     "kubeconfig-endless": Case("sync kubernetes --kubeconfig /dev/zero", 0, LARGE_FILE),
-    "kubeconfig-flow-depth": Case(KUBERNETES, lambda: "[" * 16_000_000, TOO_DEEP),
-    "kubeconfig-block-depth": Case(KUBERNETES, lambda: "- " * 8_000_000, TOO_DEEP),
-    "kubeconfig-yaml-values": Case(KUBERNETES, lambda: "- 1\n" * 4_000_000, MANY_VALUES),
-    "kubeconfig-json-values": Case(KUBERNETES, lambda: "[" + "{}," * 5_000_000 + "{}]", MANY_VALUES),
-    "kubeconfig-aliases": Case(KUBERNETES, lambda: doubling_aliases("x", "[*, *]"), MANY_VALUES),
-    "kubeconfig-merges": Case(KUBERNETES, lambda: doubling_aliases("{a: b}", "{<<: [*, *]}"), MANY_VALUES),
-    "kubeconfig-aliased-text": Case(KUBERNETES, lambda: doubling_aliases("x" * 1_000_000, "[*, *]"), LARGE_FILE),
-    "kubeconfig-directives": Case(
-        KUBERNETES, lambda: "".join(f"%TAG !t{n}! a\n" for n in range(500_000)), "more than 100 directives"
-    ),
+    "kubeconfig-depth": Case(KUBERNETES, lambda: "[" * 2_000, "is not valid YAML or JSON"),
     # Tokens and secrets
     "token-size": Case("status --token-file {file}", HUGE, LARGE_TOKEN),
     "token-endless": Case("status --token-file /dev/zero", 0, LARGE_TOKEN),
@@ -136,13 +104,10 @@ CASES = {
     "profile-size": Case("status", HUGE, LARGE_TOML, *PROFILE),
     "profile-depth": Case("status", lambda: "a = " + "[" * 500_000, TOO_DEEP, *PROFILE),
     "drill-plan-size": Case("drill all --config {file}", HUGE, LARGE_TOML),
-    "drill-plan-key": Case("drill all --config {file}", lambda: "a." * 250_000 + "b = 1", LONG_KEY),
     # The configuration
     "config-size": Case(CONFIG, HUGE, LARGE_TOML),
-    "config-key": Case(CONFIG, lambda: "a." * 250_000 + "b = 1", LONG_KEY),
-    "config-table": Case(CONFIG, lambda: "[" + '"a" . ' * 80_000 + "b]", LONG_KEY),
     "config-depth": Case(CONFIG, lambda: "a = " + "[{b = " * 80_000, TOO_DEEP),
-    "config-late-depth": Case(CONFIG, lambda: "a = [" + "[]," * 170_000 + "[" * 200, TOO_DEEP),
+    "config-late-depth": Case(CONFIG, lambda: "a = [" + "[]," * 170_000 + "[" * 200 + "]" * 201, TOO_DEEP),
     # Service files
     "json-size": Case(SERVICES, HUGE, LARGE_SERVICES, "a.json"),
     "json-depth": Case(SERVICES, lambda: "[" * 500_000, TOO_DEEP, "a.json"),
@@ -155,7 +120,6 @@ CASES = {
     "hcl-keys": Case(SERVICES, lambda: "".join(f"k{n} = 1\n" for n in range(40_000)), "than 1000 keys", "a.hcl"),
     "hcl-services": Case(SERVICES, lambda: 'service{name="a"}' * 30_000, MANY, "a.hcl"),
     "toml-size": Case(SERVICES, HUGE, LARGE_SERVICES, "a.toml"),
-    "toml-key": Case(SERVICES, lambda: "a." * 40_000 + "b = 1", LONG_KEY, "a.toml"),
     "toml-depth": Case(SERVICES, lambda: "a = " + "[" * 500_000, TOO_DEEP, "a.toml"),
     "toml-services": Case(SERVICES, lambda: '[[services]]\nname="a"\n' * 23_000, MANY, "a.toml"),
 }

@@ -94,7 +94,7 @@ def test_printed_commands_work_and_killing_one_node_keeps_the_others(playground:
     dig = playground.wait_for(r"  (dig @[^\n]*)")[1]
     resolve = playground.wait_for(r"  ([^\n]*discovery resolve [^\n]*)")[1]
     assert _run(dig) == "127.0.0.1\n"
-    assert _run(resolve) == f"{NAME}. 5 IN A 127.0.0.1\n"
+    assert _run(resolve) == f"{NAME}. 1 IN A 127.0.0.1\n"
 
     assert len(playground.dns_ports()) == 3
     pid = int(_run(f"pgrep -o -f 'discovery serve --id n1 --data-dir {playground.data}'"))

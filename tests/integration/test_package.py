@@ -71,6 +71,12 @@ def site_packages(environment: Path) -> Path:
     return next(environment.glob("lib/python3.??/site-packages"))
 
 
+def install_client(environment: Path, client_wheel: Path) -> None:
+    """Install the client's wheel, and lend it its one dependency."""
+    pip(environment, "install", "--no-deps", client_wheel)
+    (site_packages(environment) / "dependencies.pth").write_text(lend(environment / "lent", "webencodings") + "\n")
+
+
 def lend(folder: Path, *libraries: str) -> str:
     """Return a PYTHONPATH with only these libraries of the tests' environment. They run on any version of Python."""
     folder.mkdir()
@@ -106,7 +112,7 @@ def installed(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def installed_client(client_wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = new_environment(tmp_path_factory.mktemp("client"))
-    pip(folder, "install", client_wheel)
+    install_client(folder, client_wheel)
     return folder
 
 
@@ -273,7 +279,7 @@ def client_modules(graph: grimp.ImportGraph) -> set[str]:
         modules |= new
 
 
-def test_only_the_adapters_and_the_asyncio_client_import_libraries(graph: grimp.ImportGraph) -> None:
+def test_client_imports_only_the_libraries_that_it_declares(graph: grimp.ImportGraph) -> None:
     imports = {
         f"{module.removeprefix('discovery.client.')} -> {name}"
         for module in client_modules(graph)
@@ -286,6 +292,7 @@ def test_only_the_adapters_and_the_asyncio_client_import_libraries(graph: grimp.
         "adapters.for_requests -> urllib3",  # comes with requests
         "async_http -> aiohttp",
         "async_http -> yarl",  # comes with aiohttp
+        "discovery.system.user_files -> webencodings",
     }
 
 
@@ -299,7 +306,7 @@ def test_client_wheel_has_exactly_what_the_client_imports(client_wheel: Path, gr
 
 def test_client_wheel_installs_one_package_and_no_command(installed_client: Path) -> None:
     names = set(os.listdir(site_packages(installed_client)))
-    assert names == {"discovery", f"discovery_registry_client-{__version__}.dist-info"}
+    assert names == {"dependencies.pth", "discovery", f"discovery_registry_client-{__version__}.dist-info"}
     assert not (installed_client / "bin/discovery").exists()
 
 
@@ -399,7 +406,7 @@ def test_rest_of_the_guide_runs_with_the_client_wheel(
     role: str, version: str, client_wheel: Path, secured: SecuredCluster, tmp_path: Path
 ) -> None:
     environment = new_environment(tmp_path / "env", newest_python() if version == "newest" else sys.executable)
-    pip(environment, "install", client_wheel)
+    install_client(environment, client_wheel)
     python, signer = environment / "bin/python", Signer()
     (keys := tmp_path / "keys.json").write_text(signer.jwks)
     (tmp_path / "jwt").write_text(signer.sign(sub="web"))
@@ -462,7 +469,7 @@ def run_advice(message: str, folder: Path, **variables: str) -> None:
 def test_advised_command_installs_the_asyncio_extra(client_wheel: Path, tmp_path: Path) -> None:
     require(any(ROOT.glob(".wheels/aiohttp-*")), "the wheels of the dependencies: make wheels")
     environment = new_environment(tmp_path / "env")
-    pip(environment, "install", client_wheel)
+    pip(environment, "install", "--find-links", ROOT / ".wheels", client_wheel)
     python, code = environment / "bin/python", "from discovery.client import AsyncClient"
     run_advice(attempt(python, "-c", code, folder=tmp_path).stderr, tmp_path, PIP_FIND_LINKS=str(ROOT / ".wheels"))
     run(python, "-c", code, folder=tmp_path)
@@ -526,7 +533,7 @@ def test_advised_repair_works_after_installing_both(
     run_advice(message, tmp_path)
     assert [path for path in site_packages(environment).rglob("*") if path.is_file()] == []
     pip(environment, "install", "--no-deps", "--no-compile", wheels[kept])
-    run(python, "-c", code, folder=tmp_path)
+    run(python, "-c", code, folder=tmp_path, PYTHONPATH=lend(tmp_path / "libraries", "webencodings"))
     if kept == "server":
         (site_packages(environment) / "dependencies.pth").write_text(sysconfig.get_path("purelib") + "\n")
         assert run(environment / "bin/discovery", "--version", folder=tmp_path) == f"discovery {__version__}\n"

@@ -485,9 +485,7 @@ def decode_json(data: bytes) -> Any:
     if has_too_many_values(data):
         reject(f"Request decode failed: more than {limits.JSON_VALUES_MAX} values")
     try:
-        return msgspec.json.decode(inputs.without_bom(data))
-    except inputs.InvalidValue as error:
-        reject(f"Request decode failed: the body {error}")
+        return msgspec.json.decode(data.decode("utf-8-sig"))
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         reject(f"Request decode failed: {error}")
 

@@ -108,7 +108,7 @@ def _read_text(path: Path, errors: str = "strict") -> str:
     try:
         if not stat.S_ISREG(path.stat().st_mode):
             raise InvalidFile("is not a regular file")
-        return user_files.read_text(path, max_bytes=FILE_BYTES_MAX, errors=errors, utf16=True)
+        return user_files.read_text(path, max_bytes=FILE_BYTES_MAX, errors=errors)
     except OSError as error:
         raise InvalidFile(f"cannot be read: {error.strerror}") from None
     except user_files.InvalidFile as error:

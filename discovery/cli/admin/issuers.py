@@ -93,9 +93,7 @@ def add(
 def _read_public(file: str, option: str) -> str:
     """Return the text of a file with public keys or certificates. Comments in PEM may be in any encoding."""
     with as_usage_error(user_files.InvalidFile, option=option):
-        text = user_files.read_text(
-            file, stdin=True, max_bytes=limits.ISSUER_KEYS_BYTES_MAX, errors="replace", utf16=True
-        )
+        text = user_files.read_text(file, stdin=True, max_bytes=limits.ISSUER_KEYS_BYTES_MAX, errors="replace")
     if not text.strip():
         raise click.BadParameter(f"{file} is empty", param_hint=option)
     if "PRIVATE KEY" in text:

@@ -29,7 +29,8 @@ Check the configuration before a restart:
   discovery check-config --config /etc/discovery/discovery.toml && systemctl restart discovery
 
 Takes the same options and environment variables as `discovery serve` and applies the same checks, including those of
-secret, certificate and service files. It opens no ports, so it can run next to a running node.
+secret, certificate and service files. It opens no ports, so it can run next to a running node. Without
+--config, it also reports the errors of the file that `discovery init` or `discovery join` wrote.
 
 Exit codes: 0 the configuration is valid; 2 it has errors, each listed with its source, key and rule."""
 
@@ -48,14 +49,12 @@ Exit codes: 0 the configuration is valid; 2 it has errors, each listed with its 
 def check_config(as_json: bool, quiet: bool, config: Path | None, **flags: Any) -> None:
     """Validate the configuration and show where each value is set."""
     effective, raw = load_with_errors(config, os.environ, flags)
-    errors = [error.detail for error in raw.errors] + [*_data_dir_errors(effective), *_backup_errors(effective)]
-    notes = [*raw.warnings, *_certificate_warnings(effective)]
+    errors, notes = _check(effective, raw)
     if not (config or os.environ.get("DISCOVERY_CONFIG", "").strip()) and (installed := installed_config()):
-        notes.append(f"{installed} was not read; to check it, add --config {shlex.quote(str(installed))}")
-    if effective.services_dir:
-        file_errors, file_notes = _check_service_files(effective)
-        errors += file_errors
-        notes += file_notes
+        # `serve` would not read this file, but the host's service does.
+        installed_errors, _ = _check(*load_with_errors(installed, os.environ, flags))
+        errors += [error for error in installed_errors if error not in errors]
+        notes.append(f"{installed} was checked too; to see its values, add --config {shlex.quote(str(installed))}")
     if as_json:
         values = {key: {"value": value, "from": origin} for key, value, origin in _values(effective, raw)}
         output.print_json({"values": values, "faults": errors, "notes": notes})
@@ -69,6 +68,17 @@ def check_config(as_json: bool, quiet: bool, config: Path | None, **flags: Any) 
                 click.echo(output.row([f"{kind}:", text]), err=kind == "error")
         click.echo(f"found {len(errors)} error(s)" if errors else "the configuration is valid", err=bool(errors))
     sys.exit(2 if errors else 0)
+
+
+def _check(config: Config, raw: RawConfig) -> tuple[list[str], list[str]]:
+    """Return the errors and the notes of a configuration and of the files that it names."""
+    errors = [error.detail for error in raw.errors] + [*_data_dir_errors(config), *_backup_errors(config)]
+    notes = [*raw.warnings, *_certificate_warnings(config)]
+    if config.services_dir:
+        file_errors, file_notes = _check_service_files(config)
+        errors += file_errors
+        notes += file_notes
+    return errors, notes
 
 
 def _values(config: Config, raw: RawConfig) -> Iterator[tuple[str, Any, str]]:

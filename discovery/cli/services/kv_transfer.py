@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import base64
-import contextlib
 import json
 import os
-import tempfile
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from http import HTTPStatus
 from http.client import HTTPResponse, IncompleteRead
 from typing import Final
@@ -28,7 +26,6 @@ from discovery.system import user_files
 from discovery.text import counted, printable
 
 _LINE_BYTES_MAX: Final = 2 * limits.CONSUL_STORED_VALUE_BYTES_MAX
-_COPY_MEMORY_BYTES_MAX: Final = 16 * 1024 * 1024
 _STALE_HINT: Final = "without a quorum, pass --stale to export the server's own copy"
 
 Keys = dict[str, tuple[bytes, bool]]
@@ -62,7 +59,10 @@ def export(prefix: str, consul: bool, stale: bool, as_json: bool, client: http.C
             output.note(f"note: left out {counted(consul_count, 'Consul key')}; export Consul keys with --consul")
     if not entries:
         output.note(f"note: no {'Consul' if consul else 'native'} keys to export{'' if consul else '; see --consul'}")
-    click.echo(kv_file.dump(entries))
+    text = kv_file.dump(entries)
+    if len(text) >= limits.KV_IMPORT_BYTES_MAX:  # JSON needs six bytes for a control character in a key
+        output.fail("the export would be too large to import", hint="export one PREFIX at a time")
+    click.echo(text)
 
 
 def _is_native(prefix: str, key: str) -> bool:
@@ -144,7 +144,8 @@ def import_(file: str, consul: bool, prefix: str | None, overwrite: bool, as_jso
     """
     file = file if os.path.exists(file) else file.removeprefix("@")  # Consul's spelling is @FILE
     try:
-        entries = _read_import(file, prefix or "", consul)
+        text = user_files.read_text(file, stdin=True, max_bytes=limits.KV_IMPORT_BYTES_MAX, errors="surrogateescape")
+        entries = kv_file.Import(text, prefix or "", consul)
     except user_files.InvalidFile as error:
         output.fail(str(error))
     except kv_file.InvalidExport as error:
@@ -204,52 +205,6 @@ def _changed_keys(client: http.Client, batch: Sequence[Entry], consul: bool) -> 
             if (base64.b64decode(shown["value_base64"]), shown.get("flags", 0)) != (entry.value, entry.flags):
                 changed.append(entry.key)
     return changed
-
-
-def _read_import(file: str, prefix: str, consul: bool) -> kv_file.Import:
-    """Read a file twice: quickly for its size, and then for its entries. Raises InvalidFile and InvalidExport."""
-
-    def read() -> Iterator[str]:
-        return user_files.stream_text(
-            file, stdin=True, max_bytes=limits.KV_IMPORT_BYTES_MAX, errors="surrogateescape", utf16=True
-        )
-
-    if file != user_files.STDIN and os.path.isfile(file):
-        kv_file.require_room(read(), prefix)
-        return kv_file.Import(read(), prefix, consul)
-    with contextlib.closing(_Rereadable(read())) as pipe:
-        kv_file.require_room(pipe.first(), prefix)
-        return kv_file.Import(pipe.again(), prefix, consul)
-
-
-class _Rereadable:
-    """The text of a pipe, with a copy of what was read. A large copy goes to a temporary file without a name."""
-
-    def __init__(self, parts: Iterator[str]) -> None:
-        self._parts = parts
-        self._copy = tempfile.SpooledTemporaryFile(_COPY_MEMORY_BYTES_MAX)  # noqa: SIM115
-        self._sizes: list[int] = []
-
-    def first(self) -> Iterator[str]:
-        """Yield the parts, and copy them."""
-        for part in self._parts:
-            try:
-                self._sizes.append(self._copy.write(part.encode(errors="surrogatepass")))
-                self._copy.flush()
-            except OSError as error:
-                output.fail(f"cannot keep a copy of the input: {error}", hint="set TMPDIR, or import a regular file")
-            yield part
-
-    def again(self) -> Iterator[str]:
-        """Yield all parts from the start, including those that :meth:`first` has not reached."""
-        self._copy.seek(0)
-        yield from (self._copy.read(size).decode(errors="surrogatepass") for size in self._sizes)
-        yield from self._parts
-
-    def close(self) -> None:
-        """Discard the copy."""
-        with contextlib.suppress(OSError):
-            self._copy.close()
 
 
 def _write(client: http.Client, batch: Sequence[Entry], consul: bool) -> http.Response:

@@ -16,7 +16,6 @@ from discovery.config.schema import Config, Dns
 from discovery.syntax.inputs import join_host_port
 
 LOOPBACK: Final = "127.0.0.1"
-NEW_SERVICE_TTL_S: Final = 1  # a cache serves a dead instance for this long after it has left the answers
 HEADER: Final = (
     "# Written by discovery init or discovery join. You may edit it; see discovery manual --configuration.\n"
 )
@@ -180,7 +179,7 @@ def _ttls(cluster: Cluster) -> dict[str, Value]:
     ttls: dict[str, Value] = {}
     if cluster.dns_ttl != Dns().ttl:
         ttls["ttl"] = cluster.dns_ttl
-    if cluster.dns_service_ttl is not None:
+    if cluster.dns_service_ttl is not None and cluster.dns_service_ttl != Dns().service_ttl:
         ttls["service_ttl"] = cluster.dns_service_ttl
     return ttls
 

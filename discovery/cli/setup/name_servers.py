@@ -322,7 +322,7 @@ def _read(file: Path) -> str:
         return ""
     if not file.is_file():  # a pipe would block
         raise InvalidFile(file, "must be a regular file")
-    return user_files.read_text(file, utf16=True)
+    return user_files.read_text(file)
 
 
 def _list_at(table: Mapping[str, Any], key: str) -> list[Any]:

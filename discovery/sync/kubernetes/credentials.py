@@ -65,7 +65,7 @@ class StoredCredentials:
 
     def get(self, rejected: Credential | None = None) -> Credential:
         try:
-            token = user_files.read_text(self.token, utf16=True) if isinstance(self.token, Path) else self.token
+            token = user_files.read_text(self.token) if isinstance(self.token, Path) else self.token
             certificate, key = (
                 user_files.read_pem(pem) if isinstance(pem, Path) else pem for pem in (self.certificate, self.key)
             )

@@ -12,13 +12,13 @@ import re
 import ssl
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, ClassVar, Final, TypeVar
 from urllib.parse import quote
 
 import httpx2
 import msgspec
+import yaml
 
-from discovery.sync.kubernetes import go_yaml
 from discovery.sync.kubernetes.credentials import (
     PLUGIN_VERSIONS,
     CredentialError,
@@ -36,6 +36,13 @@ EXEC_EXTENSION: Final = "client.authentication.k8s.io/exec"
 """The extension of a cluster that holds settings for credential plugins."""
 
 _HOST: Final = re.compile(rb"[\w.-]+|[0-9a-fA-F]*:[0-9a-fA-F:.]+(%\w+)?")  # httpx2 accepts almost any text
+_PLAIN_SCALARS: Final = {
+    "null": "~|null|Null|NULL|",
+    "bool": "(?i:true|false|yes|no|on|off)",
+    "int": "-?(0|[1-9][0-9]*)",
+    "float": r"-?(0|[1-9][0-9]*)\.[0-9]+",
+    "merge": "<<",
+}
 _T = TypeVar("_T")
 
 
@@ -104,6 +111,21 @@ class _File(msgspec.Struct, rename="kebab"):
     clusters: tuple[_Entry | None, ...] = ()
     contexts: tuple[_Entry | None, ...] = ()
     users: tuple[_Entry | None, ...] = ()
+
+
+class _Loader(getattr(yaml, "CSafeLoader", yaml.SafeLoader)):  # type: ignore[misc]  # libyaml, like Go, accepts tabs
+    """YAML with only the types of JSON, as kubectl reads it. A date, ``12:30`` or ``0123`` stays the text that it is."""
+
+    yaml_implicit_resolvers: ClassVar[dict[str, Any]] = {}
+
+    def construct_mapping(self, node: Any, deep: bool = False) -> dict[str, Any]:
+        """Leave out the fields that are null, which kubectl writes for those that are not set."""
+        fields = super().construct_mapping(node, deep)
+        return {str(name): value for name, value in fields.items() if value is not None}
+
+
+for _type, _pattern in _PLAIN_SCALARS.items():
+    _Loader.add_implicit_resolver(f"tag:yaml.org,2002:{_type}", re.compile(rf"(?:{_pattern})\Z"), None)
 
 
 def find(
@@ -179,14 +201,22 @@ def _from_files(
 
 def _read(path: Path) -> _File:
     try:
-        document = go_yaml.load(user_files.read_text(path, utf16=True))
+        document = next(yaml.load_all(user_files.read_text(path), _Loader), None)  # kubectl ignores later documents
         return msgspec.convert({} if document is None else document, _File)
     except user_files.InvalidFile as error:
         reason = error.reason
     except msgspec.ValidationError as error:  # names types and fields, but no values
         reason = f"is not a kubeconfig: {error}"
-    except go_yaml.InvalidYaml as error:
-        reason = str(error)
+    except (
+        yaml.YAMLError,
+        ValueError,
+        LookupError,
+        AttributeError,
+        RecursionError,
+    ) as error:  # their text quotes values
+        reason = "is not valid YAML or JSON"
+        if mark := getattr(error, "problem_mark", None):
+            reason += f" (line {mark.line + 1}, column {mark.column + 1})"
     raise KubeconfigError(f"cannot load kubeconfig: {path} {reason}")
 
 

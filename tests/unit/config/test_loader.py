@@ -181,10 +181,8 @@ def test_file_error_names_file_key_and_rule(tmp_path: Path, text: str, message: 
 
 def test_missing_or_binary_file_is_named(tmp_path: Path) -> None:
     assert error_for(tmp_path / "none.toml") == f"{tmp_path}/none.toml: cannot be read: No such file or directory"
-    (tmp_path / "bytes.toml").write_bytes(b"\xff\xfe")
-    assert (
-        error_for(tmp_path / "bytes.toml") == f"{tmp_path}/bytes.toml: is encoded as UTF-16 or UTF-32; save it as UTF-8"
-    )
+    (tmp_path / "bytes.toml").write_bytes(b"\x89PNG")
+    assert error_for(tmp_path / "bytes.toml") == f"{tmp_path}/bytes.toml: must be UTF-8 (line 1)"
 
 
 FRAGMENTS = ["http://", "https://", "[", "]", ":", "::1", ":8500", "1.2.3.4", "/", "=", ".", "@", "%", "n" * 64, "n1"]

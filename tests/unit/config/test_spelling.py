@@ -107,9 +107,9 @@ def test_start_logs_near_miss_variables_only(monkeypatch: pytest.MonkeyPatch, ca
 
 
 @pytest.mark.parametrize("data", [BOM + SECRET + b"\r\n", SECRET + b"\r\n" + SECRET])
-def test_leading_empty_line_keeps_the_secret_of_older_versions(data: bytes) -> None:
+def test_leading_empty_line_makes_a_mark_and_crlf_part_of_the_secret(data: bytes) -> None:
     Path("secret").write_bytes(data)
-    assert "empty line" in loader.load_with_warnings(None, {}, {"raft_secret_file": "secret"})[1][0]
+    assert cluster_secret.read("secret") == data.removeprefix(BOM).strip().replace(b"\r\n", b"\n")
     Path("secret").write_bytes(b"\n" + data)
     assert cluster_secret.read("secret") == data.strip()
     assert loader.load_with_warnings(None, {}, {"raft_secret_file": "secret"})[1] == []

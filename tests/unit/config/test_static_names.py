@@ -276,7 +276,7 @@ def test_output_of_a_transfer_loads_with_its_repeated_soa() -> None:
         ("$INCLUDE file1", "includes itself"),
         ("$INCLUDE .", "must be a regular file"),
         ("$INCLUDE", "$INCLUDE FILE [ORIGIN]"),
-        ("$INCLUDE a\0b", "printable"),
+        ("$INCLUDE a\x01b", "printable"),
         ("$GENERATE 9-1 a$ A 10.0.0.$", "START-STOP"),
         ("$GENERATE 1-9/0 a$ A 10.0.0.$", "START-STOP"),
         ("$GENERATE 1-9 a${0,3,z} A 10.0.0.$", "OFFSET,WIDTH,BASE"),

@@ -19,6 +19,7 @@ from discovery.security import tokens
 from discovery.supervisor import launch
 from discovery.supervisor import sockets as listeners
 from discovery.supervisor.launch import NodeSettings
+from harness.fakes.dns_case import Case, Registry, check, instance, responder
 
 
 @pytest.fixture
@@ -186,6 +187,17 @@ def test_command_lines_leave_out_defaults_and_lose_no_setting(make_launcher: Any
     assert msgspec.convert(of_node.dns, DnsSettings) == complete
     assert msgspec.structs.replace(of_worker, cookie_fd=None) == complete
     assert "192.168.0.0/16" not in " ".join((*node, *worker))
+
+
+@pytest.mark.parametrize(
+    ("flags", "ttl"), [({}, 1), ({"dns_ttl": 30}, 1), ({"dns_ttl": 0}, 0), ({"dns_service_ttl": 3}, 3)]
+)
+def test_worker_answers_with_a_service_ttl_of_one_second_by_default(make_launcher: Any, flags: Any, ttl: int) -> None:
+    worker = make_launcher(**flags).worker(0, "first")[0]
+    settings = msgspec.json.decode(worker[worker.index("--settings") + 1], type=DnsSettings)
+    server = responder(Registry().put(instance("web", "a", "10.0.0.1")), settings)
+    name = "web.default.svc.cluster.local."
+    check(server, Case(f"{name} A", f"{name} {ttl} IN A 10.0.0.1"))
 
 
 def test_command_line_names_the_data_directory_and_the_api_even_if_they_are_the_defaults(make_launcher: Any) -> None:

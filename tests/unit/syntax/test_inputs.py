@@ -62,8 +62,6 @@ def test_spelling_is_accepted(parser: Callable[[Any], Any], value: object, expec
         (listen, "localhost.example:1", "IP address or localhost"),
         (listen, "http://127.0.0.1:1", "not a URL"),
         (listen, "", "HOST"),
-        (inputs.without_bom, "{}".encode("utf-16"), "UTF-16"),
-        (inputs.without_bom, "{}".encode("utf-16-le"), "UTF-16"),
     ],
 )
 def test_error_names_the_cause(parser: Callable[[Any], Any], value: object, cause: str) -> None:

@@ -96,17 +96,25 @@ def test_file_gives_the_same_result_however_it_was_saved(name, variant, tmp_path
     assert read(path) == expected
 
 
+@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be"])
 @pytest.mark.parametrize("name", FILES)
-def test_utf16_is_read_or_named_in_the_error(name: str, tmp_path: Path) -> None:
+def test_utf16_is_read_or_the_error_names_the_encoding(name: str, encoding: str, tmp_path: Path) -> None:
     (text, read), path = FILES[name], tmp_path / name
     path.write_bytes(text.encode())
     expected = read(path)
-    path.write_bytes(text.encode("utf-16"))
-    if name.startswith(("web.", "cni.", "token", "password")):
-        assert read(path) == expected
-    else:
-        with pytest.raises(Exception, match="is encoded as UTF-16"):
+    path.write_bytes(SAVED["all"](text).encode(encoding))
+    if name in ("secret", "native-body", "consul-body"):
+        with pytest.raises(Exception, match=r"(?i)UTF-8"):
             read(path)
+    else:
+        assert read(path) == expected
+
+
+@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be", "utf-32"])
+def test_other_wide_encoding_is_refused_with_a_remedy(encoding: str, tmp_path: Path) -> None:
+    (tmp_path / "password").write_text("secret", encoding)
+    with pytest.raises(user_files.InvalidFile, match="password:1: has a null character; save it as UTF-8"):
+        user_files.read_credential(tmp_path / "password")
 
 
 @pytest.mark.parametrize("data", [b"a = 1\nb = \n", b"a = 1\nb = '\xff'\n"])
@@ -143,12 +151,7 @@ def test_endless_file_is_rejected() -> None:
         user_files.read_bytes("/dev/zero", max_bytes=10)
 
 
-@pytest.mark.parametrize("quote", ['"', "'", '"""', "'''"])
-def test_toml_limits_ignore_strings_and_comments_but_nothing_after_them(quote) -> None:
-    inner = "a." * 20 + "[" * 200 + ("\n" + quote[0] if len(quote) == 3 else "")
-    text = f"x = {quote}{inner}{quote} # {'b.' * 20} '\n"
-    assert user_files.parse_toml(text + "a." * 15 + "b = 1.5", "f")["x"] == inner
-    with pytest.raises(user_files.InvalidFile, match="more than 16 parts"):
-        user_files.parse_toml(text + "'a.' . " * 16 + "b = 1", "f")
+@pytest.mark.parametrize("text", ["a = " + "[" * 101 + "]" * 101, "a = " + "[" * 5000, "a." * 200 + "b = 1"], ids=len)
+def test_deep_toml_is_refused(text: str) -> None:
     with pytest.raises(user_files.InvalidFile, match="deeper than 100 levels"):
-        user_files.parse_toml(text + "a = " + "[" * 101 + "]" * 101, "f")
+        user_files.parse_toml(text, "f")

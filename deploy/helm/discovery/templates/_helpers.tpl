@@ -101,12 +101,6 @@ nodes=3,tls.enabled=false,clusterDomain=cluster.local
 - { name: DISCOVERY_DNS_FORWARD, value: "@cname=/etc/resolv.conf{{ with .Values.env.DISCOVERY_DNS_FORWARD }},{{ . }}{{ end }}" }
 # kube-proxy leaves UDP flows on a terminating pod until its readiness probe has failed three times.
 - { name: DISCOVERY_DNS_LINGER, value: 12s }
-{{- /* Only a new cluster gets the short TTL, and an upgrade keeps what the installed release has. */}}
-{{- $installed := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
-{{- $hasShortTTL := or (not $installed) (toJson $installed.spec | contains "DISCOVERY_DNS_SERVICE_TTL") }}
-{{- if and $hasShortTTL (not (hasKey .Values.env "DISCOVERY_DNS_SERVICE_TTL")) }}
-- { name: DISCOVERY_DNS_SERVICE_TTL, value: 1s }
-{{- end }}
 {{- range $variable, $value := omit .Values.env "DISCOVERY_HTTP_HOSTS" "DISCOVERY_DNS_FORWARD" }}
 - { name: {{ $variable }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }} }
 {{- end }}

@@ -28,8 +28,8 @@ def put(key: str, headers: bytes, body: bytes, is_chunked: bool = False) -> byte
 
 async def test_pipelined_requests_with_repeated_types_store_their_bodies(client: Any) -> None:
     first = put("a", TWO_TYPES, LIKE_A_REQUEST)
-    second = put("b", TWO_TYPES, LIKE_A_REQUEST, is_chunked=True)
-    third = put("c", TWO_TYPES * 2 + CLOSE, LIKE_A_REQUEST)
+    second = put("b", TWO_TYPES * 2, LIKE_A_REQUEST)
+    third = put("c", TWO_TYPES + CLOSE, LIKE_A_REQUEST, is_chunked=True)
     response = await client.raw(first + second + third)
     assert response.count(b"HTTP/1.1 200 ") == 3
     for key in "abc":
@@ -61,8 +61,9 @@ async def test_other_faults_are_still_rejected(client: Any, headers: bytes) -> N
 
 
 @settings(max_examples=scaled(50, 2000))
-@given(st.lists(st.booleans(), min_size=1, max_size=4), st.sets(st.integers(1, 1000)))
-def test_result_does_not_depend_on_packet_boundaries(chunked: list[bool], cuts: set[int]) -> None:
+@given(st.integers(0, 3), st.booleans(), st.sets(st.integers(1, 1000)))
+def test_result_does_not_depend_on_packet_boundaries(count: int, is_last_chunked: bool, cuts: set[int]) -> None:
+    chunked = [False] * count + [is_last_chunked]
     renamed = TWO_TYPES.replace(b"content-type", b"content-typ_")
     sent = b"".join(put("a", TWO_TYPES, LIKE_A_REQUEST, is_chunked) for is_chunked in chunked)
     expected = b"".join(put("a", renamed, LIKE_A_REQUEST, is_chunked) for is_chunked in chunked)
@@ -71,9 +72,8 @@ def test_result_does_not_depend_on_packet_boundaries(chunked: list[bool], cuts: 
         assert b"".join(feed(sent[start:end]) for start, end in pairwise(offsets)) == expected
 
 
-@pytest.mark.parametrize("is_chunked", [False, True])
-def test_request_with_one_type_leaves_the_position_right_wherever_it_is_cut(is_chunked: bool) -> None:
-    plain = put("a", b"Content-Type: text/plain\r\n", LIKE_A_REQUEST, is_chunked)
+def test_request_with_one_type_leaves_the_position_right_wherever_it_is_cut() -> None:
+    plain = put("a", b"Content-Type: text/plain\r\n", LIKE_A_REQUEST)
     for cut in range(1, len(plain) + 1):
         feed = ContentTypeFilter().feed
         assert feed(plain[:cut]) + feed(plain[cut:]) == plain
@@ -85,8 +85,9 @@ def test_request_with_one_type_leaves_the_position_right_wherever_it_is_cut(is_c
     [
         b"GET / HTTP/1.1\r\n\r\n" * (content_type.PARTS_PER_PACKET_MAX + 1),
         b"GET /" + b"a" * limits.HTTP_HEADER_BYTES_MAX,
+        put("a", b"", b"1", is_chunked=True),
     ],
-    ids=["requests", "head"],
+    ids=["requests", "head", "chunks"],
 )
 def test_filter_changes_nothing_after_it_has_lost_its_position(excess: bytes) -> None:
     feed = ContentTypeFilter().feed

@@ -37,7 +37,7 @@ def fault(error: InvalidInput) -> tuple[str, str]:
         (b"{", "body", "must be JSON"),
         (b'{"a": 1,}', "body", "must be JSON"),
         (b"{} {}", "body", "must be JSON"),
-        (b"\xff\xfe{}", "body", "UTF-16"),
+        (b"\xff\xfe{}", "body", "must be UTF-8"),
         (b'"\xff"', "body", "must be UTF-8"),
         (b'{"a": NaN}', "body", "NaN is not a JSON number"),
         (b'{"a": Infinity}', "body", "Infinity is not a JSON number"),
@@ -63,21 +63,6 @@ def test_invalid_json_is_rejected(body: bytes, field: str, rule: str) -> None:
         codec.decode_json(body)
     assert fault(caught.value)[0] == field
     assert rule in fault(caught.value)[1]
-
-
-@pytest.mark.parametrize(
-    "value",
-    [
-        "1e999", "-0", "-0.0", "1E2", "0.1", "1e-400", "1" * 30, "-" + "9" * 19, "1.0000000000000001", "01", "1.",
-        '"a:b"', '"\\u003a"', '"\\/\\n"', '"\t"', '"é"', '{"b":1,"b":":"}', '{"b":":","b":1}',
-        '{"b":1,"b":"\\u003a"}', '{"/":1,"\\/":2}', "[1,]", "[ ]",
-    ],
-)  # fmt: skip
-def test_fast_decoder_agrees_with_the_strict_one_or_defers(value: str) -> None:
-    text = f'{{"a": {value}}}'
-    if (decoded := codec._decode_fast(text.encode())) is not None:
-        assert repr(decoded) == repr(codec._decoder.decode(text))
-    assert decoded is not None or value not in ('"a:b"', "0.1")
 
 
 def test_many_fields_are_checked_in_linear_time_and_errors_are_truncated() -> None:

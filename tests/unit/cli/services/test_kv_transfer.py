@@ -9,7 +9,7 @@ import random
 import pytest
 
 from discovery import limits
-from discovery.cli.services import kv_file, kv_transfer
+from discovery.cli.services import kv_file
 from discovery.cli.services.kv_file import Entry
 
 
@@ -24,9 +24,7 @@ def test_any_entries_survive_the_file_and_the_batches(seed: int) -> None:
         )
         for number in range(rng.randrange(400))
     )
-    text, size = kv_file.dump(entries), rng.randrange(1_000, 100_000)
-    parts = (text[start : start + size] for start in range(0, len(text), size))
-    assert list(kv_file.Import(parts, "", consul=True)) == entries
+    assert list(kv_file.Import(kv_file.dump(entries), "", consul=True)) == entries
     batches = list(kv_file.batches(entries))
     assert [entry for batch in batches for entry in batch] == entries
     for batch in batches:
@@ -45,7 +43,7 @@ def test_any_entries_survive_the_file_and_the_batches(seed: int) -> None:
         ('{"key": "x"},', "invalid JSON"),
         ('{"key": "x"} {"key": "y"}', "invalid JSON"),
         ('{"key": "x"}] [', "invalid JSON: Extra data"),
-        pytest.param('{"key": "x", "y": ' + "[" * 100 + "]" * 100 + "}", "deeper than 100 levels", id="deep"),
+        pytest.param('{"key": "x", "y": ' + "[" * 1_000_000, "nested too deeply", id="deep"),
         ('{"key": "x", "flags": -1}', "flags must be an integer"),
         ('{"key": "x", "flags": 1}', "pass --consul"),
         ('{"key": "consul/kv/x"}', "belong to the Consul API"),
@@ -100,41 +98,27 @@ def test_native_import_notes_that_consul_clients_cannot_see_the_keys(cli, server
     assert "pass --consul" in cli("kv", "import", "--overwrite", "-", input=b'[{"key": "a"}]').stderr
 
 
-def test_error_names_its_line_after_earlier_text_is_dropped(monkeypatch) -> None:
-    monkeypatch.setattr(limits, "KV_IMPORT_ENTRY_CHARS_MAX", 30)
-    text = "[\n" + '{"key": "a"},\n' * 50 + "{key}]"
-    with pytest.raises(kv_file.InvalidExport, match="line 52: invalid JSON"):
-        kv_file.Import(iter(text), "", consul=False)
-
-
 @pytest.mark.parametrize("limit", ["KEYS_MAX", "KEYS_BYTES_MAX"])
 def test_import_refuses_more_than_a_cluster_holds(monkeypatch, limit: str) -> None:
     monkeypatch.setattr(limits, limit, 2)
     with pytest.raises(kv_file.InvalidExport, match=r"entry 3 .*: a cluster holds at most"):
-        kv_file.Import([json.dumps([{"key": key} for key in "aabc"])], "", consul=False)
+        kv_file.Import(json.dumps([{"key": key} for key in "abc"]), "", consul=False)
 
 
-@pytest.mark.parametrize("size", [1, 7, 50, 10_000])
-@pytest.mark.parametrize(("limit", "room"), [("KEYS_MAX", 40), ("KEYS_BYTES_MAX", 40 * 8)])
-def test_quick_count_agrees_with_the_import(monkeypatch, size: int, limit: str, room: int) -> None:
-    entries = [{"key": f"}},{n}", "value": "MQ==", "x": {}} for n in range(10, 30)]
-    text = json.dumps(entries + [{"Key": f'ü"{n}', "Value": "MQ=="} for n in range(10, 30)], indent=1)
-    parts = [text[start : start + size] for start in range(0, len(text), size)]
-    for read in (kv_file.require_room, lambda parts, prefix: kv_file.Import(parts, prefix, consul=True)):
-        monkeypatch.setattr(limits, limit, room)
-        read(parts, "ab/")
-        monkeypatch.setattr(limits, limit, room - 1)
-        with pytest.raises(kv_file.InvalidExport, match="a cluster holds at most"):
-            read(parts, "ab/")
+@pytest.mark.parametrize(("letter", "value_bytes", "encoding"), [("ü", 0, "utf-8"), ("a", 261, "utf-16")])
+def test_export_of_a_full_store_fits_the_limit_of_an_import(letter: str, value_bytes: int, encoding: str) -> None:
+    entry_bytes = limits.KEYS_BYTES_MAX // limits.KEYS_MAX + 1
+    key = letter * ((entry_bytes - value_bytes + 1) // len(letter.encode()))
+    sample = kv_file.dump([Entry(key, bytes(value_bytes))] * 1000).replace("\n", "\r\n")
+    assert len(sample.encode(encoding)) * limits.KEYS_MAX / 1000 < limits.KV_IMPORT_BYTES_MAX
 
 
-@pytest.mark.parametrize("field", ["key", "KEY"], ids=["counted", "count stops early"])
-def test_import_reads_all_of_a_large_pipe(cli, server, monkeypatch, field: str) -> None:
-    monkeypatch.setattr(kv_transfer, "_COPY_MEMORY_BYTES_MAX", 1)
-    data = json.dumps([{field: f"ü{n}", "value": "AAAA" * 100_000} for n in range(9)], ensure_ascii=False)
-    assert cli("kv", "import", "--overwrite", "-", input=data.encode()).exit_code == 0
-    keys = [item["put"]["key"] for request in server.requests for item in request.json()["then"]]
-    assert keys == [f"ü{n}" for n in range(9)]
+def test_export_that_an_import_would_refuse_prints_no_keys(cli, server, monkeypatch) -> None:
+    monkeypatch.setattr(limits, "KV_IMPORT_BYTES_MAX", 10)
+    server.respond_with(watch({"kind": "put", "key": "a", "value_base64": ""}, {"kind": "synced"}))
+    result = cli("kv", "export", "--stale")
+    assert (result.exit_code, result.stdout) == (1, "")
+    assert "one PREFIX at a time" in result.stderr
 
 
 def test_failed_import_says_how_many_keys_were_written(cli, server) -> None:

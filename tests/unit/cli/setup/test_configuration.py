@@ -78,11 +78,12 @@ def test_peers_that_have_moved_are_replaced_or_added():
     assert tomllib.loads(text)["peers"] == {f"n{number}": f"10.0.1.{number}:8300" for number in (1, 2, 3)}
 
 
-def test_host_copies_the_ttls_of_its_cluster_and_an_older_cluster_sends_none():
+def test_host_copies_the_ttls_of_its_cluster_unless_they_are_the_defaults():
     def dns_section(grant):
         cluster = msgspec.convert({"ca": "", "zone": "a.test", "datacenter": "dc1", **grant}, configuration.Cluster)
         text = configuration.for_node(Host("n1", "10.0.0.1", 8500, 8600, 8300), cluster, LAYOUT)
         return {key: value for key, value in tomllib.loads(text)["dns"].items() if key != "listen"}
 
     assert dns_section({"dns_ttl": 30, "dns_service_ttl": 0}) == {"ttl": 30, "service_ttl": 0}
-    assert dns_section({}) == {}
+    assert dns_section({"dns_ttl": 5, "dns_service_ttl": 1}) == {}
+    assert dns_section({"dns_service_ttl": None}) == {}

@@ -103,10 +103,9 @@ def test_flags_precede_the_backup_which_precedes_the_saved_ca(layout, tmp_path):
         choose(NO_FLAGS, header("c.test"))
 
 
-def test_new_cluster_gets_the_short_ttl_and_a_restored_one_keeps_its_own(layout, tmp_path):
+def test_restored_cluster_keeps_the_ttl_that_it_had_set(layout, tmp_path):
     saved_ca.save(SAVED, saved := tmp_path / "saved")
     saved_ca.save(BARE, older := tmp_path / "older")
-    assert steps.choose_cluster(layout, "n1", NO_FLAGS, (), None).dns_service_ttl == 1
     assert steps.choose_cluster(layout, "n1", NO_FLAGS, [saved], header()).dns_service_ttl == 0
     assert steps.choose_cluster(layout, "n1", NO_FLAGS, [older], header()).dns_service_ttl is None
 

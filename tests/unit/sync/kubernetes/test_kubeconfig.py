@@ -154,14 +154,11 @@ def test_invalid_entry_error_names_the_problem_and_no_secret(
         (f"users:\n- token: {SECRET}: x", r"is not valid YAML or JSON \(line 2, column 16\)"),
         *(
             (f"token: {value}", "is not valid YAML or JSON")
-            for value in (f"*{SECRET}", f"!!int {SECRET}", f"!!bool {SECRET}", "&a [*a]", "\x1b")
+            for value in (f"*{SECRET}", f"!!int {SECRET}", f"!!bool {SECRET}", f"!!timestamp {SECRET}", "\x1b")
         ),
-        ("a: !!python/object/apply:sys.exit []", "current-context is not set"),
-        pytest.param("[" * 2000, "must not nest deeper than 100 levels", id="nested"),
-        pytest.param(f"- &a {'[' * 60}{']' * 60}\n- {'[' * 60}*a", "must not nest deeper", id="nested by alias"),
-        pytest.param(
-            "- &0 x\n" + "".join(f"- &{n + 1} [*{n}, *{n}]\n" for n in range(40)), "50000 values", id="aliases"
-        ),
+        ("a: !!python/object/apply:sys.exit []", r"is not valid YAML or JSON \(line 1, column 4\)"),
+        (f"a: &{SECRET} 1\nb: &{SECRET} 2", r"is not valid YAML or JSON \(line 2, column 4\)"),
+        pytest.param("[" * 2000, "is not valid YAML or JSON", id="nested"),
         (SECRET, "is not a kubeconfig: Expected `object`"),
         (f"users: {SECRET}", "is not a kubeconfig: .*users"),
         ("", r"current-context is not set: pass --context \(there are no contexts\)"),
@@ -193,19 +190,24 @@ users:
         (YAML + "---\n", "t"),
         (YAML + '---\ncurrent-context: [{: "', "t"),
         (YAML.replace("token: t", "token:\tt\t"), "t"),
-        ("a: &a {token: merged}\n" + YAML + "    <<: *a\n", "merged"),
-        ("a: &a first\nb: &a second\n" + YAML.replace(": t", ": *a"), "second"),
+        ("a: &a {token: merged}\n" + YAML.replace("token: t", "<<: *a"), "merged"),
         (YAML + "    1: 2000-13-13\n- null\n- name:\n", "t"),
         (YAML + "    exec: {command: x, apiVersion: v, args: [null], env: [{name: A}], interactiveMode: ~}\n", "t"),
-        *((YAML.replace(": t", f": {value}"), value) for value in ("2020-01-01", "12:30", "=", "<<", "1.2.3", "0x")),
-        *((YAML.replace(": t", f": {value}"), "1") for value in ("!other 1", "!!str 1", "!!binary MQ==", "'1'")),
+        *((YAML.replace(": t", f": {value}"), value) for value in ("2020-01-01", "12:30", "=", "0123", "1e3", "0x")),
+        *((YAML.replace(": t", f": {value}"), "1") for value in ("!!str 1", "'1'")),
     ],
 )
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
-def test_yaml_is_read_as_by_kubectl(tmp_path: Path, content: str, token: str, encoding: str) -> None:
-    """The expected tokens are those that `kubectl config view --raw` 1.34 prints."""
+def test_yaml_value_keeps_its_text(tmp_path: Path, content: str, token: str, encoding: str) -> None:
     (tmp_path / "config").write_text(content, encoding)
     assert load(tmp_path / "config").credentials.get().token == token
+
+
+@pytest.mark.parametrize("value", ["no", "123", "1.10"])
+def test_boolean_or_number_in_place_of_text_is_refused(tmp_path: Path, value: str) -> None:
+    (tmp_path / "config").write_text(YAML.replace(": t", f": {value}"))
+    with pytest.raises(KubeconfigError, match=r"user 'u' is invalid: Expected `str.* at `\$\.token`"):
+        load(tmp_path / "config")
 
 
 def test_unused_entries_are_not_validated(tmp_path: Path) -> None:
