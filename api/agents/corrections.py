@@ -22,7 +22,7 @@ from discovery.api.request.context import AGENT_LOCK, ALREADY_VISIBLE, Call
 from discovery.api.schema import codec
 from discovery.api.schema.types import ANYTHING, TEXT, Body, Field, choice
 from discovery.command import Deregister, Register, SetHold, SetHostMaintenance, SetStatus
-from discovery.consul import agent_membership
+from discovery.consul import agent_membership, check_plan, service_plan
 from discovery.consul.check_definition import require_own_targets, targets_are_limited
 from discovery.consul.fields import ConsulError
 from discovery.consul.parsing import ServiceRegistration
@@ -138,10 +138,12 @@ async def keep_hold(registry: CatalogBackend, correction: Correction, agent: str
     def plan(catalog: CatalogPlan) -> None:
         hold = legacy_holds.of_service(correction.entry)
         if hold and not legacy_holds.of_service(stored):
-            catalog.set_legacy_hold(service, hold)
+            service_plan.set_legacy_hold(catalog, service, hold)
         for check in correction.entry.checks:
             if check.id == SERVICE_MAINTENANCE + service.id:
-                catalog.put_check(consul_records.maintenance_check(service, SERVICE_MAINTENANCE, check.notes))
+                check_plan.put_check(
+                    catalog, consul_records.maintenance_check(service, SERVICE_MAINTENANCE, check.notes)
+                )
 
     await CatalogWriter(registry, actor).run(plan)
 
@@ -335,7 +337,7 @@ def _service_holds(
     if not (correction.is_inherited and _is_own(correction, agent.agent)):
         return []
     trial = CatalogPlan(registry.store)
-    trial.put_service(_service_registration(service, record.spec, (), agent))
+    service_plan.put_service(trial, _service_registration(service, record.spec, (), agent))
     placed = cast(ServiceRecord, trial.service(service.node, service.id))
     record = replace(record, spec=replace(record.spec, id=consul_records.instance_of(placed)))
     return lost_holds.commands(
@@ -367,27 +369,27 @@ def _plan(catalog: CatalogPlan, correction: Correction, agent: Caller) -> Outcom
         _require_own(correction, agent.agent)
         if (service := correction.entry.service) is not None:
             return _restore_service(catalog, correction, service, agent, stored)
-        catalog.put_check(_placed(correction.entry.checks[0], agent.agent, None, agent))
+        check_plan.put_check(catalog, _placed(correction.entry.checks[0], agent.agent, None, agent))
         return "done"
     if stored is None:
         return "changed"
     if correction.action == "report":
         return _report(catalog, correction.entry.checks, stored)
     if stored.service is not None:
-        catalog.remove_service(stored.service, detail=_DETAIL)
+        service_plan.remove_service(catalog, stored.service, detail=_DETAIL)
     else:
-        catalog.remove_check(stored.checks[0])
+        check_plan.remove_check(catalog, stored.checks[0])
     return "done"
 
 
 def _report(catalog: CatalogPlan, reports: tuple[CheckRecord, ...], stored: Entry) -> Outcome:
     checks = {(check.id, check.modify): check for check in stored.checks if check.kind == "ttl"}
     pairs = [(checks.get((report.id, report.modify)), report) for report in reports]
-    if not all(check is not None and catalog.unchanged(check) for check, _ in pairs):
+    if not all(check is not None and check_plan.unchanged(catalog, check) for check, _ in pairs):
         return "changed"
     for check, report in pairs:
         assert check is not None
-        catalog.replay(check, report.status, report.output)
+        check_plan.replay(catalog, check, report.status, report.output)
     return "done"
 
 
@@ -398,7 +400,9 @@ def _restore_service(
     assert entry.instance is not None
     spec = entry.instance.spec
     departure = None if stored else _departure(catalog.plan.store, correction, spec)
-    if departure == "deregistered" or (not stored and catalog.is_deregistered(service.node, service.id, entry.created)):
+    if departure == "deregistered" or (
+        not stored and service_plan.is_deregistered(catalog, service.node, service.id, entry.created)
+    ):
         return "gone"
     checks = tuple(
         _placed(check, service.node, service, agent)
@@ -408,14 +412,14 @@ def _restore_service(
     registration = _service_registration(service, spec, checks, agent)
     # The stored results may be for the targets that a declared service has left.
     is_failing = correction.is_declared and any(check.agent and check.status == "critical" for check in entry.checks)
-    catalog.put_service(registration, keep_status=not is_failing, replace_checks=True)
+    service_plan.put_service(catalog, registration, keep_status=not is_failing, replace_checks=True)
 
     stored_checks = stored.checks if stored else ()
     for check in stored_checks:  # its client may have ended a maintenance that the backup has
         is_ended = check.kind == MAINTENANCE and all(own.id != check.id for own in checks)
         is_known = correction.is_declared or check.create <= catalog.plan.store.base
         if is_ended and is_known and not consul_records.is_operator_check(check):
-            catalog.remove_check(check)
+            check_plan.remove_check(catalog, check)
     legacy_holds.restore_to_service(catalog, correction, stored, departure)
     return "done"
 

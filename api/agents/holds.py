@@ -15,7 +15,7 @@ from discovery.api.request.context import Call
 from discovery.api.request.pagination import in_slices
 from discovery.api.schema import codec, views
 from discovery.command import SetHold, SetHostMaintenance, Written
-from discovery.consul import agent_membership
+from discovery.consul import agent_membership, service_plan
 from discovery.consul.planner import CatalogPlan
 from discovery.consul.reader import CatalogReader
 from discovery.consul.writer import CatalogWriter
@@ -144,7 +144,7 @@ async def _derive_from_checks(call: Call, spec: Instance, statuses: Collection[s
         return False
 
     def plan(catalog: CatalogPlan) -> None:
-        catalog.set_legacy_hold(record, None)
+        service_plan.set_legacy_hold(catalog, record, None)
 
     await CatalogWriter(call.registry, call.actor).run(plan)
     return True

@@ -13,6 +13,7 @@ from discovery.api.handlers import instances
 from discovery.api.request.context import Call
 from discovery.api.schema import requests
 from discovery.command import Register, SetHold, SetStatus, Written
+from discovery.consul import check_plan
 from discovery.consul.planner import CatalogPlan
 from discovery.consul.reader import CatalogReader
 from discovery.errors import Conflict, NotFound
@@ -76,7 +77,7 @@ async def delete(call: Call) -> web.StreamResponse:
     namespace, service, id = call.instance_in_path()
     record, detail = call.store.instance(namespace, service, id), ""
     if namespace == consul_names.NAMESPACE and record and not record.lease and health.hold_of(record.spec.status):
-        detail = CatalogPlan(call.store).hidden_failure(service, id)
+        detail = check_plan.hidden_failure(CatalogPlan(call.store), service, id)
     return await instances.delete(call, detail)
 
 

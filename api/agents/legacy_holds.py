@@ -11,6 +11,7 @@ from discovery.agent.entries import Correction, Entry
 from discovery.api.request.context import Call
 from discovery.api.schema import codec
 from discovery.command import SetStatus
+from discovery.consul import service_plan
 from discovery.consul.planner import CatalogPlan
 from discovery.errors import PreconditionFailed
 from discovery.model import InstanceRecord
@@ -75,4 +76,4 @@ def restore_to_service(
         return
     restored = catalog.service(service.node, service.id)
     if restored is not None:
-        catalog.set_legacy_hold(restored, hold)
+        service_plan.set_legacy_hold(catalog, restored, hold)

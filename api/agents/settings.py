@@ -8,17 +8,26 @@ import msgspec
 from aiohttp import web
 
 from discovery.api.request.context import Call
-from discovery.api.schema.types import FLAG, Body, Field, choice
+from discovery.api.schema import codec
+from discovery.api.schema.types import FLAG, Body, Field, Kind, choice
 from discovery.command import Put
 from discovery.errors import NotApplied, PreconditionFailed
 from discovery.registry import topics
 from discovery.registry.topics import Topic
-from discovery.reserved_keys.agents import SETTINGS_KEY, ClusterSettings, has_chosen_edge_keys, read_settings
+from discovery.reserved_keys.agents import SETTINGS_KEY, ClusterSettings, has_chosen_edge_keys, stored_settings
 
 ATTEMPTS_MAX: Final = 8
+
+
+def _read_consul_ids(field: str, value: object) -> str:
+    if not isinstance(value, str) or value.strip().lower() != "agent":
+        codec.reject(field, "must be agent: cluster-wide Consul IDs are no longer supported", value)
+    return "agent"
+
+
 BODY: Final = Body(
     {
-        "consul_ids": Field(choice("agent", "cluster"), "Whether Consul IDs are unique per agent or in the cluster"),
+        "consul_ids": Field(Kind(_read_consul_ids, choice("agent").schema), "Consul IDs are unique per agent"),
         "consul_zone": Field(FLAG, "Whether DNS serves `.consul` where `dns.consul_zone` is not configured"),
         "edge_keys": Field(FLAG, "Whether edges hold the keys of users, rather than forward reads of them"),
         "check_targets": Field(choice("any", "instance"), "What a check may probe unless an operator registered it"),
@@ -36,7 +45,8 @@ def topic(call: Call) -> Topic:
 def _current(call: Call) -> tuple[ClusterSettings, int]:
     """Return the settings and the revision of their key, which is 0 if they were never written."""
     stored = call.store.key(SETTINGS_KEY)
-    return (ClusterSettings(), 0) if stored is None else (read_settings(stored.value), stored.mod_revision)
+    settings = msgspec.structs.replace(stored_settings(call.store.key), consul_ids="agent")
+    return settings, stored.mod_revision if stored else 0
 
 
 async def get(call: Call) -> web.StreamResponse:

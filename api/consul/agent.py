@@ -1,22 +1,19 @@
 """Handlers for ``/v1/agent``.
 
-Requests act on the agent that took them, or in cluster scope on the virtual node :data:`consul_names.CLUSTER_NODE`; see
-:mod:`discovery.consul.scope`. The generators here yield ``None`` where a long scan may pause; responses omit
-those items.
+Requests act on the agent that took them; see :mod:`discovery.consul.scope`. The generators here yield ``None`` where a
+long scan may pause; responses omit those items.
 """
 
 from __future__ import annotations
 
 import contextlib
 import hashlib
-import itertools
 from collections.abc import Iterator
 from typing import Any, Final, NoReturn
 
 from aiohttp import web
 from msgspec.structs import replace
 
-from discovery import feature_levels
 from discovery.api.consul.catalog_access import (
     mirror_refusal,
     nodes_for,
@@ -35,11 +32,11 @@ from discovery.api.request import loopback
 from discovery.api.request.fence import OUTDATED_STATUS, Fence
 from discovery.api.request.pagination import in_slices
 from discovery.command import Register
-from discovery.consul import check_definition, parsing, takeover
+from discovery.consul import check_definition, check_plan, parsing, service_plan, takeover
 from discovery.consul.fields import CHECK_BODY, SERVICE_BODY, reject, string_field
 from discovery.consul.index import ALL_CHECKS, ALL_SERVICES
 from discovery.consul.ownership import Action, IdKind
-from discovery.consul.plan import Plan
+from discovery.consul.plan import BatchPlan
 from discovery.consul.planner import CatalogPlan
 from discovery.consul.reader import CatalogReader, ServiceEntry, stored_label
 from discovery.errors import PreconditionFailed
@@ -64,10 +61,8 @@ _CATALOG_FIELDS: Final = frozenset({"CreateIndex", "ModifyIndex", "Proxy", "Conn
 
 
 async def _agent_entries(request: ConsulRequest) -> Iterator[ServiceEntry | None]:
-    """Return the services of the agent. An entry of its own comes last, and so hides a cluster-wide one with its ID."""
-    catalog = await nodes_for(request)
-    by_node = [await node_entries(request, catalog, node, only_registered=True) for node in scope_for(request).nodes]
-    return itertools.chain.from_iterable(by_node)
+    """Return the services of the agent."""
+    return await node_entries(request, await nodes_for(request), request.call.caller.agent, only_registered=True)
 
 
 def _agent_service_json(entry: ServiceEntry, datacenter: str) -> dict[str, Any]:
@@ -79,9 +74,8 @@ def _agent_service_json(entry: ServiceEntry, datacenter: str) -> dict[str, Any]:
 def _admitted(request: ConsulRequest, check: CheckRecord) -> CheckRecord:
     """Assign an active check to the caller's agent. Raises ConsulError if the client may not use its target."""
     call = request.call
-    level = call.registry.level
     caller = scope_for(request).caller
-    return check_definition.admit(check, caller, call.app.allowed, own_agent=call.app.agent.name, level=level)
+    return check_definition.admit(check, caller, call.app.allowed, own_agent=call.app.agent.name)
 
 
 # Lookups by ID
@@ -102,7 +96,7 @@ def _reject_unknown(request: ConsulRequest, kind: IdKind, id: str) -> NoReturn:
     text = f'Unknown {kind} ID "{id}". Ensure that the {kind} ID is passed, not the {kind} name.'
     reader = reader_for(request)
     find = reader.find if kind == "service" else reader.check
-    others = scope_for(request).other_nodes(Plan(request.call.store), kind, id)
+    others = scope_for(request).other_nodes(BatchPlan(request.call.store), kind, id)
     others.sort(key=lambda node: node != request.call.caller.agent)
     node = next((node for node in others if find(node, id)), None)
     if node == consul_names.CLUSTER_NODE:
@@ -148,7 +142,7 @@ async def service(request: ConsulRequest) -> web.Response:
 def _service_in_path(request: ConsulRequest) -> ServiceEntry:
     """Return the service whose ID is in the path, or reject the request with 404."""
     reader, id = reader_for(request), request.call.parameters["id"]
-    record = reader.find(scope_for(request).find_service(Plan(request.call.store), id), id)
+    record = reader.find(scope_for(request).find_service(BatchPlan(request.call.store), id), id)
     entry = None if record is None else reader.entry(record)
     return entry or _reject_unknown(request, "service", id)
 
@@ -186,8 +180,6 @@ async def deregister_service(request: ConsulRequest) -> web.StreamResponse:
 async def _hand_over(request: ConsulRequest, id: str, sync: str) -> web.StreamResponse:
     """Replace a service with a mirrored instance. A batch cannot give that a lease, so a second command does."""
     call, writer = request.call, writer_for(request)
-    if call.registry.level < feature_levels.SITES:
-        reject(f"?mirror= needs feature level {feature_levels.SITES}: upgrade all members first")
     if errors := instance_rules.mirror(Mirror(sync)):
         reject(f"Invalid mirror: {errors[0].rule}")
     spec: Instance | None = None
@@ -196,7 +188,9 @@ async def _hand_over(request: ConsulRequest, id: str, sync: str) -> web.StreamRe
         nonlocal spec
         record = _service(request, catalog, id, "disrupt")
         name = call.caller.agent if record.node == consul_names.CLUSTER_NODE else record.node
-        spec = catalog.hand_over(record, catalog.node(name) or NodeRecord(name, call.caller.agent_address), sync)
+        spec = service_plan.hand_over(
+            catalog, record, catalog.node(name) or NodeRecord(name, call.caller.agent_address), sync
+        )
 
     await writer.request(operation)
     if spec is not None:
@@ -227,9 +221,9 @@ async def service_maintenance(request: ConsulRequest) -> web.StreamResponse:
         catalog.authorize_service(record)
         check = maintenance_check(record, SERVICE_MAINTENANCE, reason)
         if enable:
-            catalog.put_check(check)
+            check_plan.put_check(catalog, check)
         else:
-            catalog.remove_check(check)
+            check_plan.remove_check(catalog, check)
 
     await writer_for(request).request(operation)
     return request.respond_empty()
@@ -240,19 +234,14 @@ async def maintenance(request: ConsulRequest) -> web.StreamResponse:
 
     def operation(catalog: CatalogPlan) -> None:
         scope = scope_for(request)
-        node = scope.caller.agent
-        if scope.node == consul_names.CLUSTER_NODE and catalog.check(node, NODE_MAINTENANCE) is None:
-            reject(
-                "Agent maintenance is not supported while Consul IDs are cluster-wide: "
-                "set consul_ids to agent, or use /v1/agent/service/maintenance/ID for each service"
-            )
+        node = scope.node
         enable, reason = _maintenance_request(request, "node")
         check = CheckRecord(node, NODE_MAINTENANCE, "", node, "Node Maintenance Mode", notes=reason, kind=MAINTENANCE)
         if enable:
             scope.ensure_node(catalog, node)
-            catalog.put_check(check)
+            check_plan.put_check(catalog, check)
         else:
-            catalog.remove_check(check)
+            check_plan.remove_check(catalog, check)
 
     await writer_for(request).request(operation)
     return request.respond_empty()
@@ -273,7 +262,7 @@ async def checks(request: ConsulRequest) -> web.Response:
 
 def _checks(request: ConsulRequest, entries: Iterator[ServiceEntry | None]) -> Iterator[dict[str, Any] | None]:
     reader = reader_for(request)
-    for node in filter(None, map(reader.node, scope_for(request).nodes)):
+    if (node := reader.node(request.call.caller.agent)) is not None:
         yield from (check_json(check) for check in reader.checks_of_node(node) if check.id != LIVENESS_CHECK)
     for entry in entries:
         yield None
@@ -303,7 +292,7 @@ async def deregister_check(request: ConsulRequest) -> web.StreamResponse:
 
     def operation(catalog: CatalogPlan) -> None:
         if scope_for(request).may_remove(check := _check(request, catalog, id, "disrupt")):
-            catalog.remove_check(check)
+            check_plan.remove_check(catalog, check)
 
     await writer_for(request).request(operation)
     return request.respond_empty()
@@ -320,11 +309,13 @@ async def report(verb: str, request: ConsulRequest) -> web.StreamResponse:
 
     def operation(catalog: CatalogPlan) -> None:
         check = _check(request, catalog, id, "disrupt" if status == "critical" else "keep_alive")
-        catalog.report(check, status, output)
+        check_plan.report(catalog, check, status, output)
         if check.node not in (consul_names.CLUSTER_NODE, request.call.caller.agent):
             if not request.call.caller.is_local:
-                catalog.detach(check)
-            elif catalog.is_on_failed_agent(check):  # its client must register it here, as after a change of --id
+                service_plan.detach(catalog, check)
+            elif service_plan.is_on_failed_agent(
+                catalog, check
+            ):  # its client must register it here, as after a change of --id
                 _reject_unknown(request, "check", id)
         if fence is not None:
             _apply_fence(catalog, check, fence)
@@ -359,7 +350,7 @@ def _wants_text(request: ConsulRequest) -> bool:
 
 def _health_json(reader: CatalogReader, entry: ServiceEntry) -> dict[str, Any]:
     tags, checks = entry.tags, reader.effective_checks(entry)
-    in_maintenance = reader.agent_scoped and any(check.kind == MAINTENANCE for check in checks)
+    in_maintenance = any(check.kind == MAINTENANCE for check in checks)
     service = service_json(entry) | {"Datacenter": reader.datacenter}
     return {
         "AggregatedStatus": MAINTENANCE if in_maintenance else worst([check.status for check in checks]),
@@ -372,24 +363,26 @@ def _health_json(reader: CatalogReader, entry: ServiceEntry) -> dict[str, Any]:
     }
 
 
-def _predates_switch(request: ConsulRequest, entry: ServiceEntry) -> bool:
+def _is_hosts_cluster_entry(request: ConsulRequest, entry: ServiceEntry) -> bool:
     """Return whether an entry has a cluster-wide ID that the agent's host may use.
 
-    A load balancer must not drop a service because its client has not registered it since the switch to agent scope.
+    A load balancer must not drop a service because its client has not yet registered it at the agent.
     """
     if entry.record is None or entry.node.name != consul_names.CLUSTER_NODE:
         return False
-    return scope_for(request).of_host().find_service(Plan(request.call.store), entry.id) == consul_names.CLUSTER_NODE
+    return (
+        scope_for(request).of_host().find_service(BatchPlan(request.call.store), entry.id) == consul_names.CLUSTER_NODE
+    )
 
 
 async def health_by_id(request: ConsulRequest) -> web.Response:
     """Handle ``GET /v1/agent/health/service/id/{id}``. With ``?format=text`` the body is only the status."""
     await request.admit()
     reader, id = reader_for(request), request.call.parameters["id"]
-    records = (reader.find(node, id) for node in reversed(scope_for(request).nodes))
-    entry = next((reader.entry(record) for record in records if record is not None), None)
+    record = reader.find(request.call.caller.agent, id)
+    entry = None if record is None else reader.entry(record)
     if entry is None and (record := reader.find(consul_names.CLUSTER_NODE, id)) and (earlier := reader.entry(record)):
-        entry = earlier if _predates_switch(request, earlier) else None
+        entry = earlier if _is_hosts_cluster_entry(request, earlier) else None
     if entry is None:
         if _wants_text(request):
             reject(f"ServiceId {id} not found", 404)
@@ -404,19 +397,17 @@ async def health_by_id(request: ConsulRequest) -> web.Response:
 async def health_by_name(request: ConsulRequest) -> web.Response:
     """Handle ``GET /v1/agent/health/service/name/{name}``. The HTTP status is that of the worst instance."""
     await request.admit()
-    reader, nodes = reader_for(request), scope_for(request).nodes
+    reader, node = reader_for(request), request.call.caller.agent
     name = request.call.parameters["name"]
     index, label = request.index(*service_topics(request, name)), stored_label(request.call.store, name)
-    entries = reader.entries(name) if consul_names.CLUSTER_NODE in nodes else reader.node_entries(nodes[0])
     items = [
         _health_json(reader, entry)
-        async for entry in in_slices(entries)
-        if entry is not None and entry.node.name in nodes and entry.instance.spec.service == label
-        if not entry.is_mirrored
+        async for entry in in_slices(reader.node_entries(node))
+        if entry is not None and entry.instance.spec.service == label and not entry.is_mirrored
     ]
-    if not items and consul_names.CLUSTER_NODE not in nodes:
+    if not items:
         earlier = in_slices(reader.entries(name))
-        items = [_health_json(reader, entry) async for entry in earlier if _predates_switch(request, entry)]
+        items = [_health_json(reader, entry) async for entry in earlier if _is_hosts_cluster_entry(request, entry)]
     if not items:
         text = f"ServiceName {name} Not Found"
         return reject(text, 404) if _wants_text(request) else request.respond(items, status=404, index=index)

@@ -1,7 +1,7 @@
 """Handlers for ``/v1/catalog``: list nodes and services, and register external ones.
 
 The catalog has three kinds of node: agents, external nodes registered here, and the virtual node
-:data:`consul_names.CLUSTER_NODE`. That node holds the services with cluster-wide IDs and those of the native API.
+:data:`consul_names.CLUSTER_NODE`. That node holds the native services, and those stored with cluster-wide IDs.
 
 Reads also list mirrored instances with their nodes, and with ``?dc=`` those of another site.
 
@@ -38,7 +38,7 @@ from discovery.api.consul.protocol.request import ConsulRequest, filter_items, l
 from discovery.api.http import read_budget
 from discovery.api.request import suspects
 from discovery.api.request.pagination import SCAN_STEP, in_slices
-from discovery.consul import parsing
+from discovery.consul import check_plan, node_plan, parsing, service_plan
 from discovery.consul.cache import ListedInstance, ShortResponse
 from discovery.consul.fields import (
     CATALOG_DEREGISTRATION_BODY,
@@ -68,11 +68,11 @@ from discovery.traffic import selection
 def server_entries(reader: CatalogReader) -> list[ServiceEntry]:
     """Return the cluster members as instances of the ``consul`` service, which lists the servers in Consul."""
     entries = []
+    ports = (Port(None, SERVER_PORT),)
     for node in reader.servers():
         spec = Instance(
-            consul_names.NAMESPACE, SERVER_SERVICE, SERVER_SERVICE, (node.address,), (Port(None, SERVER_PORT),)
+            consul_names.NAMESPACE, SERVER_SERVICE, SERVER_SERVICE, (node.address,), ports, inherits_address=True
         )
-        spec = msgspec.structs.replace(spec, inherits_address=reader.agent_scoped)
         record = ServiceRecord(node.name, SERVER_SERVICE, SERVER_SERVICE, SERVER_SERVICE, local=True)
         entries.append(ServiceEntry(node, InstanceRecord(spec, 0, 1, 1, 1), record))
     return entries
@@ -251,7 +251,7 @@ async def node(request: ConsulRequest, *, by_id: bool) -> web.Response:
     catalog = await nodes_for(request)
     record = catalog.node(name)
     if record is None:
-        empty = {"Node": None, "Services": None} if catalog.reader.agent_scoped and not by_id else None
+        empty = None if by_id else {"Node": None, "Services": None}
         return request.respond(empty, index=index)
     servers = (entry for entry in server_entries(catalog.reader) if entry.node.name == name)
     entries = itertools.chain(servers, await node_entries(request, catalog, name))
@@ -277,7 +277,7 @@ async def register(request: ConsulRequest) -> web.StreamResponse:
 
     def operation(catalog: CatalogPlan) -> None:
         require_writable_node(request, node.name)
-        catalog.put_node(node, update=not fields.get("skipnodeupdate"))
+        node_plan.put_node(catalog, node, update=not fields.get("skipnodeupdate"))
         records = [
             parsing.check(
                 node.name,
@@ -291,11 +291,11 @@ async def register(request: ConsulRequest) -> web.StreamResponse:
         checks = {check.id: check for check in (*(registration.checks if registration else ()), *records)}
         if registration is None:
             for check in checks.values():
-                catalog.put_check(check, keep_status=False)
+                check_plan.put_check(catalog, check, keep_status=False)
         else:
             unreported = {check.id for check, item in zip(records, check_bodies, strict=True) if not item.get("status")}
             complete = msgspec.structs.replace(registration, checks=tuple(checks.values()))
-            catalog.put_service(complete, keep_status=False, unreported=unreported)
+            service_plan.put_service(catalog, complete, keep_status=False, unreported=unreported)
 
     await writer_for(request).register(operation, request.call.app.group_commit)
     return request.respond_bool(True)
@@ -341,15 +341,15 @@ async def deregister(request: ConsulRequest) -> web.Response:
     def operation(catalog: CatalogPlan) -> None:
         if service:
             if record := catalog.service(node, service):
-                catalog.remove_service(record)
+                service_plan.remove_service(catalog, record)
             else:
                 reject_if_mirrored(request, node, "service", service)
                 catalog.reject_if_possibly_hidden(f'service ID "{service}"')
                 catalog.reject_if_native_instance(node, "service", service)
-                catalog.remember_deregistration(node, service)
+                service_plan.remember_deregistration(catalog, node, service)
         elif check:
             if check_record := catalog.check(node, check):
-                catalog.remove_check(check_record)
+                check_plan.remove_check(catalog, check_record)
             else:
                 reject_if_mirrored(request, node, "check", check)
                 catalog.reject_if_possibly_hidden(f'check ID "{check}"')
@@ -359,7 +359,7 @@ async def deregister(request: ConsulRequest) -> web.Response:
             require_removable_node(request, node)
             if catalog.node(node) is None:
                 reject_if_mirrored(request, node)
-            catalog.remove_node(node)
+            node_plan.remove_node(catalog, node)
 
     await writer_for(request).request(operation)
     return request.respond_json(True)

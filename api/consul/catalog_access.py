@@ -40,7 +40,6 @@ def reader_for(request: ConsulRequest) -> CatalogReader:
         local_address(request),
         None if call.access is acl.FULL else can_read,
         call.app.agent.datacenter,
-        agent_scoped=call.agent_scoped,
         site=request.site,
     )
 
@@ -71,7 +70,7 @@ def scope_for(request: ConsulRequest) -> AgentScope:
     caller = call.caller
     if caller.address == FILE_CLIENT and caller.place == "host":
         caller = replace(caller, address="127.0.0.1", from_file=True)
-    return AgentScope(caller, call.app.agent, per_agent=call.agent_scoped, level=call.registry.level)
+    return AgentScope(caller, call.app.agent)
 
 
 def service_topics(request: ConsulRequest, name: str) -> tuple[Topic, ...]:

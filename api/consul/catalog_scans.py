@@ -134,9 +134,7 @@ async def _shared_rows(request: ConsulRequest, query: ScanQuery) -> list[Row]:
     due = scan.due()
     while subjects := list(islice(due, CHECKPOINT_ITEMS)):
         # A reader remembers nodes, so it must not outlast a pause.
-        reader = CatalogReader(
-            store, scan.members, address, None, request.datacenter, agent_scoped=call.agent_scoped, site=request.site
-        )
+        reader = CatalogReader(store, scan.members, address, None, request.datacenter, site=request.site)
         catalog = CatalogNodes(reader, mirrors)
         bytes_max = index.scans.bytes_max(scan)
         for subject in subjects:

@@ -59,7 +59,7 @@ async def fire(request: ConsulRequest) -> web.Response:
     filters = [_filter_pattern(request, kind) for kind in ("node", "service", "tag")]
     payload = await request.raw_body(limits.CONSUL_EVENT_BYTES_MAX)
     id = uuid.uuid4()
-    recipients = await _agents_with_service(request, *filters[1:]) if request.call.agent_scoped else None
+    recipients = await _agents_with_service(request, *filters[1:])
     for _ in range(ATTEMPTS_MAX):
         last = max((event.number for event in _events(request.call.store)), default=0)
         event = EventRecord(id, name, last + 1, payload, *filters)
@@ -70,11 +70,11 @@ async def fire(request: ConsulRequest) -> web.Response:
 
 
 def _filter_pattern(request: ConsulRequest, kind: str) -> str:
-    """Return a filter's regular expression. With cluster-wide IDs it is only stored for the readers of the event."""
+    """Return a filter's regular expression."""
     text = request.param(kind)
     if len(text) > _PATTERN_CHARS_MAX:
         reject(f"Invalid {kind} filter: must be at most {_PATTERN_CHARS_MAX} characters")
-    if text and request.call.agent_scoped:
+    if text:
         if kind == "tag" and not request.param("service"):
             reject("Cannot provide tag filter without service filter")
         try:
@@ -129,8 +129,7 @@ async def list_all(request: ConsulRequest) -> web.Response:
     def read() -> tuple[int, list[EventRecord]]:
         store = request.call.store
         events = [event for event in _events(store) if name in ("", event.name)]
-        if request.call.agent_scoped:
-            events = [event for event in events if _selects(store, event, request.call.caller.agent)]
+        events = [event for event in events if _selects(store, event, request.call.caller.agent)]
         return _index(events[-1].id) if events else 1, events
 
     index, events = await request.wait_until_differs(request.known_index, read, _TOPIC)

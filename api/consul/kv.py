@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.access.acl import AccessTarget
 from discovery.api.consul.protocol import paths
 from discovery.api.consul.protocol.request import ConsulRequest
@@ -36,7 +36,6 @@ from discovery.store import Store
 from discovery.validation import key_rules
 
 KEY_BYTES_MAX: Final = 4_096
-_HEADER_BYTES: Final = 512  # flags and lock are stored with the value
 _PATH: Final = paths.PREFIX + "kv/"
 _KEY_LIST_BYTES_MAX: Final = limits.CONSUL_KEYS_MAX * limits.KEY_BYTES_MAX
 
@@ -64,17 +63,6 @@ def check_value(value: bytes) -> bytes:
     if len(value) > limits.CONSUL_VALUE_BYTES_MAX:
         reject(f"Value is too large ({len(value)} bytes): the limit is {limits.CONSUL_VALUE_BYTES_MAX} bytes", 413)
     return value
-
-
-def check_level(request: ConsulRequest, key: str, value: bytes = b"") -> None:
-    """Reject the write of a key or value that some member cannot store yet. Raises :class:`ConsulError`."""
-    if request.call.registry.level >= feature_levels.AGENTS:
-        return
-    remedy = f"until all members are upgraded to feature level {feature_levels.AGENTS}"
-    if _stored_bytes(key) > limits.KEY_BYTES_MAX:
-        reject(f"Key is too long: the limit is {limits.KEY_BYTES_MAX - len(consul_names.KV)} bytes {remedy}")
-    if len(value) > (limit := limits.VALUE_BYTES_MAX - _HEADER_BYTES):
-        reject(f"Value is too large ({len(value)} bytes): the limit is {limit} bytes {remedy}", 413)
 
 
 async def add_slash(request: ConsulRequest) -> web.Response:
@@ -260,7 +248,6 @@ async def execute_txn(request: ConsulRequest, ops: Sequence[Op]) -> TxnOutcome:
 
 async def _run_single(request: ConsulRequest, op: Op) -> bool:
     """Run one operation, and return whether its condition held."""
-    check_level(request, op.key, op.value)
     outcome = await execute_txn(request, [op])
     for error in outcome.errors:
         if error.invalid_session:
@@ -281,7 +268,6 @@ async def delete(request: ConsulRequest) -> web.Response:
 
 async def _delete_tree(request: ConsulRequest, prefix: str) -> web.Response:
     """Delete a tree in one command, or in steps if it exceeds the limits of one."""
-    check_level(request, prefix)
     stored_prefixes = consul_names.kv_prefixes(prefix)
     deletes: list[Delete] = []
     for stored_prefix in stored_prefixes:

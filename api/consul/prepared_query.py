@@ -17,7 +17,7 @@ from typing import Any, Final
 from aiohttp import web
 from msgspec.structs import replace
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.access.acl import AccessTarget
 from discovery.api.consul import nearness
 from discovery.api.consul.catalog import server_entries
@@ -42,7 +42,7 @@ from discovery.consul.fields import (
     string_list,
     string_map,
 )
-from discovery.consul.plan import Plan, commit_keys
+from discovery.consul.plan import BatchPlan, commit_keys
 from discovery.consul.reader import SERVER_SERVICE, CatalogReader, ServiceEntry
 from discovery.registry import topics
 from discovery.registry.topics import Topic
@@ -224,13 +224,11 @@ async def _put(request: ConsulRequest, query: QueryRecord, *, must_exist: bool =
     name.
     """
     registry = request.call.registry
-    if (query.template or query.session) and registry.status().level < feature_levels.AGENTS:
-        reject(f"Template and Session need feature level {feature_levels.AGENTS}: upgrade all members first")
     if query.session:
         request.call.require("read", AccessTarget(key=consul_names.KV, prefix=True))
     await registry.barrier()
     for _ in range(ATTEMPTS_MAX):
-        store, plan = registry.store, Plan(registry.store)
+        store, plan = registry.store, BatchPlan(registry.store)
         if must_exist and plan.key(_key(query.id)) is None:
             reject("Query not found", 404)
         if not must_exist and plan.key(_key(query.id)) is not None:
@@ -244,7 +242,7 @@ async def _put(request: ConsulRequest, query: QueryRecord, *, must_exist: bool =
         plan.key(consul_names.QUERY_GUARD)
         plan.put(_key(query.id), encode(query))
         plan.put(consul_names.QUERY_GUARD, str(uuid.uuid4()).encode())
-        if await commit_keys(plan, partial(registry.write, actor=request.call.actor), registry.status().level):
+        if await commit_keys(plan, partial(registry.write, actor=request.call.actor)):
             return
     reject("Cannot store the query because of too many concurrent writes; try again", 500)
 
@@ -260,7 +258,7 @@ def _check_unique_name(query: QueryRecord, queries: list[QueryRecord]) -> None:
         reject("A query template with an empty name already exists", 500)
 
 
-def _bind_to_session(plan: Plan, query: QueryRecord) -> None:
+def _bind_to_session(plan: BatchPlan, query: QueryRecord) -> None:
     """Add the marker through which the end of the session deletes the query, as it does a locked key."""
     if plan.key(core_keys.key(consul_names.SESSIONS, query.session)) is None:
         reject(f'invalid session "{query.session}"', 500)

@@ -14,14 +14,14 @@ from typing import Any, Final
 import msgspec
 from aiohttp import web
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.api.consul.catalog_access import reader_for, scope_for
 from discovery.api.consul.kv import wait_consistent
 from discovery.api.consul.protocol.request import ConsulRequest
 from discovery.consul import agent_membership, parsing
 from discovery.consul.fields import SESSION_BODY, check_name, duration_ms, fold, reject, string_field
 from discovery.consul.kv_txn import ATTEMPTS_MAX
-from discovery.consul.plan import Plan, commit_keys
+from discovery.consul.plan import BatchPlan, commit_keys
 from discovery.consul.reader import CatalogReader
 from discovery.consul.sessions import SessionInvalidator
 from discovery.errors import DiskFull, NotFound, Overloaded
@@ -69,40 +69,30 @@ async def create(request: ConsulRequest) -> web.Response:
     for _ in range(ATTEMPTS_MAX):
         session = parsed if parsed.node else _on_callers_node(request, parsed)
         watched = tuple(_watched_keys(request, session, is_node_named=bool(parsed.node)))
-        plan = Plan(request.call.store)
+        plan = BatchPlan(request.call.store)
         for key in watched:
             plan.key(key)
         value = encode(msgspec.structs.replace(session, watched=watched))
-        if await _put(request, plan, session.id, value, _lifetime_ms(request, ttl_ms)):
+        if await _put(request, plan, session.id, value, TTL_MULTIPLIER * ttl_ms):
             return request.respond_json({"ID": session.id})
     reject("Cannot create the session because its checks keep changing; try again", 500)
 
 
 def _on_callers_node(request: ConsulRequest, session: SessionRecord) -> SessionRecord:
     """Place a session that names no node. A remote client outlives the agent that it happened to call."""
-    if not request.call.agent_scoped:
-        return msgspec.structs.replace(session, node=consul_names.CLUSTER_NODE)
     caller = request.call.caller
     checks = tuple(id for id in session.node_checks if caller.is_local or id != LIVENESS_CHECK)
     return msgspec.structs.replace(session, node=caller.agent, node_checks=checks)
 
 
-def _lifetime_ms(request: ConsulRequest, ttl_ms: int) -> int:
-    """Return how long a session lives without a renewal. Until all members are upgraded, the lease limit caps it."""
-    lifetime_ms = TTL_MULTIPLIER * ttl_ms
-    if lifetime_ms > limits.LEASE_TTL_MS_MAX and request.call.registry.level < feature_levels.ATOMIC:
-        return limits.LEASE_TTL_MS_MAX
-    return lifetime_ms
-
-
-async def _put(request: ConsulRequest, plan: Plan, id: str, value: bytes, lifetime_ms: int) -> bool:
+async def _put(request: ConsulRequest, plan: BatchPlan, id: str, value: bytes, lifetime_ms: int) -> bool:
     """Store a session on a new lease, or on none if its lifetime is 0. Return false if a key that it read changed."""
     lease = new_lease_id() if lifetime_ms else 0
     if lease:
         plan.grant(lease, lifetime_ms)
     plan.put(core_keys.key(consul_names.SESSIONS, id), value, lease)
     registry = request.call.registry
-    return await commit_keys(plan, partial(registry.write, actor=request.call.actor), registry.level)
+    return await commit_keys(plan, partial(registry.write, actor=request.call.actor))
 
 
 def _parse_session(fields: Mapping[str, Any]) -> SessionRecord:
@@ -170,7 +160,7 @@ def _watched_keys(request: ConsulRequest, session: SessionRecord, *, is_node_nam
     for id in (*session.node_checks, *session.service_checks):
         if id == LIVENESS_CHECK and id in session.node_checks:
             continue
-        node = session.node if is_node_named else scope_for(request).find_check(Plan(request.call.store), id)
+        node = session.node if is_node_named else scope_for(request).find_check(BatchPlan(request.call.store), id)
         located = reader.check(node, id)
         if located is None:
             reject(f"Missing check '{id}' registration", 500)
@@ -221,8 +211,8 @@ async def renew(request: ConsulRequest) -> web.Response:
 
 async def _renew_lease(request: ConsulRequest, session: SessionRecord, record: KeyRecord) -> bool:
     """Renew the lease, and replace one that is too short for its session. Return false if the record is stale."""
-    lifetime_ms = _lifetime_ms(request, duration_ms("TTL", session.ttl or "0"))
-    plan = Plan(request.call.store)
+    lifetime_ms = TTL_MULTIPLIER * duration_ms("TTL", session.ttl or "0")
+    plan = BatchPlan(request.call.store)
     plan.key(core_keys.key(consul_names.SESSIONS, session.id))
     try:
         lease = await request.call.registry.renew_lease(record.lease)

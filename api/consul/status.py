@@ -1,7 +1,6 @@
 """Handlers that describe the cluster: agent, members, leader, peers, datacenters, coordinates and ACLs.
 
-Nodes are Consul servers, and edges are Consul clients. With cluster-wide IDs, every one of them describes itself as the
-virtual node :data:`consul_names.CLUSTER_NODE`, which owns those IDs.
+Nodes are Consul servers, and edges are Consul clients.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ import discovery
 from discovery.access.acl import FULL
 from discovery.api.consul.protocol.filter import parse
 from discovery.api.consul.protocol.filter_fields import MEMBER
-from discovery.api.consul.protocol.request import ConsulRequest, local_address
+from discovery.api.consul.protocol.request import ConsulRequest
 from discovery.api.request.pagination import in_slices
 from discovery.config.addresses import is_loopback, split_address
 from discovery.consul import agent_membership
@@ -59,10 +58,10 @@ async def peers(request: ConsulRequest) -> web.Response:
 
 
 def _server_member(request: ConsulRequest, member: MemberStatus) -> dict[str, Any]:
-    """Describe a cluster member. In agent scope its lease decides, so that a restart does not show as a failure."""
+    """Describe a cluster member. Its lease decides, so that a restart does not show as a failure."""
     store = request.call.store
     host, port = split_address(member.raft) or ("", 0)
-    agent = agent_membership.find(store, member.id) if request.call.agent_scoped else None
+    agent = agent_membership.find(store, member.id)
     alive = member.alive if agent is None else agent_membership.is_alive(store, member.id)
     tags = {"role": "consul", "id": node_id(member.id), "port": str(port)}
     return _member_json(request, member.id, host, port, tags, alive=alive)
@@ -83,8 +82,6 @@ def _member_json(
 
 def _own_node(request: ConsulRequest) -> NodeRecord:
     """Return the node that owns the IDs which this agent's clients register."""
-    if not request.call.agent_scoped:
-        return NodeRecord(consul_names.CLUSTER_NODE, local_address(request), node_id(consul_names.CLUSTER_NODE))
     agent = request.call.app.agent
     return NodeRecord(agent.name, agent.address, agent.id or node_id(agent.name), meta=agent.meta, role=agent.role)
 
@@ -109,8 +106,6 @@ async def members(request: ConsulRequest) -> web.Response:
         async for agent in in_slices(agents)
         if agent.role == "edge" and agent.name not in servers
     ]
-    if not call.agent_scoped:
-        clients.append(_client_member(request, _own_node(request), alive=True))
     return request.respond_json([item async for item in in_slices([*servers.values(), *clients]) if predicate(item)])
 
 

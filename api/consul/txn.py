@@ -12,7 +12,7 @@ from aiohttp import web
 
 from discovery import limits
 from discovery.access.acl import AccessTarget
-from discovery.api.consul.kv import check_key, check_level, check_value, execute_txn, key_json, sort_by_name
+from discovery.api.consul.kv import check_key, check_value, execute_txn, key_json, sort_by_name
 from discovery.api.consul.protocol.request import ConsulRequest, decode_folded
 from discovery.api.consul.txn_batch import CATALOG_VERBS, KINDS, CatalogOp, Kind, execute_batch, needs_batch
 from discovery.api.http import read_budget
@@ -38,8 +38,6 @@ async def transact(request: ConsulRequest) -> web.Response:
     key_ops = [op for op in ops if isinstance(op, Op)]
     if key_ops or not ops:
         request.call.require("register", AccessTarget(key=consul_names.KV, prefix=True))
-    for op in key_ops:
-        check_level(request, op.key, op.value)
     if needs_batch(ops):
         return await _run_batch(request, ops)
     if all(op.verb in READ_VERBS for op in key_ops):

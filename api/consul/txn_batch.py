@@ -14,7 +14,7 @@ from typing import Any, Final, Literal, get_args
 import msgspec
 from msgspec.structs import replace
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.api.consul.catalog_access import (
     reject_if_mirrored,
     require_removable_node,
@@ -24,6 +24,7 @@ from discovery.api.consul.catalog_access import (
 from discovery.api.consul.protocol.formats import check_json, node_json, service_json
 from discovery.api.consul.protocol.request import ConsulRequest
 from discovery.command import Register, SetStatus
+from discovery.consul import check_plan, node_plan, service_plan
 from discovery.consul.fields import ConsulError, reject
 from discovery.consul.kv_txn import READ_VERBS, Op, OpError, OpResult, TxnPlan, with_revision
 from discovery.consul.ownership import IdKind
@@ -131,16 +132,16 @@ class CatalogTxn:
             self._catalog.authorize_nodes()
             if node is not None and node.role:
                 reject(f"{op.subject} is an agent: change its address and metadata in its configuration")
-            self._catalog.put_node(op.value, update=True)
+            node_plan.put_node(self._catalog, op.value, update=True)
         elif node is None:
             reject("Missing node registration")
         elif isinstance(op.value, ServiceRegistration):
             self._put_service(op, op.value)
         elif op.value is not None:
-            self._catalog.put_check(self._bound(op.value, op.service_id), keep_status=False)
+            check_plan.put_check(self._catalog, self._bound(op.value, op.service_id), keep_status=False)
 
     def _put_service(self, op: CatalogOp, registration: ServiceRegistration) -> None:
-        self._catalog.put_service(registration, keep_status=False)
+        service_plan.put_service(self._catalog, registration, keep_status=False)
         self._registered[op.node, op.id] = registration
         record = self._catalog.service(op.node, op.id) if self._has_removed else None
         if record is not None and (stored := self._plan.instance(record.label, instance_of(record))):
@@ -163,12 +164,12 @@ class CatalogTxn:
         if op.kind == "Node":
             for node, id in self._registered:  # the catalog plan finds only the stored services of a node
                 if node == op.node and (pending := catalog.service(node, id)):
-                    catalog.remove_service(pending)
-            catalog.remove_node(op.node)
+                    service_plan.remove_service(catalog, pending)
+            node_plan.remove_node(catalog, op.node)
         elif op.kind == "Service" and (record := catalog.service(op.node, op.id)):
-            catalog.remove_service(record)
+            service_plan.remove_service(catalog, record)
         elif op.kind == "Check" and (check := catalog.check(op.node, op.id)):
-            catalog.remove_check(check)
+            check_plan.remove_check(catalog, check)
         else:
             catalog.reject_if_possibly_hidden(op.subject)
             catalog.reject_if_native_instance(op.node, "service" if op.kind == "Service" else "check", op.id)
@@ -280,15 +281,10 @@ async def execute_batch(
     """Apply all operations and return their results in order, or apply none and return the errors.
 
     Raises:
-        ConsulError: if the transaction is too large, or the cluster cannot apply it atomically.
+        ConsulError: if the transaction is too large.
         RegistryError: if a permission is missing, or the write failed or its outcome is unknown.
     """
     call = request.call
-    if call.registry.level < feature_levels.ATOMIC:
-        reject(
-            "A transaction cannot have Node, Service or Check operations, or write below a tree that it deletes, "
-            f"until all members are upgraded to feature level {feature_levels.ATOMIC}"
-        )
     expired_lock_delays: set[int] = set()  # lease IDs
     results: list[OpResult | Result] = []  # of the last run of the operation
 

@@ -237,7 +237,7 @@ class Forwarder:
                 if registration.registered or registration.refusal:
                     break
                 await asyncio.sleep(POLL_S)
-        if registration.registered or not (Fact.NEEDS_AGENT in call.facts and call.agent_scoped):
+        if registration.registered or Fact.NEEDS_AGENT not in call.facts:
             return registration.registered
         if not registration.refusal:
             raise NotApplied("this edge has not registered as an agent yet, and nothing was changed; retry")

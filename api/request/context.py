@@ -11,7 +11,7 @@ import msgspec
 from aiohttp import hdrs, web
 from multidict import istr
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.access import acl, actors
 from discovery.access.acl import Access, AccessTarget, Permission, permission_error
 from discovery.api.request import editions, member_news
@@ -34,8 +34,8 @@ from discovery.errors import RegistryError
 from discovery.model import DEFAULTS_SERVICE
 from discovery.naming import sites
 from discovery.registry.topics import Topic
-from discovery.reserved_keys import consul_names, core_keys
-from discovery.reserved_keys.agents import Caller, is_loopback, read_settings
+from discovery.reserved_keys import consul_names
+from discovery.reserved_keys.agents import Caller, is_loopback
 from discovery.store import Store
 from discovery.traffic import reach
 from discovery.traffic.reach import Viewpoint
@@ -58,11 +58,11 @@ SITE_STALE: Final = istr("X-Registry-Site-Stale")
 CLIENT: Final = istr("X-Registry-Client")
 """``ADDRESS LOCALITY`` of the edge's client. Every forwarded request has it."""
 AGENT_LOCK: Final = istr("X-Registry-Agent-Lock")
-"""``AgentInfo.lock``, in an edge's own requests. Earlier nodes would reject a new field."""
+"""``AgentInfo.lock``, in an edge's own requests."""
 AGENT_HELD: Final = istr("X-Registry-Agent-Held")
 """In a registration: ``true`` if this process held the name and was not refused since, ``false`` if it is a copy."""
 LEVEL: Final = istr("X-Registry-Level")
-"""The highest feature level of the client's edge. Some earlier nodes keep omitted policies without it."""
+"""In a request, the highest feature level of the client's edge. In a watch's response, the cluster's level."""
 IDEMPOTENCY_KEY: Final = "Idempotency-Key"
 _KEY_HEADER: Final = istr(IDEMPOTENCY_KEY)
 
@@ -179,16 +179,6 @@ class Call:
         """The viewpoint of the client's host, or ``None`` if it gets the registered addresses."""
         hosts = self.app.agents.hosts
         return hosts.viewpoint_of_caller(self.source) if hosts.have_viewpoints else None
-
-    @property
-    def agent_scoped(self) -> bool:
-        """Whether Consul IDs belong to the agent that takes a request, rather than to the whole cluster."""
-        stored = self.store.key(core_keys.SETTINGS)
-        return (
-            stored is not None
-            and read_settings(stored.value).consul_ids == "agent"
-            and self.registry.level >= feature_levels.AGENTS
-        )
 
     # Permissions
 
@@ -363,8 +353,7 @@ class Call:
             return actors.request_actor(self.app.agent.address if is_loopback(peer) else peer, self.access.name)
         edge = peer if forwarded.agent == self.app.agent.name else forwarded.agent
         address = forwarded.origin or forwarded.address
-        names_edge = edge != address and self.registry.level >= feature_levels.AUDIT
-        return actors.request_actor(address, self.access.name, edge if names_edge else "")
+        return actors.request_actor(address, self.access.name, edge if edge != address else "")
 
     def _write(self, command: Command) -> Awaitable[Written | TxnDone]:
         headers = self.request.headers

@@ -222,7 +222,7 @@ class FileApplier:
         basis = plan.Basis.of(store, agent)
         if definition.lacks_token or plan.why_deferred(store, basis, directory, definition.service_id):
             return None
-        if plan.conflict(store, basis, definition) or plan.released(store, basis, [definition]):
+        if plan.released(store, basis, [definition]):
             return None
         access = self._host.proofs.access_of_file(definition.token)
         try:
@@ -320,8 +320,6 @@ class FileApplier:
         name = definition.name
         reason = plan.why_deferred(store, self._basis, self._directory, name.id) if name.kind == "service" else ""
         if reason and not plan.is_registered(store, self._basis, name):
-            raise ConsulError(409, reason)
-        if reason := plan.conflict(store, self._basis, definition):
             raise ConsulError(409, reason)
         try:
             await self._transport.register(definition)

@@ -109,7 +109,7 @@ def expired(results: Results, entry: Entry, now: float) -> Results:
     found = {}
     for id, result in results.items():
         has_run_out = 0 < result.ttl_s < now - result.at_s and result.status != "critical"
-        # With cluster-wide IDs a client may report at any agent, so only a report that came here can run out.
+        # The client of a cluster-wide ID may report at any agent, so only a report that came here can run out.
         if has_run_out and not (result.source == "store" and entry.has_cluster_wide_id):
             source = "pending" if result.source == "replayed" else result.source
             found[id] = replace(result, status="critical", output=EXPIRED, source=source)

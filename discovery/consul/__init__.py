@@ -7,8 +7,9 @@ A write takes these steps:
 
 1. :mod:`.parsing` turns a body into records, with :mod:`.fields` and, for a check, :mod:`.check_definition`.
 2. :mod:`.scope` finds the node that the client means by an ID, following the rules in :mod:`.ownership`.
-3. :mod:`.planner` decides what changes. :mod:`.instance_plan` derives the instances and their status from that, and
-   :mod:`.takeover` replaces mirrored ones. The changes and the reads that they depend on form a :mod:`.plan`.
+3. :mod:`.node_plan`, :mod:`.service_plan` and :mod:`.check_plan` decide what changes, within the permissions that
+   :mod:`.planner` checks. :mod:`.instance_plan` derives the instances and their status from that, and :mod:`.takeover`
+   replaces mirrored ones. The changes and the reads that they depend on form a :mod:`.plan`.
 4. :mod:`.writer` commits the plan as one command, and plans again after a conflict. :mod:`.group_commit` merges
    the commands of concurrent registrations.
 

@@ -9,7 +9,7 @@ from typing import Final
 
 from discovery.checks.results import OUTPUT_CHARS_MAX, ConsulCheck, ConsulResult, Outcome
 from discovery.command import ReportChecks
-from discovery.consul import check_definition, check_rules
+from discovery.consul import check_definition, check_plan, check_rules
 from discovery.consul.fields import ConsulError
 from discovery.consul.planner import CatalogPlan
 from discovery.consul.reader import CatalogReader
@@ -121,7 +121,7 @@ async def _record(registry: CatalogBackend, result: ConsulResult, actor: str) ->
     def record(catalog: CatalogPlan) -> None:
         check = check_at(result.key, catalog.plan.key(result.key))
         if check is not None and check.modify == result.revision:
-            catalog.record_result(check, result.status, result.output)
+            check_plan.record_result(catalog, check, result.status, result.output)
 
     try:
         await CatalogWriter(registry, actor).run(record)

@@ -12,14 +12,14 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.access import host_tokens
+from discovery.consul import node_plan
 from discovery.consul.instance_plan import NODE_SERVICES_PER_PLAN
 from discovery.consul.planner import CatalogPlan
 from discovery.consul.writer import CatalogBackend, CatalogWriter
 from discovery.errors import Conflict, NotFound
 from discovery.feed.frames import Sample
-from discovery.lease.leadership import require_level
 from discovery.registry import host_removal
 from discovery.reserved_keys import consul_names, core_keys
 from discovery.reserved_keys.agents import (
@@ -32,7 +32,6 @@ from discovery.reserved_keys.agents import (
     is_loopback,
     liveness_key,
 )
-from discovery.reserved_keys.compat import NAME_TAKEN, SAME_ID, reports_network, storable
 from discovery.reserved_keys.consul_records import NodeRecord, encode, find_node
 from discovery.store import Store
 from discovery.traffic import placement
@@ -111,9 +110,9 @@ def refusal(node: NodeRecord, holder: NodeRecord | None, *, alive: bool, members
 
 
 def _taken(node: NodeRecord, holder: NodeRecord) -> Conflict:
-    cause = f"{NAME_TAKEN} {holder.name} is alive at {holder.address}"
+    cause = f"another agent named {holder.name} is alive at {holder.address}"
     if node.id == holder.id:
-        return Conflict(f"{cause}{SAME_ID}: {DUPLICATE_REMEDY}", (TAKEN_NAME, COPIED_ID))
+        return Conflict(f"{cause} and has the same ID: {DUPLICATE_REMEDY}", (TAKEN_NAME, COPIED_ID))
     return Conflict(f"{cause}: {DUPLICATE_REMEDY}", (TAKEN_NAME,))
 
 
@@ -165,14 +164,14 @@ def plan_registration(
         has_rebooted = bool(node.boot and holder.boot) and node.boot != holder.boot
         has_moved = holder.address != node.address and not _is_same_host(node, holder)
         if has_moved or (has_rebooted and node.record != holder.record):
-            catalog.remove_local_services(node.name)
+            node_plan.remove_local_services(catalog, node.name)
             if not catalog.plan.empty:
                 return False
-        elif node.record and catalog.level >= feature_levels.CONVERGENCE and (has_rebooted or not alive):
-            catalog.distrust_checks(node.name, has_rebooted=has_rebooted)
+        elif node.record and (has_rebooted or not alive):
+            node_plan.distrust_checks(catalog, node.name, has_rebooted=has_rebooted)
             if catalog.plan.full or len(catalog.instances.affected) >= NODE_SERVICES_PER_PLAN:
                 return False
-    catalog.put_agent(node, TTL_MS)
+    node_plan.put_agent(catalog, node, TTL_MS)
     return True
 
 
@@ -188,7 +187,7 @@ async def register(
         is_gone: returns whether a holder of the name, of which the agent may be a copy, has stopped.
 
     Raises:
-        Conflict: the name is taken, or the feature level is too low.
+        Conflict: the name is taken.
         ServerError: the request may be repeated.
     """
     address = address_rules.canonical_host(agent.address)
@@ -208,14 +207,12 @@ async def register(
         lock=agent.lock,
     )
     await registry.barrier()
-    status = registry.status()
-    require_level(status, feature_levels.AGENTS)
-    members = {member.id for member in status.members}
+    members = {member.id for member in registry.status().members}
     holder = find(registry.store, node.name)
     gone = None
-    network = storable(agent, status.level).network
-    if network is None and holder is not None and holder.id == id and reports_network(agent.version):
-        network = holder.network  # a restarted or upgraded edge registers before it has learned the feature level
+    network = agent.network
+    if network is None and holder is not None and holder.id == id:
+        network = holder.network  # an edge that has just started may not report it yet
     node = replace(node, network=network)
     if is_gone and holder and may_be_copy(node, holder) and not refusal(node, holder, alive=True, members=members):
         if not await is_gone(holder):
@@ -236,7 +233,7 @@ def plan_removal(catalog: CatalogPlan, name: str) -> None:
         raise NotFound(f"there is no agent named {name}")
     if catalog.plan.key(liveness_key(name)) is not None:
         raise Conflict(f"agent {name} is alive: stop it, wait {TTL_MS // 1000} s until it has failed, and try again")
-    catalog.remove_agent(name)
+    node_plan.remove_agent(catalog, name)
 
 
 async def remove(registry: CatalogBackend, name: str, actor: str, *, even_if_alive: bool = False) -> str:
@@ -264,7 +261,7 @@ async def remove(registry: CatalogBackend, name: str, actor: str, *, even_if_ali
     await host_removal.revoke(registry, token, actor)
     await host_removal.revoke_logins(registry, name, actor)
     if agent is not None:
-        await CatalogWriter(registry, actor).request(lambda catalog: catalog.remove_agent(name))
+        await CatalogWriter(registry, actor).request(lambda catalog: node_plan.remove_agent(catalog, name))
     return token
 
 

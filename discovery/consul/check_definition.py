@@ -16,7 +16,7 @@ from urllib.parse import unquote_to_bytes, urlsplit
 import msgspec
 from msgspec.structs import replace
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.access.acl import Access
 from discovery.checks import urls
 from discovery.checks.allowlist import Allowlist
@@ -189,21 +189,15 @@ def _monitor_definition(fields: object) -> dict[str, Any]:
     return public_monitor({name: value for name, value in values.items() if value})
 
 
-def admit(check: CheckRecord, caller: Caller, allowlist: Allowlist, *, own_agent: str, level: int) -> CheckRecord:
+def admit(check: CheckRecord, caller: Caller, allowlist: Allowlist, *, own_agent: str) -> CheckRecord:
     """Assign an active check to the agent that its client called, and mark a check that comes from a file.
 
     Args:
         allowlist, own_agent: the allowlist and the name of this node.
-        level: the feature level in force.
 
     Raises:
-        ConsulError: if the client may not check this target, or the cluster cannot run the check yet.
+        ConsulError: if the client may not check this target.
     """
-    if check.ttl_ms > limits.LEASE_TTL_MS_MAX and level < feature_levels.AGENTS:
-        reject(
-            f"Invalid TTL: more than 24h needs feature level {feature_levels.AGENTS}: "
-            "upgrade all members, or use a shorter TTL"
-        )
     check = replace(check, file_agent=caller.file_agent)
     if check.kind == "script":
         if caller.from_file and check.definition.get("args") == COMMAND_IN_FILE:
@@ -211,11 +205,6 @@ def admit(check: CheckRecord, caller: Caller, allowlist: Allowlist, *, own_agent
         return replace(check, status="critical", output=SCRIPT_OUTPUT)
     if check.kind not in ACTIVE_KINDS or _MONITOR in check.definition:
         return check
-    if level < feature_levels.AGENTS:
-        reject(
-            f"Check type {check.kind} needs feature level {feature_levels.AGENTS}, but the cluster is at level "
-            f"{level}: upgrade all members, or register a TTL check"
-        )
     host = _to_check(check.kind, check.definition).target
     if host and (rule := allowlist.registration_violation(host, caller, own_agent)):
         reject(f"Invalid check: {host} {rule}")

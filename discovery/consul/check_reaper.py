@@ -14,11 +14,10 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
-from discovery import feature_levels
 from discovery.command import Batch, Command, Register
-from discovery.consul import agent_membership
+from discovery.consul import agent_membership, check_plan, service_plan
 from discovery.consul.agent_membership import FailedAgents
-from discovery.consul.plan import Plan, PlannedCatalog
+from discovery.consul.plan import BatchPlan, PlannedCatalog
 from discovery.consul.planner import CatalogPlan
 from discovery.consul.reader import CatalogReader
 from discovery.consul.sessions import SessionReaper
@@ -72,7 +71,6 @@ class CheckReaper(LeaderLoop):
         self._due: dict[str, bool] = {}
         # check key -> ((create revision, restarts), time when it was first seen critical, seconds until deregistration)
         self._critical: dict[str, tuple[tuple[int, int], float, float]] = {}
-        self._level = registry.level  # the feature level at the last scan
         self._agents = FailedAgents()
         self._agents.load(registry.store, clock())
         registry.fleet_samples.append(self._agents.samples)
@@ -135,20 +133,17 @@ class CheckReaper(LeaderLoop):
         self._sessions.reset()
 
     async def scan(self) -> None:
-        """Queue all checks, services and sessions, because only the previous leader has tracked their changes."""
-        await self._queue_all()
-        await self._sessions.load()
+        """Queue all checks, services and sessions, because only the previous leader has tracked their changes.
 
-    async def _queue_all(self) -> None:
-        self._level = self._registry.level
+        This also converts the instances that were stored without their node and locality.
+        """
         for prefix in (consul_names.CHECKS, consul_names.SERVICES):
             async for key, _ in scan_keys(lambda: self._registry.store, prefix):
                 self._due.setdefault(key, False)
+        await self._sessions.load()
 
     async def work(self) -> bool:
         """Process what is due, but only one batch of sessions."""
-        if self._level < feature_levels.POLICIES <= self._registry.level:
-            await self._queue_all()  # from this level, instances have their node, host and locality
         await self._in_batches(self._process_key, list(self._due))
         await self._in_batches(self._remove, self._critical_too_long())
         is_done = await self._sessions.process_due()
@@ -203,14 +198,14 @@ class CheckReaper(LeaderLoop):
         def reconcile(catalog: CatalogPlan) -> None:
             catalog.instances.affected.add((label, instance))
             if label:
-                catalog.remove_orphan(label, instance)
+                service_plan.remove_orphan(catalog, label, instance)
 
         await self._writer().run(reconcile)
 
     async def _evaluate_check(self, key: str) -> None:
         check = self._reader().check_at(key)
-        if check is not None and PlannedCatalog(Plan(self._registry.store)).current(check) is not check:
-            await self._writer().run(lambda catalog: catalog.expire(key))
+        if check is not None and PlannedCatalog(BatchPlan(self._registry.store)).current(check) is not check:
+            await self._writer().run(lambda catalog: check_plan.expire(catalog, key))
             check = self._reader().check_at(key)
         if check is None or check.status != "critical" or not check.deregister_after_ms or not check.label:
             self._critical.pop(key, None)
@@ -250,14 +245,11 @@ class CheckReaper(LeaderLoop):
     async def _deregister(self, record: ServiceRecord, check: CheckRecord) -> bool:
         """Remove a service unless its critical check has changed meanwhile; return whether it was removed."""
         detail = f"check {check.id} critical for {check.deregister_after_ms / 1000:g} s: {check.output}"
-        fenced = self._registry.level < feature_levels.ATOMIC  # the removal takes several commands
-        if fenced and not await self._writer().run(lambda catalog: catalog.fence(check)):
-            return False
 
         def remove(catalog: CatalogPlan) -> bool:
-            due = fenced or catalog.unchanged(check)
+            due = check_plan.unchanged(catalog, check)
             if due:
-                catalog.remove_service(record, "check_failed", detail)
+                service_plan.remove_service(catalog, record, "check_failed", detail)
             return due
 
         removed = await self._writer().run(remove)

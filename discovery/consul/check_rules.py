@@ -41,7 +41,7 @@ def aliased_service(store: Store, reader: CatalogReader, alias: CheckRecord) -> 
     """Return the service that a Consul alias check with ``AliasService`` follows, if it exists."""
     node_name, service_id = alias_of(alias)
     service = reader.find(node_name, service_id)
-    # With cluster-wide IDs, no service is on an agent's node.
+    # An alias that was stored with a cluster-wide ID names an agent, but means a service beside it.
     if service is None and alias.node == consul_names.CLUSTER_NODE:
         service = reader.find(consul_names.CLUSTER_NODE, service_id)
     if service is not None:

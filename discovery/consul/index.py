@@ -46,7 +46,6 @@ _SITE_PREFIX: Final = sites.mirror_namespace(consul_names.NAMESPACE, "")
 ALL_NODES: Final[Topic] = (_KIND, "nodes")
 ALL_SERVICES: Final[Topic] = (_KIND, "services")
 ALL_CHECKS: Final[Topic] = (_KIND, "checks")
-SETTINGS: Final[Topic] = (_KIND, "settings")
 ABSENT_SERVICE: Final[Topic] = (_KIND, "absent")
 """A topic with the index of a service that never existed. It replaces one that the client may not read."""
 
@@ -69,7 +68,8 @@ def node_topics(name: str, fallback: Topic) -> tuple[Topic, ...]:
         name != consul_names.CLUSTER_NODE
         and consul_names.service_ids_prefix(name) == f"{consul_names.SERVICE_IDS}{name}."
     )
-    return (_KIND, "node", name), SETTINGS if is_named else fallback
+    own = (_KIND, "node", name)
+    return (own,) if is_named else (own, fallback)
 
 
 class _LastChanges:
@@ -302,7 +302,7 @@ class CatalogIndex:
         self._followed = weakref.ref(store)
         self._history = store.history
         self._revision = start
-        self._lists = dict.fromkeys((ALL_NODES, ALL_SERVICES, ALL_CHECKS, SETTINGS), start)
+        self._lists = dict.fromkeys((ALL_NODES, ALL_SERVICES, ALL_CHECKS), start)
         self._services = _LastChanges(start, lambda label: current().counts(consul_names.NAMESPACE, label)[0] > 0)
         local = MirrorIndex.copy_of(store.mirrored_nodes)
         self._mirrors = {consul_names.NAMESPACE: local}
@@ -365,9 +365,6 @@ class CatalogIndex:
     def _key_changed(self, store: Store, change: Change, revision: int, instances: set[tuple[str, str]]) -> None:
         """Note what a key affects. Add the label and ID of its instance, if it has one, to ``instances``."""
         key = change.name
-        if key == core_keys.SETTINGS:
-            self._mark_service(consul_names.SERVER_SERVICE, revision)
-            self._mark_lists(revision, *self._lists)
         folder = key[: key.find("/", len(core_keys.ALL)) + 1]
         if folder == consul_names.SERVICE_IDS and change.record is None:
             self._service_left(store, key.removeprefix(folder), revision)

@@ -7,9 +7,8 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from discovery import feature_levels
 from discovery.command import Register, SetStatus
-from discovery.consul.plan import Plan, PlannedCatalog
+from discovery.consul.plan import BatchPlan, PlannedCatalog
 from discovery.model import Instance, InstanceRecord, is_host_name
 from discovery.reserved_keys import consul_names
 from discovery.reserved_keys.agents import Caller
@@ -56,14 +55,13 @@ class InstancePlan:
         resume_after: by node, the service ID key at which the previous plan stopped. It only affects the order.
     """
 
-    def __init__(self, planned: PlannedCatalog, level: int, *, has_space: bool) -> None:
+    def __init__(self, planned: PlannedCatalog, *, has_space: bool) -> None:
         self.affected: set[tuple[str, str]] = set()
         self.specs: dict[tuple[str, str], Instance] = {}
         self.drains: dict[tuple[str, str], bool] = {}
         self.resume_after: dict[str, str] = {}
         self._planned = planned
         self._plan = planned.plan
-        self._level = level
         self._has_space = has_space
 
     def has_capacity(self) -> bool:
@@ -103,7 +101,7 @@ class InstancePlan:
     def _reconcile_node(self, node: str) -> None:
         node_checks, stored = self._node_checks(node), self._planned.node(node)
         # instances that stay as they are must not fill the plan with guards
-        scratch = InstancePlan(PlannedCatalog(Plan(self._plan.store)), self._level, has_space=self._has_space)
+        scratch = InstancePlan(PlannedCatalog(BatchPlan(self._plan.store)), has_space=self._has_space)
         for record in self._planned.services_of(node, self.resume_after.get(node, "")):
             if not self.has_capacity() and not self._plan.empty:
                 return
@@ -139,17 +137,15 @@ class InstancePlan:
         if spec is None:
             return None
         status, warning = self._state(service, node_checks)
-        spec = replace(spec, status=status, weight=record.warning if warning else record.passing)
+        spec = replace(spec, status=status, warning=warning, weight=record.warning if warning else record.passing)
         if spec.inherits_address:
             spec = replace(spec, addresses=inherited_addresses(record, node) or spec.addresses)
-        if self._level >= feature_levels.AGENTS:
-            spec = replace(spec, warning=warning)
-            # An instance from an earlier level gets its node only if DNS can select it by that, and there is space.
-            if spec.node or location in self.specs or (node and (node.meta or node.locality) and self._has_space):
-                spec = replace(
-                    spec, node="" if record.node == consul_names.CLUSTER_NODE else record.node, local=record.local
-                )
-        if self._level >= feature_levels.POLICIES and (self._has_space or location in self.specs):
+        # An instance that was stored without its node gets it only if DNS can select it by that, and there is space.
+        if spec.node or location in self.specs or (node and (node.meta or node.locality) and self._has_space):
+            spec = replace(
+                spec, node="" if record.node == consul_names.CLUSTER_NODE else record.node, local=record.local
+            )
+        if self._has_space or location in self.specs:
             spec = located(spec, record, node)
             spec = spec if stored is None else placement.keep(spec, stored.spec, same_client=True)
         if stored is None or replace(stored.spec, status=status) != spec or (stored.lease and location in self.specs):
@@ -203,7 +199,7 @@ def at_caller(spec: Instance, caller: Caller, agent: NodeRecord | None) -> Insta
 def located(spec: Instance, record: ServiceRecord, node: NodeRecord | None) -> Instance:
     """Return the instance with the ``Locality`` of its service, or else that of its node.
 
-    Without either, an instance from an earlier feature level stays as it is.
+    Without either, an instance that was stored without a locality stays as it is.
     """
     if spec.node and spec.inherits_host:
         spec = replace(spec, host="", inherits_host=False)

@@ -20,7 +20,7 @@ import msgspec
 from discovery import limits
 from discovery.command import Compare, Delete, Get, Put, Txn, TxnDone, TxnOp, Written
 from discovery.consul.fields import reject
-from discovery.consul.plan import Plan, Write
+from discovery.consul.plan import BatchPlan, Write
 from discovery.consul.sessions import Remaining, expired_delays
 from discovery.errors import PreconditionFailed
 from discovery.model import KeyRecord
@@ -289,7 +289,7 @@ class TxnPlan:
         for marker, lock in self._lock_markers.items():
             yield Delete(marker) if lock is None else Put(marker, encode(lock))
 
-    def add_writes(self, plan: Plan) -> None:
+    def add_writes(self, plan: BatchPlan) -> None:
         """Add the writes to the plan that served as the source. Raises :class:`ConsulError` if a tree is too large."""
         remaining = limits.DELETIONS_PER_COMMAND_MAX
         for prefix in self._deleted_prefixes:

@@ -15,10 +15,10 @@ from typing import Final, Literal
 import msgspec
 from msgspec.structs import replace
 
-from discovery.consul.plan import Plan
+from discovery.consul.plan import BatchPlan, PlannedCatalog
 from discovery.model import KeyRecord
 from discovery.reserved_keys import consul_names, core_keys
-from discovery.reserved_keys.consul_records import Owner, decode, encode
+from discovery.reserved_keys.consul_records import CheckRecord, Owner, ServiceRecord, decode, encode
 
 Action = Literal["keep_alive", "read", "disrupt"]
 """What a request does: pass, warn, or end maintenance; read; or anything that can take a service out of DNS."""
@@ -94,7 +94,7 @@ class OwnerIndex:
     conflict with each other. The key holds a digest of the ID, so its length does not depend on the client's input.
     """
 
-    def __init__(self, plan: Plan, kind: IdKind, id: str) -> None:
+    def __init__(self, plan: BatchPlan, kind: IdKind, id: str) -> None:
         self._plan = plan
         self._id = (kind, hashlib.sha256(id.encode()).hexdigest()[:32])
         self._prefix = core_keys.key(consul_names.OWNERS, *self._id) + "/"
@@ -145,3 +145,30 @@ class OwnerIndex:
         """Remove an owner if it exists."""
         if self._plan.key(key := self._key(origin, node)) is not None:
             self._plan.delete(key)
+
+
+def has_owner(entry: ServiceRecord | CheckRecord) -> bool:
+    """Return whether an entry can be in the index of owners. Those of ``catalog/register`` are not."""
+    return bool(entry.origin) or entry.node == consul_names.CLUSTER_NODE
+
+
+def claim(planned: PlannedCatalog, kind: IdKind, id: str, owner: Owner) -> None:
+    """Add an entry to the index of owners. One on the cluster node is added only once an agent has its ID too."""
+    index = OwnerIndex(planned.plan, kind, id)
+    if owner.node == consul_names.CLUSTER_NODE:
+        if index.sample():
+            index.put(Owner(consul_names.CLUSTER_NODE))
+    else:
+        find = planned.service if kind == "service" else planned.check
+        is_new = index.get(owner.origin, owner.node) is None
+        if is_new and find(consul_names.CLUSTER_NODE, id) is not None:
+            index.put(Owner(consul_names.CLUSTER_NODE))
+        index.put(owner)
+
+
+def release(plan: BatchPlan, kind: IdKind, entry: ServiceRecord | CheckRecord) -> None:
+    """Remove an entry from the index of owners."""
+    if entry.node == consul_names.CLUSTER_NODE:
+        OwnerIndex(plan, kind, entry.id).remove("", entry.node)
+    elif entry.origin:
+        OwnerIndex(plan, kind, entry.id).remove(entry.origin, entry.node)

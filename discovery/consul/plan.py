@@ -1,7 +1,7 @@
 """Pending changes on top of a store, together with the reads that they depend on.
 
-:class:`Plan` holds keys and instances, and :class:`PlannedCatalog` reads Consul's records through it. Neither does I/O.
-:mod:`.writer` commits a plan of the catalog, and :func:`commit_keys` a small one of keys and leases.
+:class:`BatchPlan` holds keys and instances, and :class:`PlannedCatalog` reads Consul's records through it. Neither
+does I/O. :mod:`.writer` commits a plan of the catalog, and :func:`commit_keys` a small one of keys and leases.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.command import (
     Batch,
     Command,
@@ -26,7 +26,6 @@ from discovery.command import (
     TxnDone,
     Written,
 )
-from discovery.consul import compat
 from discovery.errors import NotFound, PreconditionFailed
 from discovery.model import InstanceRecord, KeyRecord
 from discovery.reserved_keys import consul_names, core_keys
@@ -54,7 +53,7 @@ Write = Callable[[Command], Awaitable[Written | TxnDone]]
 """Applies a command and returns once the local state includes it."""
 
 
-class Plan:
+class BatchPlan:
     """A :class:`Batch` command under construction.
 
     Each read adds a *guard*: the batch is applied only if that data is unchanged. Reads of keys see the plan's pending
@@ -195,7 +194,7 @@ class Plan:
 class PlannedCatalog:
     """The catalog as a plan leaves it. Lookups ignore permissions."""
 
-    def __init__(self, plan: Plan) -> None:
+    def __init__(self, plan: BatchPlan) -> None:
         self.plan: Final = plan
         self._nodes: Final[dict[str, tuple[KeyRecord | None, NodeRecord | None]]] = {}  # as last read and decoded
 
@@ -260,11 +259,10 @@ def lease_key(check: CheckRecord) -> str:
 # Committing
 
 
-async def commit_keys(plan: Plan, write: Write, level: int) -> bool:
+async def commit_keys(plan: BatchPlan, write: Write) -> bool:
     """Apply a plan of keys and leases; return false if it is outdated and nothing changed. Raises RegistryError."""
-    batch = plan.batch()
     try:
-        await (write(batch) if level >= feature_levels.ATOMIC else compat.grant_then_transact(batch, write))
+        await write(plan.batch())
     except (PreconditionFailed, NotFound):  # a guard failed, or a new lease expired before it was used
         return False
     return True

@@ -1,9 +1,9 @@
 """Read the registry as a Consul catalog: nodes, their services, and the checks of both.
 
-The nodes are the agents, the nodes registered through ``catalog/register``, and one virtual node for the whole cluster
-(:data:`consul_names.CLUSTER_NODE`). That node has the services with cluster-wide IDs, and the instances registered
-through the native API (``/api/v1``), each with one synthetic check for its status. A mirrored instance has the node and
-the checks that it has in its source (:mod:`discovery.reserved_keys.mirrored`); :class:`CatalogNodes` lists those nodes.
+The nodes are the agents, the nodes registered through ``catalog/register``, and one virtual node that lists omit
+(:data:`consul_names.CLUSTER_NODE`). That node has the services that were stored with cluster-wide IDs, and the
+instances of the native API (``/api/v1``), each with one synthetic check for its status. A mirrored instance has the
+node and checks of its source (:mod:`discovery.reserved_keys.mirrored`); :class:`CatalogNodes` lists those nodes.
 
 A *label* is a service's name in the registry.
 """
@@ -145,7 +145,6 @@ class CatalogReader:
         address: the address to report for the cluster node.
         can_read: returns whether the client may read the service with this label, or nodes if the label is empty.
             ``None`` allows everything.
-        agent_scoped: IDs belong to agents, so the cluster node is not listed.
         site: the other site whose mirror to read. It has only mirrored instances, and no stored nodes or members.
 
     Attributes:
@@ -160,13 +159,11 @@ class CatalogReader:
         can_read: Callable[[str], bool] | None = None,
         datacenter: str = consul_names.DATACENTER,
         *,
-        agent_scoped: bool = False,
         site: str = "",
     ) -> None:
         self.datacenter = site or datacenter
         self.site = site
         self._namespace = consul_names.site_namespace(site)
-        self.agent_scoped = agent_scoped
         self.possible_members: set[str] = set()
         self._can_read = can_read
         self._store = store
@@ -222,8 +219,7 @@ class CatalogReader:
         """Yield the current nodes in name order, decoding each only when it is needed."""
         if self.site:
             return
-        virtual = () if self.agent_scoped else (self.agent(),)
-        cluster_nodes = {member.name: member for member in (*virtual, *self.servers())}
+        cluster_nodes = {member.name: member for member in self.servers()}
         stored = {} if self.is_hidden("") else dict(self._store.keys(core_keys.NODES))
         unstored = (key for name in cluster_nodes if (key := core_keys.key(core_keys.NODES, name)) not in stored)
         for key in sorted([*stored, *unstored], key=core_keys.unescape):
@@ -438,7 +434,7 @@ class CatalogNodes:
 
     def listed_node(self, name: str) -> NodeRecord | None:
         """Find one of :meth:`nodes` by name."""
-        if name == consul_names.CLUSTER_NODE and self.reader.agent_scoped:
+        if name == consul_names.CLUSTER_NODE:
             return self._mirrored(name)
         return self.node(name)
 

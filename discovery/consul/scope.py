@@ -1,8 +1,8 @@
 """Map the service and check IDs of a request to nodes. No I/O.
 
-In agent scope an ID belongs to the agent that took the request, and in cluster scope to
-:data:`consul_names.CLUSTER_NODE`. Entries from before a change of scope stay where they are until their client
-registers them again. :mod:`.ownership` has the rules for entries on other nodes.
+An ID belongs to the agent that took the request. Entries that were stored with a cluster-wide ID stay on
+:data:`consul_names.CLUSTER_NODE` until their client registers them again. :mod:`.ownership` has the rules for entries
+on other nodes.
 """
 
 from __future__ import annotations
@@ -11,12 +11,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery import feature_levels
-from discovery.consul import ownership
+from discovery.consul import check_plan, node_plan, ownership, service_plan
 from discovery.consul.fields import reject
 from discovery.consul.ownership import Action, Client, IdKind, OwnerIndex
 from discovery.consul.parsing import ServiceRegistration
-from discovery.consul.plan import Plan, PlannedCatalog
+from discovery.consul.plan import BatchPlan, PlannedCatalog
 from discovery.consul.planner import CatalogPlan
 from discovery.model import Instance
 from discovery.reserved_keys import consul_names, core_keys
@@ -46,53 +45,41 @@ class AgentScope:
 
     Args:
         own: the agent of this process. It differs from the caller's if an edge forwarded the request.
-        per_agent: the cluster is in agent scope.
 
     Attributes:
         node: the node on which the client registers.
     """
 
-    def __init__(self, caller: Caller, own: AgentInfo, *, per_agent: bool, level: int) -> None:
+    def __init__(self, caller: Caller, own: AgentInfo) -> None:
         self.caller: Final = caller
-        self.node: Final = caller.agent if per_agent else CLUSTER
+        self.node: Final = caller.agent
         self._own: Final = own
-        self._level: Final = level
-        self._has_agents: Final = level >= feature_levels.AGENTS
         origin = EXTERNAL_ORIGIN if caller.uses_balancer else caller.origin
         self._client: Final = Client(caller.agent, origin, caller.is_local)
-
-    @property
-    def nodes(self) -> tuple[str, ...]:
-        """The nodes whose entries the agent lists. After a switch to cluster scope, it still has some of its own."""
-        return (self.node,) if self.node == self.caller.agent else (self.node, self.caller.agent)
 
     def of_host(self) -> AgentScope:
         """Return the scope of a client on the agent's own host."""
         caller = replace(self.caller, address=self.caller.agent_address, place="host", uses_balancer=False)
-        return AgentScope(caller, self._own, per_agent=self.node != CLUSTER, level=self._level)
+        return AgentScope(caller, self._own)
 
     # Lookups
 
-    def find_service(self, plan: Plan, id: str, action: Action = "read") -> str:
+    def find_service(self, plan: BatchPlan, id: str, action: Action = "read") -> str:
         """Return the node of the service that an ID refers to, or :attr:`node` if there is none."""
         return self._find(plan, "service", id, action)
 
-    def find_check(self, plan: Plan, id: str, action: Action = "read") -> str:
+    def find_check(self, plan: BatchPlan, id: str, action: Action = "read") -> str:
         """Return the node of the check that an ID refers to, or :attr:`node` if there is none."""
         return self._find(plan, "check", id, action)
 
-    def _find(self, plan: Plan, kind: IdKind, id: str, action: Action) -> str:
-        if not self._has_agents:
-            return CLUSTER
+    def _find(self, plan: BatchPlan, kind: IdKind, id: str, action: Action) -> str:
         here = _owner_at(plan, kind, id, self.caller.agent)
         if here is not None and here.origin == self._client.origin:
             return here.node
-        if here is None and self.node == CLUSTER and not OwnerIndex(plan, kind, id).sample():
-            return CLUSTER
         owners = self._owners(plan, kind, id)
         owner = ownership.resolve(list(owners.values()), self._client, action)
-        if owner is None or (self.node == CLUSTER and CLUSTER in owners and owner.origin != self._client.origin):
-            return self.node  # in cluster scope, that entry serves every client that has none of its own
+        if owner is None:
+            return self.node
         is_borrowed = owner.node != self.caller.agent and owner.origin != self._client.origin
         if is_borrowed and kind == "check" and _has_shared_service(plan, owner.node, id):
             return self.node
@@ -100,15 +87,15 @@ class AgentScope:
             return NOWHERE
         return owner.node
 
-    def _had_replica(self, plan: Plan, kind: IdKind, id: str, owner: Owner) -> bool:
+    def _had_replica(self, plan: BatchPlan, kind: IdKind, id: str, owner: Owner) -> bool:
         """Return whether the client is remote and means its own replica, which was recently removed."""
-        if self._client.local or self.node == CLUSTER:
+        if self._client.local:
             return False
         entry = _entry(plan, kind, id, owner.node)
         service_id = entry.service_id if isinstance(entry, CheckRecord) else id
         return plan.key(OwnerIndex(plan, "service", service_id).former_key(self._client.origin)) is not None
 
-    def _owners(self, plan: Plan, kind: IdKind, id: str) -> dict[str, Owner]:
+    def _owners(self, plan: BatchPlan, kind: IdKind, id: str) -> dict[str, Owner]:
         """Return the owners that :mod:`ownership` needs, by node."""
         index = OwnerIndex(plan, kind, id)
         owners = {owner.node: owner for owner in (*index.sample(), *index.of_origin(self._client.origin))}
@@ -118,7 +105,7 @@ class AgentScope:
                 owners[owner.node] = owner
         return owners
 
-    def _cluster_owner(self, plan: Plan, kind: IdKind, id: str) -> Owner | None:
+    def _cluster_owner(self, plan: BatchPlan, kind: IdKind, id: str) -> Owner | None:
         """Describe the entry on the cluster node. If it has no origin, an address that is a known host's stands in."""
         entry = _entry(plan, kind, id, CLUSTER)
         if entry is None:
@@ -132,16 +119,14 @@ class AgentScope:
         if record is None or spec is None:
             return owner
         origin, address = record.origin, spec.addresses[0]
-        is_default = ownership.is_default_id(record.id, record.name, spec.ports[0].port if spec.ports else 0)
-        if address == self._client.origin or (
-            not origin and is_default and self.node != CLUSTER and _is_agent_address(plan.store, address)
-        ):
+        is_default = _has_default_id(record, spec)
+        if address == self._client.origin or (not origin and is_default and _is_agent_address(plan.store, address)):
             origin = address
         return replace(owner, origin=origin, private=is_default and bool(origin))
 
-    def other_nodes(self, plan: Plan, kind: IdKind, id: str) -> list[str]:
+    def other_nodes(self, plan: BatchPlan, kind: IdKind, id: str) -> list[str]:
         """Return some of the nodes that have an ID, for an error message."""
-        return sorted(self._owners(plan, kind, id)) if self._has_agents else []
+        return sorted(self._owners(plan, kind, id))
 
     # Registration
 
@@ -151,10 +136,10 @@ class AgentScope:
             reject("Address is required at the external URL, because a load balancer may hide the client's address")
         node, predecessor = self._placement(catalog.plan, registration)
         self.ensure_node(catalog, node)
-        local = node != CLUSTER and node == self.node and self.caller.is_local
+        local = node == self.node and self.caller.is_local
         address = registration.address or self._default_address()
         inherits = local and not registration.address and address == self.caller.agent_address
-        origin = self._client.origin if self._has_agents else ""
+        origin = self._client.origin
         placed = replace(
             registration,
             record=replace(
@@ -164,33 +149,36 @@ class AgentScope:
             checks=tuple(self.owned(check, node) for check in registration.checks),
             caller=self.caller,
         )
-        catalog.put_service(placed, replace_checks=replace_checks, predecessor=predecessor)
+        service_plan.put_service(catalog, placed, replace_checks=replace_checks, predecessor=predecessor)
 
     def deregister(self, catalog: CatalogPlan, record: ServiceRecord) -> None:
         """Remove a service."""
         if not self._client.local and record.origin == self._client.origin:
-            catalog.remember_owner(record)
-        catalog.remove_service(record)
+            service_plan.remember_owner(catalog, record)
+        service_plan.remove_service(catalog, record)
 
     def register_check(self, catalog: CatalogPlan, check: CheckRecord) -> None:
         """Register a check. A node check replaces the one that the client registered remotely at another agent.
 
-        That one would otherwise expire, and take the services of its agent out of DNS.
+        That one would otherwise expire, and take the services of its agent out of DNS. One with a cluster-wide ID is
+        replaced too, unless another agent runs it.
         """
-        if not check.label and check.node != CLUSTER and (previous := self._remote_node_check(catalog, check.id)):
+        if not check.label and check.node != CLUSTER and (previous := self._former_node_check(catalog, check.id)):
             here = _owner_at(catalog.plan, "check", check.id, check.node)
             node = ownership.destination([here] if here else [], self._client, Owner(previous.node))
             check = replace(check, node=node, instance=node)
             if node != previous.node:
-                catalog.remove_check(previous)
+                check_plan.remove_check(catalog, previous)
                 if previous.kind == check.kind:
                     check = replace(check, status=previous.status, output=previous.output)
         self.ensure_node(catalog, check.node)
-        catalog.put_check(self.owned(check, check.node))
+        check_plan.put_check(catalog, self.owned(check, check.node))
 
-    def _remote_node_check(self, catalog: CatalogPlan, id: str) -> CheckRecord | None:
+    def _former_node_check(self, catalog: CatalogPlan, id: str) -> CheckRecord | None:
         owners = OwnerIndex(catalog.plan, "check", id).of_origin(self._client.origin)
-        checks = (catalog.check(owner.node, id) for owner in owners if not owner.local and owner.node != self.node)
+        checks = [catalog.check(owner.node, id) for owner in owners if not owner.local and owner.node != self.node]
+        if (clusterwide := catalog.check(CLUSTER, id)) is not None and clusterwide.agent in ("", self.node):
+            checks.append(clusterwide)
         return next((check for check in checks if check is not None and not check.label), None)
 
     def owned(self, check: CheckRecord, node: str) -> CheckRecord:
@@ -208,10 +196,8 @@ class AgentScope:
         origin = self._client.origin
         return self.caller.address if _is_loopback(origin) and not _is_loopback(self.caller.address) else origin
 
-    def _placement(self, plan: Plan, registration: ServiceRegistration) -> tuple[str, ServiceRecord | None]:
+    def _placement(self, plan: BatchPlan, registration: ServiceRegistration) -> tuple[str, ServiceRecord | None]:
         """Return the node of a registration, and the entry on another node that it replaces."""
-        if not self._has_agents:
-            return CLUSTER, None
         id, client = registration.record.id, self._client
         here = _owner_at(plan, "service", id, client.agent)
         own = here if here is not None and here.origin == client.origin else None
@@ -221,29 +207,35 @@ class AgentScope:
             own = ownership.predecessor(candidates, client, ownership.endpoint(address, registration.port))
         clusterwide = find_service(plan.key, CLUSTER, id)
         adopted = clusterwide if clusterwide and self._may_adopt(plan, clusterwide, registration) else None
-        if self.node == CLUSTER:
-            node = own.node if own is not None and clusterwide is not None and adopted is None else CLUSTER
-        else:
-            previous = own or (Owner(CLUSTER) if adopted else None)
-            node = ownership.destination([here] if here else [], client, previous)
+        previous = own or (Owner(CLUSTER) if adopted else None)
+        node = ownership.destination([here] if here else [], client, previous)
         if own is not None and own.node != node:
             return node, find_service(plan.key, own.node, id)
         return node, None if node == CLUSTER else adopted
 
-    def _may_adopt(self, plan: Plan, record: ServiceRecord, registration: ServiceRegistration) -> bool:
+    def _may_adopt(self, plan: BatchPlan, record: ServiceRecord, registration: ServiceRegistration) -> bool:
         """Return whether an entry on the cluster node is this client's."""
         if record.origin == self._client.origin or (spec := _spec(plan.store, record)) is None:
             return True
         address = spec.addresses[0]
         if _is_loopback(address) and not record.origin and not registration.address:
             return self.caller.place == "host"  # an entry without an origin has the address that its client called
-        return address == (registration.address or self._default_address()) or (
-            not record.origin and not registration.address and address == self.caller.address
-        )
+        if address == (registration.address or self._default_address()):
+            return True
+        if not record.origin and not registration.address and address == self.caller.address:
+            return True
+        host = record.origin or address
+        if host == self._client.origin:
+            return True
+        # A cluster-wide ID named one service, which may return at another address. Keeping both would leave a ghost.
+        if record.label != registration.record.label or self.caller.from_file or _has_default_id(record, spec):
+            return False
+        marker = OwnerIndex(plan, "service", record.id).get("", CLUSTER)
+        return marker is None and not _is_agent_address(plan.store, host)
 
     def ensure_node(self, catalog: CatalogPlan, name: str) -> None:
         """Register the caller's agent if it is ``name`` and has not done so itself yet, as just after its start."""
-        if name == CLUSTER or name != self.caller.agent:
+        if name != self.node:
             return
         node, own = catalog.node(name), self._own
         if node is not None and node.role:
@@ -256,18 +248,18 @@ class AgentScope:
             )
         if name == own.name:
             locality = placement.to_consul(own.locality)
-            catalog.put_agent(
-                NodeRecord(name, own.address, meta=own.meta, role=own.role, url=own.url, locality=locality)
+            node_plan.put_agent(
+                catalog, NodeRecord(name, own.address, meta=own.meta, role=own.role, url=own.url, locality=locality)
             )
         else:
-            catalog.put_agent(NodeRecord(name, self.caller.agent_address, role="edge"))
+            node_plan.put_agent(catalog, NodeRecord(name, self.caller.agent_address, role="edge"))
 
 
-def _entry(plan: Plan, kind: IdKind, id: str, node: str) -> ServiceRecord | CheckRecord | None:
+def _entry(plan: BatchPlan, kind: IdKind, id: str, node: str) -> ServiceRecord | CheckRecord | None:
     return find_service(plan.key, node, id) if kind == "service" else check_by_id(plan.key, node, id)
 
 
-def _owner_at(plan: Plan, kind: IdKind, id: str, node: str) -> Owner | None:
+def _owner_at(plan: BatchPlan, kind: IdKind, id: str, node: str) -> Owner | None:
     """Return the owner of an entry on an agent. Entries from ``catalog/register`` are not in the index."""
     entry = _entry(plan, kind, id, node)
     if entry is None:
@@ -275,7 +267,7 @@ def _owner_at(plan: Plan, kind: IdKind, id: str, node: str) -> Owner | None:
     return OwnerIndex(plan, kind, id).get(entry.origin, node) or Owner(node, entry.origin)
 
 
-def _has_shared_service(plan: Plan, node: str, check_id: str) -> bool:
+def _has_shared_service(plan: BatchPlan, node: str, check_id: str) -> bool:
     check = check_by_id(plan.key, node, check_id)
     owners = OwnerIndex(plan, "service", check.service_id).sample() if check and check.label else []
     return any(owner.shared for owner in owners)
@@ -284,6 +276,10 @@ def _has_shared_service(plan: Plan, node: str, check_id: str) -> bool:
 def _spec(store: Store, record: ServiceRecord) -> Instance | None:
     instance = store.instance(consul_names.NAMESPACE, record.label, instance_of(record))
     return None if instance is None else instance.spec
+
+
+def _has_default_id(record: ServiceRecord, spec: Instance) -> bool:
+    return ownership.is_default_id(record.id, record.name, spec.ports[0].port if spec.ports else 0)
 
 
 def _is_loopback(address: str) -> bool:

@@ -19,10 +19,10 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.command import Delete, Revoke
 from discovery.consul import agent_membership
-from discovery.consul.plan import Plan, Write, commit_keys
+from discovery.consul.plan import BatchPlan, Write, commit_keys
 from discovery.consul.writer import CatalogBackend
 from discovery.errors import ClientError, Overloaded, PreconditionFailed, RegistryError, TooLarge
 from discovery.lease.ids import new_lease_id
@@ -71,10 +71,7 @@ class SessionInvalidator:
 
     async def end(self, session: str) -> None:
         """End a session, if it exists. Its locks are released too if one command can do both."""
-        if (
-            self._registry.level >= feature_levels.ATOMIC
-            and (plan := _plan_destroy(self._registry.store, session)) is not None
-        ):
+        if (plan := _plan_destroy(self._registry.store, session)) is not None:
             with contextlib.suppress(PreconditionFailed, TooLarge, Overloaded):
                 await self._write(plan.batch())
         key = core_keys.key(consul_names.SESSIONS, session)
@@ -89,16 +86,16 @@ class SessionInvalidator:
 
     async def _release_lock(self, session: str, marker: str) -> bool:
         """Release one lock. Return false if the session still exists or a concurrent write interfered."""
-        plan = Plan(self._registry.store)
+        plan = BatchPlan(self._registry.store)
         if plan.key(core_keys.key(consul_names.SESSIONS, session)) is not None:
             return False
         _plan_release(plan, marker)
-        return await commit_keys(plan, self._write, self._registry.level)
+        return await commit_keys(plan, self._write)
 
 
-def _plan_destroy(store: Store, session: str) -> Plan | None:
+def _plan_destroy(store: Store, session: str) -> BatchPlan | None:
     """Plan the end of a session with all its locks; return ``None`` if it is gone or needs several commands."""
-    plan, key = Plan(store), core_keys.key(consul_names.SESSIONS, session)
+    plan, key = BatchPlan(store), core_keys.key(consul_names.SESSIONS, session)
     record = plan.key(key)
     if record is None or (record.lease and not store.lease_terms()[record.lease].implicit):
         return None  # a separately granted lease would outlive the key and still accept renewals
@@ -112,7 +109,7 @@ def _plan_destroy(store: Store, session: str) -> Plan | None:
     return plan
 
 
-def _plan_release(plan: Plan, marker: str) -> None:
+def _plan_release(plan: BatchPlan, marker: str) -> None:
     """Remove a lock marker, and release or delete its key if the session still holds it."""
     record = plan.key(marker)
     plan.delete(marker)
@@ -144,7 +141,7 @@ def _is_valid_marker(marker: str, lock: LockRecord) -> bool:
 # Lock delays
 
 
-def _start_delay(plan: Plan, key: str, delay_ms: int) -> None:
+def _start_delay(plan: BatchPlan, key: str, delay_ms: int) -> None:
     """Add a lock delay for a stored key to the plan."""
     plan.use_reserve = True  # allowed in a full store, because a lock cannot be released without its delay
     lease = new_lease_id()

@@ -13,7 +13,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.consul.plan import Plan, PlannedCatalog
+from discovery.consul.plan import BatchPlan, PlannedCatalog
 from discovery.lease.ids import new_lease_id
 from discovery.model import Instance, Mirror, MirroredCheck
 from discovery.reserved_keys import consul_names, mirrored
@@ -41,7 +41,7 @@ def mirror_instance_id(planned: PlannedCatalog, record: ServiceRecord, node: str
     """Return the instance ID of the mirror that a new service replaces, or an empty string.
 
     Args:
-        node: the node of the service, or with cluster-wide IDs the agent that took the registration.
+        node: the node of the service, or for one on the cluster node the agent that took the registration.
     """
     instance = consul_names.mirror_id(node, record.id)
     spec = mirror_at(planned.plan, record.label, instance)
@@ -59,7 +59,7 @@ def with_mirrored_tags(planned: PlannedCatalog, record: ServiceRecord) -> Servic
     return replace(record, tags=mirror.tags, agent_tags=record.tags)
 
 
-def mirror_at(plan: Plan, label: str, instance: str) -> Instance | None:
+def mirror_at(plan: BatchPlan, label: str, instance: str) -> Instance | None:
     """Return an instance if it is mirrored."""
     stored = plan.instance(label, instance)
     return stored.spec if stored is not None and stored.spec.mirror is not None else None
@@ -113,7 +113,7 @@ def remember(planned: PlannedCatalog, node: str, mirror: Instance, registered: C
             planned.plan.put(_key(node, id), status.encode(), lease)
 
 
-def recall(plan: Plan, check: CheckRecord) -> CheckRecord:
+def recall(plan: BatchPlan, check: CheckRecord) -> CheckRecord:
     """Return a new check with the status that a takeover has stored for it, if any. The status is used only once."""
     key = _key(check.node, check.id)
     if check.status != "critical" or not expects_result(check) or (stored := plan.key(key)) is None:

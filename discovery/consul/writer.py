@@ -1,7 +1,7 @@
 """Commit Consul agent and catalog writes: read barrier, plan, validation, one command, lease renewals.
 
 The command carries *guards*: it is applied only if the data that the plan read is unchanged. After a conflict the
-request is planned again. Below feature level ``ATOMIC``, which adds the ``Batch`` command, it takes several commands.
+request is planned again.
 
 A registration skips the read barrier if its guards cover all that it read: the command is then applied only to a state
 from which the same plan would follow. An error, or a plan without changes, is returned only after a barrier.
@@ -17,10 +17,9 @@ from typing import Final, Generic, Protocol, TypeVar
 
 import msgspec
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.access import acl
-from discovery.command import Batch, Command, Register, TxnDone, Written, encode
-from discovery.consul import compat
+from discovery.command import Batch, Register, TxnDone, Written, encode
 from discovery.consul.fields import ConsulError
 from discovery.consul.group_commit import GroupCommit
 from discovery.consul.planner import CatalogPlan
@@ -37,7 +36,7 @@ from discovery.model import Lease
 from discovery.raft.protocol.types import RaftStatus
 from discovery.registry.audit import Writer
 from discovery.registry.write_locks import WriteLocks
-from discovery.reserved_keys import consul_names, core_keys
+from discovery.reserved_keys import consul_names
 from discovery.retry.backoff import retry_delay_s
 from discovery.store import Store
 from discovery.store.failure_text import to_exception
@@ -114,7 +113,7 @@ class CatalogWriter:
     async def register(self, operation: Callable[[CatalogPlan], None], commits: GroupCommit) -> None:
         """Run a registration like :meth:`request`, but without a read barrier if its guards make that unnecessary.
 
-        The operation must read the state only through its plan. It may also depend on the cluster settings.
+        The operation must read the state only through its plan.
         """
         draft = self._draft(operation, validate=False)
         while draft is not None and await commits.wait_for_node(draft.batch, self._actor):
@@ -138,13 +137,8 @@ class CatalogWriter:
 
     def _draft(self, operation: Callable[[CatalogPlan], None], *, validate: bool) -> _Draft[None] | None:
         """Plan an operation on state that may be stale. Return ``None`` if it fails on that state."""
-
-        def with_settings(catalog: CatalogPlan) -> None:
-            catalog.plan.key(core_keys.SETTINGS)  # they determine the scope of IDs
-            operation(catalog)
-
         try:
-            return self._plan(with_settings, validate=validate)
+            return self._plan(operation, validate=validate)
         except (ClientError, ConsulError, Overloaded):
             return None
 
@@ -154,7 +148,6 @@ class CatalogWriter:
         return (
             plan.fully_guarded
             and not (plan.empty or plan.full)
-            and draft.catalog.level >= feature_levels.AGENTS  # a lower level may be stale, and changes the plan
             and self._registry.has_leader()  # otherwise a barrier fails sooner, and with a known outcome
             and self._locks(draft.catalog).are_free
         )
@@ -163,7 +156,7 @@ class CatalogWriter:
         """Run a read barrier. Return the draft if it changes nothing and is still right."""
         registry = self._registry
         await registry.barrier()
-        if draft is None or not draft.catalog.plan.empty or draft.catalog.level != registry.level:
+        if draft is None or not draft.catalog.plan.empty:
             return None
         if draft.store is registry.store and draft.revision == registry.store.revision:
             return draft
@@ -244,7 +237,7 @@ class CatalogWriter:
         the quota that is reserved for this.
         """
         store = self._registry.store
-        catalog = CatalogPlan(store, self._access, level=self._registry.level, store_outputs=store_outputs)
+        catalog = CatalogPlan(store, self._access, store_outputs=store_outputs)
         catalog.instances.affected |= self._recheck
         catalog.instances.resume_after |= self._resume_after
         result = operation(catalog)
@@ -271,23 +264,17 @@ class CatalogWriter:
         self._dns_revision = max([self._dns_revision, *(guard[3] for guard in batch.guards.instances)])
         if catalog.plan.empty:
             self._recheck = set()
-        elif self._registry.level >= feature_levels.ATOMIC:
+        else:
             await self._write(batch)
             self._recheck = {(label, node) for label, node in catalog.instances.affected if not label}
-        else:
-            self._recheck = catalog.instances.affected
-            for command in compat.separate_commands(batch):
-                await self._write(command)
 
-    async def _write(self, command: Command) -> None:
-        if self._commits is not None and command is self._shareable:
-            result = await self._commits.write(command, self._actor)
+    async def _write(self, batch: Batch) -> None:
+        if self._commits is not None and batch is self._shareable:
+            result = await self._commits.write(batch, self._actor)
         else:
-            result = await self._registry.write(command, actor=self._actor)
-        if isinstance(result, Written):
-            self._dns_revision = max(self._dns_revision, result.dns)
-        elif not result.succeeded:
-            raise PreconditionFailed("a key changed after it was read")
+            result = await self._registry.write(batch, actor=self._actor)
+        assert isinstance(result, Written)
+        self._dns_revision = max(self._dns_revision, result.dns)
         self._has_effect = True
         self.revision = self.revision or result.revision
 

@@ -4,19 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from discovery import feature_levels
 from discovery.access import acl
 from discovery.agent.entries import Correction, Name, Outcome
 from discovery.agent.files import registration
 from discovery.agent.files.model import Definition
-from discovery.agent.files.plan import Basis
 from discovery.api import auth
 from discovery.api.agents import check_results, corrections
 from discovery.checks.allowlist import Allowlist
 from discovery.checks.runner import Backend, Runner
 from discovery.config.addresses import is_loopback
 from discovery.config.schema import Config
-from discovery.consul import check_definition, parsing
+from discovery.consul import check_definition, check_plan, parsing, service_plan
 from discovery.consul.active_checks import StoredChecks
 from discovery.consul.fields import reject
 from discovery.consul.planner import CatalogPlan
@@ -25,6 +23,7 @@ from discovery.consul.writer import CatalogWriter
 from discovery.errors import Forbidden, NotApplied, Unauthorized
 from discovery.registry.service import Registry
 from discovery.registry.token_index import token_of_voucher
+from discovery.reserved_keys import consul_names
 from discovery.reserved_keys.agents import AgentInfo
 from discovery.reserved_keys.consul_records import CheckRecord
 from discovery.store import Store
@@ -57,11 +56,9 @@ class NodeTransport:
         return self._agent
 
     def agent(self) -> AgentInfo:
-        """Return this agent. Raises NotApplied until the cluster has agents."""
+        """Return this agent. Raises NotApplied until the cluster has a state."""
         if not self.store.history:
             raise NotApplied("the cluster has no state yet")
-        if self._registry.status().level < feature_levels.AGENTS:
-            raise NotApplied(f"service files need feature level {feature_levels.AGENTS}: upgrade all members")
         return self._agent
 
     async def catch_up(self) -> None:
@@ -82,7 +79,7 @@ class NodeTransport:
                 reject(f'ServiceID "{service_id}" does not exist', 404)
             admitted = self._admit(parsing.check(node, definition.body, record, datacenter=datacenter))
             scope.ensure_node(catalog, node)
-            catalog.put_check(scope.owned(admitted, node))
+            check_plan.put_check(catalog, scope.owned(admitted, node))
 
         await self._write(service if definition.name.kind == "service" else check, definition.token)
 
@@ -90,14 +87,14 @@ class NodeTransport:
         """Remove an entry if it is still from this node's files. The node needs no token for that."""
 
         def operation(catalog: CatalogPlan, scope: AgentScope) -> None:
-            for node in scope.nodes:
+            for node in (consul_names.CLUSTER_NODE, scope.node):
                 if name.kind == "check":
                     if (check := catalog.check(node, name.id)) and scope.may_remove(check):
-                        catalog.remove_check(check)
+                        check_plan.remove_check(catalog, check)
                 elif (record := catalog.service(node, name.id)) and scope.may_remove(record):
-                    catalog.remove_service(record)
+                    service_plan.remove_service(catalog, record)
 
-        await self._write(operation, "", per_agent=False)  # that scope covers both nodes
+        await self._write(operation, "")
 
     async def correct(self, correction: Correction, token: str) -> Outcome:
         """Apply a correction. Raises Forbidden or Unauthorized if the token that registered its entry has ended."""
@@ -114,17 +111,13 @@ class NodeTransport:
         return await corrections.apply(self._registry, correction, self._caller, acl.FULL, self._agent.address)
 
     def _admit(self, check: CheckRecord) -> CheckRecord:
-        level = self._registry.status().level
-        return check_definition.admit(check, self._caller, self._allowlist, own_agent=self._agent.name, level=level)
+        return check_definition.admit(check, self._caller, self._allowlist, own_agent=self._agent.name)
 
-    async def _write(
-        self, operation: Callable[[CatalogPlan, AgentScope], None], token: str, *, per_agent: bool = True
-    ) -> None:
+    async def _write(self, operation: Callable[[CatalogPlan, AgentScope], None], token: str) -> None:
         access = await self._authorizer.authenticate(token) if token and self._authorizer else acl.FULL
 
         def in_scope(catalog: CatalogPlan) -> None:
-            is_scoped = per_agent and Basis.of(self.store, self._agent).per_agent
-            operation(catalog, AgentScope(self._caller, self._agent, per_agent=is_scoped, level=catalog.level))
+            operation(catalog, AgentScope(self._caller, self._agent))
 
         await CatalogWriter(self._registry, f"{self._agent.address} {access.name}".rstrip(), access).request(in_scope)
 

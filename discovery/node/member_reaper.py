@@ -11,7 +11,7 @@ from typing import Final
 
 from discovery.access import host_tokens
 from discovery.command import Deregister
-from discovery.consul import agent_membership
+from discovery.consul import agent_membership, node_plan
 from discovery.consul.planner import CatalogPlan
 from discovery.consul.writer import CatalogWriter
 from discovery.errors import NotFound
@@ -63,6 +63,6 @@ class MemberReaper(LeaderLoop):
         def remove_agent(catalog: CatalogPlan) -> None:
             agent = catalog.node(id)
             if agent and agent.role == "node" and not (registry.is_member(id) or registry.store.local_instances(id)):
-                catalog.remove_agent(id)
+                node_plan.remove_agent(catalog, id)
 
         await CatalogWriter(registry, actor).run(remove_agent)

@@ -142,7 +142,7 @@ class ClusterSettings(msgspec.Struct, frozen=True):
     """The replicated settings. The defaults are those of a cluster that was created before they existed.
 
     Args:
-        consul_ids: whether Consul service and check IDs are unique per agent or in the whole cluster.
+        consul_ids: always ``agent`` in effect. Stored data can have ``cluster``, which the leader replaces.
         consul_zone: whether DNS serves ``.consul`` where ``dns.consul_zone`` is not configured.
         edge_keys: whether edges get the keys of users (:mod:`.edge_keys`). From feature level 16 it stays on only
             if an operator has chosen that.

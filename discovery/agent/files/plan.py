@@ -20,28 +20,22 @@ from discovery.reserved_keys.consul_records import CheckRecord, ServiceRecord
 from discovery.store import Store
 
 KEYS_PER_PAGE: Final = 2_000
-_SWITCH: Final = "or set consul_ids to agent"
 
 
 class Basis(msgspec.Struct, frozen=True):
     """The facts that decide under which node and address an agent's definitions are stored.
 
     If one of them changes, the agent registers all definitions again.
-
-    Args:
-        per_agent: Consul IDs belong to agents (the setting ``consul_ids``), and are not cluster-wide.
     """
 
     agent: str
     address: str
     history: str
-    per_agent: bool
 
     @classmethod
     def of(cls, store: Store, agent: agents.AgentInfo) -> Basis:
         """Return the current basis of an agent."""
-        settings = agents.stored_settings(store.key)
-        return cls(agent.name, agent.address, store.history, settings.consul_ids == "agent")
+        return cls(agent.name, agent.address, store.history)
 
 
 def _entry(store: Store, node: str, name: Name) -> ServiceRecord | CheckRecord | None:
@@ -69,11 +63,8 @@ def why_deferred(store: Store, basis: Basis, directory: Directory, id: str) -> s
 
 def _is_from_client(store: Store, basis: Basis, id: str) -> bool:
     """Return whether a client on the agent's host has registered a service."""
-    node = basis.agent if basis.per_agent else consul_names.CLUSTER_NODE
-    entry = _entry(store, node, Name("service", id)) if id else None
-    if not isinstance(entry, ServiceRecord) or entry.file_agent:
-        return False
-    return basis.per_agent or entry.origin == basis.address
+    entry = _entry(store, basis.agent, Name("service", id)) if id else None
+    return entry is not None and not entry.file_agent
 
 
 def checked_service(store: Store, basis: Basis, name: Name) -> str | None:
@@ -126,28 +117,6 @@ def _is_at(entry: Entry, definition: Definition) -> bool:
     address = "" if entry.service.inherits_address else spec.addresses[0]
     has_ports = all(port.port in definition.ports for port in spec.ports)
     return has_ports and (spec.service, address) == (definition.label, definition.address)
-
-
-def conflict(store: Store, basis: Basis, definition: Definition) -> str:
-    """Return why a definition would affect other hosts while IDs are cluster-wide, or an empty string."""
-    if basis.per_agent:
-        return ""
-    if not definition.service_id:
-        return f"Consul IDs are cluster-wide, so a node check would affect every host: give it a service_id, {_SWITCH}"
-    for name in sorted({*definition.names, Name("service", definition.service_id)}, reverse=True):
-        entry = _entry(store, consul_names.CLUSTER_NODE, name)
-        if entry is not None and not _is_own(entry, basis, definition) and not is_registered(store, basis, name):
-            owner = f"agent {entry.file_agent}" if entry.file_agent else "another client"
-            return f"Consul IDs are cluster-wide, and {owner} has registered {name}: use a unique id, {_SWITCH}"
-    return ""
-
-
-def _is_own(entry: ServiceRecord | CheckRecord, basis: Basis, definition: Definition) -> bool:
-    if entry.file_agent:
-        return entry.file_agent == basis.agent
-    if isinstance(entry, ServiceRecord):
-        return entry.origin == basis.address
-    return entry.service_id == definition.service_id
 
 
 def registered_names(store: Store, agent: str) -> Iterator[list[Name]]:

@@ -8,7 +8,6 @@ from discovery.access.acl import Access
 from discovery.agent import commands, entries
 from discovery.agent.entries import Entry
 from discovery.agent.files.model import Definition
-from discovery.agent.files.plan import Basis
 from discovery.checks.allowlist import Allowlist
 from discovery.consul import check_definition, parsing
 from discovery.consul.planner import CatalogPlan
@@ -28,8 +27,7 @@ def register_service(
     """Add a service to a plan. Raises ConsulError or ClientError."""
     parsed = parsing.service(scope.node, definition.body, datacenter=agent.datacenter)
     checks = tuple(
-        check_definition.admit(check, scope.caller, allowlist, own_agent=agent.name, level=catalog.level)
-        for check in parsed.checks
+        check_definition.admit(check, scope.caller, allowlist, own_agent=agent.name) for check in parsed.checks
     )
     scope.register(catalog, replace(parsed, checks=checks), replace_checks=False)
 
@@ -39,7 +37,7 @@ def rehearse(
 ) -> Entry | None:
     """Return a service as it would be once its file is applied. Raises ConsulError or ClientError."""
     catalog = CatalogPlan(view, access)
-    scope = AgentScope(caller_of(agent), agent, per_agent=Basis.of(view, agent).per_agent, level=catalog.level)
+    scope = AgentScope(caller_of(agent), agent)
     register_service(definition, agent, allowlist, catalog, scope)
     catalog.instances.finish()
     if catalog.plan.empty:

@@ -33,10 +33,6 @@ _ACL_REMEDY: Final = "use a token with the rules in docs/integrations/consul/syn
 _T = TypeVar("_T")
 
 
-class _Settings(msgspec.Struct):
-    consul_ids: str
-
-
 class _Sync(msgspec.Struct):
     sync: str
     replicas: int
@@ -47,7 +43,6 @@ class _Syncs(msgspec.Struct):
     syncs: list[_Sync]
 
 
-_SETTINGS: Final = msgspec.json.Decoder(_Settings)
 _SYNCS: Final = msgspec.json.Decoder(_Syncs)
 _SERVICES: Final = msgspec.json.Decoder(dict[str, Service])
 _CHECKS: Final = msgspec.json.Decoder(dict[str, Check])
@@ -135,8 +130,8 @@ class Handover:
         report: receives a line of text for each step.
 
     Raises:
-        HandoverError: from any method, if the names of the agents do not match, if Consul IDs are cluster-wide, and if
-            the token may not read all that the old agent has.
+        HandoverError: from any method, if the names of the agents do not match, and if the token may not read all that
+            the old agent has.
     """
 
     def __init__(
@@ -148,11 +143,6 @@ class Handover:
         self._sync = sync
         self._report = report
         name = consul.node.lower()
-        if discovery.read("/api/v1/settings", _SETTINGS).consul_ids != "agent":
-            raise HandoverError(
-                "the cluster has cluster-wide Consul IDs, so hosts that share a service ID would overwrite each other; "
-                "run `discovery settings --consul-ids agent` first"
-            )
         if discovery.node not in (name.partition(".")[0], re.sub(r"[^a-z0-9]", "-", name)):
             raise HandoverError(
                 f"the Consul agent is {consul.node!r}, but the discovery agent is {discovery.node!r}; "

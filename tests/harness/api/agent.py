@@ -15,7 +15,7 @@ from discovery.api.auth import Authorizer
 from discovery.checks.allowlist import Allowlist
 from discovery.checks.scripts import Scripts
 from discovery.command import Evict
-from discovery.consul import agent_membership
+from discovery.consul import agent_membership, check_plan
 from discovery.consul.writer import CatalogWriter
 from discovery.errors import NotApplied
 from discovery.node.local_services import NodeTransport
@@ -84,7 +84,7 @@ class Agent:
         failure, self.registry.failure = self.registry.failure, None
         await self.registry.write(Evict(1, ((lease, self.registry.store.lease(lease).version, None),)))
         key = agent_membership.check_key("n1")
-        await CatalogWriter(self.registry, "").run(lambda catalog: catalog.expire(key))
+        await CatalogWriter(self.registry, "").run(lambda catalog: check_plan.expire(catalog, key))
         self.registry.failure = failure
 
     async def register(self) -> None:

@@ -16,7 +16,7 @@ from discovery.agent.entries import Name
 from discovery.agent.proofs import Proofs
 from discovery.agent.record import ABSENCE_S, Contents, HostRecord
 from discovery.command import Deregister, Evict, Failure, Meta, SetHold, Stage, StartHistory, Switch, encode
-from discovery.consul import parsing
+from discovery.consul import node_plan, parsing
 from discovery.consul.planner import CatalogPlan
 from discovery.consul.scope import AgentScope
 from discovery.reserved_keys.agents import AgentInfo, Caller
@@ -95,7 +95,7 @@ class Scene:
 
     def connect(self):
         node = NodeRecord(AGENT.name, AGENT.address, role="edge", record=AGENT.record, boot=AGENT.boot)
-        self.plan(lambda catalog: catalog.put_agent(node))
+        self.plan(lambda catalog: node_plan.put_agent(catalog, node))
         self.record.regain_contact(self.store, self.now)
 
     def corrections(self):
@@ -143,7 +143,7 @@ def register(scene, host=AGENT.name):
         body = {"name": "web", "check": {"checkid": "c", "ttl": "1h", "status": "passing"}}
         service = parsing.service(host, body, datacenter="dc1")
         caller = Caller(host, AGENT.address, "127.0.0.1", "host")
-        scope = AgentScope(caller, AGENT, per_agent=True, level=feature_levels.LEVEL)
+        scope = AgentScope(caller, AGENT)
         scene.plan(lambda catalog: scope.register(catalog, service, replace_checks=False))
     scene.full_backup = scene.backup()
 

@@ -17,7 +17,7 @@ from discovery.api import auth
 from discovery.command import Deregister, DropToken, Put, PutToken, Stage, Switch
 from discovery.feed import edge_frames
 from discovery.model import lease_text
-from discovery.node.edge_keys_default import EdgeKeysDefault
+from discovery.node.setting_defaults import SettingDefaults
 from discovery.reserved_keys import edge_keys
 from discovery.reserved_keys.agents import FILE_CLIENT, SETTINGS_KEY, liveness_key
 from discovery.security import tokens
@@ -246,7 +246,7 @@ async def test_full_quota_does_not_keep_edges_waiting_for_the_default(site, monk
     site.registry.apply(Put(SETTINGS_KEY, b"{}"))
     monkeypatch.setattr(limits, "CONSUL_RECORDS_BYTES_MAX", site.registry.store._tables.keys.consul_bytes)
     monkeypatch.setattr(limits, "CONSUL_RESERVE_PERCENT", 100)
-    await EdgeKeysDefault(site.registry).work()
+    await SettingDefaults(site.registry).work()
     assert edge_keys.are_kept_off(site.registry.store.key)
 
 
@@ -255,14 +255,14 @@ async def test_feed_waits_for_the_default_after_the_restore_of_a_backup_without_
     site.registry.apply(Switch(1, 1, "restored", 0, 0, force=True))
     level = {edge_frames.LEVEL_HEADER: str(feature_levels.LEVEL)}
     assert (await site.send("shared", "GET", "/api/v1/feed", headers=level)).status == 503
-    await EdgeKeysDefault(site.registry).work()
+    await SettingDefaults(site.registry).work()
     assert (await site.send("shared", "GET", "/api/v1/feed", headers=level)).status == 200
 
 
 @pytest.mark.parametrize("former", [b"{}", b'{"edge_keys":true,"check_targets":"instance"}'])
 async def test_former_default_ends_at_its_level_but_a_choice_during_the_upgrade_stays(site, former):
     registry = site.registry
-    default = EdgeKeysDefault(registry)
+    default = SettingDefaults(registry)
 
     async def statuses():
         level = {edge_frames.LEVEL_HEADER: str(feature_levels.LEVEL)}

@@ -23,6 +23,7 @@ from discovery.checks.runner import Backend, Runner
 from discovery.client import AsyncClient, async_http
 from discovery.command import Deregister, DropToken, PutToken, Register, SetHold, SetHostMaintenance, SetStatus
 from discovery.config.schema import Config
+from discovery.consul import service_plan
 from discovery.consul.active_checks import StoredChecks
 from discovery.consul.writer import CatalogWriter
 from discovery.containers.model.desired import Claim
@@ -363,7 +364,9 @@ async def test_clean_stop_is_no_loss_if_the_cluster_reaps_the_service(
 
     if is_reaped:
         agent.registry.failure = None
-        await CatalogWriter(agent.registry, "").run(lambda catalog: catalog.remove_service(service, "check_failed"))
+        await CatalogWriter(agent.registry, "").run(
+            lambda catalog: service_plan.remove_service(catalog, service, "check_failed")
+        )
 
     running = [OWN] if steps.endswith("start") else []
     await heal(agent, *running)

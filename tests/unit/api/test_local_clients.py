@@ -17,7 +17,7 @@ from discovery.agent.host import Host
 from discovery.agent.record_file import FILE, RecordFile
 from discovery.checks.allowlist import Allowlist
 from discovery.command import Deregister, Evict, PutToken, ReportChecks
-from discovery.consul import agent_membership
+from discovery.consul import agent_membership, check_plan
 from discovery.consul.writer import CatalogWriter
 from discovery.errors import NotApplied
 from discovery.model import Verdict
@@ -262,7 +262,9 @@ async def test_check_that_ran_out_during_a_cut_stays_critical_in_the_next(agent:
     agent.heal()
     [check] = agent.host.record.slots["service", "web"].entry.checks
     await agent.registry.write(Evict(1, ((check.lease, agent.registry.store.lease(check.lease).version, None),)))
-    await CatalogWriter(agent.registry, "").run(lambda catalog: catalog.expire(consul_records.key_of(check)))
+    await CatalogWriter(agent.registry, "").run(
+        lambda catalog: check_plan.expire(catalog, consul_records.key_of(check))
+    )
     await agent.run_for(2)
     assert (agent.status("web"), not agent.host.record.unsettled) == ("not_ready", True)
     agent.cut()

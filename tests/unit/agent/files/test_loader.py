@@ -14,7 +14,6 @@ from hypothesis import strategies as st
 from discovery.agent.files import agent_settings, hcl, loader
 from discovery.agent.files.model import Name
 from discovery.config.schema import Agent, Checks, Config, Dns
-from discovery.definitions.hcl import convert
 
 ARGS = ["sh", "-c", 'test "${MODE:-a}" = a \\\n # %{x}']
 SERVICE = {
@@ -109,7 +108,6 @@ def test_both_formats_give_the_same_definitions_however_they_are_saved(load, nam
         ("b.json", "[" * 100_000, "deeper than 100 levels"),
         ("b.json", '{"a":' * 101 + "1" + "}" * 101, "deeper than 100 levels"),
         ("b.hcl", "a {" * 100 + "}" * 100, "line 1: must not nest deeper than 100 levels"),
-        ("b.toml", "\n" + "a." * 16 + "b = 1", "line 2: must not have a key of more than 16 parts"),
         ("b.json", '{"service": {"name": "a", "check": {"ttl": 30}}}', '"ttl" must be a string with a unit'),
         ("b.json", '{"service": {"name": "a", "check": {"ttl": "30"}}}', "Invalid TTL"),
         ("b.hcl", 'check { name = "a" args = ["x"]\n interval = 10 }', "line 2: check 'a': \"interval\" must be"),
@@ -192,20 +190,18 @@ def test_hcl_values_are_those_of_hcl_1(text, value):
 
 @pytest.mark.parametrize("text", ["a = 1 /*", "a = 1\n/* b = 2\n"])
 def test_unclosed_hcl_comment_is_an_error(text):
-    assert "error" in convert(text)
+    with pytest.raises(ValueError, match="line "):
+        hcl.to_json(text)
 
 
 @settings(max_examples=60, derandomize=True, deadline=None)
 @given(st.lists(st.sampled_from([*'a"=,{}[]\\\n#1é', " ", "${", "/*", "<<E\n", "\nE\n", "a = ", "true"]), max_size=12))
 def test_any_hcl_text_gives_json_or_an_error_with_a_line(parts):
-    result = convert("".join(parts))
-    assert isinstance(json.loads(result["json"]), dict) if "json" in result else result["error"].startswith("line ")
-
-
-@pytest.mark.long
-def test_hcl_module_still_serves_a_running_daemon_of_the_previous_release():
-    output = subprocess.check_output([sys.executable, "-m", "discovery.definitions.hcl"], input=b'["a = 1", "a"]')
-    assert json.loads(output) == [{"json": '{"a":1}'}, {"error": "line 1: invalid HCL: expected KEY = VALUE"}]
+    try:
+        result = hcl.to_json("".join(parts))
+    except ValueError as error:
+        result = str(error)
+    assert result.startswith("line ") or isinstance(json.loads(result), dict)
 
 
 @pytest.mark.parametrize(
@@ -242,7 +238,7 @@ def test_agent_settings_get_a_warning_until_the_option_is_set(load, tmp_path):
     datacenter = "East", domain = "corp.", alt_domain = "consul", enable_local_script_checks = true
     node_meta { Rack = "a" }
     ports { dns = 53, http = 8500 }
-    dns_config { service_ttl { "*" = "5s" } } dns_config { only_passing = true }
+    dns_config { service_ttl { "*" = "1s" } } dns_config { only_passing = true }
     acl { tokens { default = "secret" } }
     watches = [{ type = "service", service = "web", args = ["true"] }]
     """
