@@ -534,11 +534,6 @@ _TokenCommand = PutToken | ReplaceToken | DropToken
 _OtherCommand = Put | Delete | Txn | StartHistory | Stage | Switch | Unstage | _TokenCommand
 Command = _CatalogCommand | _LeaseCommand | _OtherCommand | Note | Notes
 
-Judge = ReportChecks
-"""Earlier name of :class:`ReportChecks`, kept for existing importers."""
-Found = StartHistory
-"""Earlier name of :class:`StartHistory`, kept for existing importers."""
-
 
 SINCE: Final[dict[type, int]] = {
     PutToken: feature_levels.TOKENS,
@@ -593,16 +588,11 @@ _FIELD_LEVELS: Final = {
 }
 
 
-def level_of(command: Command) -> int:
-    """Return the feature level that must be in force before this command may enter the log."""
-    return format_level(command)
-
-
 def format_level(command: Command) -> int:
     """Return the feature level that introduced the command's type and the fields that it uses.
 
     Below that level, ``apply`` ignores the command. A value that a later level allows in an existing field is a
-    different case: older versions decode it and store a validation failure, so ``apply`` must do the same.
+    different case: ``apply`` stores a validation failure for it.
     """
     kind = type(command)
     needed = SINCE.get(kind, feature_levels.BASE)
