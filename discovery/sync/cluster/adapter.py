@@ -69,7 +69,7 @@ def conflict(site: str, source: Identity | None, local: Identity | None) -> str:
 def disagreement(identities: Mapping[str, Identity]) -> str:
     """Return why the servers with these URLs are not of one site, or an empty string."""
     histories = {identity.history for identity in identities.values()}
-    datacenters = {identity.site for identity in identities.values() if identity.site}
+    datacenters = {identity.site for identity in identities.values()}
     if len(histories) <= 1 and len(datacenters) <= 1:
         return ""
     servers = ", ".join(
@@ -109,12 +109,12 @@ class SourceCheck:
             self._admit(source)
 
     def _admit(self, source: Identity) -> None:
-        if source.site and self._datacenter and source.site != self._datacenter:
+        if self._datacenter and source.site != self._datacenter:
             raise SourceUnavailable(
                 f"a source server is in the datacenter {source.site!r} instead of {self._datacenter!r}; "
                 "check --source, or restart the sync if the site was renamed"
             )
-        if not self._histories and source.site not in ("", self._site):
+        if not self._histories and source.site != self._site:
             logger.warning("mirroring the datacenter %s as site %s", excerpt(source.site), self._site)
         if self._histories and source.history not in self._histories:
             logger.warning("the source was restored or replaced; the mirror takes its new state")

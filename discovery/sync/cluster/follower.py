@@ -133,8 +133,7 @@ class _Stream(Generic[T]):
         """Read the stream until it ends. Raises SourceUnavailable or _Compacted, unless ``stopped`` is set."""
         threading.Thread(target=self._monitor, args=(stopped,), name="probe", daemon=True).start()
         try:
-            option = f"&consul={self._server.consul}" if self._server.consul else ""
-            response = self._remote.send(self._client, self._changes.cursor.path + option, self._read)
+            response = self._remote.send(self._client, f"{self._changes.cursor.path}&consul=true", self._read)
             if response.status == HTTPStatus.GONE:
                 raise _Compacted
             raise SourceUnavailable(f"{self._server.url}: the watch ended") if response.ok else rejection(response)

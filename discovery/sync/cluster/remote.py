@@ -43,7 +43,7 @@ class Identity(msgspec.Struct, frozen=True):
     """The properties that distinguish one cluster from another.
 
     Args:
-        site: its datacenter in lower case, or empty if the server does not report it.
+        site: its datacenter in lower case.
         history: the ID of its sequence of revisions. A restore changes it.
     """
 
@@ -52,15 +52,10 @@ class Identity(msgspec.Struct, frozen=True):
 
 
 class Server(msgspec.Struct, frozen=True):
-    """A server that was current when it was selected, and the history that it had then.
-
-    Args:
-        consul: the value for ``?consul=``, or ``None`` for a server that rejects it.
-    """
+    """A server that was current when it was selected, and the history that it had then."""
 
     url: str
     history: str
-    consul: str | None
 
 
 class Remote:
@@ -138,7 +133,7 @@ class Remote:
     def _identify(self, client: Client) -> Identity:
         response = self._get(client, path("cluster"))
         with parsing(response.server):
-            identity = Identity(response.json().get("datacenter", "").lower(), response.headers[HISTORY])
+            identity = Identity(response.json()["datacenter"].lower(), response.headers[HISTORY])
         if not identity.history:
             raise SourceUnavailable(f"{response.server}: the server has not received the state of its cluster yet")
         return identity
@@ -158,7 +153,7 @@ class Remote:
     def _check(self, url: str, namespace: str) -> tuple[Server, Identity]:
         with self.client(url) as client:
             identity = self._identify(client)
-            server = Server(url, identity.history, "true" if identity.site else None)
+            server = Server(url, identity.history)
             self.probe(client, server, namespace)
             self.verify(identity)
             return server, identity
@@ -199,7 +194,7 @@ class Remote:
         views: list[Json] = []
         after = None
         while True:
-            query = {"limit": PAGE_SIZE, "after": after, "consul": server.consul}
+            query = {"limit": PAGE_SIZE, "after": after, "consul": "true"}
             response = self._strong_read(client, server, target, query)
             with parsing(server.url):
                 page = response.json()

@@ -184,10 +184,6 @@ class Backlog(Comparison):
         self._pending: dict[Key, _Pending] = {}
         self._postponed: set[Key] = set()
 
-    def check_registry(self) -> None:
-        """Check that the registry stores ``mirror``, by which the owner recognizes its instances."""
-        self._context.registry.require_mirrors()
-
     def resync(self, existing: Sequence[Key] | None) -> None:
         """Compare every service with the copy again. With ``existing``, read them again too."""
         if existing is not None:

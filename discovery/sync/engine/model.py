@@ -266,8 +266,7 @@ class Owner(msgspec.Struct, frozen=True):
 class Coverage(msgspec.Struct, frozen=True):
     """The namespaces that a replica mirrors: ``namespaces``, or all if that is ``None``, except ``excluded``.
 
-    ``layout`` is the newest version of its output that the replica can write. Only the Kubernetes export has several,
-    and a ``report``.
+    Only the Kubernetes export has a ``layout``, which is the version of its objects, and a ``report``.
     """
 
     namespaces: tuple[str, ...] | None = None
@@ -370,7 +369,7 @@ def registered_body(view: Mapping[str, Any]) -> Body:
 
 
 def is_registered(desired: Body, actual: Body | None) -> bool:
-    """Return whether an instance is as desired. Its host counts only if one is desired, as from feature level 10."""
+    """Return whether an instance is as desired. Its host counts only if one is desired."""
     if actual is None:
         return False
     return actual == (desired if "host" in desired or "host" not in actual else {**desired, "host": actual["host"]})

@@ -50,7 +50,7 @@ class SetSettings(msgspec.Struct, frozen=True):
 Write = PutInstance | DeleteInstance | SetClaim | SetSettings
 
 
-class Plan(msgspec.Struct, frozen=True):
+class MirrorPlan(msgspec.Struct, frozen=True):
     """The writes for one service, in order.
 
     Args:
@@ -63,7 +63,7 @@ class Plan(msgspec.Struct, frozen=True):
     borrowed: bool = False
 
 
-def plan(desired: DesiredState, actual: ActualState) -> Plan:
+def plan(desired: DesiredState, actual: ActualState) -> MirrorPlan:
     """Return the writes that turn ``actual`` into ``desired``."""
     changed = [
         PutInstance(id, body)
@@ -75,9 +75,9 @@ def plan(desired: DesiredState, actual: ActualState) -> Plan:
     wanted = None if desired.settings is None else msgspec.convert(desired.settings, ManagedSettings)
     current = actual.settings.managed
     if actual.claim is None and wanted is None:
-        return Plan((*puts, *deletes))
+        return MirrorPlan((*puts, *deletes))
     if actual.claim is None and not actual.other_claims and current != ManagedSettings():
-        return Plan((*puts, *deletes), "" if wanted == current else FOREIGN_SETTINGS, borrowed=wanted == current)
+        return MirrorPlan((*puts, *deletes), "" if wanted == current else FOREIGN_SETTINGS, borrowed=wanted == current)
     target = _target(wanted, actual)
     settings = [SetSettings(target)] if target != current else []
     writes: list[Write]
@@ -93,8 +93,8 @@ def plan(desired: DesiredState, actual: ActualState) -> Plan:
     if actual.claim is None or actual.claim.settings != announced:
         writes.insert(0, SetClaim(announced))
     if wanted is None:
-        return Plan((*writes, SetClaim(None)))
-    return Plan(tuple(writes), "" if target.includes(wanted) else CLAIMED_SETTINGS)
+        return MirrorPlan((*writes, SetClaim(None)))
+    return MirrorPlan(tuple(writes), "" if target.includes(wanted) else CLAIMED_SETTINGS)
 
 
 def collisions(desired: DesiredState, actual: ActualState) -> list[str]:

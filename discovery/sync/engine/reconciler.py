@@ -40,7 +40,7 @@ from discovery.sync.engine.model import (
     excerpt,
 )
 from discovery.sync.engine.observer import Changes, Observer
-from discovery.sync.engine.plan import DeleteInstance, Plan, PutInstance, additions, collisions, plan
+from discovery.sync.engine.plan import DeleteInstance, MirrorPlan, PutInstance, additions, collisions, plan
 from discovery.sync.engine.registry import (
     ConcurrentWrite,
     PermanentError,
@@ -155,7 +155,7 @@ class Reconciler:
         self._staleness.disconnect()
         return self._leases.shortest_ttl_s
 
-    def preview(self) -> Iterator[tuple[Key, Plan, list[str]]]:
+    def preview(self) -> Iterator[tuple[Key, MirrorPlan, list[str]]]:
         """Yield the plan for each service and its problems, without any write. The source must be loaded."""
         self._observer.refresh_keys()
         self._claim.verify(self._source.identity())
@@ -269,8 +269,6 @@ class Reconciler:
 
     def _poll(self) -> None:
         now = self._clock()
-        if self._reload_due:
-            self._comparison.check_registry()
         if self._is_standing_by():
             self._observer.skip_events()
         changes = self._observer.take_changes()
@@ -343,7 +341,6 @@ class Reconciler:
         Args:
             reload: events were missed, so any service in the mirrored namespaces may have the owner's instances.
         """
-        self._registry.refresh_level()
         self._observer.widen()
         self._comparison.resync(list(self._registry.services(self._covers)) if reload else None)
         self._resync_at = self._clock() + self._comparison.resync_interval_s
@@ -421,7 +418,7 @@ class Reconciler:
         result = plan(desired, actual)
         puts = [write for write in result.writes if isinstance(write, PutInstance)]
         deletes = [write for write in result.writes if isinstance(write, DeleteInstance)]
-        if result.writes and result == Plan((*puts, *deletes)) and not collisions(desired, actual):
+        if result.writes and result == MirrorPlan((*puts, *deletes)) and not collisions(desired, actual):
             self._trust.wrote(key, desired)
             self._batch[key] = self._writer.prepare(key, [*puts, *deletes], actual)
             return
@@ -486,8 +483,6 @@ class Reconciler:
 
         The registry is read first, so the fetched state is at least as new as whatever it overwrites.
         """
-        if self._registry.refresh_level():  # another replica may have noticed it first
-            self._resync_at = self._clock()
         cached, actual = self._comparison.reread(key, cached)
         try:
             desired, stale = self._comparison.fetch(key, actual, self._fetch_timeout_s)

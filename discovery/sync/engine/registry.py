@@ -15,7 +15,7 @@ from urllib.parse import quote, urlencode
 
 import msgspec
 
-from discovery import errors, feature_levels, limits, service_settings
+from discovery import errors, limits, service_settings
 from discovery.client import bulk
 from discovery.client.errors import UnexpectedResponse
 from discovery.client.http import Client
@@ -165,7 +165,6 @@ class RegistryClient:
         self._client = client
         self._pool = pool
         self.owner: Final = owner
-        self.level = 0  # the cluster's feature level, as of `refresh_level`
 
     def request(self, method: str, path: str, body: object = None, *, allow: tuple[int, ...] = ()) -> Response:
         """Send a request, and return the response if it succeeds or its status is in ``allow``."""
@@ -218,25 +217,6 @@ class RegistryClient:
             return None
         lines = (line for line in map(msgspec.json.decode, response.body.splitlines()) if "key" in line)
         return {line["key"]: line if line["kind"] == "put" else None for line in lines}
-
-    def refresh_level(self) -> bool:
-        """Read the cluster's feature level, which is 0 if the token may not. Return whether it has changed."""
-        response = self.request("GET", "cluster", allow=(403,))
-        previous, self.level = self.level, int(response.json().get("level", 0)) if response.ok else 0
-        return self.level != previous
-
-    def require_mirrors(self) -> None:
-        """Check that the server stores and shows ``mirror``, if the token may read that. Raises PermanentError."""
-        response = self.request("GET", "cluster", allow=(403,))
-        view: Body = response.json() if response.ok else {"level": feature_levels.SITES, "datacenter": ""}
-        if (level := view.get("level", 0)) < feature_levels.SITES:
-            raise PermanentError(
-                f"this sync needs feature level {feature_levels.SITES}, but the cluster has {level}; upgrade its nodes"
-            )
-        if "datacenter" not in view:
-            raise PermanentError(
-                "the server is an edge that is older than the cluster; upgrade it, or use a node as --server"
-            )
 
     def services(self, wanted: Callable[[str], bool]) -> Iterator[Key]:
         """Yield the services of those namespaces that the owner can write and that are ``wanted``."""
@@ -336,9 +316,8 @@ class RegistryClient:
                 body[name] = value
         view = self.request("PUT", f"{_service_path(key)}?if_revision={stored.revision}", body).json()
         if not body:
-            # 409: the service has instances. 412: the settings have changed. Lower levels reject the condition.
-            condition = f"?if_revision={view['revision']}" if self.level >= feature_levels.POLICIES else ""
-            self.request("DELETE", _service_path(key) + condition, allow=(409, 412))
+            # 409: the service has instances. 412: the settings have changed.
+            self.request("DELETE", f"{_service_path(key)}?if_revision={view['revision']}", allow=(409, 412))
         elif settings != ManagedSettings() and not self.read_claims(key, [self.owner.name]):
             self.set_claim(key, settings, 0)  # another replica withdrew the claim while this one was paused
 

@@ -48,10 +48,6 @@ class Comparison(Protocol):
     resync_interval_s: float
     may_stand_by: bool  # whether a replica that is cut off can leave all work to a connected one
 
-    def check_registry(self) -> None:
-        """Raise PermanentError if the registry lacks a feature that this comparison needs. It precedes each reload."""
-        return
-
     def observe(self, events: Sequence[InstanceEvent], failing: Collection[Key]) -> None:
         """Queue the services that other processes have written, once per poll. Those ``failing`` await a retry."""
 

@@ -275,7 +275,7 @@ class Staleness:
 
     @contextlib.contextmanager
     def _tolerating_rejection(self) -> Iterator[None]:
-        """Retry later if the quota is full, or if a token of an earlier release does not permit the key."""
+        """Retry later if the quota is full, or if the token does not permit the key."""
         try:
             yield
         except PermanentError as error:

@@ -43,10 +43,8 @@ class _Listing(NamedTuple):
     version: int
 
 
-def desired_state(
-    cluster: str, mode: AnswerMode, service: Service, slices: Iterable[EndpointSlice], long_port_names: bool = False
-) -> DesiredState:
-    """Return the desired state of ``service``. ``long_port_names`` needs a registry at feature level 9."""
+def desired_state(cluster: str, mode: AnswerMode, service: Service, slices: Iterable[EndpointSlice]) -> DesiredState:
+    """Return the desired state of ``service``."""
     if service.is_exported:  # it would return to the registry as a second copy
         return DesiredState()
     slices = [item for item in slices if not item.is_exported]
@@ -54,18 +52,18 @@ def desired_state(
     if spec.type == "ExternalName":
         return _external(spec.external_name or "")
     warnings: list[str] = []
-    ports = _ports(((port.name, port.port, port.protocol) for port in spec.ports or ()), long_port_names, warnings)
+    ports = _ports(((port.name, port.port, port.protocol) for port in spec.ports or ()), warnings)
     if addresses := list(dict.fromkeys(map(address_rules.canonical_address, _virtual_ips(mode, service)))):
         return DesiredState({"type": "virtual", "virtual_ips": addresses, "ports": ports}, {}, tuple(warnings))
     if mode == "load-balancer" and (name := _balancer_hostname(service)):
         return _external(name)
-    instances = _instances(cluster, sorted(slices, key=lambda item: item.key), long_port_names, warnings)
+    instances = _instances(cluster, sorted(slices, key=lambda item: item.key), warnings)
     settings = {"type": "headless", "publish_not_ready": True} if spec.publish_not_ready_addresses else None
     return DesiredState(settings, instances, tuple(dict.fromkeys(warnings)))
 
 
 def located(desired: DesiredState, region: str) -> DesiredState:
-    """Give each instance its node as its host, and with ``region`` its zone. This needs feature level 10.
+    """Give each instance its node as its host, and with ``region`` its zone.
 
     An empty host keeps the registry from assuming that the pod runs where the sync does.
     """
@@ -111,9 +109,7 @@ def _balancer_hostname(service: Service) -> str:
     return next((ingress.hostname for ingress in _ingresses(service) if ingress.hostname), "")
 
 
-def _ports(
-    ports: Iterable[tuple[str | None, int | None, str | None]], long_names: bool, warnings: list[str]
-) -> list[Body]:
+def _ports(ports: Iterable[tuple[str | None, int | None, str | None]], warnings: list[str]) -> list[Body]:
     """Convert ports to the API's form. A port whose name the registry would reject loses only the name."""
     bodies: dict[tuple[str | None, str, int], Body] = {}
     for name, port, protocol in ports:
@@ -123,9 +119,8 @@ def _ports(
         if kind not in _PROTOCOLS or not 1 <= port <= number_rules.PORT_MAX:
             warnings.append(f"skipping port {port}/{kind}: the number or the protocol is not supported")
             continue
-        if name and not (model.is_port_label if long_names else model.is_port_name)(name):
-            rule = "a valid port name" if long_names else "an RFC 6335 service name"
-            warnings.append(f"port name {name!r} is not {rule}; the port is registered without a name")
+        if name and not model.is_port_label(name):
+            warnings.append(f"port name {name!r} is not a valid port name; the port is registered without a name")
             name = None
         named = {"name": name} if name else {}
         bodies[name or None, kind, port] = {**named, "port": port, "protocol": kind}
@@ -134,9 +129,7 @@ def _ports(
     return list(bodies.values())[: limits.PORTS_PER_INSTANCE_MAX]
 
 
-def _instances(
-    cluster: str, slices: Sequence[EndpointSlice], long_port_names: bool, warnings: list[str]
-) -> dict[str, Body]:
+def _instances(cluster: str, slices: Sequence[EndpointSlice], warnings: list[str]) -> dict[str, Body]:
     """Return one body per endpoint. A pod that appears in an IPv4 and an IPv6 slice gets both addresses."""
     listings: dict[str, list[_Listing]] = {}
     for endpoint_slice in slices:
@@ -148,7 +141,7 @@ def _instances(
         version = int(text) if text.isdecimal() and len(text) < 100 else 0
         for endpoint in endpoint_slice.endpoints or ():
             if endpoint.addresses:
-                body = _body(cluster, endpoint, endpoint_slice.ports or (), long_port_names, warnings)
+                body = _body(cluster, endpoint, endpoint_slice.ports or (), warnings)
                 uid = endpoint.target_ref.uid if endpoint.target_ref else ""
                 listing = _Listing(body, endpoint_slice.address_type, uid, version)
                 listings.setdefault(instance_id(cluster, endpoint), []).append(listing)
@@ -175,9 +168,7 @@ def status(endpoint: Endpoint) -> model.Status:
     return "draining" if conditions.terminating and conditions.serving is not False else "not_ready"
 
 
-def _body(
-    cluster: str, endpoint: Endpoint, ports: Sequence[EndpointPort], long_port_names: bool, warnings: list[str]
-) -> Body:
+def _body(cluster: str, endpoint: Endpoint, ports: Sequence[EndpointPort], warnings: list[str]) -> Body:
     target = endpoint.target_ref
     meta = {
         CLUSTER_META_KEY: cluster,
@@ -187,7 +178,7 @@ def _body(
     }
     return {
         "addresses": [address_rules.canonical_address(endpoint.addresses[0])],
-        "ports": _ports(((port.name, port.port, port.protocol) for port in ports), long_port_names, warnings),
+        "ports": _ports(((port.name, port.port, port.protocol) for port in ports), warnings),
         "status": status(endpoint),
         "meta": {key: value for key, value in meta.items() if value},
         "hostname": endpoint.hostname.lower() if endpoint.hostname else None,

@@ -15,7 +15,6 @@ from typing import Final
 import msgspec
 from prometheus_client.core import Metric
 
-from discovery import feature_levels
 from discovery.reserved_keys.sync_keys import ManagedSettings
 from discovery.sync.engine import takeover
 from discovery.sync.engine.model import (
@@ -278,15 +277,15 @@ class KubernetesSource(Source):
         """Return whether a Service is cached."""
         return self._cache.get(key)[0] is not None
 
-    def cached(self, key: Key, level: int) -> DesiredState | None:
+    def cached(self, key: Key) -> DesiredState | None:
         """Return the desired state according to the cache, or ``None`` until its namespace is listed."""
         if "" in self._withdrawn or key[0] in self._withdrawn:
             return DesiredState(withdrawn=True)
         if not (self._cache.is_listed(key[0]) and self._is_identified()):
             return None
-        return self._convert(self._cache.get(key), level)
+        return self._convert(self._cache.get(key))
 
-    def fetch(self, key: Key, level: int, timeout_s: float) -> DesiredState:
+    def fetch(self, key: Key, timeout_s: float) -> DesiredState:
         """Return the desired state according to the API server. Raises SourceUnavailable.
 
         The read runs in a thread, because neither a slow response nor a credential plugin may outlast the timeout.
@@ -309,14 +308,13 @@ class KubernetesSource(Source):
         if isinstance(result := results.get(), ApiServerError):
             is_local = result.status == HTTPStatus.FORBIDDEN and "" not in self._cache.scopes
             raise SourceUnavailable(str(result), key[0] if is_local else "") from result
-        return self._convert(result, level)
+        return self._convert(result)
 
-    def _convert(self, objects: Objects, level: int) -> DesiredState:
+    def _convert(self, objects: Objects) -> DesiredState:
         service, slices = objects
         if service is None:
             return DesiredState()
-        desired = desired_state(self._name, self._answer_mode, service, slices, level >= feature_levels.NAMES)
-        return located(desired, self._region) if level >= feature_levels.POLICIES else desired
+        return located(desired_state(self._name, self._answer_mode, service, slices), self._region)
 
     def health(self) -> SourceHealth:
         """Return the state of the watches. A forbidden namespace is no outage, since it may have been deleted."""
@@ -376,7 +374,7 @@ class ServiceComparison(Comparison):
 
     def select(self, key: Key, *, everything: bool = False) -> States | None:
         """Return both states of a whole service, or ``None`` until its namespace is listed."""
-        if (desired := self._source.cached(key, self._registry.level)) is None:
+        if (desired := self._source.cached(key)) is None:
             return None
         self._context.telemetry.set_warnings(key, desired.warnings)
         actual = self.read(key, with_settings=desired.settings is not None)
@@ -388,8 +386,8 @@ class ServiceComparison(Comparison):
 
     def fetch(self, key: Key, actual: ActualState, timeout_s: float) -> tuple[DesiredState, bool]:
         """Return the desired state according to the API server, and whether the cache differs."""
-        desired = self._source.fetch(key, self._registry.level, timeout_s)
-        return self._without_replaced(key, desired, actual), desired != self._source.cached(key, self._registry.level)
+        desired = self._source.fetch(key, timeout_s)
+        return self._without_replaced(key, desired, actual), desired != self._source.cached(key)
 
     def _without_replaced(self, key: Key, desired: DesiredState, actual: ActualState) -> DesiredState:
         """Leave out the pods whose own registrations take over."""

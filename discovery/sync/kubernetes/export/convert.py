@@ -144,12 +144,8 @@ def _app_protocols(instances: Sequence[Instance], ports: Sequence[Port]) -> dict
     """
     plain = {port.name for instance in instances if instance.is_plain_tcp for port in instance.ports}
     protocols = {port.name: "tcp" for port in ports if port.name in plain and port.protocol == "TCP"}
-    return protocols | named_protocols(ports)
-
-
-def named_protocols(ports: Iterable[Port]) -> dict[str, str]:
-    """Return the ``appProtocol`` of each port whose name implies one."""
-    return {port.name: _APP_PROTOCOLS[port.application] for port in ports if port.application in _APP_PROTOCOLS}
+    named = {port.name: _APP_PROTOCOLS[port.application] for port in ports if port.application in _APP_PROTOCOLS}
+    return protocols | named
 
 
 def _service(name: str, instances: Sequence[Instance], ports: Sequence[Port], protocols: Mapping[str, str]) -> Wanted:
@@ -177,27 +173,11 @@ def _target_port(port: Port) -> str:
 def _slices(name: str, offers: Iterable[Offer], protocols: Mapping[str, str]) -> Iterator[Wanted]:
     """Yield a slice of any size for each family and port."""
     for (address_type, port), statuses in sorted(_statuses(offers).items()):
-        yield endpoint_slice(name, address_type, [port], protocols, statuses)
-
-
-def endpoint_slice(
-    name: str,
-    address_type: str,
-    ports: Sequence[Port],
-    protocols: Mapping[str, str],
-    statuses: Mapping[str, str],
-    part: str = "",
-) -> Wanted:
-    """Return a slice of a Service, given the status of each address. ``part`` tells it from one with the same ports."""
-    endpoints = [_endpoint(address, status) for address, status in sorted(statuses.items())]
-    content = {"addressType": address_type, "ports": [_port(port, protocols) for port in ports], "endpoints": endpoints}
-    suffix = digest(name, address_type, part, *map(tuple, ports))[: 2 * _DIGEST_CHARS]
-    return Wanted("endpointslices", f"{name}-{suffix}", content, (name,))
-
-
-def status_rank(item: Instance | Offer) -> int:
-    """Return a key that sorts the best status first."""
-    return _STATUS_ORDER.index(item.status)
+        endpoints = [_endpoint(address, status) for address, status in sorted(statuses.items())]
+        content = {"addressType": address_type, "ports": [_port(port, protocols)], "endpoints": endpoints}
+        # Other input for the digest, even without the empty part, would rename the slices that Kubernetes has.
+        suffix = digest(name, address_type, "", tuple(port))[: 2 * _DIGEST_CHARS]
+        yield Wanted("endpointslices", f"{name}-{suffix}", content, (name,))
 
 
 def _statuses(offers: Iterable[Offer]) -> dict[tuple[str, Port], dict[str, str]]:
@@ -208,7 +188,7 @@ def _statuses(offers: Iterable[Offer]) -> dict[tuple[str, Port], dict[str, str]]
     """
     ready: set[tuple[str, str]] = set()
     groups: dict[tuple[str, Port], dict[str, str]] = {}
-    for address, port, status, _ in sorted(offers, key=status_rank):
+    for address, port, status, _ in sorted(offers, key=lambda offer: _STATUS_ORDER.index(offer.status)):
         if status == "ready":
             ready.add((address, port.name))
         elif (address, port.name) in ready:

@@ -19,7 +19,7 @@ import msgspec
 from discovery import model
 from discovery.reserved_keys import sync_keys
 from discovery.sync.engine.model import Body
-from discovery.sync.kubernetes.export import compat, convert, slices
+from discovery.sync.kubernetes.export import convert, slices
 from discovery.sync.kubernetes.export.convert import Wanted
 from discovery.sync.kubernetes.export.instances import ExportedSettings, Instance, Port, family
 from discovery.sync.kubernetes.objects import (
@@ -67,7 +67,6 @@ class Target(NamedTuple):
         unknown: the resources that cannot be listed now. Their objects are left alone.
         grace_s: how long a Service, or its cluster IP of one family, outlives its last instance.
         now: the Unix time.
-        layout: the newest one that all replicas can write (:mod:`.compat`).
     """
 
     namespace: str
@@ -76,11 +75,10 @@ class Target(NamedTuple):
     unknown: tuple[Resource, ...]
     grace_s: float
     now: float
-    layout: int = compat.LAYOUT
 
 
 @dataclass
-class Plan:
+class ExportPlan:
     """The writes for one service, in the order that keeps it reachable.
 
     Attributes:
@@ -128,9 +126,9 @@ def plan(
     owned: Mapping[Ref, Body],
     find: Callable[[Ref], Body | None],
     target: Target,
-) -> Plan:
+) -> ExportPlan:
     """Return the plan for a service. ``owned`` are its objects, and ``find`` returns any object of the namespace."""
-    result = Plan(warnings=sorted({note for instance in instances for note in instance.notes}))
+    result = ExportPlan(warnings=sorted({note for instance in instances for note in instance.notes}))
     main, other = owned.get(("services", name)), find(("services", name))
     if not convert.is_valid_name(name) and any(instance.ports or instance.notes for instance in instances):
         result.warnings = ["skipping it, because the name of a Service must start with a letter and have no underscore"]
@@ -145,15 +143,10 @@ def plan(
 
     stored_slices = {slice_name: body for (resource, slice_name), body in owned.items() if resource == "endpointslices"}
     wanted: list[Wanted] = []
-    legacy: dict[str, Wanted] = {}
     if other and names_itself(other) and (handover := _handover(other)):
         result.notices.append(f"its Service {handover}, so it is now the user's and gets no exported endpoints")
     elif usable or (ports and target.now < empty_since + target.grace_s):
-        wanted = list(compat.objects(target.layout, name, settings, candidates, ports, target.routes))
-        unmatched = stored_slices.keys() - {item.name for item in wanted}
-        if unmatched:
-            earlier = compat.objects(compat.SHARED_SLICES, name, settings, usable, ports, routes=None)
-            legacy = {item.name: item for item in earlier if item.name in unmatched}
+        wanted = list(convert.objects(name, settings, candidates, ports, target.routes))
         for spelling in sorted({i.spelling for i in usable if i.spelling.lower() not in ("", name)}):
             result.notices.append(f"the Consul service {spelling} has this name in the registry and in Kubernetes")
         result.warnings += convert.warnings(settings, candidates, ports, target.routes)
@@ -164,11 +157,9 @@ def plan(
             annotations[EMPTY_ANNOTATION] = str(empty_since)
             result.expires_at = empty_since + target.grace_s
 
-    shares_slices = target.layout == compat.SHARED_SLICES
-    if not shares_slices:
-        wanted = list(slices.divide(wanted, stored_slices))
+    wanted = list(slices.divide(wanted, stored_slices))
     wanted = list(_unobstructed(wanted, owned, find, target.registry, result))
-    migration = slices.Migration({}, set()) if shares_slices else slices.migration(wanted, stored_slices, legacy)
+    migration = slices.migration(wanted, stored_slices)
     marks: dict[Ref, Body] = {("services", name): annotations}
     for successor, mark in migration.successors.items():
         marks["endpointslices", successor] = {slices.MIGRATING_ANNOTATION: mark}
@@ -182,8 +173,8 @@ def plan(
     lingering = [owned[ref] for ref in sorted(in_use) if _is_slice(ref)]
     unsplit = wanted
     if lingering and wanted:  # an old route still uses the tags that have lost their share
-        unsplit = list(compat.objects(target.layout, name, settings._replace(split=()), candidates, ports, None))
-    kept = _write(name, slices.refresh(lingering, unsplit, legacy), {}, owned, target, result)
+        unsplit = list(convert.objects(name, settings._replace(split=()), candidates, ports, None))
+    kept = _write(name, slices.refresh(lingering, unsplit), {}, owned, target, result)
     kept.update(ref for ref in in_use if not _is_slice(ref))
     for ref in sorted(unwanted, key=_deletion_order):
         resource, _ = ref
@@ -254,7 +245,11 @@ def _since(service: Body, annotation: str, now: float) -> int:
 
 
 def _unobstructed(
-    wanted: Sequence[Wanted], owned: Mapping[Ref, Body], find: Callable[[Ref], Body | None], own: str, result: Plan
+    wanted: Sequence[Wanted],
+    owned: Mapping[Ref, Body],
+    find: Callable[[Ref], Body | None],
+    own: str,
+    result: ExportPlan,
 ) -> Iterable[Wanted]:
     """Yield the objects whose names are free or the export's, as are those of the Services that they refer to."""
     taken: set[str] = set()
@@ -284,7 +279,7 @@ def _write(
     annotations: Mapping[Ref, Body],
     owned: Mapping[Ref, Body],
     target: Target,
-    result: Plan,
+    result: ExportPlan,
 ) -> set[Ref]:
     """Add the creations and updates to a plan, and return the objects that must stay."""
     kept = set()
@@ -319,7 +314,7 @@ def _write(
     return kept
 
 
-def _with_possible_families(content: Body, stored: Body, target: Target, result: Plan) -> tuple[Body, str | None]:
+def _with_possible_families(content: Body, stored: Body, target: Target, result: ExportPlan) -> tuple[Body, str | None]:
     """Return the content of a Service with the families that it can have now, and since when it has an unused one.
 
     A Service that lacks the wanted family asks for both, because its first one is immutable. The result shows whether

@@ -1,7 +1,8 @@
 """Assign endpoints to EndpointSlices, so that none moves from one slice to another. No I/O.
 
 Linkerd drops an endpoint that leaves a slice, even if another slice has it, until that other slice is updated. A slice
-therefore has one port, and keeps its endpoints. Only *legacy* slices (:mod:`.compat`) must pass theirs on.
+therefore has one port, and keeps its endpoints. Only an obsolete slice, such as a stored one with several ports, must
+pass them on.
 """
 
 from __future__ import annotations
@@ -72,8 +73,8 @@ def _fill(whole: Wanted, stored: Mapping[str, Body]) -> Iterator[Wanted]:
             yield whole._replace(name=name, content=content)
 
 
-def migration(wanted: Sequence[Wanted], stored: Mapping[str, Body], legacy: Mapping[str, Wanted]) -> Migration:
-    """Find the wanted endpoints that obsolete slices have, or would get as ``legacy`` slices.
+def migration(wanted: Sequence[Wanted], stored: Mapping[str, Body]) -> Migration:
+    """Find the wanted endpoints that obsolete slices have.
 
     The stored slices hold all progress, so it survives a restart.
     """
@@ -81,11 +82,7 @@ def migration(wanted: Sequence[Wanted], stored: Mapping[str, Body], legacy: Mapp
     current = {item.name: item for item in wanted if item.resource == "endpointslices"}
     obsolete: dict[tuple[object, ...], list[str]] = {}
     for name in stored.keys() - current.keys():
-        service = service_of(stored[name])
-        endpoints = _endpoints(service, stored[name])
-        if name in legacy:
-            endpoints |= _endpoints(service, legacy[name].content)
-        for endpoint in endpoints:
+        for endpoint in _endpoints(service_of(stored[name]), stored[name]):
             obsolete.setdefault(endpoint, []).append(name)
     if not obsolete:
         return result
@@ -104,14 +101,11 @@ def migration(wanted: Sequence[Wanted], stored: Mapping[str, Body], legacy: Mapp
     return result
 
 
-def refresh(obsolete: Iterable[Body], wanted: Sequence[Wanted], legacy: Mapping[str, Wanted]) -> Iterator[Wanted]:
+def refresh(obsolete: Iterable[Body], wanted: Sequence[Wanted]) -> Iterator[Wanted]:
     """Yield the present content of obsolete slices that must stay for now. Omit those that have become empty."""
     for body in obsolete:
-        name = body["metadata"]["name"]
-        if name in legacy:
-            yield legacy[name]
-        elif endpoints := _survivors(body, wanted):
-            yield Wanted("endpointslices", name, {"endpoints": endpoints}, (service_of(body),))
+        if endpoints := _survivors(body, wanted):
+            yield Wanted("endpointslices", body["metadata"]["name"], {"endpoints": endpoints}, (service_of(body),))
 
 
 def _survivors(body: Body, wanted: Sequence[Wanted]) -> list[Body]:

@@ -18,11 +18,11 @@ from discovery.sync.engine.observer import Observer
 from discovery.sync.engine.registry import RegistryClient
 from discovery.sync.engine.source_status import Staleness
 from discovery.sync.engine.tasks import TaskContext
-from discovery.sync.kubernetes.export import compat
 from discovery.sync.kubernetes.export.writer import Exporter
 
 STATUS_INTERVAL_S: Final = 0.5
 REPORT_INTERVAL_S: Final = 2.0
+LAYOUT: Final = 2  # replicas of the previous release would write other objects if this one announced less
 """The shortest time between two reports. Each is a write to the registry, and most registrations change the count."""
 
 
@@ -54,7 +54,7 @@ class ExportStatus:
             observer.refresh_keys()
             leases.adopt()
             leases.renew_if_due()
-            leases.announce(Coverage(namespaces, layout=compat.LAYOUT, report=report))
+            leases.announce(Coverage(namespaces, layout=LAYOUT, report=report))
             staleness.renew_if_due()
             outage = next(filter(None, (exporter.outage for exporter in self._exporters)), "")
             is_loaded = all(exporter.is_loaded for exporter in self._exporters)

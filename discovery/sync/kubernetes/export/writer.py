@@ -7,7 +7,6 @@ what it overwrites. A replica that cannot read the registry writes nothing.
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import logging
 import math
@@ -29,9 +28,8 @@ from discovery.sync.engine.registry import PermanentError, RegistryClient
 from discovery.sync.engine.tasks import TaskContext, start_loop
 from discovery.sync.engine.work_queue import WorkQueue
 from discovery.sync.kubernetes import client
-from discovery.sync.kubernetes.export import compat, replicas
 from discovery.sync.kubernetes.export.copies import Objects, Services, Stored
-from discovery.sync.kubernetes.export.plan import FAMILY_REMEDY, Plan, Ref, Target, Write, plan
+from discovery.sync.kubernetes.export.plan import FAMILY_REMEDY, ExportPlan, Ref, Target, Write, plan
 from discovery.sync.kubernetes.objects import CUSTOM_RESOURCES, KINDS, Resource
 from discovery.sync.kubernetes.reflector import Reflector
 from discovery.sync.kubernetes.transport import ApiConfig, ApiServerError
@@ -43,7 +41,6 @@ TICK_S: Final = 0.1
 ECHO_S_MAX: Final = 1.0  # how long a step waits to see its writes, so that the next does not repeat them
 RETRY_S_MAX: Final = 10.0
 ATTEMPTS_MAX: Final = 5  # steps in which --once may write a service
-LAYOUT_INTERVAL_S: Final = 1.0  # time between checks whether the last replica of an earlier release has gone
 
 T = TypeVar("T")
 
@@ -73,7 +70,6 @@ class Exporter:
         self.exported: dict[str, int] = {}
         self._config, self._owner = config, owner
         self._remote = remote
-        self._layout_due_at = 0.0
         self._queue = WorkQueue()
         self._services, self._objects = Services(remote, self._add), Objects(self._add)
         self._follower = Follower(remote, namespace, Services.instance, Services.settings)
@@ -162,9 +158,6 @@ class Exporter:
     def _step(self, context: TaskContext) -> bool:
         """Reconcile the next service. Return whether none is left to try."""
         self._retarget(context)
-        if self._target.layout < compat.LAYOUT and time.monotonic() >= self._layout_due_at:
-            with contextlib.suppress(SourceUnavailable):  # the follower finds another server, or reports the outage
-                self._choose_layout()
         self._add((name for name, due in self._retry_at.items() if due <= time.monotonic()), background=True)
         if (key := self._queue.pop(TICK_S)) is None:
             return all(name in self.problems for name in self._attempts)
@@ -172,9 +165,6 @@ class Exporter:
         owned = self._objects.owned(self._target.registry, name)
         if (result := self._plan(name, owned)).writes:
             is_current = self._follower.catch_up()
-            if is_current:
-                self._retry_at[name] = time.monotonic()  # the service must not be forgotten if the read fails
-                self._choose_layout()
             result = self._plan(name, owned)
             if not is_current or self._services.history != self._history:
                 self._add([name], background=True)
@@ -195,25 +185,13 @@ class Exporter:
         unknown = tuple(resource for resource in present if not self._reflectors[resource].status.connected)
         routes = present[0] if present and present[0] not in unknown else None
         unknown = unknown if routes else tuple(present)
-        self._set_target(self._target._replace(registry=registry, routes=routes, unknown=unknown))
-        self._history = history
-
-    def _choose_layout(self) -> None:
-        """Select the objects that every replica accepts. Raises SourceUnavailable."""
-        self._layout_due_at = time.monotonic() + LAYOUT_INTERVAL_S
-        layout = replicas.common_layout(self._remote, self._follower.url, self._owner, self.namespace)
-        if layout < self._target.layout:
-            logger.info("%s writes the objects of an earlier release until all its replicas are upgraded", self.name)
-        elif layout > self._target.layout:
-            logger.info("%s upgrades its objects", self.name)
-        self._set_target(self._target._replace(layout=layout))
-
-    def _set_target(self, target: Target) -> None:
+        target = self._target._replace(registry=registry, routes=routes, unknown=unknown)
         if target != self._target:
             self._add(sorted({*self._services.names(), *self._objects.names(target.registry)}), background=True)
         self._target = target
+        self._history = history
 
-    def _plan(self, name: str, owned: dict[Ref, Body]) -> Plan:
+    def _plan(self, name: str, owned: dict[Ref, Body]) -> ExportPlan:
         settings, instances = self._services.get(name)
         if settings.min_healthy_ppm is None and any(instance.suspect for instance in instances):
             settings = settings._replace(min_healthy_ppm=self._default_min_healthy_ppm(name))
@@ -231,7 +209,7 @@ class Exporter:
         except SourceUnavailable:
             return selection.KEEP_ALL_PPM  # as on a stale server, marks then have no effect
 
-    def _apply(self, name: str, result: Plan, owned: dict[Ref, Body], context: TaskContext) -> None:
+    def _apply(self, name: str, result: ExportPlan, owned: dict[Ref, Body], context: TaskContext) -> None:
         """Send the writes of a plan, and add their failures to its problems."""
         self._denials.pop(name, None)
         replaced: dict[Ref, Body | None] = {}
@@ -264,7 +242,7 @@ class Exporter:
         elif write.is_revert:
             logger.warning("reverted an edit of the %s %s/%s", KINDS[write.resource][1], self.namespace, write.name)
 
-    def _failed(self, name: str, write: Write, error: ApiServerError, result: Plan) -> None:
+    def _failed(self, name: str, write: Write, error: ApiServerError, result: ExportPlan) -> None:
         if error.status == HTTPStatus.FORBIDDEN and f"cannot {write.verb} resource" in str(error):
             problem = self._denials[name] = self._permission(write.verb, write.resource)
         elif error.status == HTTPStatus.NOT_FOUND and write[:2] == ("create", "services"):
@@ -279,7 +257,7 @@ class Exporter:
         if problem not in result.problems:
             result.problems.append(problem)
 
-    def _record(self, name: str, result: Plan, context: TaskContext) -> None:
+    def _record(self, name: str, result: ExportPlan, context: TaskContext) -> None:
         """Log the new messages of a service, and decide when to look at it again."""
         is_open = bool(result.problems or result.writes) and not context.settings.dry_run
         _assign(self._attempts, name, attempts := self._attempts.get(name, 0) + 1, is_open)

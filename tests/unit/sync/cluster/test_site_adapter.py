@@ -86,7 +86,7 @@ def test_source_check_keeps_the_datacenter_that_named_the_site() -> None:
 
 @pytest.mark.parametrize(
     ("other", "differs"),
-    [(("dc1", "first"), False), (("", "first"), False), (("dc1", "second"), True), (("north", "first"), True)],
+    [(("dc1", "first"), False), (("dc1", "second"), True), (("north", "first"), True)],
 )
 def test_servers_disagree_by_history_or_datacenter(other: tuple[str, str], differs: bool) -> None:
     assert bool(disagreement({"http://a": Identity("dc1", "first"), "http://b": Identity(*other)})) == differs
@@ -113,8 +113,7 @@ def test_source_check_warns_of_another_name_and_of_a_new_history(caplog: pytest.
     assert "datacenter north as site east" in renamed
     assert "restored or replaced" in replaced
     caplog.clear()
-    for datacenter in ("east", ""):
-        SourceCheck("east", lambda: Identity("west", "local"))(Identity(datacenter, "first"))
+    SourceCheck("east", lambda: Identity("west", "local"))(Identity("east", "first"))
     assert not caplog.messages
 
 

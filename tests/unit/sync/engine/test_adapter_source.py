@@ -249,14 +249,6 @@ def test_follower_is_restarted_after_a_bug(
     assert [scope.status.errors for scope in replica.source.scopes] == [1, 1]
 
 
-def test_older_cluster_is_named_and_gets_no_write(world: World) -> None:
-    world.registry.level = 6
-    replica = world.start()
-    with pytest.raises(PermanentError, match="needs feature level 11, but the cluster has 6"):
-        replica.reconciler.step(0)
-    assert replica.sent == ["GET cluster"]
-
-
 # Cost
 
 

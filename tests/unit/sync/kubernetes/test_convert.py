@@ -118,7 +118,7 @@ def test_publish_not_ready_addresses_sets_publish_not_ready() -> None:
 
 
 def test_unsupported_data_is_skipped_with_warning() -> None:
-    long = {"name": "a-port-name-that-is-too-long", "port": 8080, "protocol": "TCP"}
+    long = {"name": "x" * 64, "port": 8080, "protocol": "TCP"}
     desired = convert(
         service(),
         slice_of(pod("web-0", "10.0.0.7"), ports=[long, {"name": "any"}]),

@@ -14,11 +14,11 @@ import pytest
 
 from discovery import limits
 from discovery.model import Policy
-from discovery.sync.kubernetes.export import compat, convert
+from discovery.sync.kubernetes.export import convert
 from discovery.sync.kubernetes.export.convert import derived_name
 from discovery.sync.kubernetes.export.copies import Objects, Stored
 from discovery.sync.kubernetes.export.instances import ExportedSettings, read_instance, read_settings
-from discovery.sync.kubernetes.export.plan import Plan, Ref, Target, Write, owner, plan
+from discovery.sync.kubernetes.export.plan import ExportPlan, Ref, Target, Write, owner, plan
 from discovery.traffic import selection
 from harness.kubernetes.consumer import Consumer, Endpoint, readiness
 
@@ -91,12 +91,12 @@ class Kubernetes:
             families = list(dict.fromkeys([*families, *CLUSTER_IPS]))
         return {**spec, "ipFamilies": families, "clusterIPs": [CLUSTER_IPS[family] for family in families]}
 
-    def plan(self, name: str, views: list[Json], settings: ExportedSettings = PLAIN) -> Plan:
+    def plan(self, name: str, views: list[Json], settings: ExportedSettings = PLAIN) -> ExportPlan:
         instances = list(map(read_instance, views))
         owned = self.cache.owned(self.target.registry, name)
         return plan(name, settings, instances, owned, self.cache.find, self.target)
 
-    def export(self, name: str, views: list[Json], settings: ExportedSettings = PLAIN) -> Plan:
+    def export(self, name: str, views: list[Json], settings: ExportedSettings = PLAIN) -> ExportPlan:
         """Apply plans until one has no writes, and return that."""
         self.writes = []
         for _ in range(4):
@@ -275,13 +275,14 @@ def test_target_port_is_a_name(k8s, name):
     assert (port["targetPort"] == port["name"]) == (name == "http")
 
 
-def test_upgrade_from_numeric_targets_changes_only_the_service(k8s):
+def test_stored_numeric_targets_are_repaired_by_changing_only_the_service(k8s):
     views = [view("10.0.0.1", ports="http=80 grpc=90"), view("10.0.0.2", ports="http=81 grpc=91")]
-    k8s.target = k8s.target._replace(layout=compat.NUMERIC_TARGETS)
     k8s.export("web", views)
-    assert [port["targetPort"] for port in k8s.of("services")["web"]["spec"]["ports"]] == [90, 80]
+    service = copy.deepcopy(k8s.of("services")["web"])
+    for port in service["spec"]["ports"]:
+        port["targetPort"] = port["port"]
+    k8s.put(("services", "web"), service)
 
-    k8s.target = k8s.target._replace(layout=compat.LAYOUT)
     k8s.export("web", views)
 
     assert [write[:3] for write in k8s.writes] == [("update", "services", "web")]
@@ -728,6 +729,21 @@ def test_slices_with_several_ports_are_replaced_without_a_gap(k8s: Kubernetes, s
     assert [len(body["ports"]) for body in k8s.of("endpointslices").values()] == [1, 1, 1]
 
 
+def _store_shared_slices(k8s: Kubernetes, consumer: Consumer, views: list[Json]) -> None:
+    """Replace the slices with those of an old export, which have all ports of their instances."""
+    stored = k8s.of("endpointslices")
+    examples = {body["metadata"]["labels"]["kubernetes.io/service-name"]: body for body in stored.values()}
+    for name in stored:
+        k8s.delete(("endpointslices", name))
+    for number, instance in enumerate(each for each in views if each["ports"]):
+        ports = [{"name": port["name"], "protocol": "TCP", "port": port["port"]} for port in instance["ports"]]
+        endpoints = [{"addresses": instance["addresses"], "conditions": {"ready": instance["status"] == "ready"}}]
+        for service in ["web", *(derived_name("web", tag) for tag in instance["tags"])]:
+            name = f"{service}-shared{number}"
+            _copy_slice(k8s, examples[service], name, ports=ports, endpoints=endpoints)
+            consumer.observe(name, k8s.stored["endpointslices", name])
+
+
 def _export_within_quota(k8s: Kubernetes, consumer: Consumer, views: list[Json], slices_max: float) -> None:
     for _ in range(100):  # each deleted slice makes room for another
         k8s.writes = []
@@ -749,9 +765,8 @@ def test_migration_that_a_quota_stops_leaves_no_dead_endpoint(
     rng, consumer = random.Random(seed), Consumer()
     monkeypatch.setattr(limits, "KUBERNETES_SLICE_ENDPOINTS_MAX", rng.choice([2, 1000]))
     views = [{**_random_instance(rng), "addresses": [f"10.0.0.{number}"]} for number in range(1, 9)]
-    k8s.target = k8s.target._replace(layout=compat.SHARED_SLICES)
-    _export_within_quota(k8s, consumer, views, math.inf)
-    k8s.target = k8s.target._replace(layout=compat.LAYOUT)
+    _export_within_quota(k8s, Consumer(), views, math.inf)
+    _store_shared_slices(k8s, consumer, views)
     slices_max = len(consumer.slices) + rng.randrange(3)
 
     for _ in range(4):

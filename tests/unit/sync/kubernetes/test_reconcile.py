@@ -126,11 +126,11 @@ class Replica:
             for resource in RESOURCES
         ]
 
-    def fetch(self, key: Key, level: int, timeout_s: float) -> DesiredState:
+    def fetch(self, key: Key, timeout_s: float) -> DesiredState:
         if self._cluster.hung:
             self.wait(timeout_s)
             raise SourceUnavailable("timeout")
-        return self._fetch(key, level, timeout_s)
+        return self._fetch(key, timeout_s)
 
     def read(self, key: Key) -> tuple[Service | None, list[EndpointSlice]]:
         self._cluster.reads += 1
@@ -296,7 +296,7 @@ def test_hung_api_server_does_not_block_the_reconciler(world: World) -> None:
     replica.read = lambda key: released.wait() and (None, [])
     for _ in range(2):
         with pytest.raises(SourceUnavailable, match="did not respond"):
-            replica.source.fetch(("default", "web"), 0, 0.01)
+            replica.source.fetch(("default", "web"), 0.01)
     released.set()
 
 
@@ -569,13 +569,12 @@ def test_settings_of_a_sync_without_the_replica_key_last_until_it_dies(world: Wo
     assert types == ["headless", "external", "headless"]
 
 
-@pytest.mark.parametrize(("level", "name"), [(6, None), (11, "http-legacy-discovery")])
-def test_long_port_name_is_kept_if_the_cluster_allows_it(world: World, level: int, name: str | None) -> None:
-    world.registry.level = level
+def test_long_port_name_is_kept(world: World) -> None:
     world.cluster.set("web", "a", port="http-legacy-discovery")
     world.start()
     world.run(1)
-    assert [port.name for record in world.registry.store.all_instances() for port in record.spec.ports] == [name]
+    [record] = world.registry.store.all_instances()
+    assert [port.name for port in record.spec.ports] == ["http-legacy-discovery"]
 
 
 # Write order
