@@ -17,7 +17,7 @@ from discovery.drill.cluster import ClusterError
 from discovery.drill.context import RECOVERY_TIMEOUT_S, DrillContext
 from discovery.drill.dns_client import Endpoint
 from discovery.drill.faults import OUTPUT_CHARS_MAX, CommandInjector, InjectionError
-from discovery.drill.plan import Commands, Plan, expand
+from discovery.drill.plan import Commands, FaultPlan, expand
 from discovery.drill.report.evaluation import FAILOVER_S_GOALS, TOLERANCE
 from discovery.drill.report.observations import Span
 from discovery.drill.workload import poll
@@ -61,7 +61,7 @@ async def host_loss(context: DrillContext) -> None:
     assert context.plan is not None
     host = context.plan.host
     assert host is not None
-    injector = CommandInjector(Plan(Commands(kill=host.kill, start=host.start), timeout=context.plan.timeout))
+    injector = CommandInjector(FaultPlan(Commands(kill=host.kill, start=host.start), timeout=context.plan.timeout))
     endpoint = await _host_address(context, host.name), host.port
     command = expand(host.provider, id=host.name, port=str(host.port))
     for _ in range(context.scale.rounds):
@@ -79,7 +79,7 @@ async def container_death(context: DrillContext) -> None:
     assert context.plan is not None
     container = context.plan.container
     assert container is not None
-    injector = CommandInjector(Plan(Commands(kill=container.kill), timeout=context.plan.timeout))
+    injector = CommandInjector(FaultPlan(Commands(kill=container.kill), timeout=context.plan.timeout))
     for _ in range(context.scale.rounds):
         service = CalledService(context)
         command = expand(container.provider, id=service.victim, service=service.name)

@@ -14,7 +14,7 @@ import aiohttp
 
 from discovery.config.addresses import split_address
 from discovery.drill.dns_client import dns_client
-from discovery.drill.plan import Plan
+from discovery.drill.plan import FaultPlan
 
 POLL_TIMEOUT: Final = aiohttp.ClientTimeout(total=2.0, connect=1.0)
 READ_TIMEOUT: Final = aiohttp.ClientTimeout(total=30.0, connect=1.0)
@@ -218,7 +218,7 @@ class TargetCluster:
         return max((int(view["revision"]) for view in await self._views()), default=0)
 
 
-async def discover_cluster(http: aiohttp.ClientSession, servers: Sequence[str], plan: Plan) -> TargetCluster:
+async def discover_cluster(http: aiohttp.ClientSession, servers: Sequence[str], plan: FaultPlan) -> TargetCluster:
     """Discover the nodes of the cluster that the URLs in ``servers`` belong to. Addresses in the plan take precedence.
 
     Raises:
@@ -243,7 +243,7 @@ async def discover_cluster(http: aiohttp.ClientSession, servers: Sequence[str], 
     raise ClusterError("no server responded: " + "; ".join(reasons))
 
 
-def _node_address(member: Mapping[str, Any], instance: Mapping[str, Any] | None, plan: Plan) -> NodeAddress:
+def _node_address(member: Mapping[str, Any], instance: Mapping[str, Any] | None, plan: FaultPlan) -> NodeAddress:
     """Return a member's addresses from the plan, or else from the member list and its own catalog entry."""
     node = member["id"]
     configured = plan.nodes.get(member["id"])

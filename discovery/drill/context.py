@@ -13,7 +13,7 @@ from typing import Any, Final
 from discovery.drill.cluster import NO_HOST, ClusterError, TargetCluster
 from discovery.drill.expiry_workload import SERVICE_PREFIX, ExpiringGroup, exempt_from_brake, watch_removal
 from discovery.drill.faults import Fault, FaultInjector, InjectionError, confirm
-from discovery.drill.plan import UNDO, Plan
+from discovery.drill.plan import UNDO, FaultPlan
 from discovery.drill.real_services import RealServices
 from discovery.drill.report.evaluation import Observations, lateness_goal
 from discovery.drill.report.observations import LeaderTerm, Mark, Span
@@ -84,7 +84,7 @@ class DrillContext:
         scale: Scale,
         run_id: str,
         progress: Callable[[str], None],
-        plan: Plan | None = None,
+        plan: FaultPlan | None = None,
     ) -> None:
         self.plan = plan
         self.target = target

@@ -19,7 +19,7 @@ from discovery.drill.cluster import POLL_TIMEOUT, READ_TIMEOUT, ClusterError, Re
 from discovery.drill.context import POLL_INTERVAL_S, RECOVERY_TIMEOUT_S, DrillContext
 from discovery.drill.expiry_workload import exempt_from_brake
 from discovery.drill.faults import CommandInjector, InjectionError
-from discovery.drill.plan import Commands, Plan
+from discovery.drill.plan import Commands, FaultPlan
 from discovery.drill.real_services import SESSION_NAME
 from discovery.drill.report.observations import EdgeObservations
 from discovery.drill.workload import DnsProbe, poll, running
@@ -93,7 +93,7 @@ class _EdgePartition:
         self._name = name
         self._edge_name = ""
         self._injector = CommandInjector(
-            Plan(Commands(partition=edge.partition, heal=edge.heal), timeout=context.plan.timeout)
+            FaultPlan(Commands(partition=edge.partition, heal=edge.heal), timeout=context.plan.timeout)
         )
         self._edge = _Agent(target.http, edge.http)
         self._node = _Agent(target.http, target.urls[0])

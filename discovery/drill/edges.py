@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from discovery.config.addresses import split_address
 from discovery.drill.cluster import API_ERRORS, READ_TIMEOUT, ClusterError, TargetCluster
-from discovery.drill.plan import Plan
+from discovery.drill.plan import FaultPlan
 from discovery.system import dns_probe
 from discovery.traffic.name_servers import NameServer
 
@@ -16,7 +16,7 @@ EDGES_MAX: Final = 10  # besides those in the plan; more would overload the dril
 TIMEOUT_S: Final = 2.0
 
 
-async def find_edges(target: TargetCluster, plan: Plan) -> None:
+async def find_edges(target: TargetCluster, plan: FaultPlan) -> None:
     """Set ``target.edges`` and ``target.unqueried_edges``. Raises :class:`ClusterError` if the plan is wrong."""
     agents: list[Any] = []
     with contextlib.suppress(*API_ERRORS):  # not every server lists agents

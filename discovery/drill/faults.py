@@ -17,7 +17,7 @@ from typing import Any, Final, Protocol
 import aiohttp
 
 from discovery.drill.cluster import POLL_S, POLL_TIMEOUT, TargetCluster
-from discovery.drill.plan import Plan
+from discovery.drill.plan import FaultPlan
 from discovery.drill.workload import running
 
 OUTPUT_CHARS_MAX: Final = 300
@@ -49,7 +49,7 @@ class CommandInjector:
 
     description = "the commands in the --config file"
 
-    def __init__(self, plan: Plan) -> None:
+    def __init__(self, plan: FaultPlan) -> None:
         self._plan = plan
 
     def actions(self, node: str) -> frozenset[str]:

@@ -98,7 +98,7 @@ class Container(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             raise ValueError("provider and kill must not be empty")
 
 
-class Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class FaultPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The plan file. ``timeout`` limits each command, in seconds. ``zone`` overrides the zone in the catalog."""
 
     commands: Commands = Commands()
@@ -122,7 +122,7 @@ class Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return frozenset(action for action in ACTIONS if self.command(action, node))
 
 
-def parse(text: str) -> Plan:
+def parse(text: str) -> FaultPlan:
     """Parse a plan file.
 
     Raises:
@@ -132,7 +132,7 @@ def parse(text: str) -> Plan:
         document = user_files.parse_toml(text, "")
         if isinstance(document.get("timeout"), str):
             document["timeout"] = inputs.duration_s(document["timeout"])
-        plan = msgspec.convert(document, Plan)
+        plan = msgspec.convert(document, FaultPlan)
         for node in ("", *plan.nodes):
             _check(plan, node)
     except user_files.InvalidFile as error:
@@ -144,7 +144,7 @@ def parse(text: str) -> Plan:
     return plan
 
 
-def _check(plan: Plan, node: str) -> None:
+def _check(plan: FaultPlan, node: str) -> None:
     """Check that every fault has a command that undoes it."""
     actions = plan.actions(node)
     for action, undo in UNDO.items():

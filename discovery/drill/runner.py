@@ -32,7 +32,7 @@ from discovery.drill.edges import find_edges
 from discovery.drill.expiry_workload import remove_brake_exemptions
 from discovery.drill.faults import CommandInjector, FaultInjector, InjectionError
 from discovery.drill.local_injector import LocalInjector
-from discovery.drill.plan import InvalidPlan, Plan
+from discovery.drill.plan import FaultPlan, InvalidPlan
 from discovery.drill.real_services import RealServices
 from discovery.drill.report.evaluation import Limits, evaluate, overload
 from discovery.drill.report.impact import AtRisk
@@ -68,7 +68,7 @@ class DrillOptions:
     names: Sequence[str]
     servers: Sequence[str]
     token: str = ""
-    plan: Plan | None = None
+    plan: FaultPlan | None = None
     limits: Limits = field(default_factory=Limits)
     scale: Scale = field(default_factory=Scale)
 
@@ -100,11 +100,11 @@ async def run_drill(
         InvalidPlan: a requested scenario cannot run on this cluster.
     """
     async with session(options.token) as http:
-        target = await discover_cluster(http, options.servers, options.plan or Plan())
+        target = await discover_cluster(http, options.servers, options.plan or FaultPlan())
         if problems := await target.problems():
             raise ClusterError("the cluster is not healthy: " + "; ".join(problems))
         selection = select_scenarios(options, target)
-        await find_edges(target, options.plan or Plan())
+        await find_edges(target, options.plan or FaultPlan())
         selection = replace(selection, at_risk=await RealServices(target).read())
         confirm(selection)
         run_id = secrets.token_hex(3)

@@ -18,7 +18,7 @@ import msgspec
 
 from discovery.drill.cluster import API_ERRORS, ClusterError, discover_cluster
 from discovery.drill.context import NAMESPACE, RECOVERY_TIMEOUT_S
-from discovery.drill.plan import Container, Host, Plan
+from discovery.drill.plan import Container, FaultPlan, Host
 from discovery.drill.report.model import Result
 from discovery.drill.runner import DrillOptions, run_drill
 from discovery.drill.sandbox import Job
@@ -80,7 +80,7 @@ def _container() -> Container:
 async def _is_ready(agents: int) -> bool:
     async with session() as http:
         try:
-            target = await discover_cluster(http, [URL], Plan())
+            target = await discover_cluster(http, [URL], FaultPlan())
             listed = (await target.get(URL, "/api/v1/agents"))["agents"]
         except (ClusterError, *API_ERRORS):
             return False
@@ -103,7 +103,7 @@ async def _drill(job: Job) -> Result:
     if not await poll(lambda: _is_ready(agents), RECOVERY_TIMEOUT_S):
         raise ClusterError(f"it did not start within {RECOVERY_TIMEOUT_S:g} s")
 
-    plan = Plan(host=_host(), container=_container())
+    plan = FaultPlan(host=_host(), container=_container())
     options = DrillOptions([job.scenario], [URL], plan=plan, limits=job.limits, scale=job.scale)
     report = await run_drill(options, confirm=lambda _: None, progress=_print_event, stop=asyncio.Event())
     return report.results[0]

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from discovery.drill.context import SHORT
-from discovery.drill.plan import Plan
+from discovery.drill.plan import FaultPlan
 from discovery.drill.report.model import Result
 from discovery.drill.runner import DrillOptions, run_drill
 from harness.cluster.light_drill import WIDE_LIMITS
@@ -31,7 +31,7 @@ def single_node(folder: Path, *options: str) -> Iterator[Node]:
 
 
 def drill(node: Node, scenario: str, token: str = "") -> dict[str, Result]:
-    options = DrillOptions([scenario], [node.url], token, Plan(), WIDE_LIMITS, scale=SCALE)
+    options = DrillOptions([scenario], [node.url], token, FaultPlan(), WIDE_LIMITS, scale=SCALE)
     return {
         result.name: result
         for result in asyncio.run(run_drill(options, lambda _: None, print, asyncio.Event())).results

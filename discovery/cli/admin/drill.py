@@ -22,7 +22,7 @@ from discovery.system import user_files
 from discovery.text import printable
 
 if TYPE_CHECKING:
-    from discovery.drill.plan import Plan
+    from discovery.drill.plan import FaultPlan
     from discovery.drill.report.model import Report
     from discovery.drill.runner import DrillOptions, Selection
 
@@ -176,7 +176,7 @@ def _build_options(scenarios: Sequence[str], flags: dict[str, Any]) -> DrillOpti
     return DrillOptions(scenarios, flags["servers"] or [DEFAULT_SERVER], flags["token"], plan, limits, scale)
 
 
-def _load_plan(file: Path) -> Plan:
+def _load_plan(file: Path) -> FaultPlan:
     from discovery.drill.plan import InvalidPlan, parse
 
     try:

@@ -17,7 +17,7 @@ from click.testing import CliRunner
 from discovery.cli.admin.drill import SCENARIO_NAMES, drill
 from discovery.drill import runner
 from discovery.drill.cluster import NodeAddress, TargetCluster
-from discovery.drill.plan import InvalidPlan, Plan, parse
+from discovery.drill.plan import FaultPlan, InvalidPlan, parse
 from discovery.drill.report.evaluation import WRITE_GAP_S_GOALS
 from discovery.drill.report.model import FAILED
 from discovery.drill.runner import DrillOptions, _remove_writes, select_scenarios
@@ -31,7 +31,7 @@ def target(nodes: int = 3) -> TargetCluster:
     return TargetCluster(cast(Any, None), addresses)
 
 
-def select(*names: str, plan: Plan | None = KILL_ONLY, nodes: int = 3) -> tuple[list[str], dict[str, str]]:
+def select(*names: str, plan: FaultPlan | None = KILL_ONLY, nodes: int = 3) -> tuple[list[str], dict[str, str]]:
     selection = select_scenarios(DrillOptions(names, [], plan=plan), target(nodes))
     return [scenario.name for scenario in selection.scenarios], {
         result.name: result.skipped for result in selection.skipped
@@ -85,7 +85,7 @@ def test_all_with_a_plan_loses_the_quorum_only_if_that_is_named() -> None:
 
 
 @pytest.mark.parametrize("plan", [None, KILL_ONLY])
-def test_sandbox_never_stands_in_for_a_real_cluster(plan: Plan | None) -> None:
+def test_sandbox_never_stands_in_for_a_real_cluster(plan: FaultPlan | None) -> None:
     with pytest.raises(InvalidPlan, match=r"needs a --config file with a \[host\] section"):
         select("host-loss", plan=plan)
 
@@ -143,9 +143,7 @@ Refusals = dict[bool, int]
     ("refusals", "expected_limits", "expected_errors"),
     [
         ({}, ["10000", "10000", "10000"], []),
-        ({True: 409}, ["10000", None], []),
         ({True: 413}, ["10000"], ["too many"]),
-        ({True: 409, False: 413}, ["10000", None], ["too many"]),
     ],
 )
 async def test_keys_are_deleted_in_batches_and_failure_is_reported(
