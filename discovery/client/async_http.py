@@ -29,7 +29,7 @@ from discovery.client.protocol import FAILOVER_STATUSES as FAILOVER_STATUSES
 from discovery.client.protocol import Attempts, Request, Sleep, Stream
 from discovery.client.protocol import Unreachable as Unreachable
 from discovery.client.servers import to_list
-from discovery.retry.server_list import InvalidServer, ServerList, redirect_origin
+from discovery.retry.server_list import InvalidServer, ServerList
 from discovery.security import client_tls
 
 CONNECT_TIMEOUT_S: Final = 1.0
@@ -266,25 +266,18 @@ class AsyncClient:
     async def _exchange(self, token: str, url: str, request: Request | Stream, attempts: Attempts) -> protocol.Response:
         """Send a request to one server.
 
-        If an edge redirects it to a node with 307, repeat it there, with the token. Also repeat it if the token file
-        has changed since it was sent, as happens when the daemon that writes it restarts.
+        Repeat it if the token file has changed since it was sent, as happens when the daemon that writes it restarts.
         """
         token = self._reread(token)
-        response = await self._request(token, url, url, request, attempts)
+        response = await self._request(token, url, request, attempts)
         if response.status == HTTPStatus.UNAUTHORIZED:
             rejected = token
             token = self._reread(token)
             if token != rejected:
-                response = await self._request(token, url, url, request, attempts)
-        if response.status == HTTPStatus.TEMPORARY_REDIRECT:
-            node = redirect_origin(url, response.headers.get("location", ""))
-            return await self._request(token, url, node, request, attempts)
+                response = await self._request(token, url, request, attempts)
         return response
 
-    async def _request(
-        self, token: str, server: str, url: str, request: Request | Stream, attempts: Attempts
-    ) -> protocol.Response:
-        """Send a request to ``url`` on behalf of ``server``. aiohttp follows no redirect: it would drop the token."""
+    async def _request(self, token: str, url: str, request: Request | Stream, attempts: Attempts) -> protocol.Response:
         default_timeout_s = FAILOVER_TIMEOUT_S if len(self._servers.regular) > 1 else TIMEOUT_S
         timeout_s = request.timeout_s or default_timeout_s
         plain = request if isinstance(request, Request) else Request("GET", request.path, headers=request.headers)
@@ -304,14 +297,14 @@ class AsyncClient:
             headers = {name.lower(): value for name, value in response.headers.items()}
             self._servers.admit(url, response.status, headers)
             if isinstance(request, Request) or response.status != HTTPStatus.OK:
-                result = protocol.Response(response.status, headers, await response.read(), server)
+                result = protocol.Response(response.status, headers, await response.read(), url)
                 attempts.answered(result)
                 return result
 
             timeout.reschedule(None)  # from here on, only `quiet_s` limits the stream
             if request.on_headers(headers):
                 await _read_lines(response, request)
-            return protocol.Response(response.status, headers, b"", server)
+            return protocol.Response(response.status, headers, b"", url)
 
     async def list_instances(self, meta: str, *, follows_view: bool = False) -> list[dict[str, Any]]:
         """Return all committed instances whose metadata contains ``KEY=VALUE``.

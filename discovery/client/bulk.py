@@ -1,7 +1,7 @@
 """Register many instances with few requests. Free of I/O.
 
-Each item gets the response that its single request would have had. If a server refuses a bulk request as a whole, as
-an older one does with 404, its items are sent one by one.
+Each item gets the response that its single request would have had. If a server refuses a bulk request as a whole,
+its items are sent one by one.
 """
 
 from __future__ import annotations

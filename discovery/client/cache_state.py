@@ -2,9 +2,6 @@
 
 If the service has ``failover``, the cache replaces its watch with one that includes the other sites. It can then fail
 over and back without a request.
-
-An older edge omits ``allow_from``. If the settings came from one, the cache loads them again from the first server that
-reports feature level 12, because a resumed watch would not report the list until it changes.
 """
 
 from __future__ import annotations
@@ -30,7 +27,6 @@ from discovery.naming import sites
 from discovery.traffic.reach import Viewpoint
 from discovery.traffic.selection import Position
 
-_MESH_LEVEL: Final = 12  # feature_levels.MESH; that module would load the errors of the server
 _OWN_AGENT_S: Final = 30.0  # long enough for a round of attempts at servers that do not respond
 
 
@@ -39,7 +35,7 @@ class CacheState(WatchState):
 
     Attributes:
         current: the last complete state, at the position of the agent that last confirmed it.
-        zone: the cluster's DNS zone, or empty if the server does not report it.
+        zone: the cluster's DNS zone, or empty before the first response.
     """
 
     _request_headers = ASK_FOR_VIEWPOINT
@@ -61,7 +57,6 @@ class CacheState(WatchState):
         self._default_min_healthy_ppm = 0
         self._own_agent = ""  # that of the client's host
         self._own_agent_heard_at = -math.inf
-        self._server_has_callers = False  # the server of the current stream reports `allow_from`
         self._with_sites = False
         self._is_local = not sites.is_mirror(namespace)
         super().__init__(operations, f"the instances of {service}", on_loaded, on_change)
@@ -71,14 +66,8 @@ class CacheState(WatchState):
         self._sorted: dict[str, tuple[Instance, ...]] = {}  # lacks the sites that have changed
         self._stale: set[str] = set()
         self._settings = ServiceSettings()
-        self._may_lack_callers = False
         query = {**self._query, "sites": "true" if self._with_sites else None}
         self._cursor = WatchCursor(query, None, self._on_batch)
-
-    def _fall_back(self) -> bool:
-        had_sites = self._with_sites
-        self._with_sites = False
-        return had_sites
 
     def _on_headers(self, headers: Mapping[str, str]) -> bool:
         self.zone = headers.get("x-registry-zone", "")
@@ -88,8 +77,6 @@ class CacheState(WatchState):
         if "x-registry-view" in headers:
             self._own_agent = headers.get("x-registry-node", "")
             self._own_agent_heard_at = self._operations.clock()
-        level = headers.get("x-registry-level", "")
-        self._server_has_callers = level.isdecimal() and int(level) >= _MESH_LEVEL
         return super()._on_headers(headers)
 
     def _on_stale(self) -> None:
@@ -114,7 +101,6 @@ class CacheState(WatchState):
                 self._stale.discard(message["site"])
             elif message.get("resource") == "service" and not self._site_of(message):
                 self._settings = ServiceSettings.from_json(message.get("settings", {}))
-                self._may_lack_callers = not self._server_has_callers
         if not self._synced or is_progress(batch):
             return
 
@@ -122,8 +108,7 @@ class CacheState(WatchState):
         has_right_query = needs_sites == self._with_sites
         if self.loaded or has_right_query:  # the first state must already be able to fail over
             self._publish()
-        can_learn_callers = self._may_lack_callers and self._server_has_callers
-        if not has_right_query or can_learn_callers:
+        if not has_right_query:
             self._with_sites = needs_sites
             self._restart()
 

@@ -1,9 +1,8 @@
 """A blocking client of the HTTP API, built on :mod:`http.client`, with keep-alive and failover between servers.
 
 A request moves to the next server after a connection error or status 429, 502, 503 or 504. Writes carry an
-``Idempotency-Key``, so retrying after an unknown outcome is safe (guarantee 7 in docs/guarantees.md). If an edge
-redirects a request to a node with 307, the request is repeated there, with the token. A redirect from HTTPS to HTTP is
-refused.
+``Idempotency-Key``, so retrying after an unknown outcome is safe (guarantee 7 in docs/guarantees.md). No
+redirect is followed.
 """
 
 from __future__ import annotations
@@ -44,7 +43,7 @@ from discovery.client.protocol import with_query as with_query
 from discovery.client.servers import DEFAULT_SERVER as DEFAULT_SERVER
 from discovery.client.servers import InvalidServer as InvalidServer
 from discovery.client.servers import to_list
-from discovery.retry.server_list import ServerList, redirect_origin, server_url
+from discovery.retry.server_list import ServerList, server_url
 from discovery.security import client_tls
 
 TIMEOUT_S: Final = 15.0  # longer than the server's 10 s write timeout
@@ -120,26 +119,7 @@ class Connection:
         Raises:
             OSError, http.client.HTTPException: no response was received.
         """
-        reused = self._http is not None
-        arguments = (method, path, body, headers, timeout_s, read_body, attempts)
-        try:
-            return self._exchange(*arguments)
-        except (ConnectionError, http.client.BadStatusLine):
-            self.close()
-            if not reused:
-                raise
-            return self._exchange(*arguments)
-
-    def _exchange(
-        self,
-        method: str,
-        path: str,
-        body: Body,
-        headers: Mapping[str, str],
-        timeout_s: float,
-        read_body: BodyReader,
-        attempts: Attempts,
-    ) -> Response:
+        may_be_closed = self._http is not None  # by the server, while it was idle
         try:
             connection = self._open(timeout_s)
             attempts.sending()
@@ -148,8 +128,10 @@ class Connection:
             received = {name.lower(): value for name, value in response.getheaders()}
             self._admit(response.status, received)
             data = read_body(response) if 200 <= response.status < 300 else response.read()
-        except BaseException:
+        except BaseException as error:
             self.close()
+            if may_be_closed and isinstance(error, ConnectionError | http.client.BadStatusLine):
+                return self.request(method, path, body, headers, timeout_s, read_body, attempts)
             raise
         if response.will_close:
             self.close()
@@ -306,15 +288,11 @@ class Client:
         last_error: Response | None = None
         reasons = []
         attempts = Attempts(method, path, request_headers)
-        arguments = (method, path, body, request_headers, timeout_s, read_body, attempts)
         urls = [self.only] if self.only else route(self.server_list)
         for url in urls:
-            connection = self._connection(url, url)
+            connection = self._connection(url)
             try:
-                response = connection.request(*arguments)
-                if response.status == http.client.TEMPORARY_REDIRECT:
-                    node = redirect_origin(url, response.headers.get("location", ""))
-                    response = self._connection(node, url).request(*arguments)
+                response = connection.request(method, path, body, request_headers, timeout_s, read_body, attempts)
                 if response.status not in failover_on:
                     return attempts.final(response)
                 last_error = response
@@ -329,10 +307,9 @@ class Client:
             return attempts.final(last_error)
         raise Unreachable("no server answered\n" + "\n".join(f"  {reason}" for reason in reasons), attempts.outcome)
 
-    def _connection(self, url: str, server: str) -> Connection:
-        """Return the connection to ``url``, which is ``server`` or the node that it redirects to."""
+    def _connection(self, url: str) -> Connection:
         if url not in self._connections:
-            for gone in self._connections.keys() - {server, *self.server_list.urls}:
+            for gone in self._connections.keys() - set(self.server_list.urls):
                 self._connections.pop(gone).close()
             admit = functools.partial(self.server_list.admit, url)
             self._connections[url] = Connection(url, self.tls_context, admit)

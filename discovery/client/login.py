@@ -197,8 +197,6 @@ def _refusal_delay_s(count: int) -> float:
 
 def _reason(response: Response) -> str:
     """Return the server's reason, without the invalid values that it may quote."""
-    if response.status == HTTPStatus.NOT_FOUND:
-        return "this server has no login; upgrade it"
     with contextlib.suppress(ValueError, LookupError, TypeError):
         return printable(str(response.json()["detail"])).removeprefix("cannot log in: ")
     return f"{response.server} responded with status {response.status}"

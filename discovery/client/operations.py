@@ -201,9 +201,9 @@ class Operations:
             return state
 
         target = with_query(path("namespaces", namespace, "services", service, "sites"), _consistency(strong))
-        response = yield from self.call("GET", target, allow=(404,))  # the next server may lack this route
+        response = yield from self.call("GET", target)
         with errors.parsing(response):
-            entries = response.json()["sites"] if response.ok else []
+            entries = response.json()["sites"]
             mirrored = {entry["site"] for entry in entries}
             stale = {entry["site"] for entry in entries if entry["stale"]}
 

@@ -77,10 +77,6 @@ class WatchState(abc.ABC):
     def _restart(self) -> None:
         """Load the state from the start, with a new cursor. The old state is kept until the new one is complete."""
 
-    def _fall_back(self) -> bool:
-        """Switch to a simpler query after the server has rejected one, and return whether there is one."""
-        return False
-
     def _on_stale(self) -> None:  # noqa: B027 -- optional
         """Drop what counts only in a current copy. This is called after each failed attempt while it is stale."""
 
@@ -163,8 +159,7 @@ class WatchState(abc.ABC):
             return errors.Unavailable(f"the watch at {response.server} ended early")
 
         rejection = errors.rejection(response, self._operations.token_note)
-        # 410: the revision was compacted, or a restore has started a new history
-        if response.status == 410 or (response.status == 400 and self._fall_back()):
+        if response.status == 410:  # the revision was compacted, or a restore has started a new history
             self._restart()
         elif not errors.is_temporary(response):
             return rejection

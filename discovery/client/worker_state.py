@@ -186,7 +186,7 @@ class WorkerState(RegistrationState):
         with contextlib.suppress(Unreachable, ValueError, LookupError, TypeError):
             if self.workers.server and self.lease is not None:
                 response = yield Request("GET", self.path, timeout_s=LEAVE_TIMEOUT_S)
-                has_one_status = response.ok and "holds" not in response.json()  # below feature level 14
+                has_one_status = response.ok and "holds" not in response.json()  # as with a drain stored before holds
                 return has_one_status and response.json()["status"] not in CHECK_STATUSES
         return False
 

@@ -30,7 +30,6 @@ class Server:
         self.status = 200
         self.body: Any = {}
         self.hangs = False
-        self.redirect_to = ""
         self.url = ""
 
     async def handle(self, request: web.Request) -> web.Response:
@@ -38,8 +37,6 @@ class Server:
         self.authorizations.append(request.headers.get("Authorization"))
         if self.hangs:
             await asyncio.Event().wait()
-        if self.redirect_to:
-            raise web.HTTPTemporaryRedirect(self.redirect_to + request.raw_path)
         body = self.body.pop(0) if isinstance(self.body, list) else self.body
         return web.json_response(body, status=self.status)
 
@@ -94,21 +91,6 @@ async def test_non_object_response_fails_over(servers: list[Server]) -> None:
     servers[0].body = "welcome"
     async with AsyncClient([server.url for server in servers]) as client:
         assert (await client.send("GET", "/x")).server == servers[1].url
-
-
-async def test_redirect_from_edge_forwards_the_token(servers: list[Server]) -> None:
-    edge, node = servers
-    edge.redirect_to = node.url
-    async with AsyncClient([edge.url], "secret") as client:
-        assert (await client.send("PUT", "/x", {"a": 1}, {})).ok
-    assert (node.requests, node.authorizations) == (["PUT /x?a=1"], ["Bearer secret"])
-
-
-@pytest.mark.parametrize("location", [CLOSED_PORT, "/somewhere", "mailto:"])
-async def test_unusable_redirect_fails_over(servers: list[Server], location: str) -> None:
-    servers[0].redirect_to = location
-    async with AsyncClient([server.url for server in servers]) as client:
-        assert (await client.send("PUT", "/x")).server == servers[1].url
 
 
 async def test_unreachable_error_names_every_server(servers: list[Server]) -> None:

@@ -84,15 +84,6 @@ def test_cache_is_not_loaded_before_the_other_sites_are() -> None:
     assert cache.state.loaded
 
 
-def test_cache_continues_locally_on_a_server_of_an_earlier_release() -> None:
-    cache = Cache()
-    cache.serve(settings(failover=["east"]), SYNCED)
-    cache.serve(status=400)
-    assert "sites" not in cache.stream.path
-    cache.serve(settings(), SYNCED)
-    assert (cache.state.loaded, cache.state.connected) == (True, True)
-
-
 def test_call_reads_other_sites_only_if_it_fails_over(server: Any) -> None:
     local = {"namespace": "default", "service": "web", "id": "a", "addresses": ["10.0.0.1"], "ports": []}
     local |= {"status": "ready", "tags": [], "meta": {}, "weight": 1, "priority": 0}
@@ -102,7 +93,7 @@ def test_call_reads_other_sites_only_if_it_fails_over(server: Any) -> None:
         server.respond_with((200, {"instances": [local], "settings": {"failover": ["*"]}}))
         assert client.pick("web").id == "a"
         assert len(server.requests) == 2
-        server.respond_with((200, {"instances": [], "settings": {"failover": ["*"]}}), (404, {}))
+        server.respond_with((200, {"instances": [], "settings": {"failover": ["*"]}}), (200, {"sites": []}))
         assert not client.select("web").groups
         assert server.requests[-1].path.endswith("/web/sites")
 
@@ -112,19 +103,6 @@ def test_cache_follows_the_allowed_callers() -> None:
     for fields, callers in (({"allow_from": ["a/b", "c/*"]}, ("a/b", "c/*")), ({}, ())):
         cache.serve(settings(**fields), SYNCED)
         assert cache.state.current.settings.allow_from == callers
-
-
-def test_settings_from_a_server_without_callers_are_loaded_again_from_one_with_them() -> None:
-    """An older edge omits the list, and a resumed watch would not report it until it changes."""
-    cache, current = Cache(), {"x-registry-level": "12"}
-    for headers in ({}, {"x-registry-level": "0"}):
-        cache.serve(settings(), SYNCED, headers=headers)
-        assert "since=1" in cache.stream.path
-    cache.serve(SYNCED, headers=current)
-    assert "since" not in cache.stream.path
-    cache.serve(settings(allow_from=["a/b"]), SYNCED, headers=current)
-    assert ("since=1" in cache.stream.path, cache.state.current.settings.allow_from) == (True, ("a/b",))
-    assert cache.state.connected
 
 
 def stale(node: str, view: str | None = None) -> dict[str, str]:

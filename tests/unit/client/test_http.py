@@ -62,16 +62,6 @@ def test_connection_is_reused(make_client, server) -> None:
     assert len({request.port for request in server.requests}) == 1
 
 
-def test_edge_redirect_is_followed_with_the_token(make_client, server, second_server) -> None:
-    second_server.respond_with((307, {}, {"Location": f"{server.url}/x?y=%2F"}))
-    client = make_client(second_server.url, token="t.secret")
-    for _ in range(2):
-        assert client.write("PUT", "/x?y=%2F", {"a": 1}).server == server.url
-    assert [(request.path, request.json()) for request in server.requests] == [("/x?y=%2F", {"a": 1})] * 2
-    assert {request.headers["Authorization"] for request in server.requests} == {"Bearer t.secret"}
-    assert len({request.port for request in server.requests}) == 1
-
-
 def test_connection_is_reopened_after_the_server_closes_it(make_client, server) -> None:
     server.respond_with((200, {}, {"Connection": "close"}), (200, {}))
     client = make_client(server.url)

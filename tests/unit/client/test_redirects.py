@@ -1,4 +1,4 @@
-"""No client follows a redirect from HTTPS to plain HTTP."""
+"""No client follows a redirect, which could send its token to another server or in plain text."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ import pytest
 
 from discovery.api.edge.upstream import Request, Upstream
 from discovery.client.async_http import AsyncClient
-from discovery.client.http import Client, Unreachable
-from discovery.client.watch import Watch
+from discovery.client.http import Client
+from discovery.client.watch import Watch, WatchRejected
 from discovery.edge.feed_client import FeedClient
 from discovery.edge.replica import Replica
 from discovery.feed.server import FeedHub
@@ -38,18 +38,17 @@ def secure(tmp_path, monkeypatch, server):
 
 
 def test_blocking_client_refuses(secure) -> None:
-    with Client([secure.url], "t.secret") as client, pytest.raises(Unreachable, match="from HTTPS to"):
-        client.write("PUT", "/x", b"1")
+    with Client([secure.url], "t.secret") as client:
+        assert client.write("PUT", "/x", b"1").status == 307
 
 
 async def test_async_client_refuses(secure) -> None:
     async with AsyncClient([secure.url], "t.secret") as client:
-        with pytest.raises(Unreachable, match="from HTTPS to"):
-            await client.send("GET", "/x")
+        assert (await client.send("GET", "/x")).status == 307
 
 
 def test_watch_refuses(secure) -> None:
-    with pytest.raises(Unreachable, match="from HTTPS to"):
+    with pytest.raises(WatchRejected, match="307"):
         Watch(Client([secure.url], "t.secret"), {}, None, print).run()
 
 
@@ -65,10 +64,3 @@ async def test_feed_client_refuses(secure) -> None:
     await until(lambda: len(secure.requests) >= 2)
     following.cancel()
     await asyncio.wait([following])
-
-
-def test_redirect_within_https_is_followed(secure) -> None:
-    secure.respond_with((307, {}, {"Location": f"{secure.url.upper()}/x"}), (200, {}))
-    with Client([secure.url], "t.secret") as client:
-        assert client.get("/x").ok
-    assert [request.headers["Authorization"] for request in secure.requests] == ["Bearer t.secret"] * 2
