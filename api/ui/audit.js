@@ -8,7 +8,6 @@ import { count, dateOf } from "./text.js";
 import { CONSUL_KV, nameOf } from "./values.js";
 
 const PAGE_SIZE = 100;
-const NOT_RECORDING = "The audit trail starts once all nodes are upgraded.";
 const COLUMNS = { time: "Time", actor: "Who", address: "From", action: "Change", name: "Name", detail: "Details" };
 
 const isConsulKey = (record) => record.kind === "key" && record.name.startsWith(CONSUL_KV);
@@ -51,11 +50,10 @@ export class Audit {
     if (isPoll && after) return; // older pages do not change
     const filters = Object.entries({ name, kind, actor, from: timeOf(from), to: timeOf(to), after }).filter(([, value]) => value);
     try {
-      const { records, next, recording, retention } = await fetchJson(`api/v1/audit?${new URLSearchParams([...filters, ["limit", PAGE_SIZE]])}`);
+      const { records, next, retention } = await fetchJson(`api/v1/audit?${new URLSearchParams([...filters, ["limit", PAGE_SIZE]])}`);
       const none = records.length ? "" : filters.length ? "No record matches the filters. " : "There are no records. ";
-      this.table.set(records, recording ? [none, retentionOf(retention)] : [NOT_RECORDING], next ?? "");
+      this.table.set(records, [none, retentionOf(retention)], next ?? "");
     } catch (error) {
-      if (error.status === 404) return this.table.set([], [NOT_RECORDING]); // an edge has asked an older node
       this.table.fail(error, "The audit trail needs a token with the rule “operate”.");
     }
   }

@@ -14,15 +14,7 @@ const LIST = new Intl.ListFormat("en-GB");
 /** The own status that ends together with a hold, if the instance was only registered with it. */
 const RELEASED_STATUS = { drain: "draining", maintenance: "maintenance" };
 
-/** Return the body of /api/v1/holds. During an upgrade, the request may reach a node that lacks this route. */
-export async function fetchHolds() {
-  try {
-    return await fetchJson("api/v1/holds");
-  } catch (error) {
-    if (error.status !== 404) throw error;
-    return { hosts: [], instances: [], is_supported: false };
-  }
-}
+export const fetchHolds = () => fetchJson("api/v1/holds");
 
 export const holdNameOf = (kind, { weight }) => (kind === "weight" ? `weight ${weight}` : kind.replace("_", " "));
 
@@ -135,7 +127,7 @@ function rowsOf({ hosts, instances }) {
 
 /** Draw the body of /api/v1/holds. `endMaintenance(name)` opens the dialog for a host. */
 export function drawHolds(holds, endMaintenance) {
-  const rows = holds.is_supported ? rowsOf(holds) : [];
+  const rows = rowsOf(holds);
   const listed = rows.slice(0, LISTED_MAX);
   $("holds").hidden = !rows.length;
   const cutNote = rows.length > LISTED_MAX ? `, of which ${LISTED_MAX} are listed` : "";

@@ -116,7 +116,6 @@ COMMANDS: Final = {
         "health": ("daemon.health:health", "Check that the node on this host is alive."),
     },
     "Other": {
-        "agent": ("daemon.track:agent", "Run `track` under its earlier name."),
         "completion": ("admin.about:completion", "Print the completion script for a shell."),
         "manual": ("admin.manual:manual", "Print the man page or a reference in Markdown."),
         "version": ("admin.about:version", "Show the version of this program."),
@@ -125,7 +124,7 @@ COMMANDS: Final = {
 }
 # The other commands only send requests or read files, and also work on other Unix systems.
 LINUX_COMMANDS: Final = frozenset(
-    (*COMMANDS["Setup"], *COMMANDS["Daemon"], "dev", "run", "track", "agent", "oci-hook", "attend", "recover", "drill")
+    (*COMMANDS["Setup"], *COMMANDS["Daemon"], "dev", "run", "track", "oci-hook", "attend", "recover", "drill")
 )
 
 _LOCATIONS: Final = {name: place for section in COMMANDS.values() for name, (place, _) in section.items()}

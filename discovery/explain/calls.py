@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Final
 
-from discovery import feature_levels
 from discovery.access import mesh
 from discovery.explain import instances
 from discovery.explain.facts import Facts, Finding, Json
@@ -94,14 +93,8 @@ def _obstacles(facts: Facts, meshed: list[Json], ready_ports: list[str]) -> Iter
 
 
 def _about_list(facts: Facts, service: Json) -> Iterator[Finding]:
-    allow_from, level = service.get("allow_from"), (facts.cluster or {}).get("level", 0)
-    if 0 < level < feature_levels.MESH:  # an edge reports 0 until it has reached a node
-        message = f"The mesh needs feature level {feature_levels.MESH}, but the cluster has {level}."
-        yield Finding("error", "mesh_level", message, "Upgrade all nodes. discovery members lists their versions.")
-    elif allow_from is None:
-        message = f"{facts.server} is too old to know allow_from. Sidecars that use it refuse every caller."
-        yield Finding("warning", "mesh_unknown", message, "Upgrade that server, or pass a node with --server.")
-    elif not allow_from:
+    allow_from = service.get("allow_from", [])
+    if not allow_from:
         message = f"Its allow_from is empty, so no caller is allowed. {_CUT_OFF}"
         yield Finding("error", "no_callers", message, _allow_remedy(facts, allow_from))
     elif facts.caller and mesh.admitting_entry(allow_from, facts.caller) is None:

@@ -22,7 +22,7 @@ from discovery.client import http
 from discovery.client.protocol import Unreachable
 from discovery.client.service_state import parse_default_min_healthy
 from discovery.config.addresses import parse_ip
-from discovery.explain import compat, instances, mirrors, policy, projects, syncs, target
+from discovery.explain import instances, mirrors, policy, projects, syncs, target
 from discovery.explain.facts import Facts, Gap, Host, Lookup
 from discovery.explain.obstacles import Fleet
 from discovery.explain.target import Target
@@ -122,7 +122,7 @@ class Collector:
         """Read the hosts' networks. A server without a leader lists none."""
         facts = self._facts
         cluster = facts.cluster or {}
-        if "conditions" in cluster and cluster["leader"]:
+        if cluster.get("leader"):
             with contextlib.suppress(Unreachable):  # an edge forwards this request, and may just have been cut off
                 facts.agents = self._list(http.path("agents"), "agents")
         facts.fleet = Fleet(facts.agents)
@@ -517,10 +517,6 @@ class Collector:
         body = self._get(_service_path(found.namespace, found.service, "checks"), "the check results", id=",".join(ids))
         if body is not None:
             facts.results = {result["id"]: result for result in body["instances"]}
-        elif self._status == HTTPStatus.NOT_FOUND and found.namespace == consul_names.NAMESPACE:
-            # This list has no pages, so skip a huge service.
-            entries = self._get(f"/v1/health/service/{found.service}") if facts.instances_complete else None
-            facts.results |= compat.results_from_consul_api(entries or (), facts.instances)
 
     def _callers(self, allow_from: list[str]) -> None:
         """Find the callers that do not exist. A list omits what the token may not read, so a 404 must confirm it."""

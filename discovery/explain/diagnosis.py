@@ -9,13 +9,12 @@ from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Final
 
-from discovery import limits
+from discovery import feature_levels, limits
 from discovery.access import mesh
 from discovery.conditions import OF_CLUSTER
 from discovery.explain import (
     addresses,
     calls,
-    compat,
     holds,
     host_diagnosis,
     instances,
@@ -243,7 +242,11 @@ def _similar(facts: Facts) -> list[str]:
 
 
 def _about_server(facts: Facts) -> Iterator[Finding]:
-    for each in (facts.cluster or {}).get("conditions", ()):
+    cluster = facts.cluster or {}
+    if cluster.get("leader") and 0 < cluster.get("level", 0) < feature_levels.FLOOR:  # a current leader raises it
+        message = f"A node is older than {feature_levels.FLOOR_RELEASE}, so this explanation may be wrong."
+        yield Finding("warning", "too_old", message, f"Remedy: {feature_levels.REMEDY}.")
+    for each in cluster.get("conditions", ()):
         if each["name"] in lost_data.EDGE_REFUSALS:
             code = "edge_token" if each["name"] == "token" else "stale"
             yield Finding("warning", code, f"The edge {facts.server} {each['what']}.", f"Remedy: {each['remedy']}.")
@@ -324,7 +327,7 @@ def _about_name(facts: Facts, resolves: bool | None, names: list[str]) -> Iterat
         message = f"The datacenter is {facts.datacenter}, not {target.datacenter}."
         yield Finding("error", "datacenter", message, "Leave the datacenter out of the name, or correct it.")
     elif facts.rcode == "REFUSED" and target.kind == "query":
-        remedy = "Remove IgnoreCheckIDs from it, upgrade all nodes, or use GET /v1/query/NAME/execute."
+        remedy = "Remove IgnoreCheckIDs from it, or use GET /v1/query/NAME/execute."
         yield Finding("error", "query_refused", "The prepared query has an option that DNS cannot apply.", remedy)
     elif facts.rcode == "SERVFAIL" and any("zone" in response for response in facts.responses.values()):
         remedy = "Change the instance address, external name or static record that leads back to the name."
@@ -568,14 +571,6 @@ def _no_record(facts: Facts) -> Finding:
         remedy = f"Names in {target.zone} are aliases or static records. Add it to the aliases of a service."
     elif target.kind == "other" and "_tag" in target.name.split("."):
         remedy = f"Tag names are [_PORT._PROTOCOL.]TAG._tag.SERVICE.NAMESPACE.svc.{facts.zone}"
-    elif facts.service is not None and target.tags and not target.consul_zone and "split" not in facts.service:
-        remedy = compat.NO_TAG_NAMES
-    elif (
-        facts.service is not None
-        and not (target.consul_zone or facts.source or facts.environment)
-        and not target.name.endswith(facts.service["dns"][0])
-    ):
-        remedy = compat.ONE_NAME.format(name=facts.service["dns"][0])
     elif facts.service is not None:
         remedy = f"Compare the name with: discovery instances {target.service} -n {target.namespace}"
     elif target.consul_zone:

@@ -192,7 +192,7 @@ class Facts:
     @property
     def other_site(self) -> str:
         """The site that the name of a service or instance selects, unless it is the server's own."""
-        own = (self.cluster or {}).get("datacenter")  # a server that reports none knows no other sites
+        own = (self.cluster or {}).get("datacenter")
         site = self.target.site or self.target.datacenter
         return site if own and self.target.kind == "service" and site != own.lower() else ""
 

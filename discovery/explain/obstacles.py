@@ -13,7 +13,6 @@ from typing import Any, Final, Literal
 import msgspec
 
 from discovery.client.instance import Instance, reach_of
-from discovery.explain import compat
 from discovery.naming.environments import namespace_in
 from discovery.traffic import projects, reach
 from discovery.traffic.hosts import Host, HostNetwork, Hosts
@@ -65,7 +64,7 @@ REMEDIES: Final[dict[Obstacle, str]] = {
         "If neither applies, run `discovery status`"
     ),
     "no_cluster_ports": f"name the container's port in the label discovery.port ({_GUIDE})",
-    "no_overlay": f"{_OVERLAY} on each host that lacks it, with {compat.OVERLAY_RELEASE} or later ({_GUIDE})",
+    "no_overlay": f"{_OVERLAY} on each host that lacks it ({_GUIDE})",
     "internal_network": "run both containers on one host, or give that one a further network that is not internal",
     "environment": "run the service in the caller's environment too; no label or command connects two environments",
 }

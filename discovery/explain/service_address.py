@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from discovery.explain import compat, instances
+from discovery.explain import instances
 from discovery.explain.facts import Facts, Finding, Json
 from discovery.model import Instance, Mirror, Port, Service
 from discovery.text import brief
@@ -144,7 +144,7 @@ def _not_answered(facts: Facts) -> Finding:
     host = facts.fleet.hosts.named(facts.caller_host)
     if host is not None and host.network.has_overlay and not host.network.has_service_addresses:
         message = f"{known}, but {host.name} does not balance service addresses, so its callers get the instances."
-        remedy = f"Run `discovery status` on {host.name}. {compat.NO_SERVICE_ADDRESSES}"
+        remedy = f"Run `discovery status` on {host.name}."
         return Finding("warning", "service_address_host", message, remedy)
     if facts.viewpoint is None or not facts.viewpoint.has_overlay:
         message = f"{known}, but only callers on a host with the overlay get it."

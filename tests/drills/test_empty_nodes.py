@@ -84,7 +84,7 @@ def test_marked_nodes_keep_waiting_after_a_crash_until_one_gets_a_backup(cluster
 
 
 def pods(nodes) -> list[Pod]:
-    return [Pod(node.id, node.raft, node.url, is_added=node.id > "n3") for node in nodes]
+    return [Pod(node.id, node.raft, node.url) for node in nodes]
 
 
 def join(nodes) -> None:

@@ -72,11 +72,11 @@ def test_plain_manifests_have_the_objects_of_release_0_8_0(tmp_path: Path) -> No
         (tmp_path / name).write_text((ROOT / "deploy/kubernetes" / name).read_text())
     new = kustomize(tmp_path)
 
-    # Later releases have changed only how a node stops, the resolution of CNAMEs, the TTL, and the DNS clients.
+    # Later releases have changed only how a node stops, the resolution of CNAMEs, and the DNS clients.
     [node] = pod(new)["containers"]
     del node["lifecycle"]
     node["readinessProbe"]["periodSeconds"] = 5
-    added = ("DISCOVERY_DNS_CLIENTS", "DISCOVERY_DNS_FORWARD", "DISCOVERY_DNS_LINGER", "DISCOVERY_DNS_SERVICE_TTL")
+    added = ("DISCOVERY_DNS_CLIENTS", "DISCOVERY_DNS_FORWARD", "DISCOVERY_DNS_LINGER")
     node["env"] = [each for each in node["env"] if each["name"] not in added]
     assert new == old
 
@@ -138,7 +138,6 @@ def test_claim_template_keeps_the_annotation_of_the_installation(values: str, in
 def test_grown_release_expects_five_pods_and_needs_all_to_bootstrap() -> None:
     objects = render("nodes=5,initialNodes=3")
     pods = json.loads(objects["ConfigMap", "discovery", "discovery-setup"]["data"]["settings"])["pods"]
-    assert [each["id"] for each in pods if each["is_added"]] == ["discovery-3", "discovery-4"]
     peers = variables(pod(objects))["DISCOVERY_PEERS"]
     peers = peers.replace("$(PEERS)", "discovery-peers.discovery.svc.cluster.local")
     assert peers.split(",") == [f"{each['id']}={each['raft']}" for each in pods]

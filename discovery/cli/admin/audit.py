@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
-from http import HTTPStatus
 from typing import Any, Final, get_args
 
 import click
 
 from discovery import limits
-from discovery.cli.admin import compat
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Command
 from discovery.client import http
@@ -81,9 +79,7 @@ def _read(query: Mapping[str, Any], limit: int, client: http.Client) -> dict[str
     records: list[Any] = []
     while True:
         size = min(limit - len(records), limits.LIST_LIMIT_MAX) if limit else limits.LIST_LIMIT_MAX
-        response = client.get(http.with_query(http.path("audit"), {**query, "limit": size}))
-        hint = compat.NO_AUDIT_ROUTE if response.status == HTTPStatus.NOT_FOUND else ""
-        body: dict[str, Any] = output.require_success(response, hint).json()
+        body: dict[str, Any] = options.read(client, http.path("audit"), **query, limit=size)
         records += body["records"]
         if "next" not in body or len(records) == limit:
             return body | {"records": records}
@@ -98,8 +94,6 @@ def _row(record: Mapping[str, Any]) -> tuple[object, ...]:
 
 def _print_notes(body: Mapping[str, Any], kinds: Sequence[str], since: float | None) -> None:
     """Say why the table may lack changes that the filters match."""
-    if not body["recording"]:
-        output.warn(compat.NO_AUDIT_TRAIL)
     if "next" in body:
         output.note(f"note: there are older records; add --before {body['next']}, or --limit 0 for all")
         return

@@ -10,9 +10,7 @@ from typing import Any, Final
 
 import click
 
-from discovery import feature_levels
 from discovery.access import host_tokens
-from discovery.cli.admin import compat
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Command, Group
 from discovery.cli.common.progress import Progress
@@ -111,8 +109,6 @@ def remove(id: str, as_json: bool, client: Client) -> None:
     The host stops serving DNS and the API. If it is the leader, it transfers leadership first. An edge is removed
     together with the services of its host; one that was not set up with `discovery join` must have failed.
     """
-    for warning in compat.stranding_warnings(id, client):
-        output.warn(warning)
     response = client.write("DELETE", path("cluster", "members", id))
     role = "node"
     if response.status == HTTPStatus.NOT_FOUND:
@@ -199,11 +195,18 @@ def leader(to: str | None, as_json: bool, client: Client) -> None:
         output.fail(f"{body['node']} does not know of a leader (term {body['term']})")
 
 
-@click.command(cls=Command, epilog=compat.SETTINGS_EPILOG)
+def _only_agent(_context: click.Context, _option: click.Parameter, value: str | None) -> str | None:
+    if value is not None and value.strip().lower() != "agent":
+        raise click.BadParameter("must be agent: cluster-wide Consul IDs are no longer supported")
+    return value and "agent"
+
+
+@click.command(cls=Command)
 @click.option(
     "--consul-ids",
-    type=options.Choice(["agent", "cluster"]),
-    help="Make Consul service and check IDs unique per agent, or in the whole cluster",
+    metavar="agent",
+    callback=_only_agent,
+    help="Has no effect: Consul service and check IDs are always unique per agent",
 )
 @click.option(
     "--consul-zone/--no-consul-zone",
@@ -245,8 +248,8 @@ def settings(as_json: bool, client: Client, **values: Any) -> None:
 
 
 def fetch_agents(node: Client, cluster: Mapping[str, Any]) -> Sequence[Mapping[str, Any]] | None:
-    """Return the agents, or ``None`` if the cluster has none yet or the server cannot list them."""
-    if (cluster.get("level") or 0) < feature_levels.AGENTS or is_edge_without_leader(cluster):
+    """Return the agents, or ``None`` if the server cannot list them."""
+    if is_edge_without_leader(cluster):
         return None
     body = options.read_optional(node, f"{API}agents")
     return body["agents"] if body else None

@@ -156,8 +156,7 @@ def _step(client: Client, request: dict[str, Any], *, is_first: bool = False) ->
         reason = str(error).rpartition("\n")[2].strip()
     else:
         if response.status < HTTPStatus.INTERNAL_SERVER_ERROR:
-            hint = "upgrade all nodes first" if response.status == HTTPStatus.NOT_FOUND else ""
-            return msgspec.json.decode(output.require_success(response, hint).body, type=Progress)
+            return msgspec.json.decode(output.require_success(response).body, type=Progress)
         reason = format_problem(response)
     waiting = Waiting("the cluster", f"is unavailable ({reason})", "see `discovery status`")
     return Progress(request["replace"], "begin", (waiting,))

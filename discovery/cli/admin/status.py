@@ -19,9 +19,8 @@ from urllib.parse import urlsplit
 import click
 import msgspec
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.access import host_tokens
-from discovery.cli.admin import compat
 from discovery.cli.admin.cluster import edge_table, fetch_agents, is_edge_without_leader
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Command
@@ -31,7 +30,8 @@ from discovery.client.http import API, Client, Response, Unreachable
 from discovery.client.protocol import CONNECT_TIMEOUT_S
 from discovery.errors import ConfigError
 from discovery.explain import holds, suspects
-from discovery.explain.cluster import ClusterFacts, Finding, NodeReport, Samples, diagnose, summarize
+from discovery.explain.cluster.diagnosis import diagnose, summarize
+from discovery.explain.cluster.facts import ClusterFacts, Finding, NodeReport, Samples
 from discovery.explain.obstacles import Fleet
 from discovery.retry import server_list
 from discovery.system import dns_probe, threads
@@ -68,9 +68,7 @@ Exit codes: 0 the cluster itself works, with or without advice; 1 there is a pro
 \b
 During a rolling upgrade:
   discovery upgrade && discovery status && echo "continue with the next node\""""
-SAMPLE: Final = re.compile(r"^(\w+)(?:\{(.*)\})? (\S+)$", re.M)
 TOKENS_DUE: Final = re.compile(rb"^discovery_(?:tokens_expiring|token_old_secrets) [1-9]", re.M)
-LABEL: Final = re.compile(r'(\w+)="((?:[^"\\]|\\.)*)"')
 
 
 @click.command(cls=Command, epilog=EPILOG)
@@ -212,7 +210,6 @@ def _collect_facts(
             if report.cluster.get("leader"):
                 return _collect_facts(report.cluster, report.url, token, timeout_s, balancer)
 
-    level = cluster.get("level") or 0
     probed = ClusterFacts(cluster, nodes)
     if probed.cut_off_edge:  # it would forward most of the reads below, and each would time out
         members = [report.url for report in nodes if report.id in probed.leaderless_members]
@@ -224,8 +221,8 @@ def _collect_facts(
         all_agents = fetch_agents(node, cluster) or ()
         lists_tokens = all_agents and token and not host_tokens.is_of_edge(token)  # an edge's token may not
         tokens = _fetch_list(node, "tokens", "?limit=10000") if lists_tokens else ()
-        syncs = _fetch_list(node, "syncs") if level >= feature_levels.SITES else ()
-        outages = options.read_optional(node, f"{API}outages") if level >= feature_levels.SITES else None
+        syncs = _fetch_list(node, "syncs")
+        outages = options.read_optional(node, f"{API}outages")
         fleet = Fleet(all_agents)
         instances = _fetch_ready_instances(node) if fleet.may_have_obstacles else []
         settings = options.read_optional(node, f"{API}settings") if fleet.has_private_projects else None
@@ -247,8 +244,6 @@ def _collect_facts(
 
 def _with_holds(facts: ClusterFacts, server: str, token: str, timeout_s: float) -> ClusterFacts:
     """Add the holds, which even a cut-off edge can list."""
-    if (facts.cluster.get("level") or 0) < feature_levels.HOLDS:
-        return facts
     with Client([server], token, timeout_s) as node:
         return msgspec.structs.replace(facts, holds=options.read_optional(node, f"{API}holds"))
 
@@ -363,9 +358,13 @@ def _readiness_failures(ready: Response) -> tuple[tuple[str, str], ...]:
 
 
 def _parse_metrics(text: str) -> Samples:
+    from prometheus_client.parser import text_string_to_metric_families  # slow to import
+
     samples: dict[str, list[tuple[Mapping[str, str], float]]] = {}
-    for name, labels, value in SAMPLE.findall(text):
-        samples.setdefault(name, []).append((dict(LABEL.findall(labels)), float(value)))
+    with contextlib.suppress(ValueError):  # such as the page of a proxy
+        for family in text_string_to_metric_families(text):
+            for sample in family.samples:
+                samples.setdefault(sample.name, []).append((sample.labels, sample.value))
     return samples
 
 
@@ -420,14 +419,12 @@ def _format_status(facts: ClusterFacts, findings: Sequence[Finding], firewall_co
 
 def _format_outages(facts: ClusterFacts) -> list[str]:
     """Format the worst services and the next commands, and say what cannot be checked."""
-    level = facts.cluster.get("level") or 0
     if facts.outages is None and facts.cut_off_edge:
         return ["services: not checked, because this edge is cut off"]
     if facts.outages is None:
-        remedy = f"check its link to the leader, or use --server with another node ({compat.OUTAGES_RELEASE} or later)"
-        failure = f"services: not checked, because this server did not list them\n-> {remedy}"
-        return [failure] if level >= feature_levels.SITES else []
-    notes = [] if level >= feature_levels.LOSSES else [compat.NO_LOSSES]
+        remedy = "check its link to the leader, or use --server with another node"
+        return [f"services: not checked, because this server did not list them\n-> {remedy}"]
+    notes = []
     if facts.outages.get("is_partial"):
         notes.append("services: only those that this token may read are checked")
     if not facts.cluster["leader"]:

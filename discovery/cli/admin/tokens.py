@@ -14,7 +14,7 @@ import click
 
 from discovery import limits, model
 from discovery.access import acl, host_tokens, join_token, token_lifecycle
-from discovery.cli.admin import compat, helm_command
+from discovery.cli.admin import helm_command
 from discovery.cli.common import options, output, targets
 from discovery.cli.common.command import Command, Group, as_usage_error, is_given
 from discovery.cli.setup import commands, join_tokens
@@ -494,7 +494,7 @@ def note_lasting_identities() -> None:
 
 
 def _is_name(client: Client, text: str) -> bool:
-    """Return whether a text is certainly no secret. Proxies and older nodes log the path of a request."""
+    """Return whether a text is certainly no secret. Proxies log the path of a request."""
     if not token_lifecycle.may_be_secret(text):
         return True
     return any(token["name"] == text.lower() for token in options.read(client, PATH, limit=10000)["tokens"])
@@ -568,8 +568,7 @@ def whoami(service: str | None, namespace: str, as_json: bool, client: Client) -
     """
     path = http.with_query(http.path("whoami"), {"services": service and str(targets.service(service, namespace))})
     response = client.get(path)
-    hint = compat.NO_WHOAMI if response.status == HTTPStatus.NOT_FOUND else ""
-    body = output.require_success(response, hint).json()
+    body = output.require_success(response).json()
     rows = [("server", response.server), ("token", body["name"] or output.token_note() or "none sent or checked")]
     if body["name"]:
         rows += [("file", options.connection_settings().token_file), ("rules", ", ".join(body["allow"]))]

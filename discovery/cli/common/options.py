@@ -8,7 +8,7 @@ import itertools
 import os
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from http import HTTPStatus
 from pathlib import Path
@@ -396,23 +396,6 @@ paging = combined(
 def read(client: Client, path: str, **query: object) -> Any:
     """Send a GET request, and return the body of the response. If that is an error, print it and exit with 1."""
     return output.require_success(client.get(http.with_query(path, query))).json()
-
-
-def get_narrowed(client: Client, path: str, narrowing: Mapping[str, object], **query: object) -> Response:
-    """Get a page of a list, filtered by the parameters in ``narrowing`` if the server accepts them.
-
-    Any page can come from a server that rejects them. The caller must therefore filter too.
-    """
-    response = client.get(http.with_query(path, {**query, **narrowing}))
-    is_narrowed = any(value is not None for value in narrowing.values())
-    if is_narrowed and response.status == HTTPStatus.BAD_REQUEST:
-        return client.get(http.with_query(path, query))
-    return response
-
-
-def read_narrowed(client: Client, path: str, narrowing: Mapping[str, object], **query: object) -> Any:
-    """Like :func:`read`, for the page that :func:`get_narrowed` gets."""
-    return output.require_success(get_narrowed(client, path, narrowing, **query)).json()
 
 
 def pages(read_page: Callable[[str | None], Any]) -> Iterator[Any]:

@@ -61,7 +61,7 @@ def _check_container(config: Path | None, data_dir: str | None) -> bool:
         return _check_node(
             config or (Path(main_config) if main_config else None), data_dir or main.option("--data-dir")
         )
-    if main.command in ("track", "agent", "sync") and (listen := main.option("--listen")):
+    if main.command in ("track", "sync") and (listen := main.option("--listen")):
         host, port = inputs.host_port(inputs.listen_address(listen))
         if port:  # with port 0, only the process knows its address
             return _check_url(f"http://{inputs.join_host_port(_LOOPBACK_FOR_WILDCARD.get(host, host), port)}")

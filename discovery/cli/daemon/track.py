@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import hashlib
 import socket
 import sys
@@ -136,10 +135,3 @@ def track(
         click.echo(line)
 
     sys.exit(main.run(settings, ready))
-
-
-# Units and Compose files use this name. It misleads, because an agent is a node or an edge.
-agent = copy.copy(track)
-agent.name = "agent"
-agent.help = "Run `track` under its earlier name."
-agent.epilog = None

@@ -51,10 +51,7 @@ def _at_site(client: http.Client, namespace: str, site: str) -> str:
         return namespace
     if named:
         raise click.UsageError(f"the namespace {namespace!r} is that of the site {named!r}, but --site is {site!r}")
-    response = client.get(http.path("cluster"))
-    cluster = output.require_success(response).json()
-    if "datacenter" not in cluster:
-        output.fail(f"{response.server} does not support sites", hint="upgrade that server")
+    cluster = options.read(client, http.path("cluster"))
     return name if site == cluster["datacenter"].lower() else sites.mirror_namespace(name, site)
 
 
@@ -182,7 +179,7 @@ def instances(
     query = {"status": status if status in STATUSES else None, "tag": tag, "limit": limit, "after": after}
     query["consistency"] = consistency
 
-    # The filters decide what is listed. `narrowing` only saves pages, because a server may reject it.
+    # The filters decide what is listed. `narrowing` only saves pages, because the API has fewer filters.
     filters: list[listing.Filter] = []
     if status and status not in STATUSES:
         filters.append(listing.UI_STATUSES[status])
@@ -212,7 +209,7 @@ def instances(
     if address is not None:
         filters.append(listing.at_address(address))
 
-    body = _matching(client, target, query, narrowing, filters)
+    body = _matching(client, target, {**query, **narrowing}, filters)
     if address is not None:
         listing.refuse_ambiguous(address, body["instances"])
     if as_json:
@@ -229,15 +226,11 @@ def instances(
 
 
 def _matching(
-    client: http.Client,
-    service: Service | None,
-    query: Mapping[str, Any],
-    narrowing: Mapping[str, object],
-    filters: Sequence[listing.Filter],
+    client: http.Client, service: Service | None, query: Mapping[str, Any], filters: Sequence[listing.Filter]
 ) -> Any:
     """Return a page of the instances that pass the filters, which may take many pages of the API to fill."""
     path = service.path("instances") if service else http.path("instances")
-    body = options.read_narrowed(client, path, narrowing, **query)
+    body = options.read(client, path, **query)
     found = []
     limit = query["limit"] or limits.LIST_LIMIT_DEFAULT
     while True:
@@ -245,7 +238,7 @@ def _matching(
         if not filters or len(found) >= limit or "next" not in body:
             break
         query = {**query, "after": body["next"], "limit": limits.LIST_LIMIT_MAX}
-        body = options.read_narrowed(client, path, narrowing, **query)
+        body = options.read(client, path, **query)
     if len(found) > limit:
         body["next"] = found[limit - 1]["id"] if service else output.instance_name(found[limit - 1])
     return body | {"instances": found[:limit]}
@@ -425,12 +418,12 @@ def events(
     if service and is_qualified(service):
         (namespace, service), instance_id = targets.instance_or_service(service, None, namespace)
     revision, start = since
-    query = {"namespace": namespace, "service": service, "since": revision}
-    body = options.read_narrowed(client, http.path("events"), {"marks": "true"}, **query)
+    query = {"namespace": namespace, "service": service, "since": revision, "marks": "true"}
+    body = options.read(client, http.path("events"), **query)
     # A service of that name may be gone, or in another namespace. Its events show that.
     if target and not body["events"] and _is_verb(client, target, namespace):
         query["service"] = None
-        body = options.read_narrowed(client, http.path("events"), {"marks": "true"}, **query)
+        body = options.read(client, http.path("events"), **query)
     selected = [
         event
         for event in body["events"]

@@ -7,7 +7,6 @@ agent advertises for a client on the same host, and otherwise the one that the r
 from __future__ import annotations
 
 import contextlib
-import json
 import re
 import socket
 from collections.abc import Mapping, Sequence
@@ -17,7 +16,6 @@ from typing import Any
 
 from discovery import limits
 from discovery.cli.common import output
-from discovery.cli.services import compat
 from discovery.client.http import Body, Client, Response, Unreachable, with_query
 from discovery.client.protocol import CONNECT_TIMEOUT_S
 from discovery.client.service_names import Service
@@ -106,7 +104,7 @@ def _endpoint(view: Instance) -> str:
 
 
 class RegisteringClient(Client):
-    """A client that supplies the address if a server demands one, and remembers the registered address."""
+    """A client that remembers the registered address."""
 
     address: str = ""
     """The first address of the last successful registration, or empty."""
@@ -118,9 +116,6 @@ class RegisteringClient(Client):
         response = super().send(method, path, body, headers, **options)
         if method != "PUT" or not isinstance(body, bytes):
             return response
-        if address := compat.demanded_address(self, response):
-            body = json.dumps({**json.loads(body.decode(errors="surrogateescape")), "addresses": [address]}).encode()
-            response = super().send(method, path, body, headers, **options)
         with contextlib.suppress(ValueError, LookupError, TypeError):
             self.address = response.json()["addresses"][0]
         return response

@@ -11,7 +11,7 @@ import click
 
 from discovery.cli.common import options, output, targets
 from discovery.cli.common.command import Command, Group, is_given
-from discovery.cli.services import compat, listing
+from discovery.cli.services import listing
 from discovery.client import http
 from discovery.client.service_names import Service
 from discovery.explain.holds import describe, end_command
@@ -199,23 +199,24 @@ def _change(
     selection = _parse_selection(**arguments)
     if kind == "drain" and selection.is_by_host:
         kind = "host_drain"
-    held = _fetch_holds(client)
-    supports_holds = held is not None
-    if kind == "weight" and not supports_holds:
-        output.fail(compat.NO_WEIGHTS, hint="register the instance with the weight")
+    held = options.read(client, http.path("holds"), consistency="strong")
     is_whole_host = selection.is_by_host and selection.service is None and not selection.namespace
     is_host_maintenance = kind == "maintenance" and is_whole_host
-    absent = _absent(held, kind) if held and resume and not is_host_maintenance else []
+    absent = _absent(held, kind) if resume and not is_host_maintenance else []
     selected = _select(client, selection, absent)
     if kind != "weight" and not resume:
-        effect = _fetch_effect(client, selection, is_host_maintenance) if supports_holds else None
+        effect_path = _effect_path(selection, is_host_maintenance)
         if dry_run:
-            if is_host_maintenance and effect == []:
+            effect = options.read(client, effect_path)["services"]
+            if is_host_maintenance and not effect:
                 _require_agent(client, selection.host or "")
             _show_effect(effect, as_json, may_be_empty=is_host_maintenance)
             return
-        _warn_of_effect(effect)
-    if is_host_maintenance and held:
+        if body := options.read_optional(client, effect_path):  # its failure must not prevent the hold
+            _warn_of_effect(body["services"])
+        else:
+            output.hint("the server did not tell which services are left without a ready instance")
+    if is_host_maintenance:
         _change_host(client, held, selected, resume, visible, as_json, selection)
         return
 
@@ -228,13 +229,9 @@ def _change(
             output.warn(output.row([f"{name} was skipped: the sync {instance['mirror']['sync']} mirrors it"]))
             continue
         if new_weight is not None:
-            after = _put(client, instance, "weight", new_weight, visible)
-        elif supports_holds:
-            after = _set_hold(client, instance, kind, resume, visible)
-        elif compat.can_hold_by_status(instance, kind, resume, by_host=selection.is_by_host):
-            after = _put(client, instance, "status", resume or STATUS_OF[kind], visible)
+            after = _set_weight(client, instance, new_weight, visible)
         else:
-            after = instance
+            after = _set_hold(client, instance, kind, resume, visible)
         if after is None:
             output.warn(f"{name} was deregistered in the meantime")
             continue
@@ -246,40 +243,24 @@ def _change(
         output.fail("a mirrored instance cannot be changed here", hint="change it in the source of the sync")
     if not results:
         output.fail("no instance matches", hint="`discovery instances` lists them")
-    if kind == "maintenance" and not resume and not supports_holds:
-        output.warn(compat.BRIEF_MAINTENANCE)
     if as_json:
         output.print_json({"instances": [each for each in results if each["status"] != _ABSENT]})
 
 
-def _fetch_holds(client: http.Client) -> Mapping[str, Any] | None:
-    """Return the cluster's holds, or ``None`` if the server or the feature level is too old to have any."""
-    response = client.get(f"{http.path('holds')}?consistency=strong")
-    if response.status == HTTPStatus.NOT_FOUND:
-        return None
-    held: Mapping[str, Any] = output.require_success(response).json()
-    return held if held["is_supported"] else None
-
-
-def _fetch_effect(
-    client: http.Client, selection: Selection, is_host_maintenance: bool
-) -> Sequence[Mapping[str, Any]] | None:
-    """Return the effect of a hold on each service, or ``None`` if the server does not tell."""
+def _effect_path(selection: Selection, is_host_maintenance: bool) -> str:
+    """Return the request for the effect of a hold on each service."""
     service, instance_id, namespace, address, host = selection
     query = {"host": host, "address": address, "host_maintenance": "true" if is_host_maintenance else None}
     if service is not None:
         query |= {"namespace": service.namespace, "service": service.name, "id": instance_id}
     elif namespace:
         query["namespace"] = namespace
-    body = options.read_optional(client, http.path("holds", "effect"), consistency="strong", **query)
-    return None if body is None else body["services"]
+    return http.with_query(http.path("holds", "effect"), {"consistency": "strong", **query})
 
 
-def _warn_of_effect(effect: Sequence[Mapping[str, Any]] | None) -> None:
+def _warn_of_effect(effect: Sequence[Mapping[str, Any]]) -> None:
     """Name the emptied services on stderr, because scripts read stdout."""
-    if effect is None:
-        output.hint(compat.NO_EFFECT)
-    for each in effect or ():
+    for each in effect:
         for tag in each.get("emptied_tags", ()):
             output.warn(output.row([f"no ready instance with the tag {tag} is left in {_service_of(each)}"]))
         if not each["is_emptied"]:
@@ -300,9 +281,7 @@ def _require_agent(client: http.Client, host: str) -> None:
         )
 
 
-def _show_effect(effect: Sequence[Mapping[str, Any]] | None, as_json: bool, *, may_be_empty: bool) -> None:
-    if effect is None:
-        output.fail(compat.NO_EFFECT)
+def _show_effect(effect: Sequence[Mapping[str, Any]], as_json: bool, *, may_be_empty: bool) -> None:
     if not effect and not may_be_empty:
         output.fail("no instance matches", hint="`discovery instances` lists them")
     _warn_of_effect(effect)
@@ -368,11 +347,11 @@ def _set_hold(
     return None if response.status == HTTPStatus.NOT_FOUND else output.require_success(response).json()
 
 
-def _put(
-    client: http.Client, instance: Mapping[str, Any], field: str, value: object, visible: str | None
+def _set_weight(
+    client: http.Client, instance: Mapping[str, Any], new_weight: int, visible: str | None
 ) -> Mapping[str, Any] | None:
-    path = http.with_query(_service_of(instance).path("instances", instance["id"], field), {"visible": visible})
-    response = client.write("PUT", path, {field: value})
+    path = http.with_query(_service_of(instance).path("instances", instance["id"], "weight"), {"visible": visible})
+    response = client.write("PUT", path, {"weight": new_weight})
     return None if response.status == HTTPStatus.NOT_FOUND else output.require_success(response).json()
 
 
@@ -500,7 +479,5 @@ def _is_in_scope(instance: Mapping[str, Any], namespace: str) -> bool:
 
 def _list(client: http.Client, path: str, narrowing: Mapping[str, object]) -> Iterator[Mapping[str, Any]]:
     """Yield the instances of a list, which the caller must still filter."""
-    for page in options.pages(
-        lambda after: options.read_narrowed(client, path, narrowing, consistency="strong", after=after)
-    ):
+    for page in options.pages(lambda after: options.read(client, path, **narrowing, consistency="strong", after=after)):
         yield from page["instances"]

@@ -14,7 +14,6 @@ import click
 from discovery.cli.common import options, output, targets
 from discovery.cli.common.command import CONNECTION_SECTION, Command
 from discovery.cli.services import agent_checks, defaults
-from discovery.cli.services.defaults import RegisteringClient
 from discovery.client import http
 from discovery.model import STATUSES
 
@@ -149,18 +148,17 @@ def register(
     if join is not None:
         content["lease"] = join
     query: dict[str, object] = {"lease": lease, "if_revision": if_revision, "visible": visible}
-    with RegisteringClient(client.server_list, client.token, client.timeout_s) as writer:
-        for attempt in range(ATTEMPTS_MAX):
-            slot = defaults.choose_id(writer, target, instance_id, fields["addresses"], fields["ports"], attempt > 0)
-            # The condition keeps two concurrent commands from choosing the same id for different addresses.
-            guard = {} if slot.revision is None or if_revision is not None else {"if_revision": slot.revision}
-            response = writer.write("PUT", http.with_query(target.path("instances", slot.id), query | guard), content)
-            if not guard or response.status != HTTPStatus.PRECONDITION_FAILED:
-                break
-        instance = output.require_success(response).json()
-        output.show(instance, describe(instance), as_json)
-        defaults.report_id(slot, instance)
-        output.print_notes(instance)
+    for attempt in range(ATTEMPTS_MAX):
+        slot = defaults.choose_id(client, target, instance_id, fields["addresses"], fields["ports"], attempt > 0)
+        # The condition keeps two concurrent commands from choosing the same id for different addresses.
+        guard = {} if slot.revision is None or if_revision is not None else {"if_revision": slot.revision}
+        response = client.write("PUT", http.with_query(target.path("instances", slot.id), query | guard), content)
+        if not guard or response.status != HTTPStatus.PRECONDITION_FAILED:
+            break
+    instance = output.require_success(response).json()
+    output.show(instance, describe(instance), as_json)
+    defaults.report_id(slot, instance)
+    output.print_notes(instance)
 
 
 def describe(instance: Mapping[str, Any]) -> str:

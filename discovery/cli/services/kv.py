@@ -209,11 +209,8 @@ def _lists_more_than_it_deletes(prefix: str) -> bool:
 
 def _confirm(prefix: str, stored: str, client: http.Client) -> None:
     """Count the keys with a prefix, and exit with 1 unless the user agrees to delete them."""
-    query = {"prefix": "true", "limit": limits.LIST_LIMIT_MAX, "consistency": "strong"}
-    no_values = {"value_bytes": 0}
-    pages = options.pages(
-        lambda after: options.read_narrowed(client, key_path(stored), no_values, after=after, **query)
-    )
+    query = {"prefix": "true", "limit": limits.LIST_LIMIT_MAX, "consistency": "strong", "value_bytes": 0}
+    pages = options.pages(lambda after: options.read(client, key_path(stored), after=after, **query))
     spared = own_keys.spared_by(stored)
     keys = [item["key"] for page in pages for item in page["items"] if own_keys.find(item["key"]) not in spared]
     if keys:
@@ -227,7 +224,7 @@ def _confirm(prefix: str, stored: str, client: http.Client) -> None:
 
 
 def _delete_in_batches(prefix: str, scope: Mapping[str, object], client: http.Client) -> dict[str, Any]:
-    """Delete a prefix in batches. Use this only after a 413, because feature level 1 rejects ``limit``."""
+    """Delete a prefix that has too many keys for one transaction."""
     path = http.with_query(key_path(prefix), {**scope, "limit": limits.DELETIONS_PER_COMMAND_MAX})
     deleted = 0
     while True:

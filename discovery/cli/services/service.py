@@ -12,7 +12,7 @@ from typing import Any, Final
 import click
 from click.shell_completion import CompletionItem
 
-from discovery import feature_levels, limits, service_settings
+from discovery import limits, service_settings
 from discovery.access import mesh
 from discovery.cli.common import options, output, targets
 from discovery.cli.common.command import CONNECTION_SECTION, Group
@@ -222,14 +222,6 @@ def set_(
     if values["allow_from"]:
         _note_lost_callers(target, before.get("allow_from", []), view.get("allow_from", []))
 
-    # An older edge omits these settings from a read, so `--unset all` could not know that they needed clearing.
-    overlooked = [setting for setting in _clearing(view) if setting not in before | changes]
-    if overlooked and "all" in removed:
-        output.fail(
-            f"{overlooked[0]} is unchanged, because this edge is older than the cluster",
-            hint="upgrade that edge, or pass a node with --server",
-        )
-
 
 def _clearing(view: Json) -> Json:
     """Return the values that clear those settings of a service that a write would otherwise keep."""
@@ -340,15 +332,11 @@ def _update(
         current = {} if response.status == HTTPStatus.NOT_FOUND else output.require_success(response).json()
         if not (current or may_create):
             output.fail(f"{target} does not exist", hint="correct the name, or add --force before its first instance")
-        if current and (unknown := sorted(changes.keys() - current.keys())):
-            output.fail(f"{response.server} does not support the setting {unknown[0]}", hint="upgrade that server")
+        if current and not current.keys() >= service_settings.BY_NAME.keys():  # the write would drop those it omits
+            output.fail(f"{response.server} is too old to show all settings of {target}", hint="upgrade that server")
         if "aliases" in changes and {"aliases", "all"}.isdisjoint(removed):
             _reject_lost_aliases(current.get("aliases", []), changes["aliases"])
-        kept = current
-        if "all" in removed:
-            kept = _clearing(current)
-        elif current and "failover" not in current:
-            _reject_old_edge(client, response.server)
+        kept = _clearing(current) if "all" in removed else current
         body = {key: value for key, value in kept.items() if key not in (*_READ_ONLY, *removed)} | dict(changes)
         query = {"if_revision": current.get("revision", 0) if if_revision is None else if_revision, "visible": visible}
         response = client.write("PUT", http.with_query(path, query), body)
@@ -365,16 +353,6 @@ def _reject_lost_aliases(stored: Iterable[str], given: Iterable[str]) -> None:
         output.fail(
             f"--alias replaces the list, so {', '.join(lost)} would stop resolving",
             hint=f"to keep that, add `{keep}`; to drop it, add `--unset alias`",
-        )
-
-
-def _reject_old_edge(client: http.Client, server: str) -> None:
-    """Exit with 1 if the cluster has policies. An edge that omits them from its view would delete them."""
-    cluster = options.read(client, http.path("cluster"))
-    if cluster.get("level", 0) >= feature_levels.POLICIES:
-        output.fail(
-            f"{server} is older than the cluster, so this change would delete the service's policy and aliases",
-            hint="upgrade that edge, or pass a node with --server",
         )
 
 
@@ -427,10 +405,7 @@ def delete(name: str, namespace: str, as_json: bool, client: http.Client) -> Non
         response = client.write("DELETE", target.path())
         hint = f"to keep the instances and reset the settings, run `discovery service set {target} --unset all`"
         output.require_success(response, hint if response.status == HTTPStatus.CONFLICT and has_instances else "")
-        response = client.write("DELETE", target.path("address"))
-        is_older_server = response.status in (HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED)
-        if not is_older_server:
-            output.require_success(response)
+        output.require_success(client.write("DELETE", target.path("address")))
     if as_json:
         output.print_json({"service": str(target), "existed": existed})
     elif view.get("address"):
@@ -453,8 +428,6 @@ def dismiss(name: str, namespace: str, as_json: bool, client: http.Client) -> No
     """
     target = targets.service(name, namespace)
     before = client.get(http.path("outages"))
-    if before.status == HTTPStatus.NOT_FOUND:
-        output.fail(f"{before.server} does not count lost instances", hint="upgrade that server")
     output.require_success(client.write("DELETE", f"{target.path()}/lost"))
     listed = output.require_success(before).json()
     lost = {f"{each['namespace']}/{each['service']}": each["lost"] for each in listed["services"]}

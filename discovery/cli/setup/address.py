@@ -17,13 +17,12 @@ from urllib.parse import urlsplit
 import msgspec
 
 from discovery.access import join_token
-from discovery.cli.common import options
 from discovery.cli.common.progress import Progress
 from discovery.cli.setup import configuration, preflight, remote, runners, steps
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import Layout, rewrite
 from discovery.cli.setup.local import PROBE_TIMEOUT_S, LocalDaemon
-from discovery.client.http import Client, Unreachable, path
+from discovery.client.http import Client, Unreachable, path, with_query
 from discovery.client.problem import format_problem
 from discovery.config.addresses import is_wildcard, parse_ip
 from discovery.config.loader import load
@@ -109,11 +108,11 @@ def _instances_at(daemon: LocalDaemon, addresses: Collection[str]) -> dict[str, 
     """
     found: dict[str, str] = {}
     page: dict[str, Any] = {"next": ""}
-    narrowing = {"host": min(addresses)} if len(addresses) == 1 else {}  # the filter takes one address
+    host = min(addresses) if len(addresses) == 1 else None  # the filter takes one address
     with daemon.client() as client, contextlib.suppress(Unreachable):
         while "next" in page:
-            query = {"limit": 1000, "after": page["next"] or None, "consistency": "strong"}
-            response = options.get_narrowed(client, path("instances"), narrowing, **query)
+            query = {"host": host, "limit": 1000, "after": page["next"] or None, "consistency": "strong"}
+            response = client.get(with_query(path("instances"), query))
             if not response.ok:
                 break
             page = response.json()

@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
-from discovery import feature_levels
 from discovery.access import acl, host_tokens
 from discovery.cli.common import output
 from discovery.cli.setup import adoption, engine_survey, preflight
 from discovery.cli.setup.errors import SetupError
-from discovery.cli.setup.local import SETTLE_S, LocalDaemon
+from discovery.cli.setup.local import LocalDaemon
 from discovery.client.http import path
 from discovery.client.problem import format_problem
 from discovery.config.schema import Containers
@@ -45,27 +44,6 @@ class NetworkOptions:
         if not self.is_on:
             return ""
         return current.environment if self.environment is None else self.environment
-
-
-def check_level(cluster: Mapping[str, Any]) -> None:
-    """Raise SetupError if the cluster, as ``GET /cluster`` describes it, cannot have the container network."""
-    if _has_level(cluster):
-        return
-    raise SetupError(
-        f"the container network needs feature level {feature_levels.PRIVATE_PROJECTS}, "
-        f"but the cluster is at level {cluster.get('level') or 0}",
-        "upgrade all nodes, and run this command again once `discovery status` shows that level",
-    )
-
-
-def _has_level(cluster: Mapping[str, Any]) -> bool:
-    return (cluster.get("level") or 0) >= feature_levels.PRIVATE_PROJECTS
-
-
-def wait_for_level(daemon: LocalDaemon) -> None:
-    """Like :func:`check_level`, but give a cluster that has just started the time to raise its level."""
-    daemon.wait(lambda: _has_level(daemon.read("cluster")), min(SETTLE_S, daemon.timeout_s))
-    check_level(daemon.read("cluster"))
 
 
 def check_rules(rules: Sequence[str], environment: str, previous: str = "") -> None:

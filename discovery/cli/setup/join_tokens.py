@@ -10,14 +10,14 @@ import time
 from collections.abc import Sequence
 from datetime import datetime
 from http import HTTPStatus
-from typing import Any, Final
+from typing import Final
 
 import click
 import msgspec
 
 from discovery.access import acl, join_token
 from discovery.access.join_token import JoinToken, Role
-from discovery.cli.common import output
+from discovery.cli.common import options, output
 from discovery.client.http import API, Client
 from discovery.errors import InvalidInput
 from discovery.reserved_keys import overlay_blocks
@@ -106,18 +106,18 @@ def uses_systemd(node: Client) -> bool:
 
 def overlay_range(node: Client) -> str:
     """Return the range of the cluster's overlay, or an empty string if no host has it. Raises Unreachable, or exits."""
-    return str(_overlay(node).get("range", ""))
+    return str(options.read(node, f"{API}overlay").get("range", ""))
 
 
 def environments(node: Client) -> list[str]:
     """Return those of the hosts with the container network, where "" is none. Raises Unreachable, or exits."""
-    hosts = _overlay(node).get("hosts", ())
+    hosts = options.read(node, f"{API}overlay").get("hosts", ())
     return sorted({host["environment"] for host in hosts if host.get("has_private_projects")})
 
 
 def overlay_flags(node: Client, has_network: bool = False, environment: str | None = None) -> list[str]:
     """Return the options that give a new host the overlay of the others. Raises Unreachable, or exits."""
-    overlay = _overlay(node)
+    overlay = options.read(node, f"{API}overlay")
     if not overlay.get("hosts"):
         return []
     is_public = not any(overlay_blocks.is_private(host["address"]) for host in overlay["hosts"])
@@ -129,13 +129,6 @@ def overlay_flags(node: Client, has_network: bool = False, environment: str | No
     if environment:
         flags.append(f"--environment={environment}")
     return flags
-
-
-def _overlay(node: Client) -> dict[str, Any]:
-    response = node.get(f"{API}overlay")
-    if response.status == HTTPStatus.NOT_FOUND:  # the node does not support the overlay
-        return {}
-    return dict(output.require_success(response).json())
 
 
 def command(token: JoinToken, systemd: bool = False, overlay: Sequence[str] = ()) -> str:

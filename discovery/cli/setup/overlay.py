@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from http import HTTPStatus
 
 import msgspec
 
@@ -59,8 +58,6 @@ def check(wanted: OverlayOptions, address: str, has_engines: bool, is_new_host: 
 def check_bridges(client: Client, name: str, cidr: str) -> None:
     """Check that a range overlaps no member's container bridge, unless the host ``name`` already has a block."""
     response = client.get(with_query(path("overlay"), {"range": cidr}))
-    if response.status == HTTPStatus.NOT_FOUND:  # the daemon does not support the overlay
-        return
     cluster = msgspec.convert(output.require_success(response).json(), overlay_blocks.OverlayHosts)
     has_block = any(host.name == name for host in cluster.hosts)
     if cluster.overlaps and not has_block:
@@ -107,8 +104,6 @@ def approve(
     if wanted.network is None:
         return wanted
 
-    if wanted.network.is_on:
-        container_network.wait_for_level(daemon)
     if rules is None:
         rules = daemon.read("whoami").get("allow", ())
     container_network.check_rules(rules, wanted.network.environment_after(current), current.environment)

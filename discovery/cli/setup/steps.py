@@ -126,7 +126,6 @@ def join(options: Options, token: JoinToken, progress: Progress) -> LocalDaemon:
     _check_host(options, host, is_edge)
     nodes = remote.Remote(token, pinned, server)
     if options.network:
-        container_network.check_level(nodes.read("cluster"))
         container_network.check_rules(nodes.read("whoami").get("allow", ()), options.network.environment or "")
     if is_edge:
         cluster = nodes.enroll_edge(host.id)
@@ -462,8 +461,6 @@ def choose_cluster(layout: Layout, id: str, given: Cluster, paths: Sequence[Path
             f"note: neither file names the datacenter, so it is {defaults.datacenter}. If the edges have another, "
             f"set `datacenter` in {layout.config} and restart this node before you add more"
         )
-    if header is None and saved.dns_service_ttl is None:  # a restored cluster keeps the TTL of its surviving edges
-        saved = dataclasses.replace(saved, dns_service_ttl=configuration.NEW_SERVICE_TTL_S)
     return dataclasses.replace(
         saved,
         zone=given.zone or zone or saved.zone or defaults.zone,

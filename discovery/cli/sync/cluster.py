@@ -83,6 +83,7 @@ def cluster(
 
     remote = Remote(_source_urls(source), "", source.token_file, source.tls_context, is_source=True)
     local = common.remote()
+    identity: Identity | None
     try:
         identity = _source_identity(remote, namespaces[0])
     except SourceUnavailable as error:
@@ -92,7 +93,8 @@ def cluster(
                 "If the source is only down, pass --site to start without it."
             ) from error
         identity = None  # the sync reports the failure, and checks the source later
-    site = site or _site_of(identity)
+    else:
+        site = site or _site_of(identity)
     if reason := conflict(site, identity, _local_identity(local)):
         raise click.UsageError(reason)
     remote.verify = SourceCheck(site, local.identity, identity.site if identity else "")
@@ -128,12 +130,10 @@ def _source_identity(remote: Remote, namespace: str) -> Identity:
         identities = {url: identities[url] for url in remote.current(namespace, list(identities))}
     if reason := disagreement(identities):
         raise click.UsageError(reason)
-    return max(identities.values(), key=lambda identity: identity.site)  # an older node does not report its site
+    return next(iter(identities.values()))
 
 
-def _site_of(identity: Identity | None) -> str:
-    if identity is None or not identity.site:
-        raise click.UsageError("the source does not report its datacenter; upgrade it, or pass --site")
+def _site_of(identity: Identity) -> str:
     if errors := name_rules.site(identity.site):
         raise click.UsageError(f"the source's datacenter {identity.site!r} {errors[0].rule}; pass --site")
     return identity.site

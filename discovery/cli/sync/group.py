@@ -42,10 +42,7 @@ def sync() -> None:
 @options.client
 def status(as_json: bool, client: Client) -> None:
     """List the syncs, with their states and warnings."""
-    response = client.get(f"{API}syncs")
-    if response.status == HTTPStatus.NOT_FOUND:
-        output.fail("cannot list the syncs: the server is of an earlier release; upgrade it")
-    body = output.require_success(response).json()
+    body = options.read(client, f"{API}syncs")
     if as_json:
         output.print_json(body)
         return

@@ -1,6 +1,6 @@
 """A cluster, a container engine and the agent, for tests of how real containers appear in DNS.
 
-A :class:`ContainerEnv` runs ``discovery agent`` against an engine from :mod:`harness.containers.engines` and compares
+A :class:`ContainerEnv` runs ``discovery track`` against an engine from :mod:`harness.containers.engines` and compares
 each node's DNS answers with the engine's running containers. Times use :func:`time.time`, as engines do.
 """
 
@@ -30,7 +30,7 @@ Addresses = frozenset[str]
 
 
 class Agent:
-    """A ``discovery agent`` process.
+    """A ``discovery track`` process.
 
     Args:
         folder: the directory for its log files.
@@ -54,7 +54,7 @@ class Agent:
         self._command = [
             *prefix,
             str(PROGRAM),
-            "agent",
+            "track",
             "--engine",
             url or engine.url,
         ]

@@ -68,8 +68,8 @@ ROWS: list[tuple[str, str, object, str]] = [
     ("events default/web/web-0", "GET /api/v1/events?namespace=default&service=web&marks=true",
      {"events": [EVENT]}, "expired"),
     ("kv del a", "DELETE /api/v1/kv/a", {"deleted": 1, "revision": 10}, "deleted 1"),
-    ("members list", "GET /api/v1/cluster", CLUSTER, "n2      leader"),
-    ("members ls", "GET /api/v1/cluster", CLUSTER, "n2      leader"),
+    ("members list", "GET /api/v1/agents", CLUSTER | {"agents": []}, "n2      leader"),
+    ("members ls", "GET /api/v1/agents", CLUSTER | {"agents": []}, "n2      leader"),
     ("heartbeat web web-0", f"PUT {WEB_0}/heartbeat", {"ttl": None, "remaining": None}, "permanent"),
     ("services -n prod", "GET /api/v1/namespaces/prod/services",
      {"services": [{"name": "web", "instances": 3, "ready": 2}], "revision": 4}, "web      3          2"),
@@ -100,7 +100,7 @@ ROWS: list[tuple[str, str, object, str]] = [
     ("kv delete a --prefix --yes", "DELETE /api/v1/kv/a?prefix=true",
      {"deleted": 4, "revision": 10}, "deleted 4"),
     ("kv list", "GET /api/v1/kv/?prefix=true", {"items": [KEY], "revision": 9}, "config/a  1      9         2"),
-    ("members", "GET /api/v1/cluster", CLUSTER, "n2      leader    no     127.0.0.1:8301  -"),
+    ("members", "GET /api/v1/agents", CLUSTER | {"agents": []}, "n2      leader    no     127.0.0.1:8301  -"),
     ("members add n1 --raft 10.0.0.1:8300", "POST /api/v1/cluster/members", CLUSTER, "n1 is now a voting member"),
     ("members add n4 --raft 10.0.0.1:8300 --wait 0", "POST /api/v1/cluster/members", CLUSTER, "added n4 as a learner"),
     ("members remove n1", "DELETE /api/v1/cluster/members/n1", {}, "removed n1 from the cluster"),
@@ -132,7 +132,7 @@ def test_connection_options_before_a_command_reach_it(cli, server, second_server
     """An ignored ``--server`` would remove the member from the cluster in DISCOVERY_SERVER instead."""
     result = cli(*line.format(url=second_server.url).split())
     assert (result.stdout, server.requests) == ('{"removed": "n1"}\n', [])
-    assert [request.method for request in second_server.requests] == ["GET", "DELETE"]
+    assert [request.method for request in second_server.requests] == ["DELETE"]
 
 
 def test_version_and_help_commands_equal_their_flags(cli) -> None:
@@ -159,13 +159,6 @@ def test_events_of_marks_are_in_the_table_but_apart_for_scripts(cli, server) -> 
 
     assert "its port has closed" in cli("events").stdout
     assert json.loads(cli("events", "--json").stdout) == {"events": [EVENT], "marks": [mark]}
-
-
-def test_events_come_without_marks_from_a_server_that_rejects_the_parameter(cli, server) -> None:
-    server.respond_with((400, {"detail": "unknown parameter"}), (200, {"events": [EVENT]}))
-
-    assert "expired" in cli("events").stdout
-    assert server.requests[-1].path == "/api/v1/events"
 
 
 STALE = {"X-Registry-Staleness-Ms": "254000"}
@@ -222,7 +215,7 @@ def test_non_utf8_arguments_are_sent_unchanged(cli, server) -> None:
     assert (server.requests[-1].path, server.requests[-1].body) == ("/api/v1/kv/a%FF", b"b\xff")
     server.respond_with((400, {"detail": "must be UTF-8"}))
     assert cli("instances", "web", "--tag", "\udcff").exit_code == 1
-    assert server.requests[-1].path.endswith("?tag=%FF")
+    assert server.requests[-1].path.endswith("?tag=%FF&service_address=true")
     assert cli("register", "web", "-a", "10.0.0.7", "--tag", "\udcff").exit_code == 1
     assert b'["\xff"]' in server.requests[-1].body
 
@@ -277,7 +270,7 @@ def test_kv_get_json_includes_the_header_fields(cli, server) -> None:
 
 
 def test_members_and_leader_json(cli, server) -> None:
-    server.respond_with((200, CLUSTER))
+    server.respond_with((200, CLUSTER), (403, {}), (200, CLUSTER))
     assert json.loads(cli("members", "--json").stdout) == {"members": CLUSTER["members"]}
     assert json.loads(cli("leader", "--json").stdout) == {"leader": "n2", "term": 7}
 

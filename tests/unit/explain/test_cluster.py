@@ -8,15 +8,10 @@ from typing import Any
 import msgspec
 import pytest
 
-from discovery.explain.cluster import (
-    RECOVER_REMEDY,
-    REMEDIES,
-    ClusterFacts,
-    Finding,
-    NodeReport,
-    diagnose,
-    summarize,
-)
+from discovery import conditions, feature_levels
+from discovery.explain.cluster.diagnosis import diagnose, summarize
+from discovery.explain.cluster.facts import ClusterFacts, Finding, NodeReport
+from discovery.explain.cluster.quorum import RECOVER_REMEDY, REMEDIES
 from discovery.registry import lost_data
 from discovery.traffic.name_servers import NameServer
 
@@ -29,7 +24,7 @@ def member(id: str, **more: Any) -> dict[str, Any]:
         "role": "leader" if id == "n1" else "follower",
         "alive": True,
         "applied": 5_000,
-        "level": 3,
+        "level": feature_levels.LEVEL,
         "version": "1",
     }
     return {"id": id, "problem": None, **defaults, **more}
@@ -37,6 +32,11 @@ def member(id: str, **more: Any) -> dict[str, Any]:
 
 def node(id: str, cluster: dict[str, Any] | None = None, **more: Any) -> NodeReport:
     status = {"node": id, "leader": "n1", "history": "abc", "processes": [], **(cluster or {})}
+    metrics = more.get("metrics", {}).items()
+    samples = ((name.removeprefix("discovery_"), *sample) for name, each in metrics for sample in each)
+    children = ((child["name"], child["starts"], child["held"]) for child in status["processes"])
+    raised = [*conditions.of_metrics(samples), *conditions.of_processes(children)]  # as the server derives them
+    status.setdefault("conditions", msgspec.to_builtins(raised))
     return msgspec.structs.replace(NodeReport(id, f"http://{id}:8500", cluster=status, now=NOW), **more)
 
 
@@ -45,7 +45,13 @@ def facts_with(*members: dict[str, Any], cluster: dict[str, Any] | None = None, 
     by_id = {entry["id"]: entry for entry in (member("n1"), member("n2"), member("n3"))} | {
         entry["id"]: entry for entry in members
     }
-    defaults = {"node": "n1", "leader": "n1", "history": "abc", "level": 3, "members": list(by_id.values())}
+    defaults = {
+        "node": "n1",
+        "leader": "n1",
+        "history": "abc",
+        "level": feature_levels.LEVEL,
+        "members": list(by_id.values()),
+    }
     return ClusterFacts(defaults | (cluster or {}), [others.get(id, node(id)) for id in by_id])
 
 
@@ -116,6 +122,7 @@ GONE = node("n3", error="Connection refused")
 ONE = {"members": [member("n1")]}
 EXPIRY = "tls_certificate_expiry_timestamp_seconds"
 CRASH_LOOP = {"processes": [{"name": "dns-0", "starts": 9, "held": 1.6}]}
+OLD_MEMBER = {"name": "old_member", "what": "refuses n2", "remedy": "upgrade it"}
 STARTED = {"processes": [{"name": "node", "starts": 5, "held": 0}]}
 
 # facts | expected problems as {node: text} | expected advice
@@ -180,10 +187,12 @@ CASES: list[tuple[ClusterFacts, dict[str, str], dict[str, str]]] = [
     ),
     (facts_with(member("n2", version="2")), {}, {"": "n1 1, n2 2, n3 1"}),
     (
-        facts_with(member("n2", level=2), cluster={"level": 2}),
+        facts_with(member("n2", level=feature_levels.FLOOR), cluster={"level": feature_levels.FLOOR}),
         {},
-        {"": "level 2 because of n2; others support level 3"},
+        {"": f"level {feature_levels.FLOOR} because of n2; others support level {feature_levels.LEVEL}"},
     ),
+    (facts_with(member("n2", level=14)), {"n2": "is older than 0.11.0"}, {}),
+    (facts_with(member("n2", level=14), n1=node("n1", {"conditions": [OLD_MEMBER]})), {"n1": "refuses n2"}, {}),
     (facts_with(member("n4")), {}, {"": "4 voters, which tolerate no more failures than 3"}),
     (facts_with(member("n4", role="learner")), {}, {"n4": "does not vote yet"}),
     (facts_with(*(member(f"n{number}") for number in range(4, 8))), {}, {"": "has 7 voters"}),

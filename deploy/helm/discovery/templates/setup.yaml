@@ -90,12 +90,11 @@ metadata:
 data:
   {{- $ca := printf "/api/v1/namespaces/%s/secrets/%s-ca" $namespace $name }}
   {{- $revoked := list (ternary "" "chart-sync" .Values.sync.enabled) (ternary "" "chart-metrics" .Values.serviceMonitor.enabled) | compact }}
-  {{- $initial := include "discovery.initialNodes" . | int }}
   {{- $pods := list }}
   {{- range until (int .Values.nodes) }}
   {{- $id := printf "%s-%d" $name . }}
   {{- $host := printf "%s.%s-peers.%s.svc.%s" $id $name $namespace $.Values.clusterDomain }}
-  {{- $pods = append $pods (dict "id" $id "raft" (printf "%s:8300" $host) "http" (printf "https://%s:8500" $host) "is_added" (ge . $initial)) }}
+  {{- $pods = append $pods (dict "id" $id "raft" (printf "%s:8300" $host) "http" (printf "https://%s:8500" $host)) }}
   {{- end }}
   settings: |
     {{- dict "ca" $ca "pods" $pods "bundles" $bundles "tokens" $tokens "revoked" $revoked "login" .Values.login "restore" (.Values.restore | default false) | toPrettyJson | nindent 4 }}

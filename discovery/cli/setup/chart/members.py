@@ -8,12 +8,11 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection, Iterator, Sequence
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
 from discovery import limits
-from discovery.cli.setup.chart import compat
 from discovery.cli.setup.chart.apis import registry
 from discovery.cli.setup.errors import SetupError
 from discovery.client.http import Client, Unreachable, path
@@ -23,12 +22,11 @@ _STATUS_TIMEOUT_S: Final = 3.0
 
 
 class Pod(msgspec.Struct, frozen=True):
-    """A node that the chart expects. ``is_added`` is true if the release was installed without it."""
+    """A node that the chart expects."""
 
     id: str
     raft: str
     http: str
-    is_added: bool = False
 
 
 def is_empty(node: Client) -> bool:
@@ -48,20 +46,14 @@ def ask_to_join(id: str, pods: Sequence[Pod], token: str) -> None:
     own = next((pod for pod in pods if pod.id == id), None)
     if own is None:
         raise SetupError(f"the chart does not expect {id}: set the value nodes, and do not use `kubectl scale`")
-    leader, members = _find_leader([pod for pod in pods if pod != own], token)
-    request: dict[str, object] = {"id": id, "raft": own.raft, "http": own.http}
+    leader = _find_leader([pod for pod in pods if pod != own], token)
+    request = {"id": id, "raft": own.raft, "http": own.http, "if_empty": True}
     with Client([leader.http], token, limits.MEMBERSHIP_TIMEOUT_S + _STATUS_TIMEOUT_S) as client:
-        if "empty" in members[0]:  # the leader can decide
-            request["if_empty"] = True
-        else:
-            earlier = [pod.id for pod in pods[: pods.index(own)]]
-            compat.check_growth(client, id, own.raft, earlier, members, is_added=own.is_added)
         registry(client, "POST", path("cluster", "members"), request)
     logger.info("the leader has added this node, and must now connect to it")
 
 
-def _find_leader(pods: Sequence[Pod], token: str) -> tuple[Pod, list[dict[str, Any]]]:
-    """Return the leader, and the members as it sees them."""
+def _find_leader(pods: Sequence[Pod], token: str) -> Pod:
     reasons = []
     for pod in pods:
         try:
@@ -71,7 +63,7 @@ def _find_leader(pods: Sequence[Pod], token: str) -> tuple[Pod, list[dict[str, A
             reasons.append(f"{pod.id}: {error}")
             continue
         if cluster["leader"] == pod.id:
-            return pod, cluster["members"]
+            return pod
         reasons.append(f"{pod.id} does not lead")
     raise SetupError(f"found no leader ({'; '.join(reasons)})")
 

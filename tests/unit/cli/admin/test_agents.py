@@ -5,11 +5,20 @@ import json
 import pytest
 
 from discovery.access import host_tokens
-from discovery.cli.admin.compat import stranding_warning
-from discovery.explain.cluster import ClusterFacts, NodeReport, diagnose
+from discovery.explain.cluster.diagnosis import diagnose
+from discovery.explain.cluster.facts import ClusterFacts, NodeReport
+from discovery.feature_levels import LEVEL
 
-MEMBER = {"id": "n1", "role": "leader", "alive": True, "raft": "127.0.0.1:8300", "http": "", "applied": 9, "level": 11}
-CLUSTER = {"node": "n1", "leader": "n1", "term": 1, "revision": 9, "history": "h", "level": 11, "members": [MEMBER]}
+MEMBER = {
+    "id": "n1",
+    "role": "leader",
+    "alive": True,
+    "raft": "127.0.0.1:8300",
+    "http": "",
+    "applied": 9,
+    "level": LEVEL,
+}
+CLUSTER = {"node": "n1", "leader": "n1", "term": 1, "revision": 9, "history": "h", "level": LEVEL, "members": [MEMBER]}
 
 
 def agent(name, role="edge", status="alive", lag=0):
@@ -18,7 +27,7 @@ def agent(name, role="edge", status="alive", lag=0):
 
 
 AGENTS = [agent("n1", "node"), agent("web-1", lag=3), agent("web-2", status="failed", lag=None)]
-NO_OUTAGES = (200, {"syncs": []}), (200, {"services": [], "down": 0, "degraded": 0, "drained": 0})
+NO_OUTAGES = (200, {"syncs": []}), (200, {"services": [], "down": 0, "degraded": 0, "drained": 0}), (404, {})
 
 
 def test_members_lists_edges_with_their_lag(cli, server):
@@ -47,7 +56,7 @@ def test_members_works_if_the_agents_cannot_be_listed(cli, server):
     ],
 )
 def test_members_remove_also_removes_an_edge(cli, server, response, code, text):
-    server.respond_with((200, CLUSTER), (404, {"detail": "web-2 is not a member"}), response)
+    server.respond_with((404, {"detail": "web-2 is not a member"}), response)
     result = cli("members", "remove", "web-2")
     assert (result.exit_code, server.requests[-1].path) == (code, "/api/v1/agents/web-2")
     assert text in result.output
@@ -82,36 +91,17 @@ def test_failed_edge_is_a_problem_and_a_lagging_one_is_advice():
 
 
 @pytest.mark.parametrize(
-    ("version", "contacted", "earlier", "cause"),
+    ("contacted", "earlier", "cause"),
     [
-        ("0.7.0", [], [], "follows only nodes that are gone (release 0.7.0"),
-        ("0.8.0", [], [], "follows only nodes that are gone (all were replaced"),
-        ("0.7.0", ["n1"], [], "has stopped contacting"),
-        ("0.8.0", [], ["n1"], "has stopped contacting"),
+        ([], [], "follows only nodes that are gone (all were replaced"),
+        (["n1"], [], "has stopped contacting"),
+        ([], ["n1"], "has stopped contacting"),
     ],
 )
-def test_cause_of_a_failed_edge(version, contacted, earlier, cause):
-    edge = agent("e", status="failed") | {"version": version, "contacted_nodes": contacted, "earlier_nodes": earlier}
+def test_cause_of_a_failed_edge(contacted, earlier, cause):
+    edge = agent("e", status="failed") | {"contacted_nodes": contacted, "earlier_nodes": earlier}
     view = ClusterFacts(CLUSTER, [NodeReport("n1", cluster=CLUSTER)], [edge])
     assert [finding.what[: len(cause)] for finding in diagnose(view) if finding.node == "e"] == [cause]
-
-
-@pytest.mark.parametrize(
-    ("version", "contacted", "earlier", "expected"),
-    [
-        ("0.7.0", ["n1"], ["n1"], "will probably be cut off"),
-        ("0.7.0", [], ["n1"], "will probably be cut off"),
-        ("0.7.0", ["n1"], ["n1", "n2"], "has used only n1"),
-        ("0.7.0", [], ["n1", "n2"], ""),
-        ("0.7.0", ["n1", "n4"], ["n1"], ""),
-        ("0.7.0", [], [], ""),
-        ("0.8.0", ["n1"], ["n1"], ""),
-    ],
-)
-def test_warning_about_an_edge_that_a_removal_strands(version, contacted, earlier, expected):
-    edge = agent("e") | {"version": version, "contacted_nodes": contacted, "earlier_nodes": earlier}
-    warning = stranding_warning("n1", edge)
-    assert expected in warning if expected else not warning
 
 
 def test_settings_sends_only_the_given_options(cli, server):

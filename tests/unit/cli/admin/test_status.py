@@ -14,21 +14,21 @@ from click.testing import CliRunner, Result
 
 from discovery.cli.admin import status
 from discovery.cli.root import group
+from discovery.feature_levels import LEVEL, REMEDY
 from discovery.traffic import marks
 from harness.fakes import http_server
 
 METRICS = b"""# TYPE discovery_dns_stale gauge
 discovery_dns_stale{worker="0"} 0.0
-discovery_dns_upstream_up{worker="0",upstream="10.0.0.53:53"} 0.0
-discovery_tls_certificate_unfit 0.0
 """
+UNLISTED = (404, {})  # for the lists that the command can do without
 Cli = Callable[..., Result]
 
 
 @pytest.fixture
 def cluster_status(server: http_server.Server, second_server: http_server.Server) -> dict[str, Any]:
     """Return the cluster status that both fake nodes report. The third node is down."""
-    urls = {"n1": "http://192.0.2.1:8500", "n2": second_server.url, "n3": "http://127.0.0.1:1"}
+    urls = {"n1": "http://127.0.0.1:2", "n2": second_server.url, "n3": "http://127.0.0.1:1"}
     members = [
         {
             "id": id,
@@ -38,12 +38,13 @@ def cluster_status(server: http_server.Server, second_server: http_server.Server
             "alive": id != "n3",
             "applied": 9,
             "version": "1",
-            "level": 3,
+            "level": LEVEL,
         }
         for id, url in urls.items()
     ]
     return {
-        "node": "n1", "leader": "n2", "term": 7, "revision": 44, "history": "abc", "level": 3, "members": members,
+        "node": "n1", "leader": "n2", "term": 7, "revision": 44, "history": "abc", "level": LEVEL, "members": members,
+        "conditions": [{"name": "upstream", "what": "gets no response", "remedy": "check it", "kind": "advice"}],
     }  # fmt: skip
 
 
@@ -53,9 +54,8 @@ def queue_probe(server: http_server.Server, cluster_status: dict[str, Any], *rea
     ``first`` adds the initial request for the cluster status.
     """
     date = {"Date": formatdate()}
-    server.respond_with(
-        *[(200, cluster_status)] * first, (*(ready or (200, {})), date), (200, cluster_status), (200, METRICS)
-    )
+    probe = (*(ready or (200, {})), date), (200, cluster_status), (200, METRICS)
+    server.respond_with(*[(200, cluster_status)] * first, *probe, UNLISTED)
 
 
 def test_status_probes_every_node_and_prints_remedies(
@@ -69,7 +69,7 @@ def test_status_probes_every_node_and_prints_remedies(
     assert "n1    follower  yes    44" in result.stdout
     assert "problem  n2 is not ready (dns_workers): worker 1 is behind\n" in result.stdout
     assert "problem  n3 is down: http://127.0.0.1:1: Connection refused\n         -> start it" in result.stdout
-    assert "advice   n1 gets no response from the DNS upstream 10.0.0.53:53" in result.stdout
+    assert "advice   n1 gets no response\n         -> check it" in result.stdout
     assert result.stdout.startswith("running, but needs attention: 3 problems\n")
     assert [request.path for request in second_server.requests] == ["/readyz", "/api/v1/cluster", "/metrics"]
 
@@ -137,7 +137,7 @@ def test_view_of_a_partitioned_node_is_not_used(
     """An operator who trusted that view might start a second cluster next to one that still accepts writes."""
     del cluster_status["members"][2]
     members = [member | {"alive": member["id"] == "n1", "http": ""} for member in cluster_status["members"]]
-    server.respond_with((200, cluster_status | {"leader": None, "members": members}))
+    queue_probe(server, cluster_status | {"leader": None, "members": members}, first=True)
     queue_probe(second_server, cluster_status | {"node": "n2"}, first=True)
     both = {"DISCOVERY_SERVER": f"{server.url},{second_server.url}"}
     result = CliRunner().invoke(group, list(command), env=both)
@@ -155,7 +155,7 @@ def test_status_exits_1_when_no_server_is_reachable(cli: Cli) -> None:
 def test_status_lists_down_services_and_failing_syncs_without_failing(
     cli: Cli, server: http_server.Server, cluster_status: dict[str, Any]
 ) -> None:
-    alone = cluster_status | {"leader": "n1", "level": 13, "members": cluster_status["members"][:1]}
+    alone = cluster_status | {"leader": "n1", "members": cluster_status["members"][:1]}
     sync = {"sync": "consul/old", "stale": False, "connected": 1, "reason": "cannot write web"}
     cart = {
         "namespace": "shop",
@@ -169,7 +169,7 @@ def test_status_lists_down_services_and_failing_syncs_without_failing(
     date = {"Date": formatdate()}
     probe = [(200, alone), (200, {}, date), (200, alone), (200, METRICS)]
     lists = [{"agents": []}, {"syncs": [sync]}, {"services": [cart], "down": 1, "degraded": 3, "drained": 1}]
-    server.respond_with(*probe, *((200, body) for body in lists))
+    server.respond_with(*probe, *((200, body) for body in lists), UNLISTED)
     result = cli("status")
     assert result.exit_code == 0, result.output
     assert "has a failing sync, consul/old: cannot write web\n         -> run `discovery sync status`" in result.stdout
@@ -187,16 +187,26 @@ def test_status_lists_down_services_and_failing_syncs_without_failing(
     ("outages", "line"),
     [
         ((404, {}), "services: not checked, because"),
-        ((200, {"services": [], "down": 0, "degraded": 0, "drained": 0}), "services: lost instances are not counted"),
         ((200, {"services": [], "down": 0, "degraded": 0, "drained": 0, "is_partial": True}), "this token may read"),
     ],
 )
-def test_status_says_what_it_cannot_check_during_an_upgrade(cli, server, cluster_status, outages, line):
-    alone = cluster_status | {"leader": "n1", "level": 12, "members": cluster_status["members"][:1]}
+def test_status_says_what_it_cannot_check(cli, server, cluster_status, outages, line):
+    alone = cluster_status | {"leader": "n1", "members": cluster_status["members"][:1]}
     probe = [(200, alone), (200, {}, {"Date": formatdate()}), (200, alone), (200, METRICS)]
-    server.respond_with(*probe, (200, {"agents": []}), (200, {"syncs": []}), outages)
+    server.respond_with(*probe, (200, {"agents": []}), (200, {"syncs": []}), outages, UNLISTED)
 
     assert line in cli("status").stdout
+
+
+def test_status_names_a_server_that_is_too_old(cli, server, cluster_status):
+    member = cluster_status["members"][0] | {"level": 6, "version": "0.1.0"}
+    queue_probe(server, cluster_status | {"leader": "n1", "level": 6, "members": [member]}, first=True)
+
+    result = cli("status")
+
+    assert result.exit_code == 1
+    assert "problem  n1 is older than 0.11.0" in result.stdout
+    assert f"-> {REMEDY}" in result.stdout
 
 
 @pytest.mark.parametrize(("mark", "reason"), marks.REASONS.items())
@@ -210,12 +220,12 @@ def test_suspect_instances_are_listed_and_keep_the_exit_code(cli, server, cluste
 
 
 def test_service_that_is_away_with_its_host_is_named(cli, server, cluster_status):
-    alone = cluster_status | {"leader": "n1", "level": 13, "members": cluster_status["members"][:1]}
+    alone = cluster_status | {"leader": "n1", "members": cluster_status["members"][:1]}
     counts = {"ready": 0, "suspect": 0, "not_ready": 0, "lost": 0}
     db = {"namespace": "default", "service": "db", "state": "drained", "maintenance_hosts": ["w1"], **counts}
     probe = [(200, alone), (200, {}), (200, alone), (200, METRICS)]
     lists = [{"agents": []}, {"syncs": []}, {"services": [db], "down": 0, "degraded": 0, "drained": 1}]
-    server.respond_with(*probe, *((200, body) for body in lists))
+    server.respond_with(*probe, *((200, body) for body in lists), UNLISTED)
 
     result = cli("status")
 
@@ -237,7 +247,7 @@ def queue_cut_off_edge(
     server: http_server.Server, cluster_status: dict[str, Any], node_url: str, **fields: Any
 ) -> None:
     members = [cluster_status["members"][0] | {"http": node_url}]
-    edge = cluster_status | {"node": "e1", "leader": None, "level": 14, "members": members}
+    edge = cluster_status | {"node": "e1", "leader": None, "members": members}
     not_ready = {"errors": [{"field": "leader", "rule": "no contact with a node that has a leader for 9 s"}]}
     probe = [(503, not_ready), (200, edge), (200, b"discovery_quota_limit 1\n")]
     server.respond_with((200, edge | fields), *probe, (200, {"hosts": [], "instances": []}))

@@ -80,7 +80,7 @@ def test_server_options_are_grouped(path: str) -> None:
         ("serve", "--dns-rate-slip N Send a truncated (TC) response to every Nth query over the rate limit"),
         ("serve", "--dns-tsig-key, --dns-tsig-keys NAME=FILE"),
         ("serve", "Name of this host in container registrations. Must be unique"),
-        ("agent", "Name of this host. Must be unique"),
+        ("track", "Name of this host. Must be unique"),
         ("tokens bootstrap", "Create an admin token on a node's host. Needs read access to the node's data directory"),
         ("status", "--ca-file FILE CA certificate file"),
     ],

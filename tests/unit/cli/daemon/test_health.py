@@ -100,12 +100,12 @@ def check_container() -> tuple[int, str]:
 @pytest.mark.parametrize(
     ("command", "output"),
     [
-        ("python3 /opt/discovery/bin/discovery agent --listen 10.0.0.1:81", "http://10.0.0.1:81: 200 /healthz"),
-        ("python3 -m discovery agent --listen=:80 --listen=:81", "http://127.0.0.1:81: 200 /healthz"),
+        ("python3 /opt/discovery/bin/discovery track --listen 10.0.0.1:81", "http://10.0.0.1:81: 200 /healthz"),
+        ("python3 -m discovery track --listen=:80 --listen=:81", "http://127.0.0.1:81: 200 /healthz"),
         ("docker-init -- discovery sync kubernetes --listen [::]:81", "http://[::1]:81: 200 /healthz"),
-        ("discovery --server serve --timeout=5 agent --listen localhost:81", "http://127.0.0.1:81: 200 /healthz"),
+        ("discovery --server serve --timeout=5 track --listen localhost:81", "http://127.0.0.1:81: 200 /healthz"),
         ("discovery track --listen :81", "http://127.0.0.1:81: 200 /healthz"),
-        ("discovery agent --engine unix:///run/docker.sock", "discovery agent: running"),
+        ("discovery track --engine unix:///run/docker.sock", "discovery track: running"),
         ("discovery sync kubernetes --listen 127.0.0.1:0", "discovery sync: running"),
         ("discovery run agent -- server --listen :81", "discovery run: running"),
     ],
@@ -132,7 +132,7 @@ def test_container_check_fails_when_the_listener_does_not_respond(
         raise Unreachable("timed out")
 
     monkeypatch.setattr(health.Client, "get", time_out)
-    proc.add(1, "discovery agent --listen :81")
+    proc.add(1, "discovery track --listen :81")
     assert check_container() == (1, "discovery health: timed out")
 
 
@@ -142,8 +142,8 @@ def test_container_check_ignores_other_containers_and_later_commands(proc: FakeP
     proc.add(3, "")
     assert check_container() == (1, "discovery health: no discovery command is running in this container")
     proc.add(4, "discovery watch web", started=10)
-    proc.add(5, "discovery agent", started=9)
-    assert check_container() == (0, "discovery agent: running")
+    proc.add(5, "discovery track", started=9)
+    assert check_container() == (0, "discovery track: running")
 
 
 @pytest.mark.parametrize("command", ["health", "upgrade"])

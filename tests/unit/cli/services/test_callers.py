@@ -42,18 +42,12 @@ def test_invalid_caller_is_a_usage_error(cli: Any, server: Any, text: str, messa
     assert (result.exit_code, message in result.stderr, server.requests) == (2, True, [])
 
 
-@pytest.mark.parametrize("option", ["--allow-from=db", "--unset=allow-from"])
-def test_older_server_cannot_change_the_list(cli: Any, server: Any, option: str) -> None:
+@pytest.mark.parametrize("option", ["--allow-from=db", "--unset=all", "--dns-ttl=2"])
+def test_server_that_omits_a_setting_gets_no_write_that_would_drop_it(cli: Any, server: Any, option: str) -> None:
     server.respond_with((200, AT_OLD_EDGE))
     result = cli("service", "set", "api", option)
-    assert (result.exit_code, "does not support the setting allow_from" in result.stderr) == (1, True)
+    assert (result.exit_code, "too old to show all settings" in result.stderr) == (1, True)
     assert [request.method for request in server.requests] == ["GET"]
-
-
-def test_reset_at_an_older_edge_reports_the_callers_that_remain(cli: Any, server: Any) -> None:
-    server.respond_with((200, AT_OLD_EDGE), (200, CURRENT))
-    result = cli("service", "set", "api", "--unset", "all")
-    assert (result.exit_code, "allow_from is unchanged" in result.stderr) == (1, True)
 
 
 def test_replacing_the_list_names_the_callers_that_lose_access(cli: Any, server: Any) -> None:

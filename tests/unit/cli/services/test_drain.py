@@ -127,12 +127,12 @@ async def test_effect_needs_a_selection(api, query):
 
 def test_drain_works_with_a_server_that_cannot_tell_the_effect(server, cli):
     instance = {"namespace": "default", "service": "web", "id": "a", "status": "ready"}
-    reads = [(200, {"is_supported": True, "instances": []}), (200, instance), (404, {})]
+    reads = [(200, {"instances": []}), (200, instance), (403, {})]
     server.respond_with(*reads, (200, instance | {"status": "draining"}))
     result = cli("drain", "web", "a")
     assert result.exit_code == 0
     assert result.stdout == "default/web/a: ready -> draining\n"
-    assert "needs 0.11.0" in result.stderr
+    assert "did not tell which services" in result.stderr
 
     server.respond_with(*reads)
     assert cli("drain", "web", "a", "--dry-run").exit_code == 1

@@ -62,8 +62,8 @@ def test_show_says_whether_dns_answers_with_the_address(cli, server, obstacle):
     assert ("not in DNS answers" in text) is bool(obstacle)
 
 
-@pytest.mark.parametrize(("status", "exit_code"), [(200, 0), (404, 0), (405, 0), (409, 1)])
-def test_delete_also_releases_the_address_if_the_server_can(cli, server, status, exit_code):
+@pytest.mark.parametrize(("status", "exit_code"), [(200, 0), (409, 1)])
+def test_delete_also_releases_the_address(cli, server, status, exit_code):
     server.respond_with((200, OPTED_OUT), (200, {}), (status, {}))
 
     assert cli("service", "delete", "web").exit_code == exit_code

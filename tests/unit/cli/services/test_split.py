@@ -13,8 +13,6 @@ from discovery.cli.services import split
 from discovery.client import Instance
 
 CURRENT = json.loads(json.dumps({**views.service("default", "web", None, (0, 0), 0, "local"), "ports": []}))
-POLICY_SETTINGS = ("prefer", "prefer_min", "use_priority", "use_weight", "split", "failover", "aliases")
-OLD = {name: value for name, value in CURRENT.items() if name not in POLICY_SETTINGS}
 
 
 def instance(*tags: str, **fields: Any) -> Instance:
@@ -121,23 +119,6 @@ def test_failed_listing_says_that_the_split_is_set(cli: Any, server: Any) -> Non
     result = cli("service", "split", "web", "v1=100", "--force")
     assert result.exit_code == 1
     assert "the split is set, but" in result.stderr
-
-
-def test_server_of_an_earlier_release_is_shown_but_not_changed(cli: Any, server: Any) -> None:
-    server.respond_with((200, OLD))
-    shown = cli("service", "show", "web")
-    assert (shown.exit_code, "headless" in shown.stdout, "prefer" in shown.stdout) == (0, True, False)
-    assert cli("service", "split", "web").stdout == "default/web has no split\n"
-    assert "does not support the setting split" in cli("service", "split", "web", "v1=100", "--force").stderr
-    assert {request.method for request in server.requests} == {"GET"}
-
-
-@pytest.mark.parametrize(("level", "methods"), [(6, ["GET", "GET", "PUT"]), (11, ["GET", "GET"])])
-def test_older_edge_cannot_drop_the_policy(cli: Any, server: Any, level: int, methods: list[str]) -> None:
-    server.respond_with((200, OLD), (200, {"level": level}), (200, OLD))
-    result = cli("service", "set", "web", "--dns-ttl", "2")
-    assert [request.method for request in server.requests] == methods
-    assert ("older than the cluster" in result.stderr) == bool(result.exit_code) == (level == 11)
 
 
 @pytest.mark.parametrize(

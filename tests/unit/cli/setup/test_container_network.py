@@ -110,20 +110,13 @@ def test_environment_stays_until_it_is_changed_or_the_network_ends(tmp_path):
 
 @pytest.mark.parametrize(("cidr", "flags"), [(RANGE, ""), ("10.99.0.0/16", " --overlay=10.99.0.0/16")])
 def test_printed_command_shows_the_network_and_the_environment(monkeypatch, cidr, flags):
-    monkeypatch.setattr(join_tokens, "_overlay", lambda node: {"range": cidr, "hosts": [{"address": "10.0.0.1"}]})
+    monkeypatch.setattr(join_tokens.options, "read", lambda *_: {"range": cidr, "hosts": [{"address": "10.0.0.1"}]})
     token = JoinToken("edge", ("https://10.0.0.1:8500",), "ab", "name.secret", containers=True)
 
     command = join_tokens.command(token, True, join_tokens.overlay_flags(None, True, "staging"))
 
     assert command.endswith(f" --edge --systemd --container-network{flags} --environment=staging")
     assert join_tokens.parse(command) == token
-
-
-def test_cluster_below_level_15_is_refused():
-    container_network.check_level({"level": 15})
-    with pytest.raises(SetupError, match="is at level 14") as raised:
-        container_network.check_level({"level": 14})
-    assert "upgrade all nodes" in raised.value.hint
 
 
 @pytest.mark.parametrize("pattern", ["*", "sta*", "staging--*", "staging--shop"])

@@ -143,7 +143,7 @@ def test_engine_url_must_be_a_socket_or_a_tcp_address(url: str) -> None:
     ],
 )
 def test_invalid_option_is_a_usage_error(options: list[str], expected: str) -> None:
-    result = CliRunner().invoke(group, ["agent", *options])
+    result = CliRunner().invoke(group, ["track", *options])
     assert result.exit_code == 2
     assert expected in " ".join(result.output.replace("│", " ").split())
 
@@ -154,7 +154,7 @@ def test_options_become_settings_and_token_stays_in_its_file(tmp_path: Path, mon
     monkeypatch.setattr("discovery.cli.daemon.track.log.setup", lambda *_, **__: None)
     monkeypatch.setattr("discovery.containers.tracker.main.run", lambda settings, ready: captured.append(settings))
     arguments = ["--engine", "unix:///d", "--host", "h", "--token-file", str(token), "--log-format", "json"]
-    result = CliRunner().invoke(group, ["agent", *arguments, "--log-level", "error"])
+    result = CliRunner().invoke(group, ["track", *arguments, "--log-level", "error"])
     assert result.exit_code == 0, result.output
     [actual] = captured
     assert (actual.host, actual.token, actual.token_file) == ("h", "", str(token))
@@ -167,7 +167,7 @@ def test_source_option_is_off_by_default_and_becomes_a_setting(flag: str, monkey
     monkeypatch.setattr("discovery.cli.daemon.track.log.setup", lambda *_, **__: None)
     monkeypatch.setattr("discovery.containers.tracker.main.run", lambda settings, ready: captured.append(settings))
     for options in ([], [f"--{flag.replace('_', '-')}"]):
-        assert CliRunner().invoke(group, ["agent", "--engine", "tcp://[::1]:2375/", *options]).exit_code == 0
+        assert CliRunner().invoke(group, ["track", "--engine", "tcp://[::1]:2375/", *options]).exit_code == 0
     assert [getattr(settings, flag) for settings in captured] == [False, True]
     assert captured[0].engines == ("tcp://[::1]:2375",)
 

@@ -1,0 +1,183 @@
+"""The reports from which a cluster is diagnosed, and the findings. No I/O.
+
+A node's ``history`` is the id of its sequence of revisions; it is empty until the cluster is bootstrapped.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, Literal
+
+import msgspec
+
+from discovery.access import join_token
+from discovery.conditions import Condition
+from discovery.registry import lost_data
+from discovery.traffic.name_servers import NameServer
+
+EDGE_NO_CONTACT: Final = "no contact with a node"  # how an edge says why it is not ready
+
+Samples = Mapping[str, Sequence[tuple[Mapping[str, str], float]]]
+
+
+class NodeReport(msgspec.Struct, frozen=True):
+    """A node's report on itself.
+
+    Args:
+        id: the node id.
+        url: the URL that was queried; empty if unknown.
+        error: why the node did not respond; empty if it did.
+        readiness_failures: the name and description of each failed readiness check.
+        cluster: what the node knows about the cluster (``/api/v1/cluster``).
+        metrics: samples with their labels, by metric name.
+        error_status: the HTTP status if the request for ``cluster`` or ``metrics`` failed, otherwise 0.
+        now: the local Unix time.
+        quotas: usage of each resource (``/api/v1/quotas``).
+        tokens: ``/api/v1/tokens``, if one needs attention and the client may list them.
+        is_missed: a load balancer has passed all connections to other nodes, which says nothing about this one.
+    """
+
+    id: str
+    url: str = ""
+    error: str = ""
+    readiness_failures: tuple[tuple[str, str], ...] = ()
+    cluster: Mapping[str, Any] = {}
+    metrics: Samples = {}
+    error_status: int = 0
+    now: float = 0.0
+    quotas: Sequence[Mapping[str, Any]] = ()
+    tokens: Sequence[Mapping[str, Any]] = ()
+    is_missed: bool = False
+
+    def values(self, name: str) -> list[float]:
+        """Return the values of a metric, or an empty list if the node does not export it."""
+        return [value for _, value in self.metrics.get(f"discovery_{name}", ())]
+
+    @property
+    def conditions(self) -> list[Condition]:
+        """What does not work on its host."""
+        return conditions_in(self.cluster)
+
+    @property
+    def removed(self) -> bool:
+        """Whether the node was removed from its cluster or fenced off by a recovery."""
+        return any(name == "member" for name, _ in self.readiness_failures)
+
+    @property
+    def is_refusing_edge(self) -> bool:
+        """Whether this is an edge that reports a refusal, or is cut off and so cannot verify the client's token."""
+        if self.error_status:
+            return dict(self.readiness_failures).get("leader", "").startswith(EDGE_NO_CONTACT)
+        return any(each["name"] in lost_data.EDGE_REFUSALS for each in self.cluster.get("conditions", ()))
+
+
+class Finding(msgspec.Struct, frozen=True):
+    """A diagnosed condition and its remedy.
+
+    An empty ``node`` means the cluster. ``what`` completes a sentence whose subject is the node or the cluster, such as
+    "has no leader". The field names appear in ``--json``.
+    """
+
+    kind: Literal["problem", "advice"]
+    node: str
+    what: str
+    remedy: str
+
+    @classmethod
+    def of(cls, host: str, condition: Condition) -> Finding:
+        """Return the finding for a condition of a host."""
+        return cls(condition.kind, host, condition.what, condition.remedy)
+
+
+def conditions_in(report: Mapping[str, Any]) -> list[Condition]:
+    """Return the conditions in a cluster status or in the entry of an agent."""
+    return msgspec.convert(report.get("conditions", ()), list[Condition])
+
+
+class ClusterFacts(msgspec.Struct, frozen=True):
+    """The cluster status from one node, every node's report on itself, and the lists that the client may read.
+
+    ``outages`` is the body of ``/api/v1/outages``, or ``None`` if that is not available. ``instances`` has ready
+    instances, and only in a cluster with containers and several hosts.
+    """
+
+    cluster: Mapping[str, Any]
+    nodes: Sequence[NodeReport]
+    agents: Sequence[Mapping[str, Any]] = ()
+    tokens: Sequence[Mapping[str, Any]] = ()
+    syncs: Sequence[Mapping[str, Any]] = ()
+    outages: Mapping[str, Any] | None = None
+    instances: Sequence[Mapping[str, Any]] = ()
+    holds: Mapping[str, Any] | None = None  # the body of /api/v1/holds
+    dns_failures: Mapping[NameServer, str] = {}  # why each name server did not answer this host
+    settings: Mapping[str, Any] | None = None  # those of the cluster, if any host has private projects
+    refusing_edge: NodeReport | None = None  # the client's edge, if it does not follow the node that gave these facts
+
+    @property
+    def failed_hosts(self) -> list[str]:
+        """The names of the agents that have failed, apart from the edges that are stopped for maintenance."""
+        stopped = (agent for agent in self.agents if agent["status"] != "alive")
+        return [agent["name"] for agent in stopped if not (agent.get("in_maintenance") and agent["role"] == "edge")]
+
+    @property
+    def members(self) -> Sequence[Mapping[str, Any]]:
+        """The members listed in the cluster status."""
+        return self.cluster["members"]  # type: ignore[no-any-return]
+
+    @property
+    def reachable(self) -> Sequence[NodeReport]:
+        """The nodes that responded."""
+        return [node for node in self.nodes if not node.error]
+
+    @property
+    def empty_members(self) -> list[Mapping[str, Any]]:
+        """The members that run with an empty data directory, according to any node."""
+        reports = (self.cluster, *(node.cluster for node in self.reachable))
+        ids = {member["id"] for report in reports for member in report.get("members", ()) if member.get("empty")}
+        if self.cluster.get("history"):  # then a member is alive only with its data, whoever else uses its id
+            ids -= {member["id"] for member in self.members if member["alive"]}
+        return [member for member in self.members if member["id"] in ids]
+
+    @property
+    def bootstrapped(self) -> bool:
+        """Whether any node belongs to a cluster."""
+        return any((node.cluster or self.cluster).get("history") for node in self.reachable)
+
+    @property
+    def has_leader(self) -> bool:
+        """Whether any node knows a leader."""
+        return any((node.cluster or self.cluster).get("leader") for node in self.reachable)
+
+    @property
+    def cut_off_edge(self) -> NodeReport | None:
+        """The edge that gave these facts, if it has no contact with the cluster. It cannot know the cluster's health.
+
+        A lagging edge also counts if no node reports a leader, because its backlog may be blocking their responses.
+        """
+        members = {member["id"] for member in self.members}
+        for node in self.reachable:
+            failures = dict(node.readiness_failures)
+            is_blocked = "lag" in failures and node.id not in members and not self.has_leader
+            is_cut_off = is_blocked or failures.get("leader", "").startswith(EDGE_NO_CONTACT)
+            if is_cut_off and node.id == self.cluster["node"]:
+                return node
+        return None
+
+    @property
+    def leaderless_members(self) -> list[str]:
+        """The members that respond and have data, if no node knows a leader."""
+        if self.has_leader:
+            return []
+        members = {member["id"] for member in self.members}
+        current = (node for node in self.reachable if node.id in members and not node.removed)
+        return [node.id for node in current if node.cluster.get("history")]
+
+    @property
+    def half_reachable(self) -> bool:
+        """Whether at least half of the nodes responded, so that the others cannot form a quorum."""
+        return len(self.reachable) * 2 >= len(self.nodes)
+
+
+def is_pod(member: Mapping[str, Any]) -> bool:
+    """Return whether a member runs in Kubernetes."""
+    return join_token.is_pod_address(member.get("raft", ""))
