@@ -68,7 +68,7 @@ class AgentInfo(msgspec.Struct, frozen=True, omit_defaults=True):
             agent that does not update that file.
         lock: identifies an edge's data directory during one boot. Only one process can lock that directory, so an equal
             value proves a restart. Empty for a node, and for an edge that sends none.
-        network: that of its host. It is registered from feature level 14.
+        network: that of its host.
     """
 
     name: str
@@ -146,9 +146,9 @@ class ClusterSettings(msgspec.Struct, frozen=True):
         consul_zone: whether DNS serves ``.consul`` where ``dns.consul_zone`` is not configured.
         edge_keys: whether edges get the keys of users (:mod:`.edge_keys`). From feature level 16 it stays on only
             if an operator has chosen that.
-        check_targets: what a check may probe unless an operator registered it. It needs feature level 12.
-        suspects: whether silent hosts and closed ports are marked. It needs feature level 14.
-        service_addresses: whether services get a service address unless they opt out. It needs feature level 15.
+        check_targets: what a check may probe unless an operator registered it.
+        suspects: whether silent hosts and closed ports are marked.
+        service_addresses: whether services get a service address unless they opt out.
     """
 
     consul_ids: Literal["agent", "cluster"] = "cluster"
@@ -159,16 +159,10 @@ class ClusterSettings(msgspec.Struct, frozen=True):
     service_addresses: bool = False
 
     def encode(self, *, edge_keys_chosen: bool = False) -> bytes:
-        """Return the value of :data:`SETTINGS_KEY`, without the settings of later levels unless they are in use."""
+        """Return the value of :data:`SETTINGS_KEY`."""
         fields = msgspec.structs.asdict(self)
         if edge_keys_chosen:
             fields["edge_keys_chosen"] = True
-        if self.edge_keys and self.check_targets == "any":
-            del fields["edge_keys"], fields["check_targets"]
-        if self.suspects:
-            del fields["suspects"]
-        if not self.service_addresses:
-            del fields["service_addresses"]
         return msgspec.json.encode(fields)
 
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+import pytest
+
+from harness.cluster.frozen import site_of
 from harness.cluster.nodes import Node, running_node
 from harness.waiting import eventually
 
@@ -39,23 +41,24 @@ def test_node_stays_registered_across_restart_and_restore(tmp_path: Path) -> Non
         eventually(lambda: agents(node)["n1"]["meta"] == {"rack": "new"}, what="the node to register again")
 
 
-def test_older_cluster_and_its_backup_keep_their_settings(tmp_path: Path) -> None:
-    older = Node("n1", tmp_path / "older", prefix=("env", "DISCOVERY_TESTING_LEVEL=6"))
-    restored = Node("n1", tmp_path / "restored", options=["--restore", str(tmp_path / "backup")])
-    with closing(older), closing(restored):
-        older.start().wait_ready()
-        (tmp_path / "backup").write_bytes(older.request("GET", "/api/v1/snapshot").body)
-        assert agents(older) == {}
-        older.terminate()
-        older.prefix = ()
-        for node in (older.start(), restored.start()):
-            assert list(agents(node.wait_ready())) == ["n1"]
-            eventually(lambda node=node: not node.request("GET", "/api/v1/settings").json()["edge_keys"])
-            assert node.request("GET", "/api/v1/settings").json() == {
-                "consul_ids": "cluster",
-                "consul_zone": False,
-                "edge_keys": False,
-                "check_targets": "any",
-                "suspects": True,
-                "service_addresses": False,
-            }
+@pytest.mark.parametrize("source", ["directory", "backup"])
+def test_cluster_from_before_the_settings_keeps_their_former_defaults(tmp_path: Path, source: str) -> None:
+    with site_of("0.1.0", tmp_path) as site:
+        site.unpack()
+        node = site.node()
+        if source == "backup":
+            node.data.rename(site.folder / "lost")
+        node.start().wait_ready()
+        if source == "backup":
+            site.call(node, "PUT", "snapshot", (site.folder / "backup").read_bytes(), headers=node.operator)
+
+        eventually(lambda: [agent["name"] for agent in site.call(node, "GET", "agents")["agents"]] == ["n1"])
+        eventually(lambda: not site.call(node, "GET", "settings")["edge_keys"])
+        assert site.call(node, "GET", "settings") == {
+            "consul_ids": "agent",
+            "consul_zone": False,
+            "edge_keys": False,
+            "check_targets": "any",
+            "suspects": True,
+            "service_addresses": False,
+        }

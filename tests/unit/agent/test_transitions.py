@@ -103,7 +103,7 @@ class Scene:
         self.record.put(transitions.aged(self.slot, self.situation))
         if not self.record.in_contact or self.slot.is_settled:
             return []
-        correction = decisions.due(self.slot, self.stored, self.situation, takes_holds=True)
+        correction = decisions.due(self.slot, self.stored, self.situation)
         if correction is None:
             self.record.put(transitions.reviewed(self.slot, self.stored, [], self.situation))
             return []

@@ -524,6 +524,19 @@ async def test_agent_that_knows_no_feature_level_yet_takes_declarations(agent: A
     await expect(agent.client, OWN)
 
 
+async def test_edge_that_started_during_a_cut_waits_for_a_node_before_it_trusts_its_state(agent: Agent) -> None:
+    agent.cut()
+    agent.heal()  # a state that was saved just before the restart does not look stale
+    agent.registry.level = 0
+
+    await agent.run_for(1)
+    assert not agent.host.record.in_contact
+
+    agent.registry.level = feature_levels.FLOOR
+    await agent.run_for(1)
+    assert agent.host.record.in_contact
+
+
 @pytest.mark.parametrize("change", [{"status": "draining"}, {"weight": 7}, {"priority": 7}, {"hostname": "other"}])
 async def test_declared_registration_yields_to_a_later_write_under_its_lease(agent: Agent, change: Any) -> None:
     path = f"{WEB}?lease={await start(agent, NATIVE)}"
@@ -1188,33 +1201,6 @@ async def test_consul_registration_that_an_operator_has_overruled_is_reported(ag
 # Clients and nodes that do not know views
 
 
-@pytest.mark.parametrize(
-    ("method", "path", "body", "shown", "stored"),
-    [("DELETE", "", None, None, None), ("PUT", "/status", {"status": "draining"}, "draining", "not_ready")],
-)
-async def test_stop_is_delivered_in_the_form_that_earlier_nodes_know(
-    agent: Agent, monkeypatch: Any, method: str, path: str, body: Any, shown: Any, stored: Any
-) -> None:
-    lease = await start(agent, NATIVE)
-    agent.registry.level = feature_levels.DECLARATIONS - 1
-    correct = agent.transport.correct
-
-    async def correct_at_earlier_node(correction: Any, token: str) -> Any:
-        assert not correction.is_declared
-        assert not correction.removal
-        return await correct(correction, token)
-
-    monkeypatch.setattr(agent.transport, "correct", correct_at_earlier_node)
-    agent.cut()
-
-    assert await agent.put(f"{WEB}2", NATIVE) == 503
-    assert (await agent.client.request(method, f"{WEB}{path}?lease={lease}", body)).status == 504
-
-    assert agent.overrides == {"web": shown}
-    await heal(agent)
-    assert agent.status("web") == stored
-
-
 async def test_client_that_learns_members_reads_the_view_under_the_clusters_history(agent: Agent) -> None:
     agent.cut()
     await agent.put(WEB, NATIVE)
@@ -1243,31 +1229,6 @@ def test_history_of_a_view_belongs_to_the_same_cluster(histories: tuple[str, str
         servers.admit(url, 200, {"x-registry-history": history, "x-registry-members": " ".join(urls)})
 
     assert servers.known.history == "h"
-
-
-async def test_index_stays_a_revision_while_an_earlier_node_may_get_it(agent: Agent) -> None:
-    await agent.put(REGISTER, CONSUL)
-    agent.registry.level = feature_levels.DECLARATIONS - 1
-    agent.cut()
-
-    await agent.put("/v1/agent/check/fail/service:web")
-
-    response = await agent.client.request("GET", INSTANCES)
-    assert int(response.headers["X-Registry-Index"]) <= agent.registry.store.revision
-    assert agent.overrides == {"web": "not_ready"}
-    await expect(agent.client)
-
-
-async def test_registration_at_an_earlier_node_ends_a_declared_status(agent: Agent) -> None:
-    lease = await start(agent, NATIVE)
-    agent.registry.level = feature_levels.DECLARATIONS - 1
-    agent.cut()
-    await agent.put(f"{WEB}/status?lease={lease}", {"status": "not_ready"})
-
-    agent.heal()
-    assert await agent.put(f"{WEB}?lease={lease}", NATIVE | {"status": "ready"}) == 200
-
-    await heal(agent, OWN)
 
 
 async def test_declared_instance_is_explained_as_undelivered_until_the_cluster_has_it(agent: Agent) -> None:

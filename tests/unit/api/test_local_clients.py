@@ -302,7 +302,7 @@ async def test_returning_agent_distrusts_only_results_from_before_its_failure(ag
 async def test_no_revision_of_a_return_revives_a_service_with_an_old_result(
     agent: Agent, monkeypatch, per_plan
 ) -> None:
-    for module in ("planner", "agent_membership"):
+    for module in ("instance_plan", "node_plan", "agent_membership"):
         monkeypatch.setattr(f"discovery.consul.{module}.NODE_SERVICES_PER_PLAN", per_plan)
     for name in ("web", "db", "api"):
         await agent.put(REGISTER, WEB | {"Name": name})

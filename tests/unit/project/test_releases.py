@@ -1,4 +1,4 @@
-"""The source describes today's behavior. What an earlier release needs is in its package's ``compat.py``."""
+"""The source serves today's programs. Only the store and the stored formats know earlier releases and levels."""
 
 from __future__ import annotations
 
@@ -6,14 +6,34 @@ import re
 
 import pytest
 
-from discovery import __version__
+from discovery import __version__, feature_levels
 from harness.dev.tree import ROOT, product_files, relative, text_of
 
-RELEASES = {__version__, *(path.stem for path in (ROOT / "tests/data/interfaces").glob("*.txt"))}
-DEFINE_RELEASES = {"discovery/__init__.py", "discovery/feature_levels.py"}
-STORED_FORMATS = {"discovery/store/snapshot/backup.py"}
-"""The definitions of stored formats, which may say which release wrote a format."""
-EXCEPTIONS = DEFINE_RELEASES | STORED_FORMATS
+RELEASES = {__version__, *re.findall(r"^\| (\d+\.\d+\.\d+) \|", text_of(ROOT / "CONTRIBUTING.md"), re.M)}
+MAY_NAME_RELEASES = (
+    "discovery/__init__.py",
+    "discovery/feature_levels.py",  # also has the refusal of older programs
+    "discovery/store/",
+)
+MAY_USE_OLD_LEVELS = (
+    "discovery/feature_levels.py",
+    "discovery/store/",
+    # The formats of commands, and the rules by which ``apply`` validates them.
+    "discovery/command.py",
+    "discovery/service_settings.py",
+    "discovery/validation/",
+    # Raft's formats, and the state before the first entry. Both start at ``BASE``.
+    "discovery/raft/protocol/",
+    "discovery/registry/service.py",
+)
+
+_LEVELS = {name: value for name, value in vars(feature_levels).items() if name.isupper() and isinstance(value, int)}
+_OLD = "|".join(name for name, level in _LEVELS.items() if level <= feature_levels.FLOOR and name != "FLOOR")
+_OLD_NUMBERS = "|".join(map(str, range(2, feature_levels.FLOOR + 1)))
+OLD_LEVEL = re.compile(
+    rf"feature_levels(?:\.| import (?:\([^)]*?|.*?))\b(?:{_OLD})\b"
+    rf"|\blevel(?:[\"'][\])])? [<>]=? (?:{_OLD_NUMBERS})\b"
+)
 
 _FULL = "|".join(map(re.escape, RELEASES))
 _SHORT = "|".join(re.escape(release.removesuffix(".0")) for release in RELEASES)
@@ -30,15 +50,48 @@ def releases_in(path):
     return RELEASE.findall(text) if may_have_one else []
 
 
-def test_only_compat_modules_and_stored_formats_name_a_release():
-    paths = [path for path in product_files() if path.name != "compat.py"]
-    named = {relative(path): found for path in paths if (found := releases_in(path))}
-    misplaced = {name: found for name, found in named.items() if name not in EXCEPTIONS}
-    assert not misplaced, "describe today's behavior, or move the code to the package's compat.py"
+def files_outside(places):
+    return [path for path in product_files() if not relative(path).startswith(places)]
 
 
-def test_each_listed_format_names_a_release():
-    assert [name for name in STORED_FORMATS if not releases_in(ROOT / name)] == []
+def test_no_module_is_named_compat():
+    named = [relative(path) for path in product_files() if path.name == "compat.py"]
+    assert named == [], "name the module for the stored data that it reads, or delete it"
+
+
+def test_only_the_store_names_a_release():
+    named = {relative(path): found for path in files_outside(MAY_NAME_RELEASES) if (found := releases_in(path))}
+    assert named == {}, "describe today's behavior, or the stored format"
+
+
+def test_only_the_store_and_its_formats_use_a_level_up_to_the_floor():
+    texts = {relative(path): text_of(path) for path in files_outside(MAY_USE_OLD_LEVELS)}
+    used = {name: found for name, text in texts.items() if "level" in text and (found := OLD_LEVEL.findall(text))}
+    assert used == {}, "every write is applied at the floor or above, so delete the check"
+
+
+@pytest.mark.parametrize("place", sorted({*MAY_NAME_RELEASES, *MAY_USE_OLD_LEVELS}))
+def test_exempt_place_exists(place):
+    assert (ROOT / place).exists()
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "level < feature_levels.HOLDS",
+        "from discovery.feature_levels import LEVEL, NAMES",
+        "from discovery.feature_levels import (\n    LEVEL,\n    AWAY,\n)",
+        "status.level >= 8",
+        'view["level"] < 14',
+    ],
+)
+def test_old_level_is_recognized(text):
+    assert OLD_LEVEL.search(text)
+
+
+@pytest.mark.parametrize("text", ["feature_levels.FLOOR", "feature_levels.LEVEL", "level > 0", "level < 100"])
+def test_current_level_is_no_old_one(text):
+    assert not OLD_LEVEL.search(text)
 
 
 @pytest.mark.parametrize("text", ["as 0.1.0 does.", '== "0.9.0"', "v0.10.0", "Before 0.9, none", "a node of 0.7."])

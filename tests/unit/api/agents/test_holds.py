@@ -192,6 +192,20 @@ async def test_hold_of_a_consul_service_from_before_the_upgrade_lasts_and_ends(c
     assert await status(client) == "ready"
 
 
+@pytest.mark.parametrize(("kind", "expected"), [("leased", "ready"), ("permanent", "draining")])
+async def test_undrain_of_a_host_ends_only_a_legacy_drain_that_is_known_as_one(client, edge, registry, kind, expected):
+    """That of a permanent instance looks as if the instance had been registered so."""
+    await CLIENTS[kind](edge)
+    store_legacy_hold(registry, "web", "web", "draining")
+    assert await status(client) == "draining"
+
+    await send(client, "DELETE", f"{WEB}/holds/host_drain")
+    assert await status(client) == expected
+
+    await send(client, "DELETE", DRAIN)
+    assert await status(client) == "ready"
+
+
 @pytest.mark.parametrize("kind", ["leased", "consul"])
 @pytest.mark.parametrize("path", [f"{WEB}/holds/drain", f"{WEB}/holds/maintenance", HOST])
 @pytest.mark.parametrize("case", ["still held", "ended meanwhile", "not in the backup"])
