@@ -16,13 +16,11 @@ from msgspec.structs import replace
 
 from discovery.api.consul.catalog_access import (
     mirror_refusal,
-    nodes_for,
     reader_for,
     scope_for,
     service_topics,
     writer_for,
 )
-from discovery.api.consul.catalog_scans import node_entries
 from discovery.api.consul.protocol.filter import parse
 from discovery.api.consul.protocol.filter_fields import CHECK, SERVICE
 from discovery.api.consul.protocol.formats import check_json, service_json
@@ -34,7 +32,7 @@ from discovery.api.request.pagination import in_slices
 from discovery.command import Register
 from discovery.consul import check_definition, check_plan, parsing, service_plan, takeover
 from discovery.consul.fields import CHECK_BODY, SERVICE_BODY, reject, string_field
-from discovery.consul.index import ALL_CHECKS, ALL_SERVICES
+from discovery.consul.index import ALL_CHECKS, ALL_SERVICES, CatalogIndex
 from discovery.consul.ownership import Action, IdKind
 from discovery.consul.plan import BatchPlan
 from discovery.consul.planner import CatalogPlan
@@ -60,9 +58,19 @@ from discovery.validation import instance_rules
 _CATALOG_FIELDS: Final = frozenset({"CreateIndex", "ModifyIndex", "Proxy", "Connect"})
 
 
-async def _agent_entries(request: ConsulRequest) -> Iterator[ServiceEntry | None]:
-    """Return the services of the agent."""
-    return await node_entries(request, await nodes_for(request), request.call.caller.agent, only_registered=True)
+def _agent_entries(request: ConsulRequest) -> Iterator[ServiceEntry | None]:
+    """Yield the services of the agent, after those with cluster-wide IDs that it lists."""
+    reader, scope = reader_for(request), scope_for(request)
+    for location in CatalogIndex.of(request.call.registry.waiting).cluster_wide():
+        yield None
+        entry = reader.entry_at(*location)
+        if entry is None or entry.record is None or entry.node.name != consul_names.CLUSTER_NODE:
+            continue
+        is_hidden = reader.find(scope.node, entry.id) is not None
+        if not is_hidden and scope.lists(BatchPlan(request.call.store), entry.record, entry.instance.spec):
+            yield entry
+    for entry in reader.node_entries(scope.node):
+        yield entry if entry is not None and entry.record is not None else None
 
 
 def _agent_service_json(entry: ServiceEntry, datacenter: str) -> dict[str, Any]:
@@ -118,7 +126,7 @@ async def services(request: ConsulRequest) -> web.Response:
     await request.wait(ALL_SERVICES)
     index = request.index(ALL_SERVICES)
     predicate = parse(request.param("filter"), SERVICE)
-    entries = await _agent_entries(request)
+    entries = _agent_entries(request)
     found = (_agent_service_json(entry, request.datacenter) if entry else None for entry in entries)
     items = ((fields["ID"], fields) if fields and predicate(fields) else None for fields in found)
     return await request.respond_map(items, index=index)
@@ -255,7 +263,7 @@ async def checks(request: ConsulRequest) -> web.Response:
     await request.wait(ALL_CHECKS)
     index = request.index(ALL_CHECKS)
     predicate = parse(request.param("filter"), CHECK)
-    found = _checks(request, await _agent_entries(request))
+    found = _checks(request, _agent_entries(request))
     items = ((check["CheckID"], check) if check and predicate(check) else None for check in found)
     return await request.respond_map(items, index=index)
 

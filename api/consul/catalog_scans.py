@@ -65,28 +65,15 @@ async def scan_json(request: ConsulRequest, query: ScanQuery) -> list[bytes]:
     return parts
 
 
-async def node_entries(
-    request: ConsulRequest, catalog: CatalogNodes, name: str, *, only_registered: bool = False
-) -> Iterator[ServiceEntry | None]:
-    """Return the services of a node, with ``None`` for each one skipped. The cluster node has no keys that list them.
-
-    Args:
-        only_registered: omit the instances that were not registered through the Consul API.
-    """
-
-    def is_selected(entry: ServiceEntry) -> bool:
-        return entry.node.name == name and (entry.record is not None or not only_registered)
-
+async def node_entries(request: ConsulRequest, catalog: CatalogNodes, name: str) -> Iterator[ServiceEntry | None]:
+    """Return the services of a node, with ``None`` for each one skipped. The cluster node has no keys to list them."""
     if name == CLUSTER_NODE and not request.site:
-        scan_name = "registered on the cluster node" if only_registered else "on the cluster node"
-        query = ScanQuery(scan_name, lambda _, entry: _SELECTED if is_selected(entry) else None)
+        query = ScanQuery("on the cluster node", lambda _, entry: _SELECTED if entry.node.name == name else None)
         rows = await _rows(request, query)
         entries: Iterator[ServiceEntry | None] = (catalog.reader.entry_at(*row.subject) for row in rows)
-    elif only_registered:
-        entries = catalog.reader.node_entries(name)
     else:
         entries = catalog.entries(name)
-    return (entry if entry and is_selected(entry) else None for entry in entries)
+    return (entry if entry and entry.node.name == name else None for entry in entries)
 
 
 async def _rows(request: ConsulRequest, query: ScanQuery) -> list[Row]:

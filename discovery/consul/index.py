@@ -42,6 +42,7 @@ from discovery.store import Store
 from discovery.store.tables.catalog import mirrored_node
 
 _KIND: Final = "consul"
+_ON_CLUSTER_NODE: Final = f'"node":"{consul_names.CLUSTER_NODE}"'.encode()  # faster than decoding every record
 _SITE_PREFIX: Final = sites.mirror_namespace(consul_names.NAMESPACE, "")
 ALL_NODES: Final[Topic] = (_KIND, "nodes")
 ALL_SERVICES: Final[Topic] = (_KIND, "services")
@@ -237,6 +238,18 @@ class CatalogIndex:
         """Return a node, the instances that show its checks, and possibly some of similar nodes."""
         return [(NODE, node), *_instances_on(self._store(), node), *self._unindexed.get(node, ())]
 
+    def cluster_wide(self) -> list[Location]:
+        """Return the instances that are still stored with a cluster-wide ID, and possibly some others."""
+        self._catch_up()
+        store = self._store()
+        if self._cluster_wide is None:
+            keys = store.keys(consul_names.SERVICES)
+        else:
+            keys = [(key, record) for key in self._cluster_wide if (record := store.key(key)) is not None]
+        self._cluster_wide = {key for key, record in keys if _ON_CLUSTER_NODE in record.value}
+        found = (core_keys.parts(key, consul_names.SERVICES) for key in sorted(self._cluster_wide))
+        return [(parts[0], parts[1]) for parts in found if len(parts) == 2]
+
     def mirrors(self, namespace: str) -> MirrorIndex:
         """Return the mirrored instances of this datacenter or of another site. The caller must load the latter."""
         self._catch_up()
@@ -310,6 +323,7 @@ class CatalogIndex:
         # The log does not show which node a mirrored instance had before a change, so older changes count for all.
         self._unplaced_until = store.revision if local or store.keys(sync_keys.ALL, None, 1) else 0
         self._unplaced = 0
+        self._cluster_wide: set[str] | None = None  # the service keys for cluster_wide(), once it was called
         self._cache.clear()
         self._scans.clear()
 
@@ -409,6 +423,8 @@ class CatalogIndex:
         record = None if stored is None else decode(stored.value, ServiceRecord)
         if stored is not None and record is not None:
             self._mark_node(record.node, revision)
+            if record.node == consul_names.CLUSTER_NODE and self._cluster_wide is not None:
+                self._cluster_wide.add(core_keys.key(consul_names.SERVICES, label, id))
             if stored.mod_revision >= revision:
                 self._cache.drop_mirrors(label, record.node, record.id)
         if stored is None or record is None or not _is_new(store, stored, label, id, revision):

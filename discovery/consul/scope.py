@@ -124,6 +124,13 @@ class AgentScope:
             origin = address
         return replace(owner, origin=origin, private=is_default and bool(origin))
 
+    def lists(self, plan: BatchPlan, record: ServiceRecord, spec: Instance) -> bool:
+        """Return whether the agent lists a service with a cluster-wide ID. Its clients might remove another host's."""
+        host = record.origin or spec.addresses[0]
+        if host in (self._client.origin, self.caller.agent_address):
+            return True
+        return self.find_service(plan, record.id) == CLUSTER and not _is_agent_address(plan.store, host)
+
     def other_nodes(self, plan: BatchPlan, kind: IdKind, id: str) -> list[str]:
         """Return some of the nodes that have an ID, for an error message."""
         return sorted(self._owners(plan, kind, id))

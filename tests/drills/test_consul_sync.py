@@ -285,9 +285,6 @@ def test_handover_refuses_mistakes_and_resumes_after_an_interruption(tmp_path: P
 
         body = {"Name": "db", "Port": 80, "Tags": [pair.name], "Check": {"TTL": "10m", "Status": "passing"}}
         agent.call("PUT", "/v1/agent/service/register", body)
-        assert node.request("PUT", "settings", {"consul_ids": "cluster"}).status == 200
-        assert "discovery settings --consul-ids agent" in handover("--one-way")
-        assert node.request("PUT", "settings", {"consul_ids": "agent"}).status == 200
         assert "one --source and one --server" in handover("--one-way", "--source", node.url, status=2)
         assert not node.request("GET", "/v1/agent/services").json()
 

@@ -110,10 +110,6 @@ def test_consul_guide(operator: Operator) -> None:
     _, services = operator.follow(page, "Connect an application")
     assert "web" in services.split()
 
-    operator.run("discovery settings --consul-ids cluster")
-    operator.follow(page, "Cluster-wide IDs")
-    assert json.loads(operator.run("discovery settings --json"))["consul_ids"] == "agent"
-
 
 def test_checks_guide(operator: Operator) -> None:
     operator.replacements["10.0.0.7"] = address = operator.host.address

@@ -141,22 +141,19 @@ def test_only_the_command_in_the_file_runs(agent: Node, files: Path, tmp_path: P
 
 
 @pytest.mark.long
-def test_cluster_scope_and_disabled_scripts(tmp_path: Path, files: Path) -> None:
+def test_disabled_scripts_do_not_run(tmp_path: Path, files: Path) -> None:
     options = ["--services-dir", str(files)]
     with (
         running_cluster(tmp_path, 1, options=options) as cluster,
         running_edge(tmp_path, cluster.urls, options=options) as edge,
     ):
         node = cluster.leader()
-        put(node, "/api/v1/settings", {"consul_ids": "cluster"})
         check = {"id": "c", "args": ["touch", str(tmp_path / "ran")], "interval": "1s", "status": "passing"}
         write(files / "web.json", service={"name": "web", "check": check})
         put(node, "/v1/agent/reload")
+        put(edge, "/v1/agent/reload")
         eventually(lambda: "--checks-scripts" in listed(edge, "checks").get("c", {}).get("Output", ""))
         assert listed(edge, "checks")["c"]["Status"] == "critical"
-        assert f"agent {node.id} has registered service 'web'".encode() in edge.request("PUT", "/v1/agent/reload").body
-        write(files / "web.json", check={"name": "disk", "ttl": "1h"})
-        assert b"would affect every host" in edge.request("PUT", "/v1/agent/reload").body
         assert list(listed(node, "services")) == ["web"]
         assert not (tmp_path / "ran").exists()
 

@@ -10,6 +10,7 @@ from discovery.consul import check_plan, parsing, service_plan
 from discovery.consul.writer import CatalogWriter
 from discovery.reserved_keys.agents import Caller
 from discovery.reserved_keys.consul_names import CLUSTER_NODE, DATACENTER
+from discovery.reserved_keys.consul_records import ACTIVE_KINDS
 
 
 def _lowered(body: dict[str, Any]) -> dict[str, Any]:
@@ -21,7 +22,11 @@ async def store_service(registry: Any, caller: Caller | None = None, **body: Any
     parsed = parsing.service(CLUSTER_NODE, _lowered({"Name": "web", **body}), datacenter=DATACENTER)
     origin = caller.origin if caller else ""
     record = replace(parsed.record, origin=origin)
-    registration = replace(parsed, record=record, address=parsed.address or origin, caller=caller)
+    checks = tuple(
+        replace(check, agent=caller.agent, locality=caller.place) if caller and check.kind in ACTIVE_KINDS else check
+        for check in parsed.checks
+    )
+    registration = replace(parsed, record=record, address=parsed.address or origin, checks=checks, caller=caller)
     await CatalogWriter(registry, "test").run(lambda catalog: service_plan.put_service(catalog, registration))
 
 

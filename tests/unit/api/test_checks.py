@@ -15,7 +15,8 @@ from discovery.command import Delete
 from discovery.consul.active_checks import StoredChecks
 from discovery.model import Verdict
 from discovery.reserved_keys import consul_names, core_keys
-from discovery.reserved_keys.agents import ClusterSettings, liveness_key
+from discovery.reserved_keys.agents import Caller, liveness_key
+from harness.api.cluster_wide_ids import store_service
 
 pytestmark = pytest.mark.usefixtures("agent_scope")
 SERVICE = "/api/v1/namespaces/default/services/web"
@@ -254,8 +255,13 @@ async def status_on(agent, registry, *, loopback_only=False):
 @pytest.mark.parametrize("target", ["127.0.0.1", "203.0.113.1"])
 @pytest.mark.parametrize("api", ["native", "consul"])
 async def test_local_target_is_probed_only_by_its_agent_and_fails_with_it(edge, registry, api, target):
-    registry.enable_agents(ClusterSettings("cluster"))
-    await (native(edge, "n", target=target) if api == "native" else consul(edge, TCP=f"{target}:80", Interval="1s"))
+    if api == "native":
+        await native(edge, "n", target=target)
+    else:  # only a service with a cluster-wide ID outlives the agent of its local client
+        caller = Caller("e1", "203.0.113.1", "127.0.0.1", "host")
+        await store_service(
+            registry, caller, ID="a", Address="10.0.0.7", Check={"TCP": f"{target}:80", "Interval": "1s"}
+        )
     assert await status_on("e1", registry) == "passing"
     assert await status_on("n2", registry, loopback_only=True) is None
     await registry.write(Delete(liveness_key("e1")))

@@ -8,17 +8,16 @@ from typing import Any
 from unittest import mock
 
 import pytest
+from msgspec.structs import replace
 
 from discovery import errors, feature_levels
-from discovery.command import Batch, Delete, Deregister, Evict, Put, Register, SetStatus, Txn
+from discovery.command import Batch, Delete, Evict, Put
+from discovery.consul import check_plan
 from discovery.consul.check_reaper import BATCH_SIZE, CheckReaper
 from discovery.consul.writer import CatalogWriter
-from discovery.feature_levels import ATOMIC, LEVEL
 from discovery.registry import write_locks
 from discovery.reserved_keys import consul_names, core_keys, own_keys
-from harness.scale import scaled
-
-pytestmark = pytest.mark.usefixtures("level")
+from discovery.reserved_keys.agents import liveness_key
 
 NATIVE = "/api/v1/namespaces/default/services/web/instances"
 PASS = "/v1/agent/check/pass/c"
@@ -48,18 +47,19 @@ async def checks(client: Any) -> dict[str, str]:
 
 
 def expire(registry: Any) -> None:
-    """Expire all leases."""
-    leases = tuple((lease.id, lease.version, None) for lease in registry.store.leases())
+    """Expire all leases but that of the agent."""
+    own = registry.store.key(liveness_key("n1")).lease
+    leases = tuple((lease.id, lease.version, None) for lease in registry.store.leases() if lease.id != own)
     registry.apply(Evict(1, leases))
 
 
-def interrupt(registry: Any, kind: type, action: Any) -> None:
-    """Run ``action`` once, as if on another node, just before the first batch or command of this kind is written."""
+def interrupt(registry: Any, action: Any) -> None:
+    """Run ``action`` once, as if on another node, just before the first batch is written."""
     write = registry.write
     done: list[int] = []
 
     async def interrupted(command: Any, **options: Any) -> Any:
-        if isinstance(command, kind | Batch) and not done:
+        if isinstance(command, Batch) and not done:
             done.append(1)
             with mock.patch.object(write_locks, "_WAITERS", {}):
                 await action()
@@ -87,7 +87,7 @@ async def test_report_that_changes_the_instance_is_not_planned_again(
     await client.request("PUT", PASS)
     with mock.patch.object(reaper, "_writer", wraps=reaper._writer) as writer:
         assert await reaper.try_work()
-    assert writer.called == (registry.level < ATOMIC)
+    assert not writer.called
 
 
 async def test_expiry_is_retried_after_failed_write(client: Any, registry: Any, reaper: CheckReaper) -> None:
@@ -99,7 +99,7 @@ async def test_expiry_is_retried_after_failed_write(client: Any, registry: Any, 
     async def no_leader() -> None:
         raise errors.NotApplied("no leader")
 
-    interrupt(registry, SetStatus, no_leader)  # the check is critical, but the instance is still ready
+    interrupt(registry, no_leader)
     assert not await reaper.try_work()
     assert await status(client) == "ready"
     assert await reaper.try_work()
@@ -117,7 +117,7 @@ async def test_check_changed_during_processing_is_processed_again(
         await client.request("PUT", PASS)
         expire(registry)
 
-    interrupt(registry, SetStatus, pass_and_expire)
+    interrupt(registry, pass_and_expire)
     while reaper._due:
         assert await reaper.try_work()
     assert (await checks(client), await status(client)) == ({"c": "critical"}, "not_ready")
@@ -135,20 +135,15 @@ async def test_failed_deregistration_is_retried(
     async def no_leader() -> None:
         raise errors.NotApplied("no leader")
 
-    interrupt(registry, Deregister, no_leader)
+    interrupt(registry, no_leader)
     now[0] += 0.2
     assert not await reaper.try_work()
     assert await reaper.try_work()
     assert (await client.request("GET", f"{NATIVE}/web-1")).status == 404
 
 
-@pytest.mark.parametrize(
-    ("level", "before", "expected"),
-    [(feature_levels.EXACT, Txn, 200), (feature_levels.EXACT, Deregister, 404), (feature_levels.LEVEL, Batch, 200)],
-    indirect=["level"],
-)
 async def test_acknowledged_pass_prevents_concurrent_deregistration(
-    client: Any, registry: Any, reaper: CheckReaper, now: list[float], before: type, expected: int
+    client: Any, registry: Any, reaper: CheckReaper, now: list[float]
 ) -> None:
     await add_checked(client, DeregisterCriticalServiceAfter="5s")
     assert await reaper.try_work()
@@ -158,12 +153,12 @@ async def test_acknowledged_pass_prevents_concurrent_deregistration(
     async def report_pass() -> None:
         statuses.append((await client.request("PUT", PASS)).status)
 
-    interrupt(registry, before, report_pass)
+    interrupt(registry, report_pass)
     for _ in range(2):
         assert await reaper.try_work()
-    assert statuses == [expected]
-    assert (await client.request("GET", f"{NATIVE}/web-1")).status == expected
-    assert (await client.request("PUT", PASS)).status == expected
+    assert statuses == [200]
+    assert (await client.request("GET", f"{NATIVE}/web-1")).status == 200
+    assert (await client.request("PUT", PASS)).status == 200
 
 
 async def test_registering_again_restarts_the_time_until_deregistration(client, reaper, now):
@@ -182,7 +177,6 @@ async def test_registering_again_restarts_the_time_until_deregistration(client, 
     assert await checks(client) == {}
 
 
-@pytest.mark.parametrize("level", [LEVEL], indirect=True)
 @pytest.mark.parametrize("is_busy", [False, True], ids=["during the removal", "during other work"])
 async def test_acknowledged_registration_prevents_concurrent_deregistration(client, registry, reaper, now, is_busy):
     await add_checked(client, DeregisterCriticalServiceAfter="5s")
@@ -192,7 +186,7 @@ async def test_acknowledged_registration_prevents_concurrent_deregistration(clie
     if is_busy:
         expire(registry)
 
-    interrupt(registry, Batch, lambda: add_checked(client, DeregisterCriticalServiceAfter="5s"))
+    interrupt(registry, lambda: add_checked(client, DeregisterCriticalServiceAfter="5s"))
     assert await reaper.try_work()
     assert await reaper.try_work()
 
@@ -205,7 +199,7 @@ async def test_failure_that_an_agent_delivers_late_does_not_postpone_deregistrat
     now[0] += 5
 
     def deliver(catalog):
-        catalog.replay(catalog.check(consul_names.CLUSTER_NODE, "c"), "critical", "still down")
+        check_plan.replay(catalog, catalog.check("n1", "c"), "critical", "still down")
 
     await CatalogWriter(registry, "test").run(deliver)
     assert await reaper.try_work()
@@ -268,7 +262,6 @@ ROUTER = {"Node": "router", "Address": "192.0.2.1"}
 CRITICAL_CHECK = {"CheckID": "ping", "Name": "ping", "Status": "critical"}
 
 
-@pytest.mark.parametrize("level", [feature_levels.EXACT], indirect=True)
 @pytest.mark.parametrize("new_term", [False, True])
 @pytest.mark.parametrize("removed", [False, True])
 async def test_interrupted_node_check_change_is_reconciled(
@@ -282,10 +275,14 @@ async def test_interrupted_node_check_change_is_reconciled(
         await client.request("PUT", "/v1/catalog/register", {**ROUTER, "Check": CRITICAL_CHECK})
     assert await reaper.try_work()
 
-    async def no_leader() -> None:
-        raise errors.NotApplied("no leader")
+    write = registry.write
 
-    interrupt(registry, SetStatus, no_leader)
+    async def write_only_keys(command: Batch, **options: Any) -> None:
+        registry.write = write
+        await write(replace(command, instances=()), **options)
+        raise errors.Unavailable("no quorum")
+
+    registry.write = write_only_keys
     path = "deregister" if removed else "register"
     body = {"Node": "router", "CheckID": "ping"} if removed else {**ROUTER, "Check": CRITICAL_CHECK}
     assert (await client.request("PUT", f"/v1/catalog/{path}", body)).status == 500
@@ -313,7 +310,7 @@ async def test_registration_does_not_undo_concurrent_pass(client: Any, registry:
     async def report_pass() -> None:
         await client.request("PUT", PASS)
 
-    interrupt(registry, Register, report_pass)
+    interrupt(registry, report_pass)
     moved = {"Name": "web", "ID": "web-1", "Address": "10.0.0.8", "Check": {"CheckID": "c", "TTL": "10s"}}
     assert (await client.request("PUT", "/v1/agent/service/register", moved)).status == 200
     assert (await checks(client), await status(client)) == ({"c": "passing"}, "ready")
@@ -325,22 +322,9 @@ async def test_registration_does_not_undo_concurrent_failure(client: Any, regist
     async def report_failure() -> None:
         await client.request("PUT", "/v1/agent/check/fail/c")
 
-    interrupt(registry, Txn, report_failure)
+    interrupt(registry, report_failure)
     await add_checked(client, Notes="other")
     assert (await checks(client), await status(client)) == ({"c": "critical"}, "not_ready")
-
-
-@pytest.mark.parametrize("level", [feature_levels.EXACT], indirect=True)
-async def test_late_status_write_respects_newer_report(client: Any, registry: Any) -> None:
-    await add_checked(client)
-    await client.request("PUT", PASS)
-
-    async def report_pass() -> None:
-        await client.request("PUT", PASS)
-
-    interrupt(registry, SetStatus, report_pass)
-    await client.request("PUT", "/v1/agent/check/fail/c")
-    assert (await checks(client), await status(client)) == ({"c": "passing"}, "ready")
 
 
 async def test_check_id_moves_to_newly_registered_service(client: Any, registry: Any) -> None:
@@ -385,7 +369,8 @@ INVALID_VALUES = [
     b'{"node":"n","id":"web-1","label":"other","name":"web"}',
 ]
 KEYS = [
-    "service-id/web-1", "service/web/web-1", "service/web/web-2", "check/web/web-1/c", "check//n/c", "check/x",
+    "service-id/web-1", "service-id/n1.web-1", "check-id/n1/c",
+    "service/web/web-1", "service/web/web-2", "check/web/web-1/c", "check//n/c", "check/x",
     "check/%2F/%00/%zz", "check-id/discovery/c", "alive/web/web-1/c", "node/n",
     "says/web/web-1/c",
 ]  # fmt: skip
@@ -397,7 +382,6 @@ READS = [
 WRITES = ["check/pass/c", "check/deregister/c", "service/maintenance/web-1?enable=true", "service/deregister/web-1"]
 
 
-@pytest.mark.parametrize("level", scaled([LEVEL], [ATOMIC - 1, LEVEL]), indirect=True)
 @pytest.mark.parametrize("key", KEYS)
 async def test_invalid_record_under_any_key_is_ignored(
     client: Any, registry: Any, reaper: CheckReaper, key: str, caplog: Any
@@ -422,16 +406,34 @@ async def test_invalid_record_under_any_key_is_ignored(
     assert "internal error" not in caplog.text
 
 
-@pytest.mark.parametrize("level", [feature_levels.LEVEL], indirect=True)
 async def test_atomic_registration_is_not_reconciled_again(client: Any, reaper: CheckReaper) -> None:
+    await client.register_consul(Name="first")  # this also registers the agent
+    assert await reaper.try_work()
     await add_checked(client, Status="passing")
     assert reaper._due == {core_keys.key(consul_names.CHECKS, "web", "web-1", "c"): False}
 
 
-@pytest.mark.parametrize("level", [feature_levels.LEVEL], indirect=True)
 async def test_new_port_is_reconciled_only_if_it_comes_from_the_native_api(client: Any, reaper: CheckReaper) -> None:
     await client.register_consul(ID="web-1", Address="10.0.0.7", Port=80)
+    assert await reaper.try_work()
     await client.register_consul(ID="web-1", Address="10.0.0.7", Port=81)
     assert not reaper._due
     await client.request("PUT", f"{NATIVE}/web-1", {"address": "10.0.0.7", "ports": {"http": 82}})
     assert list(reaper._due) == [core_keys.key(consul_names.SERVICES, "web", "web-1")]
+
+
+async def test_instance_without_its_node_is_converted_once_writes_resume(client, registry, reaper):
+    """Old data opens below the floor, and the leader scans it before it has raised the level."""
+    node = {**ROUTER, "NodeMeta": {"rack": "7"}, "Locality": {"Region": "eu", "Zone": "a"}}
+    await client.request("PUT", "/v1/catalog/register", {**node, "Service": {"Service": "dns", "Address": "192.0.2.1"}})
+    [converted] = [record.spec for record in registry.store.all_instances()]
+    assert (converted.node, converted.locality) == ("router", "eu/a")
+    registry.register(replace(converted, node="", locality="", inherits_locality=False))
+
+    registry.level, registry.failure = feature_levels.EXACT, errors.NotApplied("the level is below the floor")
+    await reaper.start_term()
+    assert not await reaper.try_work()
+    registry.level, registry.failure = feature_levels.FLOOR, None
+    assert await reaper.try_work()
+
+    assert [record.spec for record in registry.store.all_instances()] == [converted]

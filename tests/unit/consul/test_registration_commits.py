@@ -98,7 +98,6 @@ def on_host(port=80, **check):
 PROBE = {"TCP": "127.0.0.1:1", "Interval": "9s"}
 
 
-@pytest.mark.parametrize("scope", ["agent", "cluster"])
 @pytest.mark.parametrize(
     ("path", "before", "after"),
     [
@@ -111,8 +110,8 @@ PROBE = {"TCP": "127.0.0.1:1", "Interval": "9s"}
         (AGENT, {"Name": "web", "Check": PROBE}, {"Name": "web", "Port": 81, "Check": PROBE}),
     ],
 )
-async def test_update_takes_one_command_and_no_barrier(client, registry, scope, path, before, after):
-    registry.enable_agents(ClusterSettings(scope))
+async def test_update_takes_one_command_and_no_barrier(client, registry, path, before, after):
+    registry.enable_agents()
     await put_all(client, path, [before])
     commands, barriers = slow_writes(registry), registry.barriers
     await put_all(client, path, [after])
@@ -125,8 +124,8 @@ async def test_registration_without_a_leader_is_not_proposed(client, registry):
     assert ((await client.request("PUT", CATALOG, external("a"))).status, commands) == (500, [])
 
 
-async def test_writers_of_one_cluster_wide_id_do_not_conflict(client, registry):
-    registry.enable_agents(ClusterSettings("cluster"))
+async def test_writers_of_one_id_do_not_conflict(client, registry):
+    registry.enable_agents()
     commands = slow_writes(registry)
     await put_all(client, AGENT, [{"Name": "web", "Port": port, "Check": CHECK} for port in range(1, 33)])
     assert len(commands) == 32
@@ -134,7 +133,7 @@ async def test_writers_of_one_cluster_wide_id_do_not_conflict(client, registry):
 
 async def test_writers_on_the_leader_do_not_starve_another_node(client, registry):
 
-    registry.enable_agents(ClusterSettings("cluster"))
+    registry.enable_agents()
     follower, ports = copy.copy(registry), itertools.count(1)
     slow_writes(registry)
 
@@ -180,7 +179,7 @@ def random_request(rng):
         ("/v1/catalog/deregister", {"Node": host, **rng.choice(({}, {"ServiceID": id}))}),
         (f"/v1/agent/service/deregister/{id}", None),
         (f"/v1/agent/check/{rng.choice(('pass', 'fail'))}/service:{id}?note={rng.choice('xy')}", None),
-        ("/api/v1/settings", msgspec.to_builtins(rng.choice((NEW_CLUSTER, ClusterSettings("cluster"))))),
+        ("/api/v1/settings", msgspec.to_builtins(rng.choice((NEW_CLUSTER, ClusterSettings("agent"))))),
     ]
     return rng.choice(registrations * 2 + others)
 

@@ -1,4 +1,4 @@
-"""Service and check IDs that belong to agents: replicas, the fallback, host death, addresses and changes of scope."""
+"""Service and check IDs that belong to agents: replicas, the fallback, host death, addresses and old entries."""
 
 from __future__ import annotations
 
@@ -9,21 +9,23 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.command import Batch, Register, Revoke
-from discovery.consul.planner import CatalogPlan
+from discovery.consul import check_plan, node_plan
 from discovery.consul.reader import CatalogReader
 from discovery.consul.writer import CatalogWriter
 from discovery.model import Instance
 from discovery.reserved_keys import consul_names, core_keys
-from discovery.reserved_keys.agents import AgentInfo, ClusterSettings, liveness_key
+from discovery.reserved_keys.agents import AgentInfo, Caller, liveness_key
 from discovery.reserved_keys.consul_records import NodeRecord
 from discovery.security import tokens
+from harness.api.cluster_wide_ids import store_service
 from harness.api.server import serving
 
 TTL = {"TTL": "300s", "Status": "passing"}
-CLUSTER_SCOPE = ClusterSettings("cluster")
+AT_H2 = Caller("h2", "10.0.0.2", "127.0.0.1", "host")
 
 
 async def plan(registry: Any, operation: Any) -> Any:
@@ -31,13 +33,15 @@ async def plan(registry: Any, operation: Any) -> Any:
 
 
 async def start_edge(registry: Any, name: str, address: str) -> None:
-    await plan(registry, lambda catalog: catalog.put_agent(NodeRecord(name, address, role="edge")))
+    await plan(registry, lambda catalog: node_plan.put_agent(catalog, NodeRecord(name, address, role="edge")))
 
 
 async def kill(registry: Any, name: str) -> None:
     """End an agent's lease, and do what the leader does then."""
     await registry.write(Revoke(registry.store.key(liveness_key(name)).lease))
-    await plan(registry, lambda catalog: catalog.expire(core_keys.key(consul_names.CHECKS, "", name, "serfHealth")))
+    await plan(
+        registry, lambda catalog: check_plan.expire(catalog, core_keys.key(consul_names.CHECKS, "", name, "serfHealth"))
+    )
 
 
 @pytest.fixture
@@ -336,7 +340,7 @@ async def test_removed_agent_leaves_its_node_to_remote_services(hosts: Any, regi
     await add_checked(remote(hosts, "h2"), ID="far")
     await kill(registry, "h2")
     for name in ("h2", "h3"):
-        await plan(registry, lambda catalog, name=name: catalog.remove_agent(name))
+        await plan(registry, lambda catalog, name=name: node_plan.remove_agent(catalog, name))
     assert (ready(registry), await nodes_of(hosts.n1, "?passing")) == (["10.0.0.9"], ["h2"])
     assert await put(hosts.n1.remote("10.0.0.9"), "agent/service/deregister/far") == 200
     assert [key for key, _ in registry.store.keys(core_keys.ALL)] == ["consul/settings"]
@@ -369,45 +373,26 @@ async def test_tagged_address_adds_the_other_family(hosts: Any, registry: Any) -
     assert ready(registry) == ["10.0.0.2", "fd00::7"]
 
 
-async def test_host_name_below_the_level_of_agents_names_the_remedy(client: Any, registry: Any) -> None:
-    registry.level = feature_levels.EXACT
-    response = await client.request("PUT", "/v1/agent/service/register", {"Name": "db", "Address": "db.corp.test"})
-    assert (response.status, b"upgrade all nodes" in response.body) == (400, True)
+# Old entries
 
 
-async def test_cluster_scope_uses_the_advertised_address(hosts: Any, registry: Any) -> None:
-    registry.enable_agents(CLUSTER_SCOPE)
-    await add_checked(hosts.n1)
-    [entry] = await get(hosts.h2, "health/service/web")
-    assert (entry["Node"]["Node"], entry["Service"]["Address"]) == ("discovery", "10.0.0.1")
-    assert await put(hosts.h2, "agent/service/deregister/web") == 200
-
-
-# Changes of scope
-
-
-async def test_external_service_of_an_earlier_level_reads_as_before(hosts: Any, registry: Any) -> None:
+async def test_external_service_without_its_node_reads_as_before(hosts: Any, registry: Any) -> None:
     node = {"Node": "ext", "Address": "10.0.1.1"}
-    registry.level = feature_levels.EXACT
-    await put(hosts.n1, "catalog/register", {**node, "Service": {"Service": "db"}})
+    await put(hosts.n1, "catalog/register", {**node, "Service": {"Service": "db", "Address": "10.0.1.1"}})
+    [record] = registry.store.all_instances()
+    registry.register(replace(record.spec, node=""))
     before = await get(hosts.n1, "health/service/db")
-    registry.enable_agents()
     await plan(registry, lambda catalog: catalog.instances.affected.add(("", "ext")))
     assert await get(hosts.n1, "health/service/db") == before
     await put(hosts.n1, "catalog/register", {**node, "NodeMeta": {"rack": "7"}})
     assert [record.spec.node for record in registry.store.instances("default", "db").values()] == ["ext"]
 
 
-@pytest.mark.parametrize("level", [feature_levels.EXACT, feature_levels.LEVEL])
+@pytest.mark.parametrize("caller", [None, AT_H2])
 @pytest.mark.parametrize("id", ["web", "unique"])
-async def test_switch_to_agent_scope_gives_the_entry_to_its_host(
-    hosts: Any, registry: Any, level: int, id: str
-) -> None:
-    registry.enable_agents(CLUSTER_SCOPE)
-    registry.level = level
-    await add_checked(hosts.h2, ID=id)
+async def test_cluster_wide_entry_goes_to_its_host(hosts: Any, registry: Any, caller: Caller | None, id: str) -> None:
+    await store_service(registry, caller, ID=id, Address="10.0.0.2", Port=80, Check=TTL)
     created = registry.store.instance("default", "web", id).create_revision
-    registry.enable_agents()
     if id == "web":
         assert await put(hosts.h3, "agent/check/pass/service:web") == 404
     await add_checked(hosts.h3, ID=id)
@@ -417,19 +402,6 @@ async def test_switch_to_agent_scope_gives_the_entry_to_its_host(
     await add_checked(hosts.h2, ID=id)
     assert await nodes_of(hosts.n1) == ["h2"]
     assert registry.store.instance("default", "web", id).create_revision == created
-
-
-async def test_switch_back_to_cluster_scope_keeps_every_replica(hosts: Any, registry: Any) -> None:
-    for client in (hosts.h2, hosts.h3):
-        await add_checked(client)
-    assert await put(hosts.h3, "agent/maintenance?enable=true") == 200
-    registry.enable_agents(CLUSTER_SCOPE)
-    assert await put(hosts.h3, "agent/maintenance?enable=false") == 200
-    for client in (hosts.h3, hosts.h2) * 2:
-        await add_checked(client)
-        assert ready(registry) == ["10.0.0.2", "10.0.0.3"]
-    assert await put(hosts.h2, "agent/check/fail/service:web") == 200
-    assert ready(registry) == ["10.0.0.3"]
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -444,8 +416,8 @@ async def test_random_requests_keep_indexes_and_instances_consistent(hosts: Any,
     for _ in range(120):
         client, id = rng.choice(clients), rng.choice(["web", "unique"])
         choice = rng.random()
-        if choice < 0.05:
-            registry.enable_agents(ClusterSettings(rng.choice(["agent", "cluster"])))
+        if choice < 0.1:
+            await store_service(registry, rng.choice([None, AT_H2]), ID=id, Address="10.0.0.2", Port=80, Check=TTL)
         elif choice < 0.6:
             check = {**TTL, "CheckID": rng.choice(["alive", f"service:{id}"])}
             await add_checked(client, ID=id, Name=rng.choice(["web", "web", "db"]), Check=check)
@@ -473,7 +445,7 @@ async def test_result_is_recorded_only_for_the_definition_that_was_run(hosts: An
     _, check = CatalogReader(registry.store, ()).check("h2", "service:web")
 
     async def record(output: str) -> tuple[bool, str, str]:
-        recorded = await plan(registry, lambda catalog: CatalogPlan.record_result(catalog, check, "warning", output))
+        recorded = await plan(registry, lambda catalog: check_plan.record_result(catalog, check, "warning", output))
         response = await hosts.n1.request("GET", "/v1/health/service/web")
         assert b"secret" not in response.body
         return recorded, response.json[0]["Checks"][1]["Output"], response.headers["X-Consul-Index"]
@@ -541,7 +513,7 @@ async def test_node_check_that_expires_before_its_agent_spares_remote_services(h
     await put(hosts.h2, "agent/check/register", {"Name": "disk", **TTL})
     key, check = CatalogReader(registry.store, ()).check("h2", "disk")
     await registry.write(Revoke(check.lease))
-    await plan(registry, lambda catalog: catalog.expire(key))
+    await plan(registry, lambda catalog: check_plan.expire(catalog, key))
     assert (ready(registry), await nodes_of(hosts.n1, "?passing")) == (["10.0.0.9"], ["h2"])
 
 
@@ -586,31 +558,12 @@ async def test_transaction_refuses_the_deletions_that_the_catalog_refuses(hosts:
         assert await put(hosts.h2, "txn", [op]) == 409, op
 
 
-async def test_agent_health_follows_a_cluster_wide_entry_after_the_switch(hosts: Any, registry: Any) -> None:
-    registry.enable_agents(CLUSTER_SCOPE)
-    await add_checked(hosts.h2)
-    registry.enable_agents()
+async def test_agent_health_follows_a_cluster_wide_entry(hosts: Any, registry: Any) -> None:
+    await store_service(registry, AT_H2, Port=80, Check=TTL)
     for agent, status in (("h2", 200), ("h3", 404)):
         for path in ("id/web", "name/web"):
             response = await remote(hosts, agent).request("GET", f"/v1/agent/health/service/{path}")
             assert response.status == status, (agent, path)
-
-
-@pytest.mark.parametrize("path", ["catalog/nodes", "agent/services", "agent/checks", "health/state/any"])
-async def test_change_of_scope_advances_the_index_of_lists_that_it_changes(
-    hosts: Any, registry: Any, path: str
-) -> None:
-    async def read() -> tuple[int, Any]:
-        response = await hosts.h2.request("GET", f"/v1/{path}")
-        return int(response.headers["X-Consul-Index"]), response.json
-
-    assert await put(hosts.n1, "kv/x") == 200
-    assert (await hosts.n1.request("PUT", "/api/v1/settings", {"consul_ids": "cluster"})).status == 200
-    await add_checked(hosts.h2)
-    index, before = await read()
-    assert (await hosts.n1.request("PUT", "/api/v1/settings", {"consul_ids": "agent"})).status == 200
-    new_index, after = await read()
-    assert (after != before, new_index > index) == (True, True)
 
 
 async def test_prepared_query_with_a_limit_selects_among_all_instances(hosts: Any) -> None:
@@ -644,7 +597,7 @@ async def test_narrow_token_neither_sees_nor_changes_other_services(hosts: Any, 
         ("PUT", "/v1/agent/maintenance?enable=true", None),
         ("PUT", "/v1/agent/check/register", {"Name": "disk", **TTL}),
         ("PUT", "/api/v1/agents/h2", {"address": "10.0.0.2"}),
-        ("PUT", "/api/v1/settings", {"consul_ids": "cluster"}),
+        ("PUT", "/api/v1/settings", {"consul_zone": False}),
     ]
     async with serving(registry, "none", token) as client:
         revision = registry.store.revision

@@ -108,7 +108,6 @@ async def test_session_ends_when_its_check_fails_or_node_is_deregistered(
 async def test_session_outlives_restarts_of_its_member_but_not_its_failure(
     client: Any, registry: Any, reaper: CheckReaper, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    registry.level = feature_levels.EXACT
     id = await create(client, Node="n1")
     steps = [(0, False, [id]), (11, False, [id]), (12, True, [id]), (13, False, [id]), (25, False, [])]
     for now, is_alive, expected in steps:
@@ -209,7 +208,7 @@ class World:
         self.random = random.Random(seed)
         self.delay_ms = self.random.choice([500, 501, DELAY_MS])
         self.free_at: dict[str, int] = {}
-        self.level = feature_levels.EXACT if seed % 2 else feature_levels.LEVEL
+        self.level = feature_levels.LEVEL
         self.invalidator = SessionInvalidator(self, "")
 
     async def execute(self, ops: list[Op]) -> TxnOutcome:

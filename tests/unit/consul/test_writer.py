@@ -5,17 +5,16 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+from msgspec.structs import replace
 
-from discovery import errors, feature_levels, limits
+from discovery import errors, limits
 from discovery.command import Batch, PutToken, Revoke
+from discovery.consul import check_plan
 from discovery.consul.instance_plan import InstancePlan
 from discovery.consul.writer import CatalogWriter
 from discovery.security import tokens
 from discovery.store import Store
 from harness.api.server import serving
-
-pytestmark = pytest.mark.usefixtures("level")
-current_level_only = pytest.mark.parametrize("level", [feature_levels.LEVEL], indirect=True)
 
 REGISTER = "agent/service/register"
 PASSING = {"CheckID": "c", "TTL": "30s", "Status": "passing"}
@@ -190,7 +189,6 @@ async def test_registration_does_not_revive_an_expired_check(registry, put):
     assert registry.store.counts("default", "payments") == (1, 0)
 
 
-@current_level_only
 @pytest.mark.parametrize(
     ("path", "body"),
     [
@@ -223,7 +221,6 @@ async def test_concurrent_writes_to_one_service_all_succeed(registry, put, monke
     assert registry.store.counts("default", "payments") == (1, 1)
 
 
-@current_level_only
 async def test_concurrent_renames_leave_one_service(registry, put):
     record_calls(registry, "write")
     await asyncio.gather(*(put(REGISTER, {**PAYMENTS, "Name": f"name-{number}"}) for number in range(8)))
@@ -243,10 +240,9 @@ async def test_work_larger_than_a_command_is_completed(registry, put, monkeypatc
     assert [(instance.spec.service, instance.spec.status) for instance in registry.store.all_instances()] == [
         ("neighbor", "ready")
     ]
-    assert [key for key, _ in registry.store.keys("") if "host.a" not in key] == []
+    assert [key for key, _ in registry.store.keys("") if "host.a" not in key and "n1" not in key.split("/")] == []
 
 
-@current_level_only
 async def test_large_node_is_changed_in_short_steps(registry, put):
     """Planning does not pause, so one command for thousands of services would delay Raft's heartbeats."""
     for number in range(600):
@@ -270,7 +266,6 @@ async def test_each_step_of_a_node_check_continues_after_the_previous_one(regist
     assert len(examined) < 500
 
 
-@pytest.mark.parametrize("level", [feature_levels.EXACT], indirect=True)
 @pytest.mark.parametrize(
     ("path", "body", "service"),
     [
@@ -284,13 +279,13 @@ async def test_repeating_an_interrupted_request_takes_the_instance_out(registry,
     write = registry.write
 
     async def write_once(command, **options):
-        result = await write(command, **options)
-        registry.failure = errors.Unavailable("no quorum")
-        return result
+        """Leave the state of a write in several steps: the checks have changed, but not the instances."""
+        await write(replace(command, instances=()), **options)
+        raise errors.Unavailable("no quorum")
 
     registry.write = write_once
     await put(path, body, 500)
-    registry.write, registry.failure = write, None
+    registry.write = write
     await put(path, body)
     assert registry.store.counts("default", service) == (1, 0)
 
@@ -299,7 +294,6 @@ async def test_repeating_an_interrupted_request_takes_the_instance_out(registry,
     "body",
     [{"Node": "discovery", "ServiceID": "db:i:1"}, {"Node": "discovery", "CheckID": "service:db:i:1"}, {"Node": "n1"}],
 )
-@current_level_only
 async def test_catalog_deregister_refuses_native_instances_and_members(client, registry, put, body):
     instance = "/api/v1/namespaces/default/services/db/instances/i:1"
     assert (await client.request("PUT", instance, {"address": "10.0.0.1"})).status == 201
@@ -356,7 +350,7 @@ async def test_failure_after_the_write_does_not_claim_that_nothing_changed(regis
         raise errors.NotApplied("no leader")
 
     def operation(catalog):
-        catalog.report(catalog.check("discovery", "c"), "warning", "")
+        check_plan.report(catalog, catalog.check("n1", "c"), "warning", "")
 
     registry.renew_lease = renew_lease
     with pytest.raises(errors.OutcomeUnknown):

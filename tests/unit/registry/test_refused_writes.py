@@ -111,7 +111,7 @@ REQUESTS = [
     ("DELETE", "/api/v1/agents/e1/overlay", None),
     *((method, "/api/v1/overlay/openings/shop/proxy", None) for method in ("PUT", "DELETE")),
     ("DELETE", "/api/v1/agents/e1", None),
-    ("PUT", "/api/v1/settings", {"consul_ids": "cluster", "consul_zone": True}),
+    ("PUT", "/api/v1/settings", {"consul_ids": "agent", "consul_zone": False}),
     ("POST", "/api/v1/renewals", {"leases": ["$lease"]}),
     *(("PUT", f"/v1/agent/{path}", None) for path in ("force-leave/e1", "reload", "join/10.0.0.1", "leave")),
     ("DELETE", "/v1/operator/raft/peer", None),

@@ -8,13 +8,10 @@ from typing import Any
 
 import pytest
 
-from discovery import feature_levels
 from discovery.command import Batch, Evict, Txn
 from discovery.registry import write_locks
+from discovery.reserved_keys.agents import liveness_key
 from harness.waiting import until
-
-pytestmark = pytest.mark.usefixtures("level")
-current_level_only = pytest.mark.parametrize("level", [feature_levels.LEVEL], indirect=True)
 
 WEB = {"Name": "web", "ID": "web-1", "Address": "10.0.0.7", "Port": 8080, "Tags": ["v1"], "Meta": {"version": "2"}}
 NATIVE = "/api/v1/namespaces/default/services/web/instances"
@@ -28,6 +25,16 @@ async def status(client: Any, id: str = "web-1") -> Any:
     return (await client.request("GET", f"{NATIVE}/{id}")).json["status"]
 
 
+def keys(registry: Any, prefix: str = "consul/") -> list[str]:
+    """Return the stored keys, apart from those of the agent itself."""
+    return [key for key, _ in registry.store.keys(prefix) if not key.endswith(("/n1", "/n1/serfHealth"))]
+
+
+def check_leases(registry: Any) -> list[Any]:
+    own = registry.store.key(liveness_key("n1")).lease
+    return [lease for lease in registry.store.leases() if lease.id != own]
+
+
 @pytest.fixture
 def waiters(client: Any) -> Callable[[int], Awaitable[None]]:
     """Return a function that waits until this many blocking queries are open."""
@@ -38,7 +45,6 @@ def waiters(client: Any) -> Callable[[int], Awaitable[None]]:
     return wait_for
 
 
-@current_level_only
 async def test_serialized_empty_response_has_the_headers_of_a_regular_one(client: Any) -> None:
     await client.register_consul(**WEB, Check={"TTL": "10s", "Status": "passing"})
     heads = []
@@ -61,7 +67,7 @@ async def test_registered_service_is_a_native_instance_and_in_every_list(client:
     assert (entry["ServiceID"], entry["ServiceName"], entry["ServiceTags"]) == ("web-1", "web", ["v1"])
     assert (entry["ServiceAddress"], entry["ServicePort"], entry["ServiceMeta"]) == ("10.0.0.7", 8080, {"version": "2"})
     assert entry["ServiceWeights"] == {"Passing": 1, "Warning": 1}
-    assert (entry["Datacenter"], entry["Node"]) == ("dc1", "discovery")
+    assert (entry["Datacenter"], entry["Node"]) == ("dc1", "n1")
     services = (await client.request("GET", "/v1/agent/services")).json
     assert list(services) == ["web-1"]
     assert services["web-1"]["Service"] == "web"
@@ -86,8 +92,8 @@ async def test_service_name_that_is_not_a_label_is_preserved(client: Any) -> Non
 
 
 async def test_service_address_defaults_to_client_address(client: Any) -> None:
-    await client.register_consul(**WEB | {"Address": ""})
-    assert (await health(client))[0]["Service"]["Address"] == "127.0.0.1"
+    await client.remote("10.0.0.9").register_consul(**WEB | {"Address": ""})
+    assert (await health(client))[0]["Service"]["Address"] == "10.0.0.9"
 
 
 async def test_ttl_check_starts_critical_and_follows_reports(client: Any) -> None:
@@ -144,7 +150,7 @@ async def test_new_check_output_alone_does_not_change_index(client: Any, registr
     await client.request("PUT", f"/v1/agent/check/{other}/c?note=new")
     assert (await client.request("GET", "/v1/agent/checks")).json["c"]["Output"] == "new"
     await client.request("PUT", "/v1/agent/check/deregister/c")
-    assert registry.store.keys("consul/check/") == registry.store.keys("consul/says/") == []
+    assert keys(registry, "consul/check/") == keys(registry, "consul/says/") == []
 
 
 async def test_reregistration_keeps_check_status_and_index(client: Any) -> None:
@@ -193,7 +199,7 @@ async def test_reregistration_renews_check_ttl(client: Any, registry: Any) -> No
     registry.renew_lease = record_renewal
     for _ in range(2):
         await client.register_consul(**WEB, Check={"TTL": "10s", "Status": "passing"})
-    assert renewed == [lease.id for lease in registry.store.leases()]
+    assert renewed == [lease.id for lease in check_leases(registry)]
 
 
 MAINTENANCE = "_service_maintenance:web-1"
@@ -223,7 +229,7 @@ async def test_deregistration_removes_many_checks(client: Any, registry: Any) ->
         body = {"Name": f"c{number}", "ServiceID": "web-1", "TTL": "5s"}
         assert (await client.request("PUT", "/v1/agent/check/register", body)).status == 200
     assert (await client.request("PUT", "/v1/agent/service/deregister/web-1")).status == 200
-    assert registry.store.keys("consul/") == []
+    assert keys(registry) == []
 
 
 async def test_registration_under_new_name_replaces_service_and_checks(client: Any) -> None:
@@ -240,7 +246,7 @@ async def test_registration_under_new_name_replaces_service_and_checks(client: A
 async def test_deregistration_leaves_no_keys(client: Any, registry: Any) -> None:
     await client.register_consul(**WEB, Check={"TTL": "10s", "Status": "passing"})
     await client.request("PUT", "/v1/agent/service/deregister/web-1")
-    assert registry.store.keys("consul/") == []
+    assert keys(registry) == []
     assert (await client.request("PUT", "/v1/agent/service/deregister/web-1")).status == 404
     assert (await client.request("PUT", "/v1/agent/check/pass/service:web-1")).status == 404
 
@@ -265,11 +271,11 @@ async def test_separately_registered_check_affects_its_service(client: Any) -> N
     assert await status(client) == "ready"
 
 
-async def test_agent_check_is_listed_but_affects_no_service(client: Any) -> None:
+async def test_agent_check_is_listed_and_affects_its_services(client: Any) -> None:
     await client.register_consul(**WEB)
     await client.request("PUT", "/v1/agent/check/register", {"Name": "host", "TTL": "5s"})
     assert "host" in (await client.request("GET", "/v1/agent/checks")).json
-    assert len(await health(client, query="?passing")) == 1
+    assert await health(client, query="?passing") == []
 
 
 async def test_check_interval_and_timeout_are_go_durations(client: Any) -> None:
@@ -364,7 +370,6 @@ async def test_agent_health_endpoints_report_status_in_http_code(client: Any) ->
         ({"Name": "web", "Weights": {"Passing": -1}}, 400, "Weights.Passing"),
     ],
 )
-@current_level_only
 async def test_invalid_registration_is_rejected_and_writes_nothing(
     client: Any, registry: Any, body: Any, status: int, text: str
 ) -> None:
@@ -384,7 +389,7 @@ async def test_invalid_registration_is_rejected_and_writes_nothing(
         ("GET", "/v1/agent/service/none", 404),
         ("PUT", "/v1/agent/check/pass/none", 404),
         ("PUT", "/v1/agent/check/deregister/none", 404),
-        ("PUT", "/v1/agent/maintenance?enable=true", 400),
+        ("PUT", "/v1/agent/maintenance", 400),
         ("GET", "/v1/agent/services?filter=Foo+%3D%3D+1", 400),
         ("GET", "/v1/health/state/odd", 400),
         ("GET", "/v1/health/service/web?passing=maybe", 400),
@@ -403,10 +408,10 @@ async def test_check_for_unknown_service_is_404_and_writes_nothing(client: Any, 
 async def test_pass_after_lease_expiry_grants_new_lease(client: Any, registry: Any) -> None:
     await client.register_consul(**WEB, Check={"TTL": "10s"})
     await client.request("PUT", "/v1/agent/check/pass/service:web-1")
-    [lease] = registry.store.leases()
+    [lease] = check_leases(registry)
     registry.apply(Evict(1, ((lease.id, lease.version, None),)))
     assert (await client.request("PUT", "/v1/agent/check/pass/service:web-1")).status == 200
-    assert len(list(registry.store.leases())) == 1
+    assert len(check_leases(registry)) == 1
 
 
 async def test_concurrent_reports_of_one_check_both_succeed(client: Any, registry: Any) -> None:

@@ -4,7 +4,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from discovery import feature_levels
 from discovery.command import Evict
 from discovery.consul.check_reaper import CheckReaper
 
@@ -27,7 +26,7 @@ async def expire(request, client, registry):
 async def add_six_instances(client, checks=1):
     for number in range(6):
         definitions = [{"CheckID": f"c{number}-{n}", "TTL": "3s", "Status": "passing"} for n in range(checks)]
-        await client.register_consul(ID=f"web-{number}", Address="10.0.0.7", Checks=definitions)
+        await client.remote("10.0.0.7").register_consul(ID=f"web-{number}", Address="10.0.0.7", Checks=definitions)
 
 
 async def healthy(client, registry):
@@ -68,7 +67,6 @@ async def test_recovered_instance_releases_one_held_check(client, registry, expi
 async def dead_host(client, registry, expire):
     """Fail an edge that has the only instance of ``web``, one of two of ``db``, and a lock. Return its client."""
     registry.enable_agents()
-    registry.level = registry.apply_level = feature_levels.LEVEL
     edge = await client.add_edge("e1", "10.0.0.7")
     for name in ("web", "db"):
         assert (await edge.request("PUT", "/v1/agent/service/register", {"Name": name})).status == 200

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.api.consul import catalog_lists
 from discovery.api.consul.health import health_json
 from discovery.api.consul.protocol import request
@@ -19,6 +19,7 @@ from discovery.command import Put
 from discovery.consul.cache import CatalogCache
 from discovery.consul.index import ABSENT_SERVICE, CatalogIndex
 from discovery.consul.reader import CatalogReader
+from discovery.reserved_keys import core_keys
 from discovery.security import tokens
 from discovery.store import Store
 from harness.api.registry import MemoryRegistry
@@ -55,20 +56,14 @@ def uncached(registry: Any) -> dict[str, Any]:
     return json.loads(json.dumps(bodies))
 
 
-@pytest.mark.parametrize(
-    ("seed", "level", "log_changes"),
-    [(1, feature_levels.LEVEL, 10_000), (2, feature_levels.LEVEL, 30), (3, feature_levels.ATOMIC - 1, 10_000)],
-)
+@pytest.mark.parametrize(("seed", "log_changes"), [(1, 10_000), (2, 30)])
 async def test_lists_and_indexes_follow_random_writes(
-    client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch, seed: int, level: int, log_changes: int
+    client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch, seed: int, log_changes: int
 ) -> None:
     monkeypatch.setattr(limits, "CHANGE_LOG_CHANGES_MAX", log_changes)
     monkeypatch.setattr(catalog_lists, "_RESCANNED_INSTANCES_MAX", 1)
-    registry.level = level
-    rng, agents, last = random.Random(seed), [client], dict[str, tuple[int, bytes]]()
-    if level == feature_levels.LEVEL:
-        registry.enable_agents()
-        agents = [await client.add_edge("e1", "192.0.2.9")]
+    rng, last = random.Random(seed), dict[str, tuple[int, bytes]]()
+    agents = [await client.add_edge("e1", "192.0.2.9")]
     await client.request("PUT", "/v1/kv/first", b"")  # revisions 0 and 1 both have index 1
     for _ in range(scaled(40, 100)):
         await random_write(rng, client, agents, registry)
@@ -139,8 +134,8 @@ async def test_replaced_state_empties_the_cache(client: Any, registry: Any, monk
 
 
 async def test_liveness_from_raft_is_not_cached(client: Any, registry: Any) -> None:
-    """Below the feature level of agents, a catalog node's ``serfHealth`` is that of the member with its name."""
-    registry.level = feature_levels.EXACT
+    """A catalog node that was stored before there were agents has the ``serfHealth`` of the member with its name."""
+    registry.apply(Put(core_keys.key(core_keys.NODES, "n2"), b'{"name":"n2","address":"::1"}'))
     await client.request("PUT", "/v1/catalog/register", {"Node": "n2", "Address": "::1", "Service": {"Service": "web"}})
     assert len(await get(client, "health/service/web?passing")) == 1
     registry.set_member("n2", alive=False)

@@ -7,11 +7,7 @@ from typing import Any
 
 import pytest
 
-from discovery import feature_levels
 from discovery.model import InstanceRecord
-
-pytestmark = pytest.mark.usefixtures("level")
-current_level_only = pytest.mark.parametrize("level", [feature_levels.LEVEL], indirect=True)
 
 NATIVE = "/api/v1/namespaces/default/services/web/instances"
 ROUTER = {
@@ -30,19 +26,18 @@ async def get(client: Any, path: str) -> Any:
     return (await client.request("GET", f"/v1/{path}")).json
 
 
-async def test_register_node_with_service_and_checks(client: Any, level: int) -> None:
-    inherited, liveness = ("", []) if level >= feature_levels.AGENTS else ("192.0.2.1", ["serfHealth"])
+async def test_register_node_with_service_and_checks(client: Any) -> None:
     response = await client.request("PUT", "/v1/catalog/register", ROUTER)
     assert (response.status, response.json) == (200, True)
     [item] = await get(client, "catalog/service/dns")
-    assert (item["Node"], item["Address"], item["ServiceAddress"]) == ("router", "192.0.2.1", inherited)
+    assert (item["Node"], item["Address"], item["ServiceAddress"]) == ("router", "192.0.2.1", "")
     assert item["NodeMeta"] == {"rack": "7"}
     assert "router" in [node["Node"] for node in await get(client, "catalog/nodes")]
     assert list((await get(client, "catalog/node/router"))["Services"]) == ["dns1"]
     assert [item["ID"] for item in (await get(client, "catalog/node-services/router"))["Services"]] == ["dns1"]
-    assert [item["CheckID"] for item in await get(client, "health/node/router")] == [*liveness, "up", "dns"]
+    assert [item["CheckID"] for item in await get(client, "health/node/router")] == ["up", "dns"]
     [instance] = await get(client, "health/service/dns?passing")
-    assert [check["CheckID"] for check in instance["Checks"]] == [*liveness, "up", "dns"]
+    assert [check["CheckID"] for check in instance["Checks"]] == ["up", "dns"]
 
 
 async def test_critical_node_check_makes_its_services_not_ready(client: Any) -> None:
@@ -69,11 +64,10 @@ async def test_critical_service_is_never_ready_during_registration(client: Any, 
     assert revisions == revisions[:1] * 3  # a repeated registration writes nothing
 
 
-async def test_deregister_check_service_and_node(level: int, client: Any, registry: Any) -> None:
+async def test_deregister_check_service_and_node(client: Any, registry: Any) -> None:
     await client.request("PUT", "/v1/catalog/register", ROUTER)
     await client.request("PUT", "/v1/catalog/deregister", {"Node": "router", "CheckID": "up"})
-    liveness = [] if level >= feature_levels.AGENTS else ["serfHealth"]
-    assert [item["CheckID"] for item in await get(client, "health/node/router")] == [*liveness, "dns"]
+    assert [item["CheckID"] for item in await get(client, "health/node/router")] == ["dns"]
     await client.request("PUT", "/v1/catalog/deregister", {"Node": "router", "ServiceID": "dns1"})
     assert (await get(client, "catalog/node/router"))["Services"] == {}
     await client.request("PUT", "/v1/catalog/register", ROUTER)
@@ -82,7 +76,6 @@ async def test_deregister_check_service_and_node(level: int, client: Any, regist
     assert (await client.request("PUT", "/v1/catalog/deregister", {"Node": "router"})).json is True
 
 
-@current_level_only
 async def test_native_instance_is_listed_with_synthetic_check(client: Any) -> None:
     await client.request("PUT", f"{NATIVE}/web-0", {"address": "10.0.0.7", "ports": {"http": 80}, "status": "draining"})
     [instance] = await get(client, "health/service/web")
@@ -94,7 +87,6 @@ async def test_native_instance_is_listed_with_synthetic_check(client: Any) -> No
     assert await get(client, "health/service/web?passing") == []
 
 
-@current_level_only
 async def test_cluster_members_are_listed_as_consul_service(client: Any) -> None:
     [item] = await get(client, "catalog/service/consul")
     assert (item["Node"], item["ServicePort"], item["ServiceName"]) == ("n1", 8300, "consul")
@@ -154,7 +146,6 @@ async def test_blocking_query_waits_for_missing_service(client: Any) -> None:
         ({"Node": "a", "Address": "no address", "Service": {"Service": "x"}}, 400, "no valid address"),
     ],
 )
-@current_level_only
 async def test_invalid_registration_is_rejected_and_writes_nothing(
     client: Any, registry: Any, body: Any, status: int, text: str
 ) -> None:

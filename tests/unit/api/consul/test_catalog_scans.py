@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.api.consul.protocol.formats import check_json
 from discovery.api.http import read_budget
 from discovery.command import Deregister, Put
@@ -39,8 +39,7 @@ def scans_of(registry):
 
 
 async def assert_equal_to_plain_reads(client, registry, site=""):
-    agent_scoped = registry.level == feature_levels.LEVEL
-    reader = CatalogReader(registry.store, registry.status().members, agent_scoped=agent_scoped, site=site)
+    reader = CatalogReader(registry.store, registry.status().members, site=site)
     answers = {state: await get(client, f"health/state/{state}?dc={site}") for state in STATES}
     catalog = CatalogNodes(reader, CatalogIndex.of(registry.waiting).mirrors(consul_names.site_namespace(site)))
     labels = registry.store.services(consul_names.site_namespace(site))
@@ -75,19 +74,14 @@ def random_mirror_write(rng, registry, site):
 
 
 @pytest.mark.parametrize("bytes_max", [1_000_000, 2_000])
-@pytest.mark.parametrize("level", [feature_levels.LEVEL, feature_levels.ATOMIC - 1])
-async def test_scans_follow_random_writes(client, registry, monkeypatch, level, bytes_max):
+async def test_scans_follow_random_writes(client, registry, monkeypatch, bytes_max):
     monkeypatch.setattr(limits, "CONSUL_SCANS_BYTES_MAX", bytes_max)
-    rng = random.Random(level + bytes_max)
-    agents = [client]
-    if level == feature_levels.LEVEL:
-        registry.enable_agents()
-        agents = [await client.add_edge("e1", "192.0.2.9")]
-    registry.level = level
+    rng = random.Random(bytes_max)
+    agents = [await client.add_edge("e1", "192.0.2.9")]
     for _ in range(scaled(40, 600)):
         for _ in range(rng.randint(1, 3)):
             await random_write(rng, client, agents, registry)
-        if level == feature_levels.LEVEL and rng.random() < 0.3:
+        if rng.random() < 0.3:
             random_mirror_write(rng, registry, "")
         registry.set_member("n2", alive=rng.random() < 0.8)
         await assert_equal_to_plain_reads(client, registry)
@@ -95,7 +89,6 @@ async def test_scans_follow_random_writes(client, registry, monkeypatch, level, 
 
 
 async def test_scans_of_another_site_follow_random_writes(client, registry):
-    registry.level = feature_levels.LEVEL
     registry.register(Instance("default@east", "db", "a", ("10.0.0.7",), mirror=Mirror("cluster/east", "h9")))
     rng = random.Random(1)
     for _ in range(scaled(20, 200)):
@@ -104,7 +97,6 @@ async def test_scans_of_another_site_follow_random_writes(client, registry):
 
 
 async def test_mirror_returns_when_the_registration_that_hid_it_ends(client, registry):
-    registry.level = feature_levels.LEVEL
     service = {"Node": "h1", "Address": "192.0.2.1", "Service": {"ID": "a", "Service": "web"}}
     await client.request("PUT", "/v1/catalog/register", service)
     mirror = Mirror("consul/old", "h1", id="a")
@@ -114,9 +106,7 @@ async def test_mirror_returns_when_the_registration_that_hid_it_ends(client, reg
     assert await service_ids(client, "health/state/critical") == ["a"]
 
 
-@pytest.mark.parametrize(
-    "path", [*(f"health/state/{state}" for state in STATES), "catalog/services?node-meta=a:b", "agent/services"]
-)
+@pytest.mark.parametrize("path", [*(f"health/state/{state}" for state in STATES), "catalog/services?node-meta=a:b"])
 async def test_read_after_one_change_examines_one_instance(client, registry, monkeypatch, path):
     for id in range(50):
         registry.register(str(id))

@@ -18,6 +18,7 @@ def index_of(id: str) -> str:
 
 
 async def test_fired_event_is_listed_and_wakes_blocking_query(client: Any) -> None:
+    await client.register_consul()
     index = (await client.request("GET", "/v1/event/list")).headers["X-Consul-Index"]
     assert index == "1"
     waiting = asyncio.create_task(client.request("GET", f"/v1/event/list?name=deploy&index={index}&wait=60s"))

@@ -4,13 +4,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from discovery import feature_levels, limits
-from discovery.api.agents import compat
+from discovery import limits
 from discovery.command import Evict
-from discovery.consul import parsing
+from discovery.consul import parsing, service_plan
 from discovery.consul.check_reaper import CheckReaper
 from discovery.consul.planner import CatalogPlan
 from discovery.traffic.health import WAS_FAILING
+from harness.api.cluster_wide_ids import store_service
+from harness.api.legacy_holds import store_legacy_hold
 
 INSTANCE = "/api/v1/namespaces/default/services/m/instances/m"
 SERVICE = {"Name": "m", "Address": "10.0.0.7", "Check": {"TTL": "10m", "Status": "passing"}}
@@ -30,6 +31,9 @@ class Host:
         assert response.status == expected, response.body
 
     async def set_status(self, status, headers=None):
+        if self.has_legacy_holds and status in ("draining", "maintenance") and not headers:
+            store_legacy_hold(self.registry, "m", "m", status)
+            return status
         response = await self.client.request("PUT", f"{INSTANCE}/status", {"status": status}, headers)
         assert response.status == 200, response.body
         return response.json["status"]
@@ -55,11 +59,12 @@ class Host:
         return [key for key, _ in self.registry.store.keys("consul/") if "serfHealth" not in key]
 
 
-@pytest.fixture(params=[feature_levels.HOLDS - 1, feature_levels.LEVEL])
+@pytest.fixture(params=["legacy holds", "holds"])
 async def host(client, registry, request):
     registry.enable_agents()
-    registry.level = registry.apply_level = request.param
+
     host = Host(client, await client.add_edge("e1", "10.0.0.7"), registry)
+    host.has_legacy_holds = request.param == "legacy holds"
     host.without_service = host.records()
     await host.agent("service/register", SERVICE)
     return host
@@ -138,8 +143,7 @@ async def test_deregistration_reports_a_failure_that_a_hold_has_hidden(host, api
 
 
 @pytest.mark.parametrize("api", ["consul", "native"])
-async def test_operator_cannot_publish_a_failing_instance(host, api, monkeypatch):
-    monkeypatch.setattr(compat, "VERDICT_WAIT_S", 0)
+async def test_operator_cannot_publish_a_failing_instance(host, api):
     path = INSTANCE if api == "consul" else "/api/v1/namespaces/default/services/n/instances/n"
     await host.agent("check/fail/service:m")
     if api == "native":
@@ -174,8 +178,10 @@ async def test_maintenance_starts_although_the_idempotency_table_is_full(host, m
 async def test_new_service_gets_a_hold_in_the_same_plan(host, registry, hold):
     await host.agent("service/deregister/m")
     catalog = CatalogPlan(registry.store)
-    catalog.put_service(parsing.service("discovery", {"name": "m", "address": "10.0.0.7"}, datacenter="dc1"))
-    catalog.set_legacy_hold(catalog.service("discovery", "m"), hold)
+    service_plan.put_service(
+        catalog, parsing.service("discovery", {"name": "m", "address": "10.0.0.7"}, datacenter="dc1")
+    )
+    service_plan.set_legacy_hold(catalog, catalog.service("discovery", "m"), hold)
     catalog.instances.finish()
     await registry.write(catalog.plan.batch())
     assert registry.store.instance("default", "m", "m").spec.status == hold
@@ -210,7 +216,7 @@ async def test_registration_does_not_inherit_the_records_of_a_removed_instance(h
 
 
 @pytest.mark.parametrize("node", ["x", "discovery"])
-async def test_registration_hides_a_cached_mirror_with_any_instance_id(client, node):
+async def test_registration_hides_a_cached_mirror_with_any_instance_id(client, registry, node):
     async def mirrors():
         return [entry["Service"].get("Mirror") for entry in (await client.request("GET", "/v1/health/service/m")).json]
 
@@ -222,5 +228,5 @@ async def test_registration_hides_a_cached_mirror_with_any_instance_id(client, n
     if node == "x":
         await client.request("PUT", "/v1/catalog/register", {**catalog, "Service": {"ID": "w", "Service": "m"}})
     else:
-        await client.request("PUT", "/v1/agent/service/register", {"ID": "w", "Name": "m", "Address": "10.0.0.4"})
+        await store_service(registry, ID="w", Name="m", Address="10.0.0.4")
     assert await mirrors() == [None]

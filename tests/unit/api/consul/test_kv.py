@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.command import Put, PutToken
 from discovery.security import tokens
 from harness.api.server import serving
@@ -219,10 +219,8 @@ async def test_large_tree_is_deleted_in_steps(client: Any, registry: Any, monkey
     assert registry.store.keys("consul/") == []
 
 
-@pytest.mark.parametrize(("feature_level", "size"), [(1, 512 * 1024 - 512), (feature_levels.LEVEL, 512 * 1024)])
-async def test_value_of_maximum_size_round_trips(client: Any, registry: Any, feature_level: int, size: int) -> None:
-    registry.level = feature_level
-    value = bytes(range(256)) * (size // 256)
+async def test_value_of_maximum_size_round_trips(client: Any) -> None:
+    value = bytes(range(256)) * 2048
     await put(client, "a", value, f"?flags={2**64 - 1}")
     assert (await client.request("GET", "/v1/kv/a?raw")).body == value
     assert (await get_entry(client, "a"))["Flags"] == 2**64 - 1
@@ -273,16 +271,8 @@ async def index_of(client: Any, query: str, headers: dict[str, str] | None = Non
     return int((await client.request("GET", f"/v1/kv/{query}", None, headers)).headers["X-Consul-Index"])
 
 
-@pytest.mark.parametrize(
-    ("key", "size", "status"), [("k" * 4096, 1, 400), ("k", 512 * 1024, 413)], ids=["key", "value"]
-)
-async def test_largest_key_and_value_need_feature_level(
-    client: Any, registry: Any, key: str, size: int, status: int
-) -> None:
-    registry.level = feature_levels.EXACT
-    response = await client.request("PUT", f"/v1/kv/{key}", b"v" * size)
-    assert (response.status, b"feature level 8" in response.body) == (status, True)
-    registry.level = feature_levels.LEVEL
+@pytest.mark.parametrize(("key", "size"), [("k" * 4096, 1), ("k", 512 * 1024)], ids=["key", "value"])
+async def test_largest_key_and_value_can_be_locked(client: Any, key: str, size: int) -> None:
     session = (await client.request("PUT", "/v1/session/create")).json["ID"]
     assert await put(client, key, b"v" * size, f"?flags={2**64 - 1}&acquire={session}") is True
     assert (await client.request("PUT", f"/v1/session/destroy/{session}")).status == 200

@@ -11,19 +11,19 @@ from typing import Any
 import msgspec
 import pytest
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.command import Batch, Delete, Deregister, Put, Register
 from discovery.consul.active_checks import StoredChecks
 from discovery.consul.index import CatalogIndex, MirrorIndex
 from discovery.errors import PreconditionFailed
 from discovery.model import Instance, InstanceRecord, Mirror, MirroredCheck, Port, is_instance_id
 from discovery.reserved_keys import consul_names, core_keys, sync_keys
-from discovery.reserved_keys.agents import ClusterSettings
 from discovery.reserved_keys.consul_names import mirror_id
 from discovery.security import tokens
 from discovery.store import Store
 from discovery.sync.consul import convert, handover_plan, objects
 from discovery.sync.consul.handover_plan import Registrations
+from harness.api.cluster_wide_ids import store_service
 from harness.api.registry import MemoryRegistry
 from harness.api.server import serving
 from harness.scale import scaled
@@ -80,9 +80,8 @@ def history(registry: Any, since: int) -> list[tuple[str, str]]:
 
 
 @pytest.fixture(autouse=True)
-def current_level(registry: Any) -> None:
+def settings(registry: Any) -> None:
     registry.enable_agents()
-    registry.level = feature_levels.SITES
 
 
 @pytest.fixture
@@ -258,13 +257,11 @@ async def test_loading_a_state_does_not_replay_its_mirrors(registry: Any, monkey
         assert {"h1", "h2"} <= {item["Node"] for item in await get(other, "catalog/nodes")}
 
 
-@pytest.mark.parametrize("ids", ["agent", "cluster"])
 @pytest.mark.parametrize(
     ("alias", "check"),
     [({"AliasService": "w1"}, OWN), ({"AliasService": "w1", "AliasNode": "h2"}, OWN), ({"AliasNode": "h2"}, SERF)],
 )
-async def test_alias_check_follows_a_mirror(h1: Any, registry: Any, alias: Any, check: Any, ids: Any) -> None:
-    await registry.write(Put(core_keys.SETTINGS, msgspec.json.encode(ClusterSettings(consul_ids=ids))))
+async def test_alias_check_follows_a_mirror(h1: Any, registry: Any, alias: Any, check: Any) -> None:
     await write(h1, REGISTER, {"Name": "proxy", "Check": alias})
     ((key, _),) = registry.store.keys(core_keys.key(consul_names.CHECKS, "proxy") + "/")
     node = alias.get("AliasNode", "h1")
@@ -297,10 +294,8 @@ async def test_registration_has_no_takeover_guards_without_mirrors(h1: Any, regi
     assert guards[:2] == guards[2:]
 
 
-@pytest.mark.parametrize("ids", ["agent", "cluster"])
 @pytest.mark.parametrize("check", [{"TTL": "10s"}, HTTP, {"CheckID": "renamed", "TTL": "10s"}])
-async def test_registration_replaces_the_mirror_in_one_change(h1: Any, registry: Any, check: Any, ids: Any) -> None:
-    await registry.write(Put(core_keys.SETTINGS, msgspec.json.encode(ClusterSettings(consul_ids=ids))))
+async def test_registration_replaces_the_mirror_in_one_change(h1: Any, registry: Any, check: Any) -> None:
     await put(registry, spec := copy_of())
     revision = registry.store.revision
     for _ in range(2):
@@ -383,10 +378,8 @@ async def test_mirror_of_an_older_registration_is_not_listed(h1: Any, registry: 
 
 
 async def test_service_that_moves_to_the_node_hides_a_cached_mirror(h1: Any, registry: Any) -> None:
-    await registry.write(Put(core_keys.SETTINGS, msgspec.json.encode(ClusterSettings(consul_ids="cluster"))))
-    await write(h1, REGISTER, WEB)
+    await store_service(registry, **WEB)
     await put(registry, copy_of())
-    await registry.write(Put(core_keys.SETTINGS, msgspec.json.encode(ClusterSettings(consul_ids="agent"))))
     assert len(await get(h1, "health/service/web")) == 2
     await write(h1, REGISTER, WEB)
     assert ["Mirror" in entry["Service"] for entry in await get(h1, "health/service/web")] == [False]

@@ -15,20 +15,15 @@ async def get(client: Any, path: str) -> Any:
     return response.json
 
 
-@pytest.mark.parametrize(("scope", "own", "extra"), [("agent", "n1", []), ("cluster", "discovery", ["discovery"])])
-async def test_members_list_edges_as_clients(
-    client: Any, registry: Any, scope: str, own: str, extra: list[str]
-) -> None:
-    registry.enable_agents()
-    await client.request("PUT", "/api/v1/settings", {"consul_ids": scope})
+async def test_members_list_edges_as_clients(client: Any) -> None:
     await client.add_edge("h4", "10.0.0.4")
     await client.request("PUT", "/v1/catalog/register", {"Node": "external", "Address": "10.0.0.8"})
     members = [
         (member["Name"], member["Tags"]["role"], member["Status"]) for member in await get(client, "agent/members")
     ]
-    assert members == [("n1", "consul", 1), *((name, "node", 1) for name in ["h4", *extra])]
+    assert members == [("n1", "consul", 1), ("h4", "node", 1)]
     described = await get(client, "agent/self")
-    assert (described["Config"]["NodeName"], described["Member"]["Name"]) == (own, own)
+    assert (described["Config"]["NodeName"], described["Member"]["Name"]) == ("n1", "n1")
 
 
 async def test_agent_self_has_what_nomad_fingerprints(registry: Any) -> None:

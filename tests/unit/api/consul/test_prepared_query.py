@@ -7,8 +7,6 @@ from typing import Any
 
 import pytest
 
-from discovery import feature_levels
-
 ENDPOINT = {"Address": "10.0.0.7", "Port": 8080}
 
 TEMPLATE = {"Type": "name_prefix_match"}
@@ -114,7 +112,6 @@ async def test_query_filters_by_tags_meta_and_health(
 async def test_invalid_query_is_rejected_and_writes_nothing(
     client: Any, registry: Any, body: Any, status: int, text: str
 ) -> None:
-    registry.level = feature_levels.LEVEL
     index_before = registry.index
     response = await client.request("POST", "/v1/query", body)
     assert (response.status, text in response.body.decode(), registry.index) == (status, True, index_before), (
@@ -149,12 +146,6 @@ async def test_template_with_longest_prefix_is_rendered(client: Any, agent_scope
     assert (await create(client, Name="GEO-")).status == 500
 
 
-async def test_template_needs_feature_level(client: Any, registry: Any) -> None:
-    registry.level = feature_levels.EXACT
-    response = await create(client, Template=TEMPLATE)
-    assert (response.status, b"feature level 8" in response.body) == (400, True)
-
-
 async def test_failover_is_stored_and_finds_nothing(client: Any) -> None:
     failover = {"NearestN": 2, "Datacenters": ["dc2"]}
     await create(client, Service={"Service": "web", "Failover": failover})
@@ -164,7 +155,6 @@ async def test_failover_is_stored_and_finds_nothing(client: Any) -> None:
 
 
 async def test_query_ends_with_its_session(client: Any, registry: Any) -> None:
-    registry.level = feature_levels.LEVEL
     session = (await client.request("PUT", "/v1/session/create")).json["ID"]
     await create(client, Session=session)
     released = (await create(client, Name="released", Session=session)).json["ID"]

@@ -4,17 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.command import PutToken
 from discovery.consul.sessions import SessionInvalidator
 from discovery.reserved_keys import consul_names
 from discovery.security import tokens
 from harness.api.server import serving
-
-pytestmark = [
-    pytest.mark.usefixtures("level"),
-    pytest.mark.parametrize("level", [feature_levels.LEVEL], indirect=True),
-]
 
 REGISTER = "agent/service/register"
 EXTERNAL = {"Node": "host", "Address": "10.0.0.9", "Service": {"Service": "db"}}

@@ -11,7 +11,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery import feature_levels
 from discovery.api.consul.protocol.request import decode_object
 from discovery.consul import parsing
 from discovery.consul.fields import SERVICE_BODY, ConsulError
@@ -140,12 +139,8 @@ LARGE = [{"Tags": [str(number) for number in range(100)]}, {"Tags": ["t" * 3000,
 
 
 @pytest.mark.parametrize("fields", LARGE, ids=["many tags", "long and empty tags", "long TTL"])
-async def test_large_registration_needs_feature_level(client: Any, registry: Any, fields: dict[str, Any]) -> None:
+async def test_large_registration_is_accepted(client: Any, fields: dict[str, Any]) -> None:
     body = {"Name": "web", "Address": "10.0.0.7", **fields}
-    registry.level = feature_levels.EXACT
-    response = await client.request("PUT", REGISTER, body)
-    assert (response.status, b"feature level 8" in response.body) == (400, True), response.body
-    registry.level = feature_levels.LEVEL
     assert (await client.request("PUT", REGISTER, body)).status == 200
     assert (await client.request("GET", "/v1/agent/service/web")).json["Tags"] == fields.get("Tags", [])
     assert (await client.request("PUT", "/v1/agent/check/pass/service:web")).status == (

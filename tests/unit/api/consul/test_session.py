@@ -34,11 +34,11 @@ async def test_create_list_renew_and_destroy_session(client: Any, registry: Any)
     id = await create(client, Name="mine", TTL="15s", LockDelay="5s", Behavior="delete")
     [record] = (await client.request("GET", f"/v1/session/info/{id}")).json
     assert record == {
-        "ID": id, "Name": "mine", "Node": "discovery", "LockDelay": 5_000_000_000, "Behavior": "delete", "TTL": "15s",
+        "ID": id, "Name": "mine", "Node": "n1", "LockDelay": 5_000_000_000, "Behavior": "delete", "TTL": "15s",
         "NodeChecks": ["serfHealth"], "ServiceChecks": None,
         "CreateIndex": record["ModifyIndex"], "ModifyIndex": record["ModifyIndex"],
     }  # fmt: skip
-    for path in ("list", "node/discovery"):
+    for path in ("list", "node/n1"):
         assert (await client.request("GET", f"/v1/session/{path}")).json == [record]
     assert (await client.request("GET", "/v1/session/node/other")).json == []
     index_before = registry.index

@@ -11,8 +11,6 @@ from discovery.reserved_keys import consul_names
 from discovery.reserved_keys.consul_records import SessionRecord, encode
 from discovery.store import Store
 
-pytestmark = pytest.mark.usefixtures("level")
-
 
 async def create(client, **fields) -> str:
     return (await client.request("PUT", "/v1/session/create", fields)).json["ID"]
@@ -52,15 +50,11 @@ async def test_session_lives_for_twice_its_ttl(client, registry, ttl: str, expec
     assert registry.index == index
 
 
-async def test_longest_session_is_doubled_and_restorable_once_all_members_allow_it(client, registry, level) -> None:
+async def test_longest_session_is_doubled_and_restorable(client, registry) -> None:
     session = await create(client, TTL="24h")
-    assert lifetime_ms(registry.store, session) == (48 if level >= feature_levels.ATOMIC else 24) * 3_600_000
-    snapshot = registry.store.snapshot()
-    assert snapshot.level() == (feature_levels.ATOMIC if level >= feature_levels.ATOMIC else 0)
-    stage = encode_command(Stage(1, 0, b"".join(snapshot.content())))
-    for target_level in (feature_levels.ATOMIC - 1, feature_levels.ATOMIC):
-        result = Store().apply(stage, Meta(1, 1, 0, target_level)).result
-        assert isinstance(result, Failure) == (target_level < snapshot.level())
+    assert lifetime_ms(registry.store, session) == 48 * 3_600_000
+    stage = encode_command(Stage(1, 0, b"".join(registry.store.snapshot().content())))
+    assert not isinstance(Store().apply(stage, Meta(1, 1, 0, feature_levels.LEVEL)).result, Failure)
 
 
 async def test_renewal_extends_an_old_session(client, registry, old_session: str) -> None:

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.command import Revoke
 from discovery.reserved_keys import consul_names
 from discovery.store import Store
-
-pytestmark = pytest.mark.usefixtures("level")
 
 
 async def holder(client, *keys: str, value: bytes = b"v", **fields) -> str:
@@ -19,7 +17,6 @@ async def holder(client, *keys: str, value: bytes = b"v", **fields) -> str:
     return session
 
 
-@pytest.mark.parametrize("level", [feature_levels.LEVEL], indirect=True)
 async def test_create_and_destroy_are_one_command_each(client, registry) -> None:
     index = registry.index
     session = await holder(client, "a", "b", TTL="10s")

@@ -7,15 +7,10 @@ from typing import Any
 
 import pytest
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.command import Put, PutToken, Txn
 from discovery.security import tokens
 from harness.api.server import serving
-
-
-@pytest.fixture(params=[feature_levels.SITES, feature_levels.LEVEL])
-def batches(request: pytest.FixtureRequest, registry: Any) -> None:
-    registry.level = request.param
 
 
 def kv(verb: str, key: str, value: str = "", **fields: Any) -> dict[str, Any]:
@@ -131,7 +126,6 @@ async def test_get_tree_returns_state_at_commit(client: Any, registry: Any) -> N
     assert [item["KV"]["Key"] for item in response["Results"]] == ["t/1", "t/2", "x"]
 
 
-@pytest.mark.usefixtures("batches")
 async def test_delete_tree_then_set_replaces_tree_in_one_revision(client: Any, registry: Any) -> None:
     await txn(client, kv("set", "t/1", "old", Flags=1), kv("set", "t/2"), kv("set", "u"))
     revision = registry.store.revision
@@ -146,7 +140,6 @@ async def test_delete_tree_then_set_replaces_tree_in_one_revision(client: Any, r
     assert (await client.request("GET", "/v1/kv/u")).status == 200
 
 
-@pytest.mark.usefixtures("batches")
 async def test_delete_tree_then_set_deletes_key_added_before_commit(client: Any, registry: Any) -> None:
     write = registry.write
 
@@ -160,7 +153,6 @@ async def test_delete_tree_then_set_deletes_key_added_before_commit(client: Any,
     assert (await client.request("GET", "/v1/kv/?keys")).json == ["t/1"]
 
 
-@pytest.mark.usefixtures("batches")
 async def test_delete_tree_then_set_rejects_large_tree(client: Any, registry: Any, monkeypatch: Any) -> None:
     await registry.write(Txn((), tuple(Put(f"consul/kv/t/{number}", b"") for number in range(4)), ()))
     monkeypatch.setattr(limits, "DELETIONS_PER_COMMAND_MAX", 3)
@@ -169,13 +161,6 @@ async def test_delete_tree_then_set_rejects_large_tree(client: Any, registry: An
     assert len((await client.request("GET", "/v1/kv/?keys")).json) == 4
 
 
-async def test_catalog_operations_need_atomic_batches(client: Any, registry: Any) -> None:
-    registry.level = feature_levels.ATOMIC - 1
-    response = await client.request("PUT", "/v1/txn", [node("set")])
-    assert (response.status, b"feature level 7" in response.body) == (400, True)
-
-
-@pytest.mark.usefixtures("batches")
 async def test_catalog_and_key_operations_commit_in_one_revision(client: Any, registry: Any) -> None:
     revision = registry.store.revision
     ops = [
@@ -210,7 +195,6 @@ async def test_catalog_and_key_operations_commit_in_one_revision(client: Any, re
         (node("set", Node="discovery"), "Node name discovery is reserved for the cluster: choose another name"),
     ],
 )
-@pytest.mark.usefixtures("batches")
 async def test_failed_catalog_operation_aborts_transaction(client: Any, registry: Any, op: Any, text: str) -> None:
     index_before = registry.index
     response = await txn(client, kv("set", "a"), node("set"), op)
@@ -227,7 +211,6 @@ async def test_failed_catalog_operation_aborts_transaction(client: Any, registry
         (check, {"Status": "warning"}),
     ],
 )
-@pytest.mark.usefixtures("batches")
 async def test_catalog_cas_succeeds_once_per_index(client: Any, build: Any, change: Any) -> None:
     async def index_after(*ops: Any) -> Any:
         [result] = (await txn(client, *ops)).json["Results"][-1].values()
@@ -245,7 +228,6 @@ async def test_catalog_cas_succeeds_once_per_index(client: Any, build: Any, chan
 
 
 @pytest.mark.parametrize("removal", [[service("delete")], [node("delete"), node("set")]])
-@pytest.mark.usefixtures("batches")
 async def test_service_deleted_and_set_again_stays_registered(client: Any, removal: Any) -> None:
     await txn(client, node("set"), service("set"))
     [*_, result] = (await txn(client, *removal, service("set"))).json["Results"]
@@ -253,7 +235,6 @@ async def test_service_deleted_and_set_again_stays_registered(client: Any, remov
     assert result == {"Service": health["Service"]}
 
 
-@pytest.mark.usefixtures("batches")
 async def test_deleting_node_removes_service_of_same_transaction(client: Any, registry: Any) -> None:
     ops = [node("set"), service("set"), check("set", ServiceID="pg-1"), node("delete")]
     assert (await txn(client, *ops)).status == 200
@@ -267,7 +248,6 @@ async def test_agent_cannot_be_overwritten(client: Any, agent_scope: None) -> No
     assert (await txn(client, node("get"))).json["Results"][0]["Node"]["Address"] == "10.0.0.4"
 
 
-@pytest.mark.usefixtures("batches")
 async def test_each_operation_needs_its_own_permission(registry: Any) -> None:
     async def status(rule: str, *ops: Any) -> Any:
         text, token = tokens.generate(f"app-{registry.index}", (rule,))

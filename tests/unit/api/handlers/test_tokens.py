@@ -341,7 +341,7 @@ async def test_attaching_to_another_clients_lease_is_forbidden(closed: Any) -> N
 async def test_key_permission_cannot_revoke_the_lease_of_a_check(closed: Any, registry: Any) -> None:
     check = {"Name": "web", "Check": {"CheckID": "alive", "TTL": "30s", "Status": "passing"}}
     assert (await closed.request("PUT", "/v1/agent/service/register", check, bearer(OPERATOR))).status == 200
-    [lease] = {f"{record.lease:016x}" for _, record in registry.store.keys("consul/alive/")}
+    [lease] = {f"{record.lease:016x}" for _, record in registry.store.keys("consul/alive/web/")}
     keys = bearer(await create_token(closed, "keys", "register:key:*"))
     assert (await closed.request("DELETE", f"/api/v1/leases/{lease}", headers=keys)).status == 403
 

@@ -111,7 +111,7 @@ async def test_agent_self_has_fields_that_clients_need(client: Any) -> None:
 async def test_wan_members_have_datacenter_suffix(client: Any) -> None:
     lan = [member["Name"] for member in (await client.request("GET", "/v1/agent/members")).json]
     wan = [member["Name"] for member in (await client.request("GET", "/v1/agent/members?wan=1")).json]
-    assert "discovery" in lan
+    assert lan == ["n1"]
     assert all(name.endswith(".dc1") for name in wan)
 
 
