@@ -28,7 +28,7 @@ class Responses:
 
     def __init__(self, registry: ServedRegistry) -> None:
         self._registry: Final = registry
-        self._common_headers: Final = {
+        self._common_headers: Final[dict[str, str]] = {
             _NODE: registry.node_id,
             _NOSNIFF: "nosniff",
             _CSP: CSP,

@@ -447,7 +447,7 @@ class ServiceRoster:
 
     def _empty_copy(self, network: str | None) -> ServiceRoster:
         budget = self._form.budget if isinstance(self._form, PackedRoster) else None
-        roster = type(self)(*self.key, b"", network, budget)
+        roster = type(self)(self.namespace.decode(), self.name.decode(), b"", network, budget)
         roster.wire = self.wire
         roster._min_healthy_ppm = self._min_healthy_ppm
         roster.configure(self.settings)
