@@ -114,7 +114,7 @@ class _File(msgspec.Struct, rename="kebab"):
 
 
 class _Loader(getattr(yaml, "CSafeLoader", yaml.SafeLoader)):  # type: ignore[misc]  # libyaml, like Go, accepts tabs
-    """YAML with only the types of JSON, as kubectl reads it. A date, ``12:30`` or ``0123`` stays the text that it is."""
+    """YAML with only the types of JSON, as kubectl reads it. A date, ``12:30`` or ``0123`` stays text."""
 
     yaml_implicit_resolvers: ClassVar[dict[str, Any]] = {}
 
@@ -213,7 +213,8 @@ def _read(path: Path) -> _File:
         LookupError,
         AttributeError,
         RecursionError,
-    ) as error:  # their text quotes values
+    ) as error:
+        # The text of these errors can quote a secret.
         reason = "is not valid YAML or JSON"
         if mark := getattr(error, "problem_mark", None):
             reason += f" (line {mark.line + 1}, column {mark.column + 1})"
