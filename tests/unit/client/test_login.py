@@ -128,7 +128,7 @@ def test_token_that_expires_in_an_outage_is_not_reported_as_refused(workload, se
         workload.get()
 
 
-@pytest.mark.parametrize(("refusal", "reason"), [(REFUSED, "no rule applies"), ((404, b""), "upgrade it")])
+@pytest.mark.parametrize(("refusal", "reason"), [(REFUSED, "no rule applies"), ((404, b""), "status 404")])
 def test_refusal_is_a_401_and_no_anonymous_request_follows(workload, server, refusal, reason):
     server.respond_with(refusal)
     response = workload.get()
