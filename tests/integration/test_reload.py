@@ -53,8 +53,8 @@ def test_reload_rejects_an_invalid_file_and_applies_options_without_losing_a_que
     assert (set(configured.worker_processes()), configured.node_process()) == (workers, process)
 
     with querying(configured, "web.default") as answers:
-        file.write_text('zone = "another"\n[dns]\nttl = 2\n[log]\nformat = "json"\nlevel = "debug"\n')
-        send_sighup(configured, "SIGHUP: dns.ttl, log.format, log.level changed; restart required for zone")
+        file.write_text('zone = "another"\n[dns]\nservice_ttl = 2\n[log]\nformat = "json"\nlevel = "debug"\n')
+        send_sighup(configured, "SIGHUP: dns.service_ttl, log.format, log.level changed; restart required for zone")
         eventually(
             lambda: not workers & set(configured.worker_processes()) and "reload complete" in configured.log(),
             TIMEOUT_S,
@@ -68,7 +68,7 @@ def test_reload_rejects_an_invalid_file_and_applies_options_without_losing_a_que
 
     file.write_text(file.read_text().replace("ttl = 2", "ttl = 3"))
     assert configured.request("PUT", "/v1/agent/reload").status == 200
-    assert "SIGHUP: dns.ttl changed" in configured.log()
+    assert "SIGHUP: dns.service_ttl changed" in configured.log()
 
 
 def test_worker_is_restarted_and_node_can_stop_while_a_reload_reads_its_files(configured: Node, file: Path) -> None:
@@ -156,6 +156,6 @@ def test_reload_applies_on_a_node_that_started_without_a_quorum(tmp_path: Path, 
         cluster.close()
         node.start()
         eventually(lambda: node.query("web.default").addresses == ["10.0.0.7"], TIMEOUT_S, "the stored state")
-        file.write_text("[dns]\nttl = 9\n")
+        file.write_text("[dns]\nttl = 9\nservice_ttl = 9\n")
         send_sighup(node, "reload complete")
         assert node.query("web.default").message.a.ttl == 9
