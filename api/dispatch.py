@@ -24,9 +24,9 @@ from discovery.api.http.compression import Compressor
 from discovery.api.http.problem import TEXT, BadRequest, ReadRejected
 from discovery.api.http.request_guard import UnknownHost
 from discovery.api.http.server import connection_of
-from discovery.api.request import local_reads, member_news
+from discovery.api.request import edge_level, local_reads, member_news
 from discovery.api.request.application import Application
-from discovery.api.request.context import CLIENT, IDEMPOTENCY_KEY, Call
+from discovery.api.request.context import CLIENT, IDEMPOTENCY_KEY, LEVEL, Call
 from discovery.api.request.reads import ReadPipeline
 from discovery.api.request.router import Endpoint, Route, Router
 from discovery.api.responses import Responses
@@ -83,6 +83,8 @@ class Dispatcher:
                 route, parameters = match
                 route_name = route.name
                 if is_forwarded:
+                    if LEVEL in request.headers:  # an edge omits it when it relays a request that it does not trust
+                        edge_level.require_floor(request.headers[LEVEL])
                     with forwarded.serving(forwarded.ForwardedRequest(started, connection_of(request).is_abandoned)):
                         response = await self._dispatch(request, route, parameters, query)
                     self._app.watches.hurry(request.remote)  # the edge responds once its copy shows the result

@@ -12,16 +12,12 @@ Release 0.1.0 supports level 6, 0.7.0 level 11, 0.8.0 level 12, 0.9.0 level 13, 
 
 from __future__ import annotations
 
-import os
-from collections.abc import Mapping
 from typing import Final
 
 from discovery.errors import ConfigError
 
 BASE: Final = 1
 """The level of a version that announces none, and the initial level of every cluster."""
-MEMBERS: Final = 2
-"""Membership can change at run time. Log entries and snapshots record the members."""
 BOUNDED: Final = 2
 """One delete removes a bounded number of keys. Idempotency results are kept for 750 s of log time instead of 600."""
 NETWORKS: Final = 3
@@ -47,8 +43,6 @@ RETENTION: Final = 7
 
 Also: the eviction brake (``min_healthy``) covers Consul TTL checks and has a cluster-wide default.
 """
-HANDOVER: Final = 7
-"""A planned leadership transfer carries the remaining TTLs over."""
 AGENTS: Final = 8
 """Nodes and edges register as agents, and Consul IDs can be scoped to them.
 
@@ -81,14 +75,8 @@ LOSSES: Final = 13
 """The state counts the instances that each service has lost, and an operator can dismiss them."""
 ISSUERS: Final = 13
 """A restore keeps the cluster's issuers of JWTs."""
-REMINDERS: Final = 13
-"""On each new connection, a node tells its peer how much of the log it has seen that peer hold."""
 CONDITIONAL_STATUS: Final = 13
 """A change of an instance's status can depend on its revision."""
-COMPRESSION: Final = 13
-"""An edge can decode compressed frames in its feed."""
-DECLARATIONS: Final = 14
-"""Agents deliver the writes that their local clients made during an outage."""
 ROUTES: Final = 14
 """Agents report their hosts' container networks, and containers the other addresses at which callers reach them.
 
@@ -100,8 +88,6 @@ HOLDS: Final = 14
 """Drains, maintenance and weights that operators set are records of their own, for an instance or a host."""
 MARKS: Final = 14
 """An instance is suspect while its host acknowledges no packet or its port is closed."""
-LOGIN_RULES: Final = 14
-"""An issuer's rule can map a service's name as the Consul API does, and quote the value of a condition."""
 LOGOUTS: Final = 14
 """The logout of an expiring token leaves no revocation. A restore adds no such token of an issuer that is known."""
 MAX_ADDRESSES: Final = 14
@@ -138,17 +124,18 @@ REMEDY: Final = (
     f"or upgrade them to {FLOOR_RELEASE} first (docs/upgrade.md)"
 )
 
-_VARIABLE: Final = "DISCOVERY_TESTING_LEVEL"
-
 
 class UnsupportedFeatureLevel(ConfigError):
     """The cluster uses a feature level that this version does not support."""
 
 
-def supported(env: Mapping[str, str] = os.environ) -> int:
-    """Return the highest level that this process supports. Tests lower it with ``DISCOVERY_TESTING_LEVEL``."""
-    text = env.get(_VARIABLE, "")
-    return max(FLOOR, min(LEVEL, int(text))) if text.isdecimal() else LEVEL
+def is_below_floor(version: str) -> bool:
+    """Return whether a version, such as ``0.12.0``, is older than :data:`FLOOR_RELEASE`."""
+    return _release_numbers(version) < _release_numbers(FLOOR_RELEASE)
+
+
+def _release_numbers(version: str) -> list[int]:
+    return [int(number) for number in version.split(".")[:2]]
 
 
 def refusal(program: str) -> str:

@@ -363,6 +363,14 @@ def maintainer() -> str:
     return f"{name} <{address}>"
 
 
+def preinst() -> bytes:
+    """Return the script that stops the installation while a daemon below the floor runs."""
+    from discovery import feature_levels  # here, because `lock` runs without the project's environment
+
+    refusal = feature_levels.refusal("the running daemon (version $release)")
+    return fill("debian/preinst", FLOOR_RELEASE=feature_levels.FLOOR_RELEASE, REFUSAL=refusal)
+
+
 def build_package(tree: Path, build: str, release: Release, architecture: Architecture, target: Path) -> None:
     """Move the files of the archive into a Debian package."""
     root = tree.with_name("package")
@@ -391,6 +399,7 @@ def build_package(tree: Path, build: str, release: Release, architecture: Archit
     functions = fill("debian/functions").decode().rstrip()
     for script in ("postinst", "prerm", "postrm"):
         put(root / "DEBIAN" / script, fill(f"debian/{script}", VERSION=build, FUNCTIONS=functions), 0o755)
+    put(root / "DEBIAN/preinst", preinst(), 0o755)
     run("dpkg-deb", "--root-owner-group", "-Zgzip", "-z6", "--build", root, target)
 
 

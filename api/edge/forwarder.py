@@ -13,11 +13,11 @@ import aiohttp
 import msgspec
 from aiohttp import hdrs, web
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.access import acl
 from discovery.api.auth import CONSUL_PREFIX, Authorizer, request_token
 from discovery.api.caller import ANONYMOUS
-from discovery.api.edge import compat, renewals
+from discovery.api.edge import renewals
 from discovery.api.edge.fences import CheckFences
 from discovery.api.edge.identity import Identity, is_relayed
 from discovery.api.edge.renewals import Batcher, Credentials
@@ -92,14 +92,12 @@ class Link(msgspec.Struct, frozen=True):
         token: returns the edge's own token, or an empty string.
         caught_up: waits briefly until the edge and its DNS workers serve a revision of a history, and returns whether
             they do.
-        has_certificate: the edge presents a client certificate to the nodes.
     """
 
     upstream: Upstream
     registration: AgentLoop | _NoAgent = _NoAgent()
     token: Callable[[], str] = lambda: ""
     caught_up: Callable[[str, int], Awaitable[bool]] = _never_visible
-    has_certificate: bool = False
 
 
 class Forwarder:
@@ -125,8 +123,6 @@ class Forwarder:
         """Return the node's response to the request. Raises RegistryError."""
         try:
             require_copy(call)
-            if self._link.has_certificate and self._identity.has_policy:
-                compat.keep_token_scope(call, endpoint)
             if self._link.registration.is_contested:
                 await self._require_name(call)
             headers = self._identity.client_headers(call) | self._identity.limits(call)
@@ -223,7 +219,7 @@ class Forwarder:
 
     def _waits_for_agent(self, call: Call) -> bool:
         """Return whether a request waits for the edge to register. During an outage, most fail fast instead."""
-        if self._registry.status().level < feature_levels.AGENTS:
+        if not self._registry.level:  # the edge has reached no node since it started
             return False
         # The outage may just have ended. A node would then register the instance as that of a remote client.
         is_registration = Fact.REGISTERS_INSTANCE in call.facts or Fact.REGISTERS_INSTANCES in call.facts
@@ -247,7 +243,7 @@ class Forwarder:
     async def _send(self, call: Call, request: Request) -> Reply:
         if request.blocks:
             return await self._send_blocking(call, request)
-        if Fact.REPORTS_CHECK not in call.facts or self._registry.level < feature_levels.CONVERGENCE:
+        if Fact.REPORTS_CHECK not in call.facts:
             return await self._link.upstream.send(request)
 
         def send_fenced(fence: Fence) -> Awaitable[Reply]:
@@ -337,8 +333,6 @@ class Forwarder:
             return None
         credentials = tuple(sorted(item for item in headers.items() if item[0].lower() in _CREDENTIALS))
         if is_lease:
-            if self._registry.status().level < feature_levels.AGENTS:
-                return None
             return await self._renewals.submit(
                 credentials, lease_text(codec.lease_id("lease", call.parameters["lease"]))
             )

@@ -105,7 +105,7 @@ class Identity:
     def own_description(self, address: str, place: str, agent: str = "") -> dict[str, str]:
         """Return the headers that describe a client of this edge."""
         headers = {CLIENT: f"{address} {place}", HOPS: self._hop, AGENT: agent, AGENT_TOKEN: self._token()}
-        headers[LEVEL] = str(feature_levels.supported())
+        headers[LEVEL] = str(feature_levels.LEVEL)
         return {name: value for name, value in headers.items() if value}
 
     async def description(self, call: Call, *, is_agent: bool) -> dict[str, str]:

@@ -20,7 +20,6 @@ from aiohttp import hdrs
 from yarl import URL
 
 from discovery import limits
-from discovery.api.edge import compat
 from discovery.errors import BY_CODE, ClientError, FieldError, NotApplied, OutcomeUnknown, Overloaded, RegistryError
 from discovery.registry import forwarded
 from discovery.retry.backoff import retry_delay_s
@@ -299,7 +298,7 @@ class Upstream:
                 if request.blocks:
                     self._blocked[timeout] = url
                 with self._watching(url, timeout) if watched else contextlib.nullcontext():
-                    return await self._exchange_with_redirect(url, request)
+                    return await self._exchange(url + request.target, request)
         except TimeoutError:
             if timeout.when() != deadline:
                 return _Failure(f"silent or without a leader for {SILENCE_S_MAX:g} s", sent=True)
@@ -343,14 +342,6 @@ class Upstream:
                             return True
                     await asyncio.sleep(PROBE_INTERVAL_S)
         return False
-
-    async def _exchange_with_redirect(self, url: str, request: Request) -> Reply:
-        """Send the request, and follow a redirect to a node. Raises _Failure."""
-        reply = await self._exchange(url + request.target, request)
-        node = compat.redirected_node(url, reply.status, reply.headers)
-        if node is not None and not _is_consumed(request):
-            return await self._exchange(node + request.target, request)
-        return reply
 
     async def _exchange(self, url: str, request: Request) -> Reply:
         """Send the request once. Raises _Failure."""

@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import contextlib
-from collections import Counter
 from typing import Final
 
 from aiohttp import HttpVersion11, hdrs, web
@@ -14,11 +13,11 @@ from aiohttp import HttpVersion11, hdrs, web
 from discovery.api.handlers import watch
 from discovery.api.http import read_budget
 from discovery.api.http.chunked import aborting_on_error
+from discovery.api.request import edge_level
 from discovery.api.request.context import REVISION, ZONE, Call
 from discovery.api.request.router import Endpoint, Route
-from discovery.api.schema import codec
-from discovery.api.watch import compat
-from discovery.errors import Conflict, Unavailable
+from discovery.api.watch.encoding import Format
+from discovery.errors import Unavailable
 from discovery.feed import edge_frames
 from discovery.registry import topics
 from discovery.reserved_keys import edge_keys
@@ -29,12 +28,10 @@ QUERY: Final = frozenset({"since", "history"})
 
 async def get(call: Call) -> web.StreamResponse:
     """Get the current state as a file or, with ``since``, stream all later changes. For edges."""
+    edge_level.require_floor(call.request.headers.get(edge_frames.LEVEL_HEADER, "0"))
     since = call.number("since")
     if not call.store.history:  # empty until the node has the cluster's state
         raise Unavailable("the cluster has not formed yet")
-    format = compat.feed_format(_level(call), chunked=call.request.version >= HttpVersion11)
-    if format.needs_keys and edge_keys.are_withheld(call.store.key):
-        raise Conflict(compat.OLD_EDGE)
     # A restore makes all edges load the state at once, and its backup may have the former default.
     has_settings = call.store.restored or call.store.key(SETTINGS_KEY) is not None
     if has_settings and edge_keys.awaits_default(call.store.key, call.registry.level):
@@ -42,28 +39,19 @@ async def get(call: Call) -> web.StreamResponse:
     if since is None:
         return await _send_state(call)
     call.app.watches.feed_encoder.check_resumable(call.store, since)
-    oldest = Counter([call.request.remote or ""] if format.downgraded else [])
-    call.app.member_news.oldest_edges += oldest
-    try:
-        clock_ms = str(int(call.app.watches.now() * 1000))
-        headers: dict[str, str] = {hdrs.CONTENT_TYPE: edge_frames.CONTENT_TYPE, edge_frames.CLOCK_HEADER: clock_ms}
-        return await watch.stream_changes(call, topics.ANYTHING, format, since, headers | _policy_header(call))
-    finally:
-        call.app.member_news.oldest_edges -= oldest
+    format = Format(sse=False, chunked=call.request.version >= HttpVersion11, feed=True)
+    clock_ms = str(int(call.app.watches.now() * 1000))
+    headers: dict[str, str] = {hdrs.CONTENT_TYPE: edge_frames.CONTENT_TYPE, edge_frames.CLOCK_HEADER: clock_ms}
+    return await watch.stream_changes(call, topics.ANYTHING, format, since, headers | _policy_header(call))
 
 
 def _policy_header(call: Call) -> dict[str, str]:
     return {edge_frames.TOKEN_REQUIRED_HEADER: "true" if call.app.rejects_anonymous_reads() else "false"}
 
 
-def _level(call: Call) -> int:
-    """Return the feature level that the edge announces, or 0."""
-    return codec.decimal(edge_frames.LEVEL_HEADER, call.request.headers.get(edge_frames.LEVEL_HEADER, "0"))
-
-
 async def _send_state(call: Call) -> web.StreamResponse:
     files = call.app.watches.files
-    file = files.open(call.store, _level(call))
+    file = files.open(call.store)
     try:
         headers = {**call.read_headers(file.revision), REVISION: str(file.revision), ZONE: call.app.zone}
         response = call.responses.stream(edge_frames.STATE_TYPE, headers | _policy_header(call))

@@ -9,7 +9,6 @@ import asyncio
 import contextlib
 import math
 import random
-from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Final
 
@@ -32,14 +31,10 @@ class MemberNews:
 
     Args:
         local_token: is valid only here, so its holder has no use for the members.
-
-    Attributes:
-        oldest_edges: the feeds to edges that are too old to learn the members or to register, by address.
     """
 
     def __init__(self, registry: NodeStats, now: Callable[[], float], local_token: Token | None) -> None:
         self._local_name: Final = local_token and local_token.name
-        self.oldest_edges: Counter[str] = Counter()
         self._registry: Final = registry
         self._now: Final = now
         self._urls: list[str] = []

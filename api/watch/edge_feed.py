@@ -13,7 +13,7 @@ from typing import Final
 
 from discovery import limits
 from discovery.access.token_lifecycle import secrets_of
-from discovery.api.watch import compat, encoding
+from discovery.api.watch import encoding
 from discovery.api.watch.encoding import Chunk, Format
 from discovery.errors import Compacted, Overloaded
 from discovery.feed import edge_frames, frames
@@ -31,9 +31,7 @@ _OVERSIZED: Final = "revision {} is too large to be sent as changes; read the st
 _FOR_EDGES: Final = Converter(lambda record: record, tokens=secrets_of)
 
 
-def _converter(store: Store, downgraded: bool) -> Converter:
-    if downgraded:
-        return compat.DOWNGRADE
+def _converter(store: Store) -> Converter:
     return _FOR_EDGES._replace(hides_keys=edge_keys.are_withheld(store.key))
 
 
@@ -69,12 +67,8 @@ class ChangeSetEncoder:
 
     def _encode_part(self, store: Store, part: list[ChangeSet], format: Format) -> Iterator[Chunk]:
         revision = part[-1].revision
-        if format.needs_keys and edge_keys.are_withheld(store.key):
-            yield Chunk(end_chunk("compacted", compat.OLD_EDGE, format), revision, revision)
-            return
         try:
-            convert = _converter(store, format.downgraded)
-            frame = edge_frames.change_sets_frame(store, part, convert, compress=format.compressed)
+            frame = edge_frames.change_sets_frame(store, part, _converter(store))
         except frames.FeedError:
             if len(part) > 1:
                 for change_set in part:
@@ -159,10 +153,10 @@ class StateFiles:
         self._now: Final = now
         self._files: list[StateFile] = []
 
-    def open(self, store: Store, level: int) -> StateFile:
-        """Return a recent file for an edge of a feature level. The caller must :meth:`close` it. Raises Overloaded."""
+    def open(self, store: Store) -> StateFile:
+        """Return a recent file. The caller must :meth:`close` it. Raises Overloaded."""
         self._prune()
-        convert = compat.state_converter(_converter(store, downgraded=False), level)
+        convert = _converter(store)
         newest = next((file for file in reversed(self._files) if file.convert == convert), None)
         resumable = newest is not None and newest.history == store.history and newest.revision >= store.floor
         if newest is None or not resumable or not self._is_recent(newest):

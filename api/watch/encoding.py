@@ -48,18 +48,12 @@ class Format(msgspec.Struct, frozen=True):
         sse: Server-Sent Events (WHATWG HTML section 9.2) instead of NDJSON.
         chunked: chunked transfer coding (RFC 9112 section 7.1), which HTTP/1.0 lacks.
         feed: the binary frames for edges (:mod:`.edge_feed`) instead of lines.
-        downgraded: the replica gets its records as :func:`discovery.feed.compat.downgrade` converts them.
-        needs_keys: the replica cannot do without the keys of users.
-        compressed: the replica can decode compressed frames.
         consul: instances have the field ``consul``.
     """
 
     sse: bool
     chunked: bool
     feed: bool = False
-    downgraded: bool = False
-    needs_keys: bool = False
-    compressed: bool = False
     consul: bool = False
 
 

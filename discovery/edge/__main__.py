@@ -1,4 +1,4 @@
-"""Entry point of ``python -m discovery.edge``. Supervisors of earlier releases start the process by this name."""
+"""Entry point of ``python -m discovery.edge``, by which name the supervisor starts the process."""
 
 import sys
 

@@ -21,13 +21,11 @@ from urllib.parse import urlsplit
 import msgspec
 from aiohttp import hdrs
 
-from discovery import feature_levels
 from discovery.access import trust
 from discovery.api.edge.upstream import Reply, Request, Upstream
 from discovery.api.request.context import AGENT_HELD, AGENT_LOCK
 from discovery.command import PortState
 from discovery.conditions import Condition
-from discovery.edge import compat
 from discovery.edge.replica import Replica
 from discovery.errors import Conflict, NotApplied, RegistryError
 from discovery.model import is_host_name
@@ -160,7 +158,7 @@ class ClusterClient:
 
     async def register(self, agent: AgentInfo) -> str:
         """Register the agent and return its registration. Raises RegistryError."""
-        fields = compat.agent_fields(agent)
+        fields = msgspec.structs.asdict(agent)
         headers: dict[str, str] = {AGENT_LOCK: fields.pop("lock"), AGENT_HELD: self._standing.held(time.monotonic())}
         try:
             reply = await self._send("PUT", f"/api/v1/agents/{agent.name}", msgspec.json.encode(fields), headers)
@@ -203,7 +201,7 @@ class ClusterClient:
 
     async def report_ports(self, name: str, ports: Sequence[PortState]) -> None:
         """Report the ports that fail or work again. Raises RegistryError."""
-        body = {"ports": [compat.port_fields(port) for port in ports]}
+        body = {"ports": [msgspec.structs.asdict(port) for port in ports]}
         await self.post(f"/api/v1/agents/{name}/ports", msgspec.json.encode(body))
 
     async def _send(self, method: str, path: str, body: bytes, extra: Mapping[str, str] | None = None) -> Reply:
@@ -256,6 +254,6 @@ async def _node_addresses(replica: Replica) -> list[str]:
             node for key in stored if key is not None and (node := consul_records.read(key, consul_records.NodeRecord))
         ]
         polls -= bool(status.members)
-        if nodes or polls <= 0 or (status.members and status.level < feature_levels.AGENTS):
+        if nodes or polls <= 0:
             return [node.address for node in nodes]
         await asyncio.sleep(NODE_POLL_S)

@@ -61,6 +61,9 @@ _REFUSED_TOKEN: Final = Condition(
     "has a token that the nodes refuse: it was revoked, or has expired",
     "run `discovery tokens join --edge` on a node, and the printed command on this edge's host",
 )
+_OLD_CLUSTER: Final = Condition(
+    "old_cluster", f"refuses a cluster that is older than {feature_levels.FLOOR_RELEASE}", feature_levels.REMEDY
+)
 _FAILURES: Final = (aiohttp.ClientError, OSError, TimeoutError, frames.FeedError, CorruptData, ValueError)
 
 
@@ -196,10 +199,13 @@ class FeedClient:
             yield Condition("clock", "rejects the dates of the nodes' certificates, so its clock may be wrong", remedy)
 
     def related(self, urls: Sequence[str]) -> list[str]:
-        """Return the nodes that are not known to belong to an unrelated cluster. Raises NotApplied if there is none."""
-        if related := [url for url in urls if url not in self._refused_histories]:
-            return related
-        raise NotApplied(f"this edge refuses to follow an unrelated cluster; see its log: {', '.join(urls)}")
+        """Return the nodes that are not known to be unrelated or too old. Raises NotApplied if there is none."""
+        related = [url for url in urls if url not in self._refused_histories]
+        if not related:
+            raise NotApplied(f"this edge refuses to follow an unrelated cluster; see its log: {', '.join(urls)}")
+        if recent := [url for url in related if self._refusals.get(url) is not _OLD_CLUSTER]:
+            return recent
+        raise NotApplied(feature_levels.refusal("the cluster"))
 
     def followed_first(self) -> list[str]:
         """Return the :meth:`related` nodes for a write. It becomes visible soonest if it goes to the followed node."""
@@ -240,7 +246,7 @@ class FeedClient:
     ) -> contextlib.AbstractAsyncContextManager[aiohttp.ClientResponse]:
         assert self._session is not None
         token = user_files.read_token(self._token_file) if self._token_file and not anonymous else ""
-        level = {edge_frames.LEVEL_HEADER: str(feature_levels.supported())}
+        level = {edge_frames.LEVEL_HEADER: str(feature_levels.LEVEL)}
         url, connect_s = url or self.url, random.uniform(*CONNECT_TIMEOUT_S)  # noqa: S311 -- jitter
         # The name of a spare may be valid only in another network, and a lookup of it may hang.
         lookup_and_connect_s = None if url in self.servers.regular else connect_s
@@ -258,8 +264,8 @@ class FeedClient:
     async def _requires_token(self, feed_response: aiohttp.ClientResponse) -> bool:
         """Return whether the node rejects anonymous reads. Raises FollowError if its response is inconclusive.
 
-        Once per connection is enough, because a node ends its feeds when it starts to require tokens. If the response
-        does not say, the edge sends a request without a token, which works with every version of the node.
+        Once per connection is enough, because a node ends its feeds when it starts to require tokens. If it has refused
+        the edge's token, the response does not say, so the edge sends a request without one.
         """
         if (stated := feed_response.headers.get(edge_frames.TOKEN_REQUIRED_HEADER)) is not None:
             return stated != "false"
@@ -312,6 +318,7 @@ class FeedClient:
         if response.status in (200, 401) and response.headers.get("X-Registry-History") == self._replica.store.history:
             self._replica.token_required = await self._requires_token(response)
         await self._check_feed_response(response)
+        _check_level(int(response.headers.get(edge_frames.LEVEL_HEADER, feature_levels.BASE)))
         splitter, transit = frames.Splitter(), Transit()
         if (started_ms := response.headers.get(edge_frames.CLOCK_HEADER)) is not None:
             transit.delay_s(int(started_ms), headers_at)
@@ -385,6 +392,8 @@ class FeedClient:
 
     async def _load_snapshot(self) -> None:
         """Replace the replica's state with a snapshot from the current node."""
+        if self._refusals.get(self.url) is _OLD_CLUSTER:  # do not download its state again only to discard it
+            await self._check_cluster_level()
         async with self._get({}, TRANSFER_TIMEOUT_S) as response:
             await self._check_feed_response(response)
             self._check_snapshot(response)
@@ -393,6 +402,7 @@ class FeedClient:
                 chunks.append(data)
                 self._replica.note_receiving()
         # On a slow link, these requests would time out behind the snapshot. Now they can reuse its connection.
+        await self._check_cluster_level()
         await self._confirm_history(response.headers["X-Registry-History"])
         token_required = await self._requires_token(response)
         store = await asyncio.to_thread(edge_frames.unpack, chunks)
@@ -401,6 +411,11 @@ class FeedClient:
         logger.info("loaded a snapshot at revision %d, %d bytes", store.revision, sum(map(len, chunks)))
         self._replica.token_required = token_required
         self._replica.install(store)
+
+    async def _check_cluster_level(self) -> None:
+        async with self._get({}, READ_TIMEOUT_S, CLUSTER_PATH) as response:
+            await _check_response(response)
+            _check_level((await response.json())["level"])
 
     def _check_snapshot(self, response: aiohttp.ClientResponse) -> None:
         headers, own = response.headers, self._replica.store
@@ -504,6 +519,12 @@ class FeedClient:
                 return int(response.headers["X-Registry-Revision"])
         except _FAILURES as error:
             return describe_error(error)
+
+
+def _check_level(level: int) -> None:
+    """Raise FollowError if a node reports a level below the floor. An edge that has reached no node reports 0."""
+    if 0 < level < feature_levels.FLOOR:
+        raise FollowError(feature_levels.refusal("the cluster"), _OLD_CLUSTER)
 
 
 def _is_unknown_ca(error: Exception) -> bool:

@@ -14,17 +14,16 @@ from __future__ import annotations
 import asyncio
 import gc
 import logging
-import os
 import signal
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from discovery import feature_levels, limits
+from discovery import limits
 from discovery.agent import record_file
 from discovery.agent.host import Host
 from discovery.agent.loop import AgentLoop
@@ -32,30 +31,23 @@ from discovery.agent.port_watch import PortWatch
 from discovery.agent.service import LocalServices
 from discovery.api.edge.forwarder import Link
 from discovery.api.edge.upstream import Upstream
-from discovery.conditions import Condition, unsaved
 from discovery.config.schema import Config
-from discovery.edge import agent, compat
+from discovery.edge import agent
 from discovery.edge.feed_client import FeedClient
 from discovery.edge.local_services import EdgeTransport, check_runner
 from discovery.edge.removal import Removal
 from discovery.edge.replica import Replica
-from discovery.errors import ConfigError, CorruptData, NotApplied
-from discovery.feed import edge_frames, frames
+from discovery.edge.state_file import StateFile
+from discovery.errors import ConfigError, NotApplied
 from discovery.feed.frames import Sample
 from discovery.feed.server import FeedHub
 from discovery.node.client_files import ClientFiles, find_ca_file
-from discovery.node.control import Control, run_supervised, when_unlocked
+from discovery.node.control import Control, run_supervised
 from discovery.node.frontend import Frontend, report_liveness
-from discovery.raft.storage.data_dir import DataDirectory
 from discovery.registry.metrics import conditions_of
-from discovery.reserved_keys import edge_keys
 from discovery.reserved_keys.agents import AgentInfo
-from discovery.reserved_keys.compat import storable
-from discovery.retry.server_list import Known, ServerList
-from discovery.security import client_tls
-from discovery.store import Store
 from discovery.supervisor.launch import NodeSettings
-from discovery.system import atomic_file, liveness, syscalls
+from discovery.system import liveness, syscalls
 from discovery.system.abort import abort_process
 from discovery.system.tasks import BackgroundTasks, wait_for_event
 
@@ -64,169 +56,11 @@ if TYPE_CHECKING:
 
 logger: Final = logging.getLogger("discovery.edge")
 
-STATE_FILE: Final = "edge.state2"
-METADATA_FILE: Final = "edge.json"
-MEMBERS_FILE: Final = "members.json"
 SAVE_INTERVAL_S: Final = 5.0
 SAVE_TIME_FRACTION: Final = 0.01  # saving may take at most this share of the time
 FRESHNESS_INTERVAL_S: Final = 0.5
 CHANGE_POLL_S: Final = 0.2
 _GC_THRESHOLD: Final = 50_000
-
-
-class Metadata(msgspec.Struct, frozen=True):
-    """The attributes of :class:`Replica` that are saved next to its state.
-
-    Args:
-        level: the feature level of the version that saved the state. A version drops the fields of later levels.
-    """
-
-    token_required: bool
-    previous_histories: tuple[str, ...] = ()
-    level: int = 0
-
-
-class StateFile:
-    """The edge's saved state. The file's modification time records when the state was last known to be current.
-
-    Raises:
-        ConfigError: the data directory is locked by another process or belongs to a node.
-    """
-
-    def __init__(self, config: Config) -> None:
-        self._directory = when_unlocked(lambda: DataDirectory(Path(config.data_dir)))
-        self._path = self._directory.path / STATE_FILE
-        if (self._directory.path / "identity.json").exists():
-            raise ConfigError(
-                f"the data directory {config.data_dir} belongs to a node; give the edge its own --data-dir"
-            )
-        self._saved: object = None
-        self._metadata_path = self._directory.path / METADATA_FILE
-        self._saved_metadata: Metadata | None = None
-        self._saved_level = 0
-        self._members_path = self._directory.path / MEMBERS_FILE
-        self._saved_members = Known()
-        self._outdated_store: Store | None = None
-        self.copy_format = frames.FORMAT  # of the loaded state, for the DNS workers
-        self._has_token = bool(config.edge.token_file)
-        self._error: OSError | None = None
-
-    def conditions(self) -> Iterator[Condition]:
-        """Yield a condition if the state cannot be saved."""
-        if self._error:
-            yield unsaved("its copy of the registry, and would start with an old one", self._error)
-
-    def close(self) -> None:
-        """Unlock the data directory."""
-        self._directory.close()
-
-    @property
-    def needs_snapshot(self) -> bool:
-        """Whether the loaded state lacks fields that its writer did not know, such as ``allow_from``."""
-        return self._outdated_store is not None
-
-    async def load(self, replica: Replica) -> None:
-        """Install the saved state in ``replica``, if it is readable."""
-        metadata = self._load_metadata()
-        replica.token_required = metadata.token_required
-        replica.previous_histories.extend(metadata.previous_histories)
-        path = compat.newest_state(self._path)
-        try:
-            store, age_s = await asyncio.to_thread(_read_state, path)
-        except FileNotFoundError:
-            return
-        except (OSError, CorruptData) as problem:
-            logger.warning("cannot load the saved state from %s, waiting for a node: %s", path, problem)
-            return
-        self.copy_format = compat.copy_format(path, metadata.level)
-        if self.copy_format < frames.FORMAT:
-            self._outdated_store = store
-        else:
-            self._saved, self._saved_level = _version(store), metadata.level
-        # Only a node can confirm that the state is current: the clock may have been set back, or the file copied.
-        replica.install(store, max(age_s, limits.STALE_AFTER_S), copy_format=self.copy_format)
-        logger.info("loaded the saved state at revision %d, last synced %.0f s ago", store.revision, age_s)
-
-    def _load_metadata(self) -> Metadata:
-        """Read the metadata. If there is none, assume that the cluster requires tokens if the edge itself uses one."""
-        try:
-            return msgspec.json.decode(self._metadata_path.read_bytes(), type=Metadata)
-        except FileNotFoundError:
-            return Metadata(token_required=self._has_token)
-        except (OSError, ValueError, msgspec.MsgspecError) as error:
-            logger.warning(
-                "cannot read %s; rejecting anonymous reads until a node is reached: %s", self._metadata_path, error
-            )
-            return Metadata(token_required=True)
-
-    async def save(self, replica: Replica) -> None:
-        """Save the state if it has changed, and update its timestamp."""
-        store = replica.store
-        version = _version(store)
-        if not store.history or store is self._outdated_store:
-            return
-        self._outdated_store = None
-        current_at = time.time() - replica.staleness_ms() / 1000
-        metadata = Metadata(replica.token_required, tuple(replica.previous_histories), self._saved_level)
-        snapshot = store.snapshot() if version != self._saved else None
-        try:
-            # first, so that after a crash private data is never served without a token
-            await self._save_metadata(metadata)
-            if snapshot is not None:
-                await asyncio.to_thread(_save, self._path, edge_frames.pack(snapshot))
-                self._saved, self._saved_level = version, feature_levels.supported()
-                syscalls.release_free_memory()  # the buffers that encoded the state
-            os.utime(self._path, (current_at, current_at))
-            self._path.chmod(0o600)
-            compat.remove_replaced_state(self._path)
-            # last, so that after a crash a state that lacks fields never counts as complete
-            await self._save_metadata(msgspec.structs.replace(metadata, level=self._saved_level))
-            self._error = None
-        except OSError as problem:
-            logger.warning("cannot save the edge's state to disk: %s", problem)
-            self._error = problem.with_traceback(None)
-
-    def load_members(self, servers: ServerList, accept_history: str) -> None:
-        """Add the saved members to ``servers``, unless the operator moves the edge to another cluster."""
-        path = self._members_path
-        try:
-            known = msgspec.json.decode(path.read_bytes(), type=Known)
-        except FileNotFoundError:
-            return
-        except (OSError, ValueError, msgspec.MsgspecError) as error:
-            logger.warning("cannot load the saved members from %s, using only edge.follow: %s", path, error)
-            return
-        if accept_history in ("", known.history):
-            servers.resume(known)
-            self._saved_members = servers.known
-
-    async def save_members(self, servers: ServerList) -> None:
-        """Save the learned members if they have changed."""
-        if (known := servers.known) != self._saved_members:
-            await asyncio.to_thread(_save, self._members_path, msgspec.json.encode(known))
-            self._saved_members = known
-
-    async def _save_metadata(self, metadata: Metadata) -> None:
-        if metadata != self._saved_metadata:
-            await asyncio.to_thread(_save, self._metadata_path, msgspec.json.encode(metadata))
-            self._saved_metadata = metadata
-
-
-def _version(store: Store) -> object:
-    """Return what identifies a state. Neither a change of tokens nor the loss of keys advances the revision."""
-    return store.history, store.revision, store.token_table, edge_keys.are_missing(store.key)
-
-
-def _read_state(path: Path) -> tuple[Store, float]:
-    """Return a saved state and its age in seconds. Raises OSError, CorruptData."""
-    with path.open("rb") as file:
-        store = edge_frames.unpack(iter(lambda: file.read(2**18), b""))
-        return store, max(0.0, time.time() - os.fstat(file.fileno()).st_mtime)
-
-
-def _save(path: Path, content: bytes | Iterable[bytes]) -> None:
-    """Replace a file. It is private, because the state contains the secrets of checks, and may contain keys."""
-    atomic_file.write(path, content, temporary=path.with_suffix(".new"))
 
 
 class Edge:
@@ -262,7 +96,7 @@ class Edge:
         feed.on_follow = self._upstream.leave_others
         self._token = agent.TokenFile(config.edge.token_file, time.monotonic)
         self._cluster = agent.ClusterClient(
-            feed.servers, feed.related, self._token, lambda: replica.store.revision, self._reported_conditions
+            feed.servers, feed.related, self._token, lambda: replica.store.revision, lambda: conditions_of(replica)
         )
 
         file = record_file.RecordFile(data_dir, config.id, record_file.boot_id(), is_upgrade=control.is_upgrade)
@@ -308,14 +142,10 @@ class Edge:
 
         return xds.create(self._replica, config, self._frontend)
 
-    def _reported_conditions(self) -> Sequence[Condition]:
-        """Return the conditions for a heartbeat. Below their feature level, a node may reject them."""
-        return conditions_of(self._replica) if self._replica.level >= feature_levels.CONTAINERS else ()
-
     def _describe(self) -> AgentInfo | None:
         if not self._has_address:
             return None
-        return self._client_files.describe(storable(self._frontend.agent, self._replica.level))
+        return self._client_files.describe(self._frontend.agent)
 
     def _address(self) -> str:
         return self._frontend.agent.address if self._has_address else ""
@@ -426,8 +256,7 @@ class Edge:
         The saved state may be older than what clients have seen, so wait briefly for a node before serving it.
         """
         await wait_for_event(self._feed_client.synced, limits.STALE_AFTER_S)
-        has_certificate = bool(os.environ.get(client_tls.CERT_VARIABLE))
-        link = Link(self._upstream, self._agent_loop, self._token, self._replica.caught_up, has_certificate)
+        link = Link(self._upstream, self._agent_loop, self._token, self._replica.caught_up)
         await self._frontend.start(self._services, self._checks.allowlist, link=link, xds=self._xds)
         if self._feed_client.following:
             await self._agent_loop.wait_decided()

@@ -167,7 +167,7 @@ class Replica:
 
     @property
     def level(self) -> int:
-        """The feature level that the node last reported."""
+        """The feature level that the node last reported, or 0 if the edge has reached none since it started."""
         return self._node_state.level
 
     def is_member(self, node: str) -> bool:

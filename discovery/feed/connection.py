@@ -22,10 +22,11 @@ from typing import TYPE_CHECKING, Final, Literal, cast
 
 from discovery import limits
 from discovery.errors import Compacted, Unavailable
-from discovery.feed import compat, consul_keys, frames
+from discovery.feed import consul_keys, frames
 from discovery.feed.silence import Silence
 from discovery.mappings import changed_keys
 from discovery.model import Instance, InstanceRecord, ServiceRecord
+from discovery.naming import sites
 from discovery.store import Store
 
 if TYPE_CHECKING:
@@ -97,9 +98,7 @@ class WorkerConnection(asyncio.Protocol):
         self._copy_complete = True
         self.acked = -1
         self.format = frames.FORMAT
-        self._worker_format = frames.FORMAT  # the highest that it understands
         self._copy_format = frames.FORMAT
-        self._takes_overrides = False
         self._overrides: dict[frames.InstanceKey, Instance | None] = {}  # those that were put on this connection
         self._may_have_inherited = True  # overrides from an earlier connection
         self.bound = False  # whether the worker has bound the DNS port
@@ -177,8 +176,7 @@ class WorkerConnection(asyncio.Protocol):
         self.phase = "waiting"
         self.worker, self.pid = hello.worker, self.pid or hello.pid
         self.history, self.revision, self.bound = hello.history, hello.revision, hello.bound
-        self._worker_format, self._copy_format = hello.format, hello.view_format
-        self._takes_overrides = hello.takes_overrides
+        self._copy_format = hello.view_format
         self._hub.on_hello(self)
 
     def _handle_ack(self, revision: int) -> None:
@@ -199,13 +197,13 @@ class WorkerConnection(asyncio.Protocol):
         Args:
             min_revision: the highest revision of this history that any serving worker is known to have had. No worker
                 may serve an older one, or clients would see the state go backward.
-            store_format: the highest copy format that the store can provide.
+            store_format: the copy format that the store provides.
         """
         self._cancel_full_sync()
-        if self._takes_overrides and self._may_have_inherited:
-            self.send(frames.Overrides())  # or the worker would take this node for an older one
+        if self._may_have_inherited:
+            self.send(frames.Overrides())  # or a worker of the previous release would drop its overrides
             self._put_overrides(self._hub.overrides or ())
-        self.format = min(self._worker_format, store_format)
+        self.format = store_format
         can_resume = self._copy_complete and self.history == store.history
         if not store.history or store.revision < max(min_revision, self.revision if can_resume else 0):
             self.phase = "waiting"
@@ -222,7 +220,7 @@ class WorkerConnection(asyncio.Protocol):
             changed: the only keys that can differ, if the caller knows them.
         """
         overrides = self._hub.overrides
-        if overrides is None or not self._takes_overrides:
+        if overrides is None:
             return
         if changed is None:
             changed = changed_keys(self._overrides, overrides)
@@ -293,7 +291,7 @@ class WorkerConnection(asyncio.Protocol):
     def _resume(self, store: Store) -> bool:
         try:
             change_sets = store.changes_since(self.revision)
-            changes = [(each.revision, compat.changes_frame(each, self.format)) for each in change_sets]
+            changes = [(each.revision, frames.changes_frame(each)) for each in change_sets]
         except (Compacted, Unavailable, frames.FeedError):  # FeedError: one revision does not fit in a frame
             return False
         self._send(frames.encode(frames.Resume(store.history, self.revision, self.format)))
@@ -308,6 +306,8 @@ class WorkerConnection(asyncio.Protocol):
     def _start_full_sync(self, store: Store) -> None:
         begin = frames.Begin(store.history, store.revision, store.serial, self.format)
         instances, services = list(store.all_instances()), list(store.all_services())
+        if self.format == frames.PARTIAL_FORMAT:
+            instances = [record for record in instances if not _is_placeholder(record.spec)]
         keys = [item for prefix in consul_keys.DNS_LOCATIONS for item in store.keys(prefix)]
         specs = (consul_keys.dns_instance(key, record.value) for key, record in keys)
         instances += [frames.key_record(spec) for spec in specs if spec is not None]
@@ -322,7 +322,7 @@ class WorkerConnection(asyncio.Protocol):
     async def _send_full_copy(
         self, begin: frames.Begin, instances: Sequence[InstanceRecord], services: Sequence[ServiceRecord]
     ) -> None:
-        for frame in frames.full_copy(begin, compat.servable(instances, begin.format), services):
+        for frame in frames.full_copy(begin, instances, services):
             self._expect_copy_ack()  # the worker has read the previous frames, so restart its timeout
             self._send(frame)
             await self._writable.wait()
@@ -388,3 +388,8 @@ class WorkerConnection(asyncio.Protocol):
     def _queued_bytes(self) -> int:
         buffered = 0 if self._transport is None else self._transport.get_write_buffer_size()
         return buffered + self._unsent_bytes + self._backlog_bytes
+
+
+def _is_placeholder(spec: Instance) -> bool:
+    """Return whether a partial state holds this in place of another site's instance. DNS would take it for local."""
+    return sites.is_mirror(spec.namespace) and spec.mirror is None

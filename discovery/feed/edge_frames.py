@@ -5,12 +5,12 @@ An edge keeps a copy of the registry outside the Raft cluster. A full state is a
 same format. Frames are length-prefixed msgpack arrays, as in :mod:`discovery.feed.frames`:
 
 * :class:`ChangeSets`: the next revisions, complete and without gaps;
-* :class:`Compressed`: a large :class:`ChangeSets` frame, for an edge of at least feature level 13;
+* :class:`Compressed`: a large :class:`ChangeSets` frame;
 * :class:`State`: sent when the edge has caught up, and then once a second;
 * :class:`End`: the last frame, if the node has time to give a reason.
 
 Unknown trailing fields are ignored, so either side can be upgraded first. An edge announces its feature level in
-:data:`LEVEL_HEADER`, and :mod:`discovery.feed.compat` converts the instances that it would misread.
+:data:`LEVEL_HEADER`, and one below the floor is refused.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ LEVEL_HEADER: Final = "X-Registry-Level"
 CLOCK_HEADER: Final = "X-Registry-Clock-Ms"
 """The node's monotonic clock at the start of a feed. With it, an edge can tell how long a frame was under way."""
 TOKEN_REQUIRED_HEADER: Final = "X-Registry-Token-Required"  # noqa: S105
-"""``true`` or ``false``: whether the server of a feed rejects anonymous reads. The header is optional."""
+"""``true`` or ``false``: whether the server of a feed rejects anonymous reads. A refusal lacks the header."""
 _UNCOMPRESSED_BYTES_MAX: Final = 4_096  # a smaller frame costs hardly more than its system call
 _COMPRESSED_BYTES_MAX: Final = 1024 * 1024  # before compression; a larger frame would hold up the event loop
 _GZIP: Final = 16 + zlib.MAX_WBITS
@@ -87,12 +87,10 @@ _decoder: Final[msgspec.msgpack.Decoder[Frame | Compressed]] = msgspec.msgpack.D
 _inner_decoder: Final[msgspec.msgpack.Decoder[Frame]] = msgspec.msgpack.Decoder(Frame)
 
 
-def change_sets_frame(
-    store: Store, change_sets: Sequence[ChangeSet], convert: Converter | None = None, *, compress: bool = False
-) -> bytes:
-    """Encode a :class:`ChangeSets` frame. Raises FeedError if it is too large."""
+def change_sets_frame(store: Store, change_sets: Sequence[ChangeSet], convert: Converter | None = None) -> bytes:
+    """Encode a :class:`ChangeSets` frame, compressed if that pays. Raises FeedError if it is too large."""
     frame = frames.encode(ChangeSets(tuple(change_rows(change_sets, convert)), store.beside(change_sets)))
-    if compress and _UNCOMPRESSED_BYTES_MAX < len(frame) <= _COMPRESSED_BYTES_MAX:
+    if _UNCOMPRESSED_BYTES_MAX < len(frame) <= _COMPRESSED_BYTES_MAX:
         return frames.encode(Compressed(zlib.compress(frame[frames.LENGTH_BYTES :], _COMPRESSION_LEVEL)))
     return frame
 

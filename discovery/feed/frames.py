@@ -35,8 +35,7 @@ An *override* replaces one instance in the responses of this host, without a rev
 state in the registry up to date behind it.
 
 During an upgrade, node and worker can differ in version. Both ignore trailing fields that they do not know. The *copy
-format* (:data:`FORMAT`) says which data a worker understands. A node sends an older worker only what that can
-serve, and never resumes a copy of another format than the one it sends.
+format* says whether a copy is complete (:data:`FORMAT`). A node never resumes a copy of another format than its own.
 """
 
 from __future__ import annotations
@@ -54,7 +53,9 @@ from discovery.model import Change, ChangeSet, Instance, InstanceRecord, KeyReco
 
 PROTOCOL: Final = 1
 FORMAT: Final = 5
-"""The copy format. :mod:`discovery.feed.compat` lists the others, and converts to them."""
+"""The format of a complete copy."""
+PARTIAL_FORMAT: Final = 1
+"""The format of a copy from a saved state that lacks fields (:mod:`discovery.edge.state_file`)."""
 ITEMS_PER_FRAME: Final = 256
 _LENGTH: Final = struct.Struct("!I")
 LENGTH_BYTES: Final = _LENGTH.size
@@ -83,7 +84,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
         bound: whether the worker has bound the DNS port. If so, it counts for ``X-Registry-Visible``.
         format: the highest copy format that the worker understands.
         view_format: the format of the copy that it has.
-        takes_overrides: whether the worker understands :class:`Overrides`.
+        takes_overrides: always true. A node of the previous release sends no :class:`Overrides` without it.
     """
 
     worker: int
@@ -217,8 +218,6 @@ class Changes(msgspec.Struct, frozen=True, array_like=True, tag="changes"):
 
 class Overrides(msgspec.Struct, frozen=True, array_like=True, tag="overrides"):
     """A change of the overrides. It applies in every phase, to the current copy and to later ones.
-
-    If a node sends none, the overrides of its predecessor end with its :class:`Resume` or :class:`End`.
 
     Args:
         put: new and changed overrides.

@@ -26,7 +26,7 @@ import msgspec
 
 from discovery import limits
 from discovery.conditions import SILENT_WORKER, Condition
-from discovery.feed import compat, consul_keys, frames, silence
+from discovery.feed import consul_keys, frames, silence
 from discovery.feed.connection import WorkerConnection, kernel_pid, last_dns_revision, reject_update, resolve_waiter
 from discovery.mappings import changed_keys
 from discovery.model import ChangeSet, Instance, InstanceRecord
@@ -213,11 +213,8 @@ class FeedHub:
         for connection in self._connections:
             if connection.phase == "waiting":  # the node had no state for it, or an older one than its copy
                 self._sync(connection)
-            elif connection.format == frames.FORMAT:
-                connection.publish(change_set.revision, frame)
             else:
-                converted = compat.changes_frame(change_set, connection.format)
-                connection.publish(change_set.revision, converted or frame)
+                connection.publish(change_set.revision, frame)
 
         # A check that is already scheduled before this revision's deadline is enough.
         if self._timer is None or self._timer_at > self.clock() + limits.VISIBLE_TIMEOUT_S:

@@ -26,6 +26,7 @@ import uvloop
 from discovery.conditions import Condition
 from discovery.errors import ConfigError, OutcomeUnknown
 from discovery.raft.storage.data_dir import DirectoryInUse
+from discovery.supervisor import old_daemon
 from discovery.supervisor.launch import NodeSettings
 from discovery.system import file_changes, log, standby, syscalls
 from discovery.system.file_changes import ChangeDetector
@@ -238,6 +239,7 @@ def run_supervised(
     is_upgrade = standby.wait_for_predecessor()
     control = Control(socket.socket(fileno=settings.control_fd), is_upgrade=is_upgrade)
     try:
+        old_daemon.refuse(Path(settings.feed).parent)
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             return runner.run(serve(settings, control))
     except ConfigError as error:

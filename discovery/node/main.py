@@ -36,7 +36,7 @@ from discovery.config.schema import Config
 from discovery.consul.check_reaper import CheckReaper
 from discovery.dns.zone.settings import DnsSettings
 from discovery.errors import CorruptData, DiskFull, RegistryError
-from discovery.feature_levels import UnsupportedFeatureLevel, supported
+from discovery.feature_levels import UnsupportedFeatureLevel
 from discovery.feed.server import FeedHub
 from discovery.liveness.host_monitor import HostMonitor
 from discovery.node import live_recovery, self_registration
@@ -317,7 +317,7 @@ def check_compatibility(config: Config) -> None:
         ConfigError, CorruptData: the installed packages or the data directory are incompatible with this version.
     """
     verify_source()
-    data_dir.check_directory(Path(config.data_dir), config.id, config.zone, supported())
+    data_dir.check_directory(Path(config.data_dir), config.id, config.zone)
 
 
 def _raft_config(settings: NodeSettings, certificates: Certificates) -> RaftConfig:
@@ -333,7 +333,6 @@ def _raft_config(settings: NodeSettings, certificates: Certificates) -> RaftConf
         secret=certificates.secret(),
         keeper=certificates.peer,
         version=discovery.__version__,
-        level=supported(),
     )
 
 

@@ -54,7 +54,7 @@ class Survivor:
     def __init__(self, directory: DataDirectory, disk: RealDisk) -> None:
         self._directory, self._disk = directory, disk
         self.identity = directory.stored_identity()
-        check_level(directory.path, self.identity, feature_levels.supported())
+        check_level(directory.path, self.identity, feature_levels.LEVEL)
         self._wal = Wal.open(disk, self.identity.incarnation.encode())
         if self.identity.bootstrapped and self._wal.blank:
             raise CorruptData(f"{disk.path}: the log is missing; recover another node, or restore a backup")
@@ -69,7 +69,7 @@ class Survivor:
         reconcile(self._wal, snapshot)
         applied = 0 if snapshot is None else snapshot.index
         base, chunks = (None, None) if snapshot is None else split_snapshot(snapshot.chunks())
-        configurations = ConfigurationHistory(seed, feature_levels.supported())
+        configurations = ConfigurationHistory(seed)
         configurations.rebuild(base, self._wal, applied)
         store = Store() if chunks is None else Store.load(chunks)
         for entry in self._wal[:]:

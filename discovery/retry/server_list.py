@@ -72,21 +72,6 @@ def server_url(text: str, has_token: bool = False) -> str:
     return f"{parts.scheme}://{parts.netloc.lower()}{port}{parts.path}"
 
 
-def redirect_origin(url: str, location: str) -> str:
-    """Return the server at which to repeat a request that ``url`` has redirected. Raises :class:`InvalidServer`."""
-    try:
-        parts = urlsplit(location)
-        origin = server_url(f"{parts.scheme}://{parts.netloc}")
-    except ValueError:
-        raise InvalidServer(f"invalid redirect to {location!r}") from None
-    if _is_secure(url) and not _is_secure(origin):
-        raise InvalidServer(
-            f"refusing a redirect from HTTPS to {origin}, which would send the request in plain text: "
-            "give the edge an https:// URL with --follow, or send the request to a node"
-        )
-    return origin
-
-
 def staleness_s(headers: Mapping[str, str]) -> float:
     """Return how long the server that sent a response has had no contact with a leader."""
     staleness_ms = headers.get("x-registry-staleness-ms", "0")

@@ -25,7 +25,6 @@ from discovery.containers.model.settings import TrackerSettings
 from discovery.errors import ConfigError
 from discovery.model import is_host_name
 from discovery.security import LOCAL_TOKEN_FILE
-from discovery.supervisor.compat import EXPLICIT_DNS_SETTINGS
 from discovery.supervisor.sockets import Sockets, bound_address, preferred_address
 from discovery.system import atomic_file, host, liveness, process, standby, syscalls
 
@@ -39,6 +38,8 @@ TRACKER_SOCKET: Final = "news"  # the path of the directory leaves room for a so
 STATIC_FILE: Final = "static-records"
 VERSIONS_FILE: Final = "static-versions"
 NODE_SLOT: Final = 0  # in the liveness table; the workers use the following slots
+EXPLICIT_DNS_SETTINGS: Final = ("node", "consul_auto", "max_answers", "service_ttl")
+"""The settings that are passed even at their default, because a worker's own defaults may differ."""
 
 
 class NodeSettings(msgspec.Struct, frozen=True):
@@ -77,7 +78,7 @@ class NodeSettings(msgspec.Struct, frozen=True):
 
 
 def _encode(settings: NodeSettings) -> str:
-    """Encode the settings without default options. Older children reject new ones, and process lists stay short."""
+    """Encode the settings without default options: the previous release rejects new ones, and ``ps`` stays short."""
     document = msgspec.to_builtins(settings)
     config = _changes(document["config"], msgspec.to_builtins(Config()))
     # Commands of every release read these two from the command line; see upgrade_status.find.
@@ -95,7 +96,7 @@ def _changes(values: Mapping[str, Any], defaults: Mapping[str, Any]) -> dict[str
 
 
 def _brief(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Return DNS settings without those that a worker of any release has by default."""
+    """Return DNS settings without those that a worker has by default."""
     defaults = dns_settings(Config(), ())
     return {
         key: value for key, value in settings.items() if value != defaults.get(key, "") or key in EXPLICIT_DNS_SETTINGS

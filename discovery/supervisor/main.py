@@ -32,7 +32,7 @@ from msgspec.structs import replace
 from discovery import __version__
 from discovery.config.schema import Config
 from discovery.errors import ConfigError
-from discovery.supervisor import compat, launch, parked, upgrade, upgrade_status, watchdog
+from discovery.supervisor import launch, parked, upgrade, upgrade_status, watchdog
 from discovery.supervisor.child import Child, describe_exit
 from discovery.supervisor.children import Children
 from discovery.supervisor.config_reader import ConfigReader, Reading, Reread, Sources
@@ -491,8 +491,6 @@ class Supervisor:
         self._children.keep_old_workers()
         self._progress.give_up(reason)
         self._children.upgrade_error = reason
-        if compat.reports_only_reload_errors(self._progress.version):
-            self._children.reload_error = f"an upgrade has failed: {reason}; run `discovery upgrade` again"
         self._children.notify_node()
         self._notifier.ready(self._launcher.ready_line())
 

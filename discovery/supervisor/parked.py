@@ -22,8 +22,7 @@ FIRST_FD: Final = 3  # SD_LISTEN_FDS_START
 
 def park(notifier: Notifier, listeners: Sequence[socket.socket]) -> None:
     """Give systemd each TCP listener, and a new UDP socket on its port. Call it just before the workers stop."""
-    is_downgraded = not os.path.exists(__file__)  # a release without this module would find its ports in use
-    if is_downgraded or not notifier.has_manager:
+    if not notifier.has_manager:
         return
     for listener in listeners:
         # The host may have lost the address.

@@ -17,14 +17,15 @@ import secrets
 import signal
 import sys
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Final
 
 import msgspec
 
 from discovery.config.schema import Config, RawConfig
 from discovery.config.validation import check_exposure, read_secret
-from discovery.errors import ConfigError, CorruptData
-from discovery.supervisor import STARTUP_VARIABLE, main, read_config, upgrade
+from discovery.errors import ConfigError, CorruptData, NotFound
+from discovery.supervisor import STARTUP_VARIABLE, main, old_daemon, read_config, upgrade, upgrade_status
 from discovery.supervisor.config_reader import Sources
 from discovery.supervisor.sockets import effective_config
 from discovery.system import log, private_directory, process, standby, syscalls
@@ -93,19 +94,24 @@ def _cookie_secret(config: Config) -> bytes:
 def _run_preflight(config: Config) -> int:
     """Return the exit code of the preflight check.
 
-    It fails if the new node process would refuse to start, which would also stop DNS, if a package is missing, or if a
-    stored login rule would admit nobody.
+    It fails if the new node process would refuse to start, which would also stop DNS, if the daemon or its cluster is
+    below the floor, if a package is missing, or if a stored login rule would admit nobody.
     """
     try:
+        with contextlib.suppress(NotFound):  # its node process is restarting, and makes the same check
+            old_daemon.refuse(upgrade_status.find(Path(config.data_dir)).directory)
         _check_upgrade_exposure(upgrade.inherited_addresses(), config)
         importlib.import_module("discovery.dns.protocol.cookies").load_siphash()
         if config.xds.listen or upgrade.inherited_addresses().get("xds"):
             upgrade.check_xds_packages()
-        if not config.edge.follow:
-            # Imported here, because only the preflight process may import Raft.
+        # Imported here, because only the preflight process may import Raft and the client.
+        cluster_preflight = importlib.import_module("discovery.node.cluster_preflight")
+        http_addresses = upgrade.inherited_addresses().get("http", [])
+        if config.edge.follow:
+            cluster_preflight.check_level(config, http_addresses)
+        else:
             importlib.import_module("discovery.node.main").check_compatibility(config)
-            http_addresses = upgrade.inherited_addresses().get("http", [])
-            importlib.import_module("discovery.node.login_preflight").check(config, http_addresses)
+            cluster_preflight.check_login_rules(config, http_addresses)
     except (ConfigError, CorruptData) as error:
         logger.error("upgrade preflight check failed: %s", error.detail)
         standby.report_failure(error.detail)

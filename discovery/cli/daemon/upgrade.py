@@ -16,7 +16,7 @@ import msgspec
 
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Command
-from discovery.cli.daemon import compat, health_target
+from discovery.cli.daemon import health_target
 from discovery.cli.daemon.upgrade_losses import Baseline, Losses
 from discovery.cli.setup import live_upgrade, overlay_runner, runners
 from discovery.cli.setup.errors import SetupError
@@ -82,8 +82,7 @@ def _upgrade(directory: Path, deadline: float, report: Callable[[str], None]) ->
     daemon = live_upgrade.find_daemon(directory)
     baseline = Baseline(daemon, directory)
     before = upgrade_status.read(daemon)
-    with compat.kept_sessions(daemon, before.version, directory):
-        after = live_upgrade.replace(daemon, before, deadline, report)
+    after = live_upgrade.replace(daemon, before, deadline, report)
     try:
         runners.complete_upgrade(daemon.supervisor)
     except (SetupError, ConfigError, OSError) as error:

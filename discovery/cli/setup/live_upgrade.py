@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from discovery.errors import NotFound, RegistryError, Unavailable
-from discovery.supervisor import upgrade_status
+from discovery.supervisor import old_daemon, upgrade_status
 from discovery.supervisor.upgrade_status import Daemon, Progress
 
 POLL_INTERVAL_S: Final = 0.05
@@ -34,8 +34,9 @@ def replace(daemon: Daemon, before: Progress, deadline: float, report: Callable[
 
     Raises:
         NotFound: the daemon has stopped.
-        RegistryError: the supervisor has refused, failed or not finished in time.
+        RegistryError: the supervisor is too old, or has refused, failed or not finished in time.
     """
+    old_daemon.refuse(daemon.directory)  # the preflight check does this too, but older supervisors hide its reason
     try:
         os.kill(daemon.supervisor, signal.SIGUSR2)
     except PermissionError as error:

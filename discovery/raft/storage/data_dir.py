@@ -107,18 +107,20 @@ class DataDirectory:
         return identity
 
 
-def check_directory(path: Path, node: str, zone: str, known_level: int) -> None:
-    """Run the startup checks on a directory without locking it, so that a running node can keep using it.
-
-    Args:
-        known_level: the highest feature level that this version supports.
+def check_directory(path: Path, node: str, zone: str) -> None:
+    """Check before a live upgrade that this version can serve the directory, which a running node keeps using.
 
     Raises:
-        ConfigError: as :meth:`DataDirectory.identity`, or the directory is at a higher feature level.
+        ConfigError: as :meth:`DataDirectory.identity`, or the cluster's feature level is too high or too low.
         CorruptData: the identity file is damaged.
     """
-    if (path / IDENTITY_FILE).exists():
-        check_level(path, _read_identity(path, node, zone), known_level)
+    if not (path / IDENTITY_FILE).exists():
+        return
+    identity = _read_identity(path, node, zone)
+    check_level(path, identity, feature_levels.LEVEL)
+    # Even an older member that is down counts: under the present leader, this node would refuse all writes.
+    if identity.bootstrapped and identity.level < feature_levels.FLOOR:
+        raise ConfigError(feature_levels.refusal("a member of this cluster (see `discovery members`)"))
 
 
 def check_level(path: Path, identity: Identity, known_level: int) -> None:

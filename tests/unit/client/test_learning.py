@@ -17,8 +17,8 @@ from discovery.client.watch import Watch
 from discovery.command import Put, PutToken
 from discovery.config.schema import Config
 from discovery.edge.feed_client import FeedClient
-from discovery.edge.main import MEMBERS_FILE, StateFile
 from discovery.edge.replica import Replica
+from discovery.edge.state_file import MEMBERS_FILE, StateFile
 from discovery.feed.server import FeedHub
 from discovery.retry import server_list
 from discovery.security import tokens

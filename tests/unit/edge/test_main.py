@@ -12,9 +12,8 @@ import pytest
 from discovery.command import Meta, Put, StartHistory, encode
 from discovery.config.loader import load
 from discovery.config.schema import Config, with_value
-from discovery.edge.compat import INCOMPLETE_FORMAT, LEGACY_STATE_FILE, OUTDATED_FORMAT
-from discovery.edge.main import METADATA_FILE, STATE_FILE, StateFile
 from discovery.edge.replica import Replica
+from discovery.edge.state_file import LEGACY_STATE_FILE, METADATA_FILE, STATE_FILE, StateFile
 from discovery.errors import ConfigError
 from discovery.feed import edge_frames, frames
 from discovery.feed.server import FeedHub
@@ -99,7 +98,6 @@ async def test_state_of_release_0_1_is_served_but_kept_only_until_a_snapshot_rep
     state_file = StateFile(config)
     await state_file.load(edge)
     await state_file.save(edge)
-    assert state_file.copy_format == INCOMPLETE_FORMAT
     assert (edge.store.history, state_file.needs_snapshot, file.exists(), legacy.exists()) == ("h1", True, False, True)
     edge.install(before.store)
     await state_file.save(edge)
@@ -110,14 +108,7 @@ async def loads_as_legacy(config: Config) -> bool:
     state_file = StateFile(config)
     await state_file.load(replica())
     state_file.close()
-    return state_file.copy_format == INCOMPLETE_FORMAT
-
-
-async def test_state_of_release_0_7_is_complete(config: Config) -> None:
-    """An incomplete state is served without its mirrors, so the edge could not fail over until it reached a node."""
-    await saved(config)
-    (Path(config.data_dir) / METADATA_FILE).write_text('{"token_required": false, "level": 11}')
-    assert not await loads_as_legacy(config)
+    return state_file.needs_snapshot
 
 
 @pytest.mark.parametrize("level", [11, 13, 14])
@@ -126,7 +117,7 @@ async def test_state_of_older_release_needs_a_snapshot_for_the_settings_it_dropp
         state_file, edge = StateFile(config), replica()
         await state_file.load(edge)
         needed = state_file.needs_snapshot
-        assert state_file.copy_format == (OUTDATED_FORMAT if needed else frames.FORMAT)
+        assert edge.hub._store_format == (frames.PARTIAL_FORMAT if needed else frames.FORMAT)
         if replacement is not None:
             edge.install(replacement)
         await state_file.save(edge)

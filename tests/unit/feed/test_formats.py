@@ -1,4 +1,4 @@
-"""The feed between a node and a worker of different versions."""
+"""The feed to a worker whose copy has another format, and the limits of a copy."""
 
 from __future__ import annotations
 
@@ -8,44 +8,11 @@ from pathlib import Path
 import pytest
 
 from discovery.command import Meta, SetService, StartHistory, encode
-from discovery.edge.compat import INCOMPLETE_FORMAT, OUTDATED_FORMAT
-from discovery.feed import compat, consul_keys, frames
+from discovery.feed import frames
 from discovery.feed.server import FeedHub
-from discovery.model import Change, ChangeSet, Check, Checks, Instance, Policy, Service
+from discovery.model import Change, Policy, Service
 from discovery.store import Store
 from harness.fakes.dns_case import instance, instance_record
-
-NAMED = instance("db", "a", "db.example.com")
-CHECKED = instance("web", "a", "10.0.0.1", checks=Checks("n1", (Check("https", port=443, place=0, path="/"),)))
-
-
-def sent(spec: Instance, format: int) -> frames.DnsChange:
-    change = Change("put", "instance", spec.namespace, spec.service, spec.id, instance_record(spec))
-    [result] = frames.decode_from_node(compat.changes_frame(ChangeSet(1, 1, 0, (change,)), format)[4:]).changes
-    return result
-
-
-def test_format_0_gets_no_host_names_or_checks() -> None:
-    assert sent(NAMED, frames.FORMAT).record.spec == NAMED
-    assert sent(NAMED, 0) == frames.DropInstance("default", "db", "a")
-    assert sent(CHECKED, 0).record.spec.checks is None
-    records = [instance_record(NAMED), instance_record(CHECKED)]
-    encoded = frames.full_copy(frames.Begin("h", 1, 1), compat.servable(records, 0), [])
-    assert frames.decode_from_node(list(encoded)[1][4:]).instances == (sent(CHECKED, 0).record,)
-
-
-@pytest.mark.parametrize("format", [0, INCOMPLETE_FORMAT])
-def test_older_formats_get_no_mirrors_or_query_failover(format: int) -> None:
-    remote = instance("web", "a", "10.0.1.1", namespace="default@east")
-    assert sent(remote, frames.FORMAT).record.spec == remote
-    assert sent(remote, format) == frames.DropInstance("default@east", "web", "a")
-    encoded = frames.full_copy(frames.Begin("h", 1, 1, format), compat.servable([instance_record(remote)], format), [])
-    assert [type(frames.decode_from_node(frame[4:])) for frame in encoded] == [frames.Begin, frames.End]
-    query = consul_keys.dns_instance(
-        "consul/query/1", b'{"name":"q","service":"web","nearest_n":1,"datacenters":["e"]}'
-    )
-    assert sent(query, frames.FORMAT).record.spec.meta == (("service", "web"), ("nearest_n", "1"), ("datacenter", "e"))
-    assert sent(query, format).record.spec.meta == (("service", "web"),)
 
 
 def test_only_replica_keys_and_stale_marks_of_sites_reach_workers() -> None:
@@ -56,22 +23,10 @@ def test_only_replica_keys_and_stale_marks_of_sites_reach_workers() -> None:
 
 
 @pytest.mark.parametrize(
-    ("fields", "refused"),
-    [(b'"only_passing":true', True), (b'"node_meta":{"a":"b"}', True), (b'"tags":["v1"]', False)],
-)
-def test_format_0_refuses_queries_with_criteria_that_it_lacks(fields: bytes, refused: bool) -> None:
-    query = consul_keys.dns_instance("consul/query/1", b'{"name":"q","service":"web",%b}' % fields)
-    assert (("refused", "") in sent(query, 0).record.spec.meta) is refused
-    assert ("refused", "") not in sent(query, frames.FORMAT).record.spec.meta
-
-
-@pytest.mark.parametrize(
     ("format", "copy_format", "first"),
     [
-        (0, 0, frames.Resume),
         (frames.FORMAT, frames.FORMAT, frames.Resume),
-        (frames.FORMAT, 0, frames.Begin),
-        (frames.FORMAT, INCOMPLETE_FORMAT, frames.Begin),
+        (frames.FORMAT, frames.PARTIAL_FORMAT, frames.Begin),
         (frames.FORMAT + 1, frames.FORMAT + 1, frames.Begin),
         (frames.FORMAT + 1, frames.FORMAT, frames.Resume),
     ],
@@ -88,27 +43,20 @@ async def test_only_copy_of_same_format_is_resumed(format: int, copy_format: int
 
     writer.write(frames.encode(frames.Hello(0, 0, "h", store.revision, format=format, view_format=copy_format)))
     frame = await receive()
-    while isinstance(frame, frames.State):
+    while isinstance(frame, frames.State | frames.Overrides):
         frame = await receive()
-    assert (type(frame), frame.format) == (first, min(format, frames.FORMAT))
-    hub.publish(
-        ChangeSet(store.revision + 1, 1, 0, (Change("put", "instance", "default", "db", "a", instance_record(NAMED)),))
-    )
-    while not isinstance(frame, frames.Changes):
-        frame = await receive()
-    assert isinstance(frame.changes[0], frames.PutInstance if format else frames.DropInstance)
+    assert (type(frame), frame.format) == (first, frames.FORMAT)
     writer.close()
     await hub.stop()
 
 
-@pytest.mark.parametrize("format", [INCOMPLETE_FORMAT, OUTDATED_FORMAT])
-async def test_copy_of_an_incomplete_state_is_replaced_at_the_same_revision(format: int, tmp_path: Path) -> None:
+async def test_copy_of_an_incomplete_state_is_replaced_at_the_same_revision(tmp_path: Path) -> None:
     """An upgraded edge first serves the state that it saved without the policies, and then a node's snapshot."""
     saved, complete, hub = Store(), Store(), FeedHub(lambda pid: None)
     for store, policy in ((saved, None), (complete, Policy(use_weight=True))):
         store.apply(encode(StartHistory("h")), Meta(1, 1, 1_000))
         store.apply(encode(SetService(Service("default", "web", policy=policy))), Meta(2, 1, 1_000))
-    hub.set_store(saved, copy_format=format)
+    hub.set_store(saved, copy_format=frames.PARTIAL_FORMAT)
     await hub.start(str(tmp_path / "feed"))
     reader, writer = await asyncio.open_unix_connection(tmp_path / "feed")
 

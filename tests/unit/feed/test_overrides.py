@@ -166,18 +166,6 @@ async def test_node_without_a_store_replaces_the_overrides(host):
     assert await host.run() == [True, False]
 
 
-async def test_older_worker_gets_no_overrides(host):
-    host.hub.override(OVERRIDE)
-    host.set_store("h1", FAILED)
-    reader, writer = await asyncio.open_unix_connection(host.path)
-    writer.write(frames.encode(frames.Hello(0, 0, format=frames.FORMAT)))
-    splitter, kinds = frames.Splitter(), set()
-    while frames.End not in kinds:
-        kinds |= {type(frames.decode_from_node(body)) for body in splitter.push(await reader.read(65536))}
-    writer.close()
-    assert frames.Overrides not in kinds
-
-
 def addresses(host, name):
     """Return the last octets of a name's addresses. The third response comes from the cache."""
     replies = [dnslib.DNSRecord.parse(host.responder.handle_datagram(query_packet(name))) for _ in range(3)]

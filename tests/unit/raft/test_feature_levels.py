@@ -271,7 +271,8 @@ def test_node_does_not_join_a_cluster_above_its_level(tmp_path):
     directory.close()
 
 
-def test_testing_level_variable_can_only_lower_the_level():
-    assert feature_levels.supported({}) == LEVEL
-    levels = [feature_levels.supported({"DISCOVERY_TESTING_LEVEL": text}) for text in ("1", str(LEVEL + 1), "0", "x")]
-    assert levels == [FLOOR, LEVEL, FLOOR, LEVEL]
+@pytest.mark.parametrize(
+    ("version", "expected"), [("0.1.0", True), ("0.9.0", True), ("0.10.3", True), ("0.11.0", False), ("1.0.0", False)]
+)
+def test_versions_are_compared_with_the_floor_by_number(version, expected):
+    assert feature_levels.is_below_floor(version) == expected

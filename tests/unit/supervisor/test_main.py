@@ -17,7 +17,7 @@ import pytest
 
 from discovery.config.loader import load
 from discovery.config.reload import Change
-from discovery.feature_levels import LEVEL
+from discovery.feature_levels import FLOOR, LEVEL
 from discovery.raft.protocol.identity import Identity
 from discovery.raft.storage.data_dir import FORMAT, DataDirectory
 from discovery.supervisor import config_reader, launch, upgrade
@@ -403,6 +403,7 @@ def test_preflight_fails_if_an_inherited_address_would_be_unprotected(
         (Identity(FORMAT, "n2", "cluster.local", "a"), "--id n1"),
         (Identity(FORMAT, "n1", "example", "a"), "--zone cluster.local"),
         (Identity(FORMAT, "n1", "cluster.local", "a", level=LEVEL + 1), "feature level"),
+        (Identity(FORMAT, "n1", "cluster.local", "a", "c", level=FLOOR - 1), "a member of this cluster"),
     ],
 )
 def test_preflight_fails_if_the_node_would_reject_the_data_directory(

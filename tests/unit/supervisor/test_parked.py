@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import socket
-from unittest.mock import Mock
 
 import pytest
 
@@ -49,13 +48,6 @@ def test_next_daemon_gets_the_port_and_the_waiting_query(stored):
     assert sockets.dns == [tcp]
     udp.settimeout(30)
     assert udp.recv(100) == b"query"
-
-
-def test_nothing_is_parked_for_an_older_release(stored, tmp_path, monkeypatch):
-    monkeypatch.setattr(parked, "__file__", str(tmp_path / "uninstalled.py"))
-    notifier = Mock(has_manager=True)
-    parked.park(notifier, stored[:1])
-    notifier.send.assert_not_called()
 
 
 def test_sockets_of_a_former_address_are_closed(stored):

@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from discovery import limits
+from discovery import feature_levels, limits
 from discovery.api.edge.forwarder import Link
 from discovery.api.edge.upstream import Upstream
 from discovery.api.handlers import feed
@@ -23,8 +23,8 @@ from discovery.api.watch.watcher import Watcher
 from discovery.command import Meta, Put, PutToken, StartHistory, encode
 from discovery.edge import feed_client
 from discovery.edge.feed_client import FeedClient
-from discovery.edge.main import StateFile
 from discovery.edge.replica import Replica
+from discovery.edge.state_file import StateFile
 from discovery.errors import ConfigError
 from discovery.feed import edge_frames
 from discovery.feed.frames import FeedError, Splitter
@@ -39,6 +39,8 @@ from harness.api.server import serving
 from harness.waiting import until
 
 INSTANCE = "/api/v1/namespaces/default/services/web/instances/web-0"
+
+EDGE = {edge_frames.LEVEL_HEADER: str(feature_levels.LEVEL)}
 
 
 @dataclasses.dataclass
@@ -334,29 +336,29 @@ def test_edge_saves_token_changes_to_disk(tmp_path) -> None:
 async def test_unused_state_file_is_released(registry, client, monkeypatch) -> None:
     monkeypatch.setattr(edge_feed, "REUSE_S", 0.05)
     files = client.server.app.watches.files
-    await client.request("GET", "/api/v1/feed")
+    await client.request("GET", "/api/v1/feed", headers=EDGE)
     await until(lambda: not files._files)
 
 
 async def test_feed_rejects_requests_that_it_cannot_resume(registry, client) -> None:
-    assert (await client.request("GET", "/api/v1/feed?since=0&history=other")).status == 410
+    assert (await client.request("GET", "/api/v1/feed?since=0&history=other", headers=EDGE)).status == 410
     assert (
-        await client.request("GET", "/api/v1/feed?since=9999999&history=other")
+        await client.request("GET", "/api/v1/feed?since=9999999&history=other", headers=EDGE)
     ).status == 410  # at once, not after 10 s
-    assert (await client.request("GET", "/api/v1/feed?namespace=default")).status == 400
+    assert (await client.request("GET", "/api/v1/feed?namespace=default", headers=EDGE)).status == 400
     registry.store = Store()
-    assert (await client.request("GET", "/api/v1/feed")).status == 503
+    assert (await client.request("GET", "/api/v1/feed", headers=EDGE)).status == 503
 
 
 async def test_concurrent_edges_share_one_state_file(client) -> None:
-    responses = await asyncio.gather(*(client.request("GET", "/api/v1/feed") for _ in range(20)))
+    responses = await asyncio.gather(*(client.request("GET", "/api/v1/feed", headers=EDGE) for _ in range(20)))
     assert len({response.body for response in responses}) == 1
     assert edge_frames.unpack([responses[0].body]).history == "h1"
     assert responses[0].headers["X-Registry-Zone"] == "cluster.local"
 
 
 async def test_last_frame_has_the_reason(registry, client) -> None:
-    async with client.session.get(f"http://127.0.0.1:{client.port}/api/v1/feed?since=0") as response:
+    async with client.session.get(f"http://127.0.0.1:{client.port}/api/v1/feed?since=0", headers=EDGE) as response:
         splitter, frames = Splitter(), []
         registry.waiting.close()
         async for data in response.content.iter_any():
@@ -366,16 +368,15 @@ async def test_last_frame_has_the_reason(registry, client) -> None:
     assert frames[-1] == edge_frames.End("shutdown", "this node is shutting down; resume on another node")
 
 
-@pytest.mark.parametrize("level", [12, 13])
-async def test_large_frame_is_compressed_only_for_an_edge_that_can_decode_it(registry, client, level) -> None:
+async def test_large_frame_is_compressed(registry, client) -> None:
     since, value = registry.store.revision, b"x" * 10_000
     await registry.write(Put("a", value))
-    url, headers = f"http://127.0.0.1:{client.port}/api/v1/feed?since={since}", {edge_frames.LEVEL_HEADER: str(level)}
+    url, headers = f"http://127.0.0.1:{client.port}/api/v1/feed?since={since}", EDGE
     async with client.session.get(url, headers=headers) as response:
         splitter = Splitter()
         while not (bodies := splitter.push(await response.content.readany())):
             pass
-    assert (value in bodies[0]) == (level == 12)
+    assert value not in bodies[0]
     (row,) = edge_frames.decode(bodies[0]).rows
     assert row[10].value == value
 

@@ -14,9 +14,8 @@ from discovery.api.watch import edge_feed, manager, pacing
 from discovery.api.watch.encoding import CHUNK_BYTES, Format
 from discovery.api.watch.manager import WatchManager
 from discovery.api.watch.pacing import Pacer
-from discovery.command import Put, Register
+from discovery.command import Put
 from discovery.feed import edge_frames
-from discovery.model import Instance
 from discovery.registry import topics
 from harness.bench.arrivals import Arrivals
 from harness.waiting import until
@@ -194,16 +193,3 @@ async def test_edges_that_catch_up_together_share_the_frames(registry, monkeypat
             assert edge.revision == store.revision
     assert sum(len(call.args[1]) for call in encode.call_args_list) < 2 * 600
     await until(lambda: not encoder._shared.bytes)
-
-
-async def test_shared_frames_are_not_sent_to_an_edge_of_another_release(registry) -> None:
-    store, encoder, start = registry.store, edge_feed.ChangeSetEncoder(), registry.store.revision
-    for number in range(100):
-        await registry.write(Register(Instance("n", "s", f"i{number}", ("db.example",)), True, None, True, 0, 0, 0))
-    change_sets, old = store.changes_since(start), Format(sse=False, chunked=True, feed=True, downgraded=True)
-    current = list(encoder.encode(store, change_sets, FEED))
-    assert (
-        current
-        != list(encoder.encode(store, change_sets, old))
-        == list(edge_feed.ChangeSetEncoder().encode(store, change_sets, old))
-    )

@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
-from discovery import feature_levels
 from discovery.cli.root import group
 from discovery.errors import ConfigError
 from discovery.node import live_recovery
@@ -120,7 +119,7 @@ def outcome(data: Path) -> str:
     if files(data) == files(ORIGINAL):
         return "unchanged"
     try:
-        check_directory(data, "n1", "cluster.local", feature_levels.LEVEL)
+        check_directory(data, "n1", "cluster.local")
     except ConfigError as error:
         return "refused" if "run `discovery recover` again" in error.detail else error.detail
     with open_survivor(data) as survivor:

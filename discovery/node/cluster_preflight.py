@@ -1,4 +1,4 @@
-"""The part of an upgrade's preflight check that asks the running node for its login rules."""
+"""The parts of an upgrade's preflight check that ask the running node or edge about its cluster."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
 
+from discovery import feature_levels
 from discovery.client.http import Client, Unreachable, path
 from discovery.config.schema import Config
 from discovery.errors import ConfigError, RegistryError
@@ -25,27 +26,38 @@ logger: Final = logging.getLogger("discovery.node")
 _TIMEOUT_S: Final = 10.0
 
 
-def check(config: Config, http_addresses: Sequence[str]) -> None:
+def check_level(config: Config, http_addresses: Sequence[str]) -> None:
+    """Raise ConfigError if the edge that listens on these addresses follows a cluster below the floor."""
+    try:
+        level = _fetch(config, http_addresses, "cluster")["level"]
+    except (RegistryError, Unreachable) as error:  # an edge that does not work may need the upgrade
+        logger.warning("cannot check the cluster's version before the upgrade: %s", error)
+        return
+    if 0 < level < feature_levels.FLOOR:  # 0 if the edge has not reached a node
+        raise ConfigError(feature_levels.refusal("the cluster that this edge follows"))
+
+
+def check_login_rules(config: Config, http_addresses: Sequence[str]) -> None:
     """Raise ConfigError if the node that listens on these addresses has a login rule that protects nothing."""
     try:
-        stored = _fetch_issuers(config, http_addresses)
+        views = _fetch(config, http_addresses, "issuers")["issuers"]
     except (RegistryError, Unreachable) as error:  # a node that does not work may need the upgrade
         logger.warning("cannot check the login rules before the upgrade: %s", error)
         return
-    if condition := login_condition(stored):
+    if condition := login_condition([_issuer(view) for view in views]):
         raise ConfigError(printable(f"the cluster {condition.what}. First {condition.remedy}"))
 
 
-def _fetch_issuers(config: Config, http_addresses: Sequence[str]) -> list[Issuer]:
+def _fetch(config: Config, http_addresses: Sequence[str], resource: str) -> Any:
     data_dir = Path(config.data_dir)
     scheme = urlsplit(upgrade_status.find(data_dir).http).scheme  # the new configuration may have another
     url = f"{scheme}://{dialable(http_addresses[0])}"
     token = client_tls.read_token(data_dir / LOCAL_TOKEN_FILE, "")
     with Client([url], token, _TIMEOUT_S, tls_context=lambda: _own_context(config)) as client:
-        response = client.get(path("issuers"))
+        response = client.get(path(resource))
     if not response.ok:
         raise Unreachable(f"the node responded with status {response.status}")
-    return [_issuer(view) for view in response.json()["issuers"]]
+    return response.json()
 
 
 def _issuer(view: dict[str, Any]) -> Issuer:

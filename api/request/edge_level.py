@@ -1,0 +1,14 @@
+"""Refuse edges that are older than the previous release. They would misread the state, and show secrets of checks."""
+
+from __future__ import annotations
+
+from discovery import feature_levels
+from discovery.api.schema import codec
+from discovery.errors import Conflict
+from discovery.feed.edge_frames import LEVEL_HEADER
+
+
+def require_floor(announced: str) -> None:
+    """Raise Conflict if the feature level in an edge's request is below the floor."""
+    if codec.decimal(LEVEL_HEADER, announced) < feature_levels.FLOOR:
+        raise Conflict(feature_levels.refusal("this edge"))
