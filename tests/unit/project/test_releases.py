@@ -24,7 +24,10 @@ MAY_USE_OLD_LEVELS = (
     "discovery/validation/",
     # Raft's formats, and the state before the first entry. Both start at ``BASE``.
     "discovery/raft/protocol/",
+    "discovery/raft/storage/",
     "discovery/registry/service.py",
+    # The refusal of a node that announces no level.
+    "discovery/edge/feed_client.py",
 )
 
 _LEVELS = {name: value for name, value in vars(feature_levels).items() if name.isupper() and isinstance(value, int)}

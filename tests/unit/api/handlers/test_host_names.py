@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import pytest
 
+from discovery import feature_levels
 from discovery.command import Put
 from discovery.feed import edge_frames
-from discovery.feed.frames import Splitter
-from discovery.model import Check, Checks, Instance, Port
+from discovery.model import Instance, Port
 
 WEB = "/api/v1/namespaces/default/services/web/instances"
 NAMED = Instance("default", "web", "db.1", ("db.example",), (Port("http", 80),))
-TCP = Check("tcp", 80)
-CHECKED = Instance("default", "web", "a", ("10.0.0.1",), checks=Checks("e1", (TCP, Check("https", 443, path="/"))))
 
 
 @pytest.mark.parametrize("body", [{"address": "DB.Example."}, {"addresses": ["db.example"]}])
@@ -66,30 +64,8 @@ async def test_prometheus_gets_the_host_name_and_envoy_omits_it(client, registry
     assert (group["priority"], len(group["lb_endpoints"]), b"db.example" in response.body) == (0, 1, False)
 
 
-@pytest.mark.parametrize("headers", [{}, {edge_frames.LEVEL_HEADER: "11"}])
-async def test_feed_is_downgraded_for_an_older_edge(client, registry, headers):
-    registry.register(NAMED)
-    registry.register(CHECKED)
-    for other in ({}, {edge_frames.LEVEL_HEADER: "11"}):  # edges of both kinds must not share a file
-        await client.request("GET", "/api/v1/feed", headers=other)
-    state = edge_frames.unpack([(await client.request("GET", "/api/v1/feed", headers=headers)).body])
-    rows, splitter = [], Splitter()
-    async with client.session.get(f"http://127.0.0.1:{client.port}/api/v1/feed?since=0", headers=headers) as response:
-        while len(rows) < 2:
-            frames = map(edge_frames.decode, splitter.push(await response.content.readany()))
-            rows += [row for frame in frames if isinstance(frame, edge_frames.ChangeSets) for row in frame.rows]
-    named, checked = specs = [row[8].spec for row in rows]
-    assert specs == [record.spec for record in state.all_instances()]
-    assert specs == [group.changes[0].record.spec for group in state.changes_since(0)]
-    if "11" in headers.values():
-        assert specs == [NAMED, CHECKED]
-    else:
-        assert (named.status, named.ports, bool(named.hostname)) == ("draining", (), True)
-        assert (checked.status, checked.checks.items) == ("ready", (TCP,))
-
-
-@pytest.mark.parametrize(("headers", "is_sent"), [({}, False), ({edge_frames.LEVEL_HEADER: "11"}, True)])
-async def test_feed_has_check_secrets_only_for_an_edge_that_hides_them(client, registry, headers, is_sent):
+async def test_feed_has_check_secrets_for_the_edges_that_run_the_checks(client, registry):
+    headers = {edge_frames.LEVEL_HEADER: str(feature_levels.FLOOR)}
     await registry.write(Put("consul/check/web/a/http", b'{"definition":{"header":{"X-Key":["secret"]}}}'))
     state = edge_frames.unpack([(await client.request("GET", "/api/v1/feed", headers=headers)).body])
     changes = b""
@@ -97,4 +73,4 @@ async def test_feed_has_check_secrets_only_for_an_edge_that_hides_them(client, r
         while b"}}" not in changes:
             changes += await response.content.readany()
     values = [state.key("consul/check/web/a/http").value, state.changes_since(0)[0].changes[0].record.value, changes]
-    assert [b"secret" in value for value in values] == [is_sent] * 3
+    assert [b"secret" in value for value in values] == [True] * 3

@@ -10,8 +10,6 @@ import pytest
 
 from discovery.api.request import candidate_cache
 from discovery.command import PutToken
-from discovery.feed import edge_frames
-from discovery.feed.frames import Splitter
 from discovery.security import tokens
 from discovery.traffic import placement
 from harness.api.server import serving
@@ -238,23 +236,3 @@ async def test_token_for_one_service_cannot_describe_a_node(registry: Any, rule:
     async with serving(registry, "none") as client:
         client.headers = {"Authorization": f"Bearer {text}"}
         assert (await client.request("PUT", f"{SHOP}/instances/a", body)).status == status
-
-
-@pytest.mark.parametrize("level", [0, 11])
-async def test_edge_of_release_0_1_gets_a_placeholder_for_another_site(client: Any, level: int) -> None:
-    await add(client, "shop", "a")
-    await add(client, "shop@east", "a", tags=["v1"])
-    for other in ("0", "11"):  # edges of different kinds must not share a file
-        await client.request("GET", "/api/v1/feed", headers={edge_frames.LEVEL_HEADER: other})
-    headers = {edge_frames.LEVEL_HEADER: str(level)}
-    state = edge_frames.unpack([(await client.request("GET", "/api/v1/feed", headers=headers)).body])
-    rows, splitter = [], Splitter()
-    async with client.session.get(f"http://127.0.0.1:{client.port}/api/v1/feed?since=0", headers=headers) as response:
-        while len(rows) < 2:
-            frames = map(edge_frames.decode, splitter.push(await response.content.readany()))
-            rows += [row for frame in frames if isinstance(frame, edge_frames.ChangeSets) for row in frame.rows]
-    local, remote = specs = [row[8].spec for row in rows]
-    assert specs == [record.spec for record in state.all_instances()]
-    assert (local.status, len(local.ports)) == ("ready", 1)
-    shown = remote.status, len(remote.ports), "10.0.0.7" in remote.addresses
-    assert shown == (("ready", 1, True) if level == 11 else ("draining", 0, False))

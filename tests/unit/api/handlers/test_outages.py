@@ -226,13 +226,12 @@ async def test_only_readers_that_ask_get_the_events_of_marks(client, registry, m
     assert (await get(client, "events?marks=true&service=other"))["events"] == []
 
 
-@pytest.mark.parametrize(("level", "count"), [(14, 0), (15, 1)])
-async def test_state_for_an_older_edge_has_no_events_of_marks(client, registry, mail, level, count):
+async def test_state_for_an_edge_has_the_events_of_marks(client, registry, mail):
     close_port(registry)
 
-    response = await client.request("GET", "/api/v1/feed", headers={edge_frames.LEVEL_HEADER: str(level)})
+    response = await client.request("GET", "/api/v1/feed", headers={edge_frames.LEVEL_HEADER: str(registry.level)})
 
-    assert len(edge_frames.unpack([response.body]).mark_events()) == count
+    assert len(edge_frames.unpack([response.body]).mark_events()) == 1
 
 
 @pytest.mark.parametrize("end", ["hosts/w1/maintenance", "namespaces/default/services/mail/lost"])

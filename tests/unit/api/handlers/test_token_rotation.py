@@ -86,8 +86,8 @@ async def test_revocation_ends_all_secrets(closed):
 
 async def test_edges_get_each_secret_as_a_plain_token(closed, registry):
     texts = [await closed.create(), (await closed.post("/web/rotate")).json["token"]]
-    for level in ("6", "11", "12"):
-        headers = bearer(OPERATOR) | {edge_frames.LEVEL_HEADER: level}
+    for level in (feature_levels.FLOOR, feature_levels.LEVEL):
+        headers = bearer(OPERATOR) | {edge_frames.LEVEL_HEADER: str(level)}
         copy = edge_frames.unpack([(await closed.client.request("GET", "/api/v1/feed", headers=headers)).body])
         assert all(tokens.matches(copy.token(text.partition(".")[0]), text.partition(".")[2]) for text in texts)
         assert [token.basic() for token in copy.tokens()] == copy.tokens()
