@@ -1,6 +1,6 @@
 """Handlers for ``/v1/event``: user events. The most recent ones are stored in a ring of keys.
 
-In agent scope, an agent lists only the events whose filters select it. The agents that have a matching service are
+An agent lists only the events whose filters select it. The agents that have a matching service are
 recorded when the event is fired. If a later deregistration hid an event, clients would repeat all earlier ones.
 """
 

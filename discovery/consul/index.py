@@ -205,6 +205,7 @@ class CatalogIndex:
         self._nodes_due: Final[dict[str, int]] = {}  # the index that their services still need; 0 for a new output
         self._records_due: Final[dict[str, int]] = {}  # the same for mirrored instances, which ignore local checks
         self._unindexed: Final[dict[str, set[tuple[str, str]]]] = {}  # by node, the instances without a service ID key
+        self._cluster_wide: set[str] | None = None  # the service keys for cluster_wide(), once it was called
         self._reset(store())
         self._catch_up()
 
@@ -323,7 +324,7 @@ class CatalogIndex:
         # The log does not show which node a mirrored instance had before a change, so older changes count for all.
         self._unplaced_until = store.revision if local or store.keys(sync_keys.ALL, None, 1) else 0
         self._unplaced = 0
-        self._cluster_wide: set[str] | None = None  # the service keys for cluster_wide(), once it was called
+        self._cluster_wide = None
         self._cache.clear()
         self._scans.clear()
 

@@ -78,10 +78,6 @@ class InstancePlan:
             if not label and node != consul_names.CLUSTER_NODE:
                 self._reconcile_node(node)
 
-    def state(self, record: ServiceRecord) -> health.State:
-        """Return the state that the plan gives to the instance of a service."""
-        return self._state(self._service(record), self._node_checks(record.node))
-
     def _service(self, record: ServiceRecord) -> _Service:
         location = (record.label, instance_of(record))
         stored = self._plan.instance(*location)

@@ -18,12 +18,11 @@ from discovery.consul import check_definition, check_plan, parsing, service_plan
 from discovery.consul.active_checks import StoredChecks
 from discovery.consul.fields import reject
 from discovery.consul.planner import CatalogPlan
-from discovery.consul.scope import AgentScope
+from discovery.consul.scope import CLUSTER, AgentScope
 from discovery.consul.writer import CatalogWriter
 from discovery.errors import Forbidden, NotApplied, Unauthorized
 from discovery.registry.service import Registry
 from discovery.registry.token_index import token_of_voucher
-from discovery.reserved_keys import consul_names
 from discovery.reserved_keys.agents import AgentInfo
 from discovery.reserved_keys.consul_records import CheckRecord
 from discovery.store import Store
@@ -87,7 +86,7 @@ class NodeTransport:
         """Remove an entry if it is still from this node's files. The node needs no token for that."""
 
         def operation(catalog: CatalogPlan, scope: AgentScope) -> None:
-            for node in (consul_names.CLUSTER_NODE, scope.node):
+            for node in (CLUSTER, scope.node):
                 if name.kind == "check":
                     if (check := catalog.check(node, name.id)) and scope.may_remove(check):
                         check_plan.remove_check(catalog, check)

@@ -117,7 +117,7 @@ class CheckRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         definition: fields of the client's definition, with lower-case names and times as Go durations.
         agent: the agent that runs an active check; empty if no agent does.
         locality: where the client that registered the check runs, relative to the agent that it called.
-        origin: the host of that client; empty if the check was not registered in agent scope.
+        origin: the host of that client; empty if the check does not belong to an agent.
         file_agent: the agent whose files define the check; empty if a client registered it.
         restarts: how often a registration has restarted ``deregister_after_ms``. The reaper watches it for changes.
     """

@@ -12,7 +12,7 @@ import pytest
 
 from discovery.agent import decisions
 from discovery.agent.slot import Slot
-from discovery.consul.planner import CatalogPlan
+from discovery.consul import node_plan
 from discovery.raft.core.engine import Engine
 from discovery.store import Store
 from harness.fleet.model import Action, Kind
@@ -166,7 +166,7 @@ def test_mutant_that_ignores_departures_is_caught(monkeypatch):
 
 def test_mutant_that_trusts_the_checks_of_a_failed_agent_is_caught(monkeypatch):
     run_round(Kind.TCP, FaultKind.REBOOT)
-    monkeypatch.setattr(CatalogPlan, "distrust_checks", lambda self, *arguments, **options: None)
+    monkeypatch.setattr(node_plan, "distrust_checks", lambda *arguments, **options: None)
     with pytest.raises(Violation, match="reappeared"):
         run_round(Kind.TCP, FaultKind.REBOOT)
 

@@ -18,6 +18,7 @@ from discovery.api.http import read_budget
 from discovery.command import Put
 from discovery.model import Port
 from discovery.security import tokens
+from harness.api.cluster_wide_ids import store_service
 from harness.api.server import serving
 from harness.waiting import until
 
@@ -36,7 +37,6 @@ FORMATTERS = {  # the function that each read calls once per instance
     "/v1/health/state/any?near={}": "consul.reader.CatalogReader._entry",
     "/v1/catalog/service/web?near={}": "consul.reader.CatalogReader._entry",
     "/v1/catalog/services?near={}": "consul.reader.CatalogReader._entry",
-    "/v1/agent/health/service/name/web?near={}": "consul.reader.CatalogReader._entry",
     "/v1/query/web/execute?near={}": "consul.reader.CatalogReader._entry",
 }
 
@@ -179,9 +179,18 @@ async def test_held_requests_keep_their_byte_order(client: Any, connect: Any, mo
 
 
 @pytest.mark.parametrize("path", ["/v1/agent/services", "/v1/agent/checks"])
-async def test_scan_that_skips_every_instance_still_pauses(client: Any, web: None, path: str) -> None:
+async def test_scan_that_skips_every_instance_still_pauses(client: Any, registry: Any, path: str) -> None:
+    await client.add_edge("e1", "10.0.0.7")
+    for number in range(INSTANCES):  # entries of another host
+        await store_service(registry, ID=f"web-{number}", Address="10.0.0.7")
     with calls_per_iteration("consul.reader.CatalogReader._entry") as calls:
         assert (await client.request("GET", path)).json == {}
+    assert max(calls.values()) < INSTANCES / 2
+
+
+async def test_agent_health_that_skips_every_instance_still_pauses(client: Any, web: None) -> None:
+    with calls_per_iteration("consul.reader.CatalogReader._entry") as calls:
+        assert (await client.request("GET", "/v1/agent/health/service/name/web")).status == 404
     assert max(calls.values()) < INSTANCES / 2
 
 
@@ -427,13 +436,14 @@ async def test_read_before_a_status_change_does_not_queue(client: Any, registry:
         assert (await asyncio.wait_for(client.request("GET", f"{NATIVE}/web-0?consistency=strong"), 20)).status == 200
 
 
-async def test_shared_response_is_correct_after_its_first_client_disconnects(client: Any) -> None:
+async def test_shared_response_is_correct_after_its_first_client_disconnects(client: Any, registry: Any) -> None:
+    add_instances(registry, 0)
     with contextlib.closing(await asyncio.get_running_loop().create_server(client.server, "127.0.0.2", 0)) as listener:
         first, second = [Reader(*await asyncio.open_connection(*listener.sockets[0].getsockname())) for _ in range(2)]
         with saturated():
-            first.send("/v1/catalog/nodes")
+            first.send("/v1/catalog/service/web")
             await until(lambda: client.server.app.reads.queued == 1)
-            second.send("/v1/catalog/nodes")
+            second.send("/v1/catalog/service/web")
             await until(lambda: client.server.app.reads.queued == 2)
             first.writer.transport.abort()
             await until(lambda: client.server.connection_count == 1)

@@ -17,6 +17,7 @@ import aiohttp
 import pytest
 
 from discovery.api.consul.routes import ROUTES as CONSUL_ROUTES
+from discovery import feature_levels
 from discovery.api.edge import forwarder, upstream
 from discovery.api.edge.forwarder import Link
 from discovery.api.edge.routes import is_forwarded
@@ -72,7 +73,7 @@ def edge(registry: Any) -> Callable[..., Any]:
         replica.node_id, replica.token_required = name, False
         servers = to_list(urls)
         upstream = Upstream(servers.order if urls else list, servers)
-        link = Link(upstream, registration, lambda: token, caught_up, settings.pop("certificate", False))
+        link = Link(upstream, registration, lambda: token, caught_up)
         agent = AgentInfo(name, "10.0.0.4", "edge")
         return serving(replica, **{"anonymous": "inherit", **settings}, link=link, agent=agent)
 
@@ -492,29 +493,32 @@ async def test_client_of_an_edge_cannot_pose_as_another_agent(registry, agent_sc
         assert (await local.via("e2").request("PUT", "/api/v1/kv/a", b"1", headers)).status == 403
 
 
-async def test_edge_that_is_no_agent_refuses_agent_writes_only_in_agent_scope(registry, client, edge) -> None:
-    async with edge(url(client)) as local:
-        assert (await local.request("PUT", "/v1/agent/service/register", {"Name": "web"})).status == 200
-    registry.enable_agents()
+async def test_edge_that_is_no_agent_refuses_agent_writes(client, edge) -> None:
     async with edge(url(client)) as local:
         response = await local.request("PUT", "/v1/agent/service/register", {"Name": "web"})
         assert (response.status, b"give it a token" in response.body) == (403, True)
         assert (await local.request("PUT", "/v1/kv/a", b"1")).json is True
 
 
-@pytest.mark.parametrize(("level", "forwarded"), [(6, 1), (11, 2)])
-async def test_open_node_grants_no_more_than_the_policy_of_the_edge(registry, client, edge, level, forwarded) -> None:
+@pytest.mark.parametrize(("level", "status"), [(feature_levels.FLOOR - 1, 409), (feature_levels.FLOOR, 200)])
+async def test_node_refuses_the_requests_of_an_edge_below_the_floor(registry, client, level, status) -> None:
+    headers = {"X-Registry-Client": "10.0.0.1 remote", "X-Registry-Level": str(level)}
+    response = await client.request("PUT", "/api/v1/kv/a", b"1", headers)
+    assert response.status == status
+    assert (feature_levels.REMEDY.encode() in response.body) == (status == 409)
+    assert (registry.store.key("a") is None) == (status == 409)
+async def test_open_node_grants_no_more_than_the_policy_of_the_edge(registry, client, edge) -> None:
     """A node that relies on client certificates trusts every request that comes through the edge's."""
-    registry.level = level
+
     scoped = bearer(await create_token(registry, "app", "register:key:app/*"))
-    async with edge(url(client), anonymous="read", certificate=True) as local:
+    async with edge(url(client), anonymous="read") as local:
         assert (await local.request("PUT", "/api/v1/kv/a", b"1")).status == 401
         assert (await local.request("PUT", "/api/v1/kv/a", b"1", scoped)).status == 403
         assert (await local.request("PUT", "/v1/kv/a", b"1")).status == 403
         assert (await local.request("PUT", "/api/v1/kv/app/a", b"1", scoped)).status == 200
         batch = {"instances": [["default", "web", "a"]]}
         assert (await local.request("POST", "/api/v1/heartbeats", batch, scoped)).status == 403
-        assert local.server.app.link.upstream.requests == forwarded
+        assert local.server.app.link.upstream.requests == 2
 
 
 async def test_edge_that_inherits_its_policy_reloads_only_for_operators(registry, client, edge) -> None:
