@@ -54,6 +54,7 @@ async def _send_state(call: Call) -> web.StreamResponse:
     file = files.open(call.store)
     try:
         headers = {**call.read_headers(file.revision), REVISION: str(file.revision), ZONE: call.app.zone}
+        headers[edge_frames.LEVEL_HEADER] = str(call.registry.level)
         response = call.responses.stream(edge_frames.STATE_TYPE, headers | _policy_header(call))
         with aborting_on_error(call.request), contextlib.suppress(ConnectionError):
             await response.prepare(call.request)

@@ -402,7 +402,10 @@ class FeedClient:
                 chunks.append(data)
                 self._replica.note_receiving()
         # On a slow link, these requests would time out behind the snapshot. Now they can reuse its connection.
-        await self._check_cluster_level()
+        if edge_frames.LEVEL_HEADER in response.headers:
+            _check_level(int(response.headers[edge_frames.LEVEL_HEADER]))
+        else:  # the previous release and older ones state it only elsewhere
+            await self._check_cluster_level()
         await self._confirm_history(response.headers["X-Registry-History"])
         token_required = await self._requires_token(response)
         store = await asyncio.to_thread(edge_frames.unpack, chunks)

@@ -2,7 +2,7 @@
 
 Consul nodes, prepared queries, the cluster settings, the state of site syncs and service addresses are keys in the
 store. Workers receive each as a *pseudo-instance*: an instance in the namespace ``""``, whose ID is the key. That of an
-agent has its :class:`discovery.traffic.hosts.Host` as JSON in the field ``host``, which earlier workers ignore. That of
+agent has its :class:`discovery.traffic.hosts.Host` as JSON in the field ``host``. That of
 a service address has its record there.
 """
 

@@ -68,10 +68,8 @@ def test_restore_on_one_node_resumes_after_a_crash_even_without_the_flag(new_clu
     eventually(lambda: sum(file.stat().st_size for file in source.data.rglob("wal-*")) > 500_000, 60, "the first parts")
     source.kill()
     eventually(lambda: b"n3 does not answer" in new_cluster.leader().request("GET", "/readyz").body, what="the reason")
-    assert [node.request("GET", "feed", headers={"X-Registry-Level": "99"}).status for node in new_cluster.running] == [
-        503,
-        503,
-    ]
+    as_edge = {"X-Registry-Level": "99"}
+    assert [node.request("GET", "feed", headers=as_edge).status for node in new_cluster.running] == [503, 503]
     source.options = []
     source.start()
     wait_restored(new_cluster, 300)

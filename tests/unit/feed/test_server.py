@@ -542,7 +542,7 @@ async def test_worker_with_full_backlog_is_disconnected(feed, monkeypatch):
     monkeypatch.setattr(limits, "FEED_BACKLOG_BYTES_MAX", 10_000)
     sock = socket.socket(socket.AF_UNIX)
     sock.connect(feed.path)
-    sock.send(frames.encode(frames.Hello(0, 4711, "h1", 0)))
+    sock.send(frames.encode(frames.Hello(0, 4711, "h1", 0, view_format=frames.FORMAT)))
     await until(lambda: feed.hub.lagging_workers() == [] and feed.hub.stats())
     for number in range(5_000):
         feed.write(leased(f"i{number}"))

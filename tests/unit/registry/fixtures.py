@@ -69,7 +69,7 @@ class Worker:
     async def connect(self, path: str) -> None:
         self.closed = False
         reader, self._writer = await asyncio.open_unix_connection(path)
-        self.send(frames.Hello(0, self.pid, self.history, self.revision, self.bound))
+        self.send(frames.Hello(0, self.pid, self.history, self.revision, self.bound, view_format=frames.FORMAT))
         self._task = asyncio.get_running_loop().create_task(self._follow(reader))
 
     def send(self, frame: frames.FromWorker) -> None:
@@ -100,7 +100,8 @@ class Worker:
         self.closed = True
 
     def _handle(self, frame: frames.FromNode) -> None:
-        self.frames.append(frame)
+        if not isinstance(frame, frames.Overrides):
+            self.frames.append(frame)
         if isinstance(frame, frames.Begin):
             self._staged_ids = set()
             self.history = frame.history

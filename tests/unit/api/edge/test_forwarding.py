@@ -16,8 +16,8 @@ from unittest.mock import AsyncMock, Mock
 import aiohttp
 import pytest
 
-from discovery.api.consul.routes import ROUTES as CONSUL_ROUTES
 from discovery import feature_levels
+from discovery.api.consul.routes import ROUTES as CONSUL_ROUTES
 from discovery.api.edge import forwarder, upstream
 from discovery.api.edge.forwarder import Link
 from discovery.api.edge.routes import is_forwarded
@@ -189,14 +189,6 @@ async def test_bulk_registration_has_the_edges_address_and_policy(registry: Any,
     allowed, denied = response.json["results"]
     assert (allowed["instance"]["addresses"], denied["status"]) == (["10.0.0.4"], 403)
     assert response.headers["X-Registry-Visible"] == "true"
-
-
-async def test_edge_of_release_0_1_is_followed_to_its_node(client: Any, edge: Any) -> None:
-    redirect = (
-        f"HTTP/1.1 307 R\r\nX-Registry-History: h1\r\nLocation: {url(client)}/v1/kv/a\r\nContent-Length: 0\r\n\r\n"
-    )
-    async with scripted_node(redirect.encode()) as old, edge(url(old)) as local:
-        assert (await local.request("PUT", "/v1/kv/a", b"1")).json is True
 
 
 async def test_shutdown_of_the_edge_repeats_a_blocking_query_without_its_wait(registry, edge):
@@ -507,6 +499,8 @@ async def test_node_refuses_the_requests_of_an_edge_below_the_floor(registry, cl
     assert response.status == status
     assert (feature_levels.REMEDY.encode() in response.body) == (status == 409)
     assert (registry.store.key("a") is None) == (status == 409)
+
+
 async def test_open_node_grants_no_more_than_the_policy_of_the_edge(registry, client, edge) -> None:
     """A node that relies on client certificates trusts every request that comes through the edge's."""
 

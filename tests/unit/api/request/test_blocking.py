@@ -206,7 +206,8 @@ async def test_forwarded_queries_do_not_keep_an_edge_from_its_feed(
     query = blocked(client, "/api/v1/kv/a", 0)
     await waiters(1)
     async with client.session.get(
-        f"http://127.0.0.1:{client.port}/api/v1/feed?since={registry.store.revision}"
+        f"http://127.0.0.1:{client.port}/api/v1/feed?since={registry.store.revision}",
+        headers={"X-Registry-Level": "99"},
     ) as feed:
         assert feed.status == 200
     await change(client, "/api/v1/kv/a")

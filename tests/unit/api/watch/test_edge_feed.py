@@ -25,7 +25,7 @@ from discovery.edge import feed_client
 from discovery.edge.feed_client import FeedClient
 from discovery.edge.replica import Replica
 from discovery.edge.state_file import StateFile
-from discovery.errors import ConfigError
+from discovery.errors import ConfigError, NotApplied
 from discovery.feed import edge_frames
 from discovery.feed.frames import FeedError, Splitter
 from discovery.feed.server import FeedHub
@@ -77,6 +77,37 @@ async def following(
 def copy(registry: Any) -> Store:
     """Return a copy of the registry's state, as another node would have it."""
     return Store.load(registry.store.snapshot().chunks())
+
+
+@pytest.mark.parametrize("query", ["", "?since=0"])
+@pytest.mark.parametrize("headers", [{}, {edge_frames.LEVEL_HEADER: str(feature_levels.FLOOR - 1)}])
+async def test_edge_below_the_floor_is_refused_with_the_remedy(client, headers, query) -> None:
+    response = await client.request("GET", f"/api/v1/feed{query}", headers=headers)
+    assert response.status == 409
+    assert response.json["detail"] == feature_levels.refusal("this edge")
+
+
+@pytest.mark.parametrize("has_state", [False, True])
+async def test_edge_refuses_a_cluster_below_the_floor_until_it_is_upgraded(registry, client, has_state) -> None:
+    before = copy(registry) if has_state else None
+    await registry.write(Put("new", b""))
+    registry.level = feature_levels.FLOOR - 1
+    async with following(client, store=before) as edge:
+        await until(lambda: list(edge.follower.conditions()))
+        assert [condition.name for condition in edge.follower.conditions()] == ["old_cluster"]
+        assert not edge.knows("new")
+        with pytest.raises(NotApplied, match="stop all nodes"):
+            edge.follower.followed_first()
+        registry.level = feature_levels.FLOOR
+        await until(lambda: edge.knows("new") and edge.follower.following)
+        assert edge.follower.followed_first() == [edge.follower.url]
+
+
+async def test_edge_follows_an_edge_that_has_reached_no_node(registry, client) -> None:
+    await registry.write(Put("saved", b""))
+    registry.level = 0
+    async with following(client) as edge:
+        await until(lambda: edge.knows("saved") and edge.follower.following)
 
 
 async def test_edge_reads_the_state_once_and_then_every_change(registry, client) -> None:

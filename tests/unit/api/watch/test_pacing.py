@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 from collections.abc import AsyncIterator
 from typing import Any
 from unittest import mock
@@ -173,7 +174,7 @@ async def test_status_takes_the_waiting_changes_along(site) -> None:
 
 
 async def test_hurried_changes_do_not_pile_up_in_the_backlog(site) -> None:
-    await site.change(bytes(CHUNK_BYTES))
+    await site.change(os.urandom(CHUNK_BYTES))
     site.watches.hurry("10.0.0.0")
     await site.settle()
     assert site.current() == site.edges

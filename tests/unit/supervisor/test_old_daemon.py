@@ -1,0 +1,65 @@
+"""A daemon below the floor is refused by a new child, by ``discovery upgrade`` and by the Debian package."""
+
+from __future__ import annotations
+
+import os
+import runpy
+import shutil
+import subprocess
+
+import msgspec
+import pytest
+
+from discovery import feature_levels
+from discovery.cli.setup import live_upgrade
+from discovery.errors import ConfigError
+from discovery.supervisor import old_daemon, upgrade_status
+from discovery.supervisor.upgrade_status import Daemon, Progress
+from harness.dev.tree import ROOT
+
+REFUSAL = feature_levels.refusal("the running daemon (version 0.10.0)")
+
+
+def write_progress(directory, version):
+    (directory / upgrade_status.FILE).write_bytes(msgspec.json.encode(Progress(version)))
+
+
+def test_only_a_supervisor_below_the_floor_is_refused(tmp_path):
+    old_daemon.refuse(tmp_path)
+    write_progress(tmp_path, feature_levels.FLOOR_RELEASE)
+    old_daemon.refuse(tmp_path)
+    write_progress(tmp_path, "0.10.0")
+    with pytest.raises(ConfigError) as caught:
+        old_daemon.refuse(tmp_path)
+    assert caught.value.detail == REFUSAL
+
+
+def test_upgrade_does_not_signal_an_older_supervisor(tmp_path, monkeypatch):
+    signals = []
+    monkeypatch.setattr(os, "kill", lambda pid, number: signals.append(number))
+    write_progress(tmp_path, "0.10.0")
+    with pytest.raises(ConfigError):
+        live_upgrade.replace(Daemon(os.getpid(), tmp_path, 0), Progress("0.10.0"), 0.0, print)
+    assert signals == []
+
+
+@pytest.mark.skipif(not shutil.which("dpkg"), reason="needs dpkg")
+@pytest.mark.parametrize(
+    ("release", "program", "is_refused"),
+    [("0.10.0", "discovery.node", True), ("0.10.0", "run", False), ("0.11.0", "discovery.node", False)],
+)
+def test_package_stops_only_while_an_older_daemon_runs(tmp_path, release, program, is_refused):
+    python = tmp_path / f"versions/{release}-0123abcd/bin/python"
+    python.parent.mkdir(parents=True)
+    shutil.copy("/bin/sh", python)
+    script = runpy.run_path(str(ROOT / "packaging/bundle.py"))["preinst"]().decode()
+    command = ["sh", "-c", script.replace("/opt/discovery", str(tmp_path)), "preinst", "upgrade"]
+    with subprocess.Popen(
+        [python, "-c", "echo; read line", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as process:
+        process.stdout.readline()
+        while_running = subprocess.run(command, capture_output=True, text=True, check=False)
+    after_stop = subprocess.run(command, check=False)
+    assert while_running.returncode == is_refused
+    assert (REFUSAL in while_running.stderr) == is_refused
+    assert after_stop.returncode == 0
