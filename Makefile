@@ -18,7 +18,6 @@ UV_LOCK := requirements/uv.txt
 IMAGE_LOCK := requirements/image.txt
 CLIENTS_LOCK := requirements/clients.txt
 OLDEST_LOCK := requirements/oldest.txt
-RELEASED_LOCK := requirements/released.txt
 DOCS_LOCK := requirements/docs.txt
 MUTATION_LOCK := requirements/mutation.txt
 NPM_LOCK := requirements/npm/package-lock.json
@@ -28,7 +27,7 @@ digest = $(shell cat $(1) | sha256sum | cut -c1-16)
 UV_STAMP := $(VENV)/.uv-$(call digest,$(UV_LOCK))
 PACKAGES_STAMP := $(VENV)/.packages-$(call digest,$(RUN_LOCK) $(IMAGE_LOCK))
 RUN_STAMP := $(VENV)/.project-$(INSTALL)
-STAMP := $(VENV)/.installed-$(call digest,$(LOCK) $(RELEASED_LOCK))
+STAMP := $(VENV)/.installed-$(call digest,$(LOCK))
 CLIENTS_STAMP := $(CLIENTS)/.installed-$(call digest,$(CLIENTS_LOCK) $(NPM_LOCK))
 DOCS_STAMP := $(VENV)/docs/.installed-$(call digest,$(DOCS_LOCK))
 MUTATION_STAMP := $(VENV)/mutmut/.installed-$(call digest,$(MUTATION_LOCK))
@@ -247,7 +246,6 @@ lock:
 	uv pip compile $(COMPILE) --group pyproject.toml:mutation -c $(LOCK) -o $(MUTATION_LOCK)
 	uv pip compile $(COMPILE) --group pyproject.toml:uv -o $(UV_LOCK)
 	uv pip compile $(COMPILE) --group pyproject.toml:oldest -o $(OLDEST_LOCK)
-	uv pip compile $(COMPILE) --group pyproject.toml:released --no-deps -o $(RELEASED_LOCK)
 	locked=$$($(PYTHON) packaging/bundle.py lock 3.14 amd64) && echo "$$locked" >requirements/conda-python-amd64.txt
 	locked=$$($(PYTHON) packaging/bundle.py lock 3.14 arm64) && echo "$$locked" >requirements/conda-python-arm64.txt
 	locked=$$($(PYTHON) packaging/bundle.py lock 3.13 amd64) && echo "$$locked" >requirements/conda-python-previous.txt
@@ -288,12 +286,9 @@ $(VENV)/.project-wheel: $(PACKAGES_STAMP) pyproject.toml $(shell find $(SOURCES)
 	@rm -f $(VENV)/.project-* && touch $@
 
 # harness.pth makes tests/harness importable as `harness`, also in the processes that tests start.
-# released/ holds the PySyncObj of the earlier releases, which the upgrade tests run.
 $(STAMP): | $(RUN_STAMP)
 	@echo 'Installing the test tools.' >&2
 	@$(call install,$(VENV)) --require-hashes -r $(LOCK)
-	@rm -rf $(VENV)/released
-	@$(call install,$(VENV)) --no-build-isolation --require-hashes -r $(RELEASED_LOCK) --target $(VENV)/released
 	@echo "$(CURDIR)/tests" >"$$($(BIN)/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/harness.pth"
 	@rm -f $(VENV)/.installed-* && touch $@
 
@@ -360,7 +355,7 @@ $(addprefix $(CLIENTS)/bin/,consul consul-go-client etcd-newest bench-client cor
 $(CLIENTS)/bin/helm: requirements/conda-helm.txt
 	@tests/install-programs helm
 
-$(CLIENTS)/pythons/done: pyproject.toml $(UV_LOCK) $(IMAGE_LOCK) $(RUN_LOCK) $(LOCK) $(RELEASED_LOCK)
+$(CLIENTS)/pythons/done: pyproject.toml $(UV_LOCK) $(IMAGE_LOCK) $(RUN_LOCK) $(LOCK)
 	@tests/install-programs pythons
 
 # Linux 5.10 and the network programs of its time.

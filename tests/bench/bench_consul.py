@@ -46,7 +46,7 @@ from harness.bench.runner import parse_options, program_version, progress, publi
 from harness.bench.throughput import ROUNDS, measure_throughput
 from harness.cluster.edges import running_edge
 from harness.cluster.nodes import Node, running_node
-from harness.cluster.releases import previous_release
+from harness.cluster.releases import PREVIOUS, previous_release
 from harness.consul import server as consul_server
 from harness.fakes.container_engine import FakeEngine
 from harness.waiting import eventually
@@ -297,7 +297,7 @@ def change_and_list_s(node: Node, number: int) -> float:
 
 
 def large_service(report: Report) -> None:
-    """Compare a single node with one of release 0.1.0, which encodes all instances for every response."""
+    """Compare a single node with one of the previous release."""
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
         nodes = [Node("n1", Path(folder) / "new"), previous_release(Path(folder))]
         for node in nodes:
@@ -306,9 +306,9 @@ def large_service(report: Report) -> None:
         rounds = [[change_and_list_s(node, number) for node in nodes] for number in range(ROUNDS + 1)]
     ours, release = zip(*rounds[1:], strict=True)
     ratio = Range.of_ratios(ours, release)
-    report.table(LARGE, "this version", "0.1.0", "ratio (range)")
+    report.table(LARGE, "this version", PREVIOUS, "ratio (range)")
     report.row(LARGE, *(f"{1000 * statistics.median(values):.0f} ms" for values in (ours, release)), str(ratio))
-    report.check_goal("change in a large service, CPU relative to 0.1.0", ratio, 0.1)
+    report.check_goal(f"change in a large service, CPU relative to {PREVIOUS}", ratio, 1.1)
 
 
 def state_read_s(server: Node | consul_server.Consul, state: str) -> float:

@@ -42,7 +42,7 @@ from harness.bench.http_pool import Client, PacedSender, connect_clients, send_a
 from harness.bench.report import Range, Report
 from harness.bench.runner import ETCD, parse_options, program_version, progress, publishing
 from harness.bench.throughput import ROUNDS, Throughput, measure_throughput
-from harness.cluster.releases import EARLIER_RELEASES, running_from, source_of
+from harness.cluster.releases import PREVIOUS, running_from, source_of
 from harness.cluster.requirements import PIP_PROGRAM
 
 CLIENTS = 64
@@ -274,9 +274,8 @@ class Bench:
 
     def release(self) -> None:
         """Compare the CPU time per request of a single node with that of the last release, on the same Python."""
-        version = EARLIER_RELEASES[-1]
         start_new = partial(running_discovery, 1, program=PIP_PROGRAM)
-        start_old = partial(start_new, prefix=running_from(source_of(version)))
+        start_old = partial(start_new, prefix=running_from(source_of(PREVIOUS)))
         results = {"registration": measure_first_registrations([start_new, start_old])}
         with start_new() as new_node, start_old() as old_node:
             nodes = new_node, old_node
@@ -285,12 +284,12 @@ class Bench:
             results["heartbeat"] = measure([Workload(node, heartbeats) for node in nodes])
             results["list 5 instances"] = measure([Workload(node, lists) for node in nodes])
             results["key write"] = measure([Workload(node, self._key_writes, once=True) for node in nodes])
-        self.report.table(RELEASE, "operation", "this version", version, "ratio (range)")
+        self.report.table(RELEASE, "operation", "this version", PREVIOUS, "ratio (range)")
         for name, (new, old) in results.items():
             ratio = new.relative_to(old)[1]
             self.report.row(RELEASE, name, new.cpu(), old.cpu(), str(ratio))
-            self.report.check_goal(f"{name}: CPU relative to {version}", ratio, RELEASE_CPU_MAX)
-            progress(name, f"CPU relative to {version}: {ratio}")
+            self.report.check_goal(f"{name}: CPU relative to {PREVIOUS}", ratio, RELEASE_CPU_MAX)
+            progress(name, f"CPU relative to {PREVIOUS}: {ratio}")
 
     # Latency
 

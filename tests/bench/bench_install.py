@@ -28,13 +28,13 @@ from harness.bench.runner import parse_options, publishing
 from harness.bench.throughput import measure_throughput
 from harness.cluster.edges import running_edge
 from harness.cluster.nodes import running_cluster, running_node
-from harness.cluster.releases import running_from, source_of
+from harness.cluster.releases import PREVIOUS, running_from, source_of
 from harness.cluster.requirements import PIP_PROGRAM, PROGRAM
 
 PROGRAMS = (PROGRAM, PIP_PROGRAM)
 KNOWN, WRITES_MAX, CLIENTS = 1000, 25_000, 64
 COMMAND_ROUNDS, IDLE_S = 15, 10
-RELEASE, COMMAND_CPU_MAX = "0.8.0", 0.33
+COMMAND_CPU_MAX = 1.1
 TABLE = "The package and pip"
 COLUMNS = ("Measurement", "Package", f"pip, CPython {platform.python_version()}", "pip / package")
 
@@ -84,19 +84,19 @@ def command_ms(*command: str | Path) -> float:
 
 
 def commands(folder: Path, report: Report) -> None:
-    """Compare the CPU time of short commands. The goal is relative to a release whose help imported all commands."""
-    baseline = (*running_from(source_of(RELEASE)), PIP_PROGRAM, "--help")
+    """Compare the CPU time of short commands. The goal is relative to the previous release."""
+    baseline = (*running_from(source_of(PREVIOUS)), PIP_PROGRAM)
     with running_node(folder) as node:
         for number in range(PER_SERVICE):
             node.register("web", str(number), f"10.0.0.{number + 1}", ttl=None)
         for arguments in (("--help",), ("instances", "web", f"--server={node.url}")):
-            lines = [*((program, *arguments) for program in PROGRAMS), baseline]
+            lines = [*((program, *arguments) for program in PROGRAMS), (*baseline, *arguments)]
             rounds = [[command_ms(*line) for line in lines] for _ in range(COMMAND_ROUNDS + 1)]
             package, pip, released = zip(*rounds[1:], strict=True)  # the first round caches the bytecode
             name = f"CPU of `discovery {arguments[0]}`"
             add_row(report, name, "ms", package, pip)
-            ratio = Range.of_ratios(package, released)
-            report.check_goal(f"{name}, relative to `--help` of {RELEASE}", ratio, COMMAND_CPU_MAX)
+            ratio = Range.of_ratios(pip, released)
+            report.check_goal(f"{name}, relative to {PREVIOUS}", ratio, COMMAND_CPU_MAX)
 
 
 def edge_mib(folder: Path, program: Path) -> float:

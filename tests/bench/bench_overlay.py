@@ -25,6 +25,7 @@ from harness.bench.idle_edge import IdleEdge
 from harness.bench.report import Range, Report
 from harness.bench.runner import parse_options, progress, publishing
 from harness.cluster.debian_hosts import DOCKER_28, NETWORK_TOOLS, TIMEOUT_S, Host
+from harness.cluster.releases import PREVIOUS
 from harness.containers import workloads
 from harness.containers.platform import packaged_hosts, set_up
 from harness.waiting import eventually
@@ -35,11 +36,11 @@ PORTS = IDENTITY_PORT, STREAM_PORT, ECHO_PORT = 80, 5201, 5202
 OURS, PUBLISHED, SWARM = "Cluster address", "Published port", "Swarm's overlay"
 TABLE = "One TCP connection between containers of two hosts"
 COLUMNS = ("Path", "Throughput", "Relative to Swarm", "Round trip", "Round trips per second, relative to Swarm")
-RELEASE, IDLE_CPU_MAX = "0.10.0", 0.6
+IDLE_CPU_MAX = 1.1
 SETTLE_S, MINUTE_S, IDLE_MINUTES = 20, 60, 3
 ALL = "All"
 IDLE_TABLE = "An idle edge with the overlay and two containers"
-IDLE_COLUMNS = ("Process", "CPU time per minute", f"CPU time of {RELEASE}", "Memory", f"Memory of {RELEASE}")
+IDLE_COLUMNS = ("Process", "CPU time per minute", f"CPU time of {PREVIOUS}", "Memory", f"Memory of {PREVIOUS}")
 SERVICES, SERVICES_CPU_MAX, CHANGE_S_MAX, CHANGES = 10_000, 1.2, 0.2, 30
 CHANGE_PAUSE_S = 1  # so that each change meets an idle host
 SERVICE_TABLE = "A service address beside a cluster address"
@@ -220,7 +221,7 @@ def measure_idle(current: IdleEdge, released: IdleEdge, report: Report) -> None:
         current_s, released_s = idle_round([current, released])
         current_rounds.append(current_s)
         released_rounds.append(released_s)
-        progress("idle edge", f"{current_s[ALL]:.2f} s, {RELEASE}: {released_s[ALL]:.2f} s")
+        progress("idle edge", f"{current_s[ALL]:.2f} s, {PREVIOUS}: {released_s[ALL]:.2f} s")
     current_mib = with_total(current.pss_mib())
     released_mib = with_total(released.pss_mib())
     # An edge that has stopped doing its job would be cheap.
@@ -236,7 +237,7 @@ def measure_idle(current: IdleEdge, released: IdleEdge, report: Report) -> None:
         report.headline(dict(zip(IDLE_COLUMNS, cells, strict=True)))
 
     ratio = Range.of_ratios([used[ALL] for used in current_rounds], [used[ALL] for used in released_rounds])
-    title = f"CPU time of all processes, relative to {RELEASE}"
+    title = f"CPU time of all processes, relative to {PREVIOUS}"
     report.check_goal(title, ratio, IDLE_CPU_MAX)
     report.headline({"Measurement": title, "Result": str(ratio), "Goal": f"at most {IDLE_CPU_MAX}"})
 
@@ -248,7 +249,7 @@ def compare_idle_edges(page: Path | None) -> None:
         publishing("idle edge", report, page),
         tempfile.TemporaryDirectory() as folder,
         packaged_hosts(Path(folder, "current"), layers) as current,
-        packaged_hosts(Path(folder, "released"), layers, RELEASE) as released,
+        packaged_hosts(Path(folder, "released"), layers, PREVIOUS) as released,
     ):
         measure_idle(IdleEdge(*current), IdleEdge(*released), report)
 

@@ -33,7 +33,7 @@ from harness.bench.site_estimate import Costs, Usage, add_estimate
 from harness.cluster.link import Link
 from harness.cluster.mirrors import running_sync, site_node
 from harness.cluster.nodes import Node
-from harness.cluster.releases import running_from, source_of
+from harness.cluster.releases import PREVIOUS, running_from, source_of
 from harness.cluster.requirements import PIP_PROGRAM, PROGRAM
 from harness.consul import sync as consul_sync
 from harness.consul.server import Consul, running_consul
@@ -46,13 +46,13 @@ CHANGES, CHANGES_PER_S = 2_000, 50
 LARGE_CHANGES, LARGE_CHANGES_PER_S, LARGE_SHARE = 200, 10, 10
 WAIT_S = 600
 P99_MS_MAX, GROWTH_MAX = 1000, 1.5  # linear growth gives 1, quadratic growth 10
-RELEASE, RELEASE_ROUNDS, RELEASE_CPU_MAX = "0.7.0", 2, 0.5
+RELEASE_ROUNDS, RELEASE_CPU_MAX = 2, 1.1
 CONSUL_CATALOGS = ((2_500, 25, ()), (10_000, 25, ()), (10_000, 1_000, ("--service", "web")), (10_000, 1_000, ()))
 CONSUL_CHANGES, CONSUL_GROWTH_MAX = 7, 1.1
 MIB = 1024 * 1024
 FIRST, LATENCY, COSTS = "First sync", "From a write in the source to the mirror", "Measured costs"
 AGAINST_RELEASE, CONSUL = "CPU of a first sync, per instance", "One change in `sync consul`"
-RELEASE_ROW, CONSUL_ROW = f"release {RELEASE}", "consul"
+RELEASE_ROW, CONSUL_ROW = f"release {PREVIOUS}", "consul"
 
 
 class FirstSync(NamedTuple):
@@ -281,8 +281,8 @@ def measure_sizes(report: Report, counts: Sequence[int]) -> None:
 
 
 def compare_with_release(report: Report) -> None:
-    """Add the CPU time of the smallest first sync, in alternating rounds with :data:`RELEASE`."""
-    prefixes = {RELEASE_ROW: running_from(source_of(RELEASE)), "this version": ()}
+    """Add the CPU time of the smallest first sync, in alternating rounds with the previous release."""
+    prefixes = {RELEASE_ROW: running_from(source_of(PREVIOUS)), "this version": ()}
     rounds: dict[str, list[Sequence[float]]] = {name: [] for name in prefixes}
     for _ in range(RELEASE_ROUNDS):
         for name, prefix in prefixes.items():
@@ -295,7 +295,7 @@ def compare_with_release(report: Report) -> None:
         medians = map(statistics.median, zip(*usages, strict=True))
         report.row(AGAINST_RELEASE, name, *(f"{value * 1e6:,.0f} us" for value in medians))
     before, now = ([usage[-1] for usage in usages] for usages in rounds.values())
-    report.check_goal(f"CPU of a first sync, relative to {RELEASE}", Range.of_ratios(now, before), RELEASE_CPU_MAX)
+    report.check_goal(f"CPU of a first sync, relative to {PREVIOUS}", Range.of_ratios(now, before), RELEASE_CPU_MAX)
 
 
 def consul_change(consul: Consul, node: Node, options: Sequence[str]) -> list[float]:

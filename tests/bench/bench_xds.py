@@ -1,7 +1,7 @@
-"""Compare the CPU time of one change in a large service with release 0.1.0, over gRPC and REST. Run by ``make bench``.
+"""Compare the CPU time of one change in a large service with the previous release, over gRPC and REST.
 
-Each release runs as one node. The figure is the CPU time of its node process for the write and for the response that
-shows it to one client. A second table compares a service under a policy with one without.
+``make bench`` runs this. Each release runs as one node. The figure is the CPU time of its node process for the write
+and for the response that shows it to one client. A second table compares a service under a policy with one without.
 
     bench_xds.py                              run everything (under half a minute) and print the tables
     bench_xds.py grpc                         run only the rows with these prefixes
@@ -27,14 +27,13 @@ from harness.bench.http_pool import connect_clients, send_all
 from harness.bench.report import Range, Report
 from harness.bench.runner import parse_options, progress, publishing
 from harness.cluster.nodes import HOST, Node, free_port
-from harness.cluster.releases import previous_release
+from harness.cluster.releases import PREVIOUS, previous_release
 from harness.cluster.xds_client import EndpointStream
 
 INSTANCES = 10_000
 CHANGES = 15
 RESOURCE = "web.default"
-COST_MAX = 0.1
-PREVIOUS = "release 0.1.0"
+COST_MAX = 1.1
 TABLE = f"CPU time of one change in a service of {INSTANCES:,} instances"
 POLICY = {"prefer": ["zone", "region"], "split": {"v1": 90, "v2": 10}}
 POLICY_COST_MAX = 1.3

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 
 import pytest
 
 from discovery.access import trust
 from discovery.client import known_cluster
-from harness.cluster.releases import source_of
 from harness.cluster.setup_hosts import Machine, join_commands, machines
-from harness.cluster.systemd import running_systemd
 from harness.waiting import eventually
 
 pytestmark = pytest.mark.long
@@ -67,35 +64,3 @@ def test_hosts_and_a_laptop_follow_a_replacement_and_rotations_that_they_miss(tm
         up.output(f"{OWN_CA} > /etc/discovery/ca.pem")
         assert "ready as an edge" in up.output(n2.output("discovery tokens join --edge"))
         assert new < authorities(ca_file(up))
-
-
-def test_unit_of_the_previous_release_keeps_the_ca_file_current_after_an_upgrade(tmp_path: Path) -> None:
-    discovery = ("env", "-u", "DISCOVERY_PROFILE", f"XDG_CONFIG_HOME={tmp_path}", "PYTHONPATH=/opt/tree:/opt/packages")
-    discovery += ("LD_LIBRARY_PATH=/opt/python/lib", "/opt/discovery/bin/discovery")
-    with running_systemd(tmp_path, {}) as systemd:
-
-        def findings() -> str:
-            return json.dumps(json.loads(systemd.run(*discovery, "status", "--json"))["findings"])
-
-        systemd.run("sh", "-ec", "userdel discovery; rm -r /etc/discovery /etc/systemd/system/discovery.service")
-        systemd.run("mount", "--make-rshared", "/")  # as systemd does outside a container; `systemctl bind` needs it
-        release = source_of("0.7.0")
-        install = f"mv /opt/tree /opt/new; mkdir /opt/tree; cp -rL {release}/discovery {release}/pysyncobj /opt/tree"
-        systemd.run("sh", "-ec", f"{install}; chmod -R a+rX /opt/tree")
-        systemd.run(*discovery, "init", "--address", "127.0.0.1", "--systemd")
-        eventually(lambda: systemd.show("ActiveState") == "active", what="an active unit")
-        pid, old = systemd.show("MainPID"), systemd.run("cat", "/etc/discovery/ca.pem")
-        systemd.run("sh", "-ec", "mv /opt/tree /opt/old; mv /opt/new /opt/tree")
-        systemd.run("systemctl", "kill", "--signal", "USR2", "--kill-whom", "main", "discovery")
-        eventually(lambda: "run `discovery upgrade` as root" in findings(), 90, "the advice")
-        eventually(lambda: systemd.show("ActiveState") == "active", what="the end of the upgrade")
-
-        systemd.run(*discovery, "upgrade", "--data-dir", "/var/lib/discovery")
-        eventually(lambda: "CA file" not in findings(), what="the end of the advice")
-        systemd.run(*discovery, "certs", "rotate")
-        as_nobody = ("setpriv", "--reuid=65534", "--regid=65534", "--clear-groups")
-        new = systemd.run(*as_nobody, "cat", "/etc/discovery/ca.pem")
-        assert (
-            trust.digest(old) != trust.digest(new) == trust.digest(systemd.run("cat", "/var/lib/discovery/tls/ca.pem"))
-        )
-        assert systemd.show("MainPID") == pid

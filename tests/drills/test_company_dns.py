@@ -10,7 +10,7 @@ import pytest
 
 import discovery
 from harness.cluster.hosts import NETWORK, run
-from harness.cluster.releases import source_of
+from harness.cluster.releases import PREVIOUS, source_of
 from harness.cluster.requirements import require_tool
 from harness.cluster.setup_hosts import join_commands, machines
 from harness.fakes.dns_upstream import reply_to, upstream
@@ -82,9 +82,8 @@ def test_forwarding_and_the_shared_range(tmp_path):
 def test_consul_zone_at_an_upgraded_edge_and_across_a_cut(tmp_path):
     require_tool("dig", "dnsutils")
     with machines(tmp_path, ["n1", "e1"]) as (node, edge):
-        edge.install(source_of("0.7.0"))
+        edge.install(source_of(PREVIOUS))
         join = join_commands(node.output("discovery init"))[1]
-        node.output("discovery settings --edge-keys")  # an edge of that release cannot follow without them
         lines = edge.output(join).splitlines()
         daemon = dict(line.split(None, 1) for line in lines if line.startswith(("stop ", "start ")))
         token = node.output("discovery tokens create vault --allow register:default/vault").strip()

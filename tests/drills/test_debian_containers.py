@@ -24,6 +24,7 @@ from harness.cluster.debian_hosts import (
     debian_hosts,
     set_up_cluster,
 )
+from harness.cluster.releases import PREVIOUS
 from harness.cluster.setup_hosts import join_commands
 from harness.waiting import eventually, throughout
 
@@ -204,11 +205,11 @@ def test_systemctl_status_leaves_out_default_settings(site: Site) -> None:
 
 
 @pytest.mark.parametrize("engine", LAYERS)
-def test_repeated_command_adds_containers_to_hosts_of_0_8_0(tmp_path: Path, engine: str) -> None:
+def test_repeated_command_adds_containers_to_upgraded_hosts(tmp_path: Path, engine: str) -> None:
     with debian_hosts(tmp_path, ["n1", "worker"], [LAYERS[engine]]) as hosts:
         site = Site(engine, hosts)
         for host in hosts:
-            host.install("0.8.0")
+            host.install(PREVIOUS)
             host.import_busybox(engine)
         set_up_cluster([site.node], [site.edge])
         for host in hosts:

@@ -1,4 +1,4 @@
-"""Upgrade the packages of a secured 0.10.0 cluster with the overlay under traffic, and adopt the container network.
+"""Upgrade the packages of a secured cluster with the overlay under traffic, and adopt the container network.
 
 The tests run in order, on one cluster.
 """
@@ -11,9 +11,11 @@ import shutil
 
 import pytest
 
+from discovery.feature_levels import LEVEL
 from harness.cluster.container_site import TIMEOUT_S
 from harness.cluster.debian_hosts import DOCKER_28, ENGINES, PODMAN, code_blocks
 from harness.cluster.dns_query import query_dns
+from harness.cluster.releases import PREVIOUS
 from harness.containers.platform import packaged_hosts, set_up
 from harness.containers.projects import CALLS, PORT, REFUSED, Container, Project, answers, stand_in
 from harness.containers.workloads import GLIBC, start, steady_calls
@@ -31,8 +33,8 @@ CALLS_MIN = 100
 
 @pytest.fixture(scope="module")
 def hosts(tmp_path_factory):
-    """Three nodes and an edge of 0.10.0. Each host has a labeled container, and the first a published one too."""
-    with packaged_hosts(tmp_path_factory.mktemp("upgrade"), LAYERS, "0.10.0") as hosts:
+    """Three nodes and an edge of the previous release. Each has a labeled container, and the first a published one."""
+    with packaged_hosts(tmp_path_factory.mktemp("upgrade"), LAYERS, PREVIOUS) as hosts:
         set_up("discovery init --systemd --containers --overlay", hosts[:-1], hosts[-1:])
         for host in hosts:
             start(host, f"on-{host.name}", "--label discovery.port=80", service=f"on-{host.name}")
@@ -111,12 +113,12 @@ def test_upgrade_fails_no_call_and_keeps_the_answers(hosts, shop):
         for host in hosts:
             host.output(f"cd /share; {install}")
             wait_until_healthy(host)
-        eventually(lambda: "level     15" in wait_until_healthy(n1), TIMEOUT_S, "the new feature level")
+        eventually(lambda: f"level     {LEVEL}" in wait_until_healthy(n1), TIMEOUT_S, "the new feature level")
 
     assert len(addresses) == 1, addresses
     assert dns_answers(hosts) == before
     for host in hosts:
-        assert "0.10.0" not in wait_until_healthy(host)
+        assert PREVIOUS not in wait_until_healthy(host)
 
 
 def test_running_project_spans_hosts_after_the_adoption(hosts, shop):

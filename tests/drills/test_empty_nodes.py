@@ -16,7 +16,7 @@ from discovery.node import bootstrap
 from harness.cluster.cli import run_cli
 from harness.cluster.nodes import Cluster, Node
 from harness.cluster.recovery import assert_filled, discovery, fill, members, recover, view, wait_for_status, wipe
-from harness.cluster.releases import running_from, source_of
+from harness.cluster.releases import PREVIOUS, running_from, source_of
 from harness.cluster.requirements import PIP_PROGRAM
 from harness.waiting import eventually
 
@@ -148,8 +148,8 @@ def test_cluster_grows_and_then_recovers_from_the_loss_of_its_first_nodes(cluste
             assert_filled(node)
 
 
-def test_cluster_of_release_0_9_0_grows_before_its_nodes_are_upgraded(tmp_path):
-    old = Cluster(tmp_path, prefix=running_from(source_of("0.9.0")), program=PIP_PROGRAM)
+def test_cluster_of_the_previous_release_grows_before_its_nodes_are_upgraded(tmp_path):
+    old = Cluster(tmp_path, prefix=running_from(source_of(PREVIOUS)), program=PIP_PROGRAM)
     added = [Node("n4", tmp_path), Node("n5", tmp_path)]
     with contextlib.closing(old), contextlib.closing(Cluster.of(old.start().nodes + added)) as grown:
         fill(old.leader())

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 import pytest
 
 from harness.cluster.debian_hosts import OUTSIDE_ADDRESS, OUTSIDE_NAME, TIMEOUT_S, Host, code_blocks
+from harness.cluster.releases import PREVIOUS
 from harness.kubernetes.kubelets import CLUSTER_DNS, REPOSITORY, add_volume, running_kubernetes
 from harness.kubernetes.manual import (
     IN_NODE,
@@ -32,7 +33,6 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(2400)]
 HOSTS_PAGE = "integrations/kubernetes/hosts.md"
 RECOVERY_PAGE = "deploy/kubernetes-recovery.md"
 CHART_ZONE = "discovery.internal"
-FIRST_CHART = "0.9.0"
 SPARE_VOLUMES_PER_WORKER = 15
 
 
@@ -116,7 +116,7 @@ class Site:
 @pytest.fixture(scope="module")
 def hosts(tmp_path_factory):
     names = ["node", "edge", "late-edge"]
-    with running_kubernetes(tmp_path_factory.mktemp("helm-hosts"), names, FIRST_CHART) as (k1, k2, k3, *vms):
+    with running_kubernetes(tmp_path_factory.mktemp("helm-hosts"), names, PREVIOUS) as (k1, k2, k3, *vms):
         for worker in (k1, k2, k3):
             for number in range(SPARE_VOLUMES_PER_WORKER):
                 add_volume(worker, f"{worker.name}-spare-{number}")
@@ -306,13 +306,13 @@ class TestNodesInKubernetes:
         assert site.daemon_run() == edge
 
 
-class TestReleaseOfTheFirstChart:
+class TestReleaseOfThePreviousChart:
     @pytest.fixture(scope="class")
     @staticmethod
     def site(hosts, k1, request):
         site = Site(k1, hosts["late-edge"], CHART_ZONE)
         request.addfinalizer(site.remove)  # noqa: PT021
-        chart = f"{k1.checkout(FIRST_CHART)}/deploy/helm/discovery"
+        chart = f"{k1.checkout(PREVIOUS)}/deploy/helm/discovery"
         values = f"image.repository={REPOSITORY},antiAffinity=preferred"  # five nodes must fit on three workers
         run(k1, f"helm install discovery {chart} --namespace discovery --create-namespace --wait --set {values}")
         k1.output(f"{IN_NODE} kv put kept yes")
@@ -320,10 +320,10 @@ class TestReleaseOfTheFirstChart:
 
     def test_upgrade_keeps_the_data_and_the_ca(self, site, k1):
         ca = published_ca(k1)
-        assert FIRST_CHART in k1.output(f"{IN_NODE} --version")
+        assert PREVIOUS in k1.output(f"{IN_NODE} --version")
         with steady_requests(k1):
             follow(k1, "Upgrade")
-        assert FIRST_CHART not in k1.output(f"{IN_NODE} --version")
+        assert PREVIOUS not in k1.output(f"{IN_NODE} --version")
         check_cluster(k1, 3, ca)
 
     def test_host_joins_by_an_external_url_that_is_added_later(self, site, k1):

@@ -13,7 +13,7 @@ import pytest
 from discovery.reserved_keys.agents import HEARTBEAT_S
 from harness.cluster.dns_query import query_dns
 from harness.cluster.hosts import DNS_PORT, NETWORK, in_namespace, run
-from harness.cluster.releases import source_of
+from harness.cluster.releases import PREVIOUS, source_of
 from harness.cluster.setup_hosts import Machine, join_commands, machines
 from harness.cluster.walkthrough import operating
 from harness.guides import Page
@@ -29,11 +29,9 @@ WEB = {"Name": "web", "Port": 8080, "Check": {"TCP": "localhost:8080", "Interval
 LONGER_THAN_A_LEASE_S = 15
 
 
-def set_up(nodes: list[Machine], edge: Machine, *others: Machine, flags: str = "", settings: str = "") -> None:
+def set_up(nodes: list[Machine], edge: Machine, *others: Machine, flags: str = "") -> None:
     """Create a cluster. The applications on all machines get a token in the file ``app.token``."""
     node_command, edge_command = join_commands(nodes[0].output("discovery init"))
-    if settings:
-        nodes[0].output(f"discovery settings {settings}")
     for node in nodes[1:]:
         node.output(node_command)
     edge.output(f"{edge_command} {flags}")
@@ -157,13 +155,12 @@ def test_clone_that_advertises_the_same_address_is_refused(tmp_path: Path) -> No
         eventually(lambda: conditions(n1, "w1") == ["duplicate_id"], 60, "the condition")
 
 
-@pytest.mark.parametrize("version", ["0.7.0", "0.8.0"])
-def test_clone_of_an_earlier_release_is_refused(tmp_path: Path, version: str) -> None:
+def test_clone_of_the_previous_release_is_refused(tmp_path: Path) -> None:
     with machines(tmp_path, ["n1", "w1", "clone"]) as (n1, w1, clone):
         for host in (w1, clone):
-            host.install(source_of(version))
-        set_up([n1], w1, clone, settings="--edge-keys")  # an edge of 0.7.0 cannot follow without them
-        eventually(lambda: version in n1.output("discovery members"), 60, "the earlier release")
+            host.install(source_of(PREVIOUS))
+        set_up([n1], w1, clone)
+        eventually(lambda: PREVIOUS in n1.output("discovery members"), 60, "the previous release")
         eventually(lambda: put(w1, "/v1/agent/service/register", WEB) == 200, 60, "the API")
         serve_web(w1)
         copy_disk(w1, clone)

@@ -21,7 +21,7 @@ import pytest
 
 from harness.cluster.hosts import NETWORK, Hosts, hosts, in_namespace
 from harness.cluster.nodes import HOST, running_cluster
-from harness.cluster.releases import source_of
+from harness.cluster.releases import PREVIOUS, source_of
 from harness.cluster.requirements import require_root, require_tool
 from harness.cluster.secured import secured_cluster
 from harness.cluster.setup_hosts import join_commands, machines
@@ -205,7 +205,7 @@ def test_upgrade_fails_no_call_and_a_standby_waits_for_its_primary(tmp_path, pri
         login.write_text(node.output("discovery tokens kubernetes --namespace shop --export shop"))
         options = ("--kubeconfig", str(account_kubeconfig(api)), "--login-file", str(login), "--ttl=10s")
         options += ("--export", "shop", "--no-import")
-        old = SyncProcess(tmp_path / "old.log", *options, env={"PYTHONPATH": str(source_of("0.10.0"))})
+        old = SyncProcess(tmp_path / "old.log", *options, env={"PYTHONPATH": str(source_of(PREVIOUS))})
         stack.callback(old.kill)
         token = node.output("discovery tokens create db --allow register:shop/db").strip()
 
@@ -213,9 +213,9 @@ def test_upgrade_fails_no_call_and_a_standby_waits_for_its_primary(tmp_path, pri
             port = 8080 + host.number
             host.output(f"DISCOVERY_TOKEN={token} discovery register shop/db --port sql={port} --ttl none {more}")
 
-        def target_port():
-            [service] = api.items("services", "shop")
-            return service["spec"]["ports"][0]["targetPort"]
+        def replicas():
+            [export] = json.loads(node.output("discovery sync status --json"))["syncs"]
+            return export["connected"]
 
         def wait_for(*hosts):
             numbers = {host.number for host in hosts}
@@ -227,16 +227,16 @@ def test_upgrade_fails_no_call_and_a_standby_waits_for_its_primary(tmp_path, pri
         node.output("discovery service set shop/db --use-priority")
         [service] = eventually(lambda: api.items("services", "shop"), WAIT_S, "the Service")
         address = service["spec"]["clusterIP"], service["spec"]["ports"][0]["port"]
-        wait_for(node, edge)
+        wait_for(node)
 
         with calling(network, address) as answers:
             stack.callback(SyncProcess(tmp_path / "new.log", *options).kill)
+            eventually(lambda: replicas() == 2, WAIT_S, "the new replica")
             old.kill()
-            eventually(lambda: target_port() == "sql", WAIT_S, "the name as targetPort")
-            wait_for(node)
+            eventually(lambda: replicas() == 1, WAIT_S, "the end of the old replica")
             upgrade_calls = len(answers)
             eventually(lambda: len(answers) > upgrade_calls + 300, WAIT_S, "more calls")
-            assert set(answers[upgrade_calls + 1 :]) == {node.number}
+            assert set(answers) == {node.number}
 
             node.output(f"discovery drain shop/db {node.number}")
             wait_for(edge)

@@ -21,7 +21,7 @@ from harness.cluster.mesh import APP, connect, get, mesh_cluster
 from harness.cluster.mesh_calls import echoes, open_echo
 from harness.cluster.mirror_app import read_body, read_fields
 from harness.cluster.processes import children
-from harness.cluster.releases import source_of
+from harness.cluster.releases import PREVIOUS, source_of
 from harness.cluster.requirements import require_client
 from harness.waiting import eventually, throughout
 
@@ -294,7 +294,7 @@ def test_caller_follows_the_naming_of_the_port_and_remembers_it(mesh):
 @pytest.mark.parametrize("port", ["8080", "http=8080"])
 @pytest.mark.parametrize("old", ["server", "caller"])
 def test_http_works_with_a_sidecar_of_the_previous_release(mesh, old, port):
-    _, web = pair(mesh, f"--port {port}", MIRROR, **{old: f"env PYTHONPATH={source_of('0.8.0')}"})
+    _, web = pair(mesh, f"--port {port}", MIRROR, **{old: f"env PYTHONPATH={source_of(PREVIOUS)}"})
     for name in ("GET", "large body", "chunks"):
         assert status(web.host, 9191, REQUESTS[name]) == 200
     assert exchange(web.host, 9191, REQUESTS["WebSocket"])[2] == b"echo\n"

@@ -32,6 +32,7 @@ from harness.cluster.debian_hosts import (
 )
 from harness.cluster.dns_query import query_dns
 from harness.cluster.nodes import request, running_node
+from harness.cluster.releases import PREVIOUS
 from harness.cluster.requirements import CLIENTS, require, require_tool
 from harness.dev.tree import ROOT
 from harness.waiting import eventually
@@ -39,7 +40,7 @@ from harness.waiting import eventually
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
 
 TIMEOUT_S = 120
-DIST, PREVIOUS = ROOT / "dist", CLIENTS / "previous-package"
+DIST, PREVIOUS_DIST = ROOT / "dist", CLIENTS / "previous-package"
 ADDRESS = "10.1.2.3"
 REGISTER = f"discovery register web --id web-0 --address {ADDRESS} --port http=8080 --ttl none"
 DNS = ("127.0.0.1", 8600)
@@ -50,11 +51,13 @@ SLEEP = "sh -c 'trap exit TERM; sleep 100000 & wait'"
 @contextlib.contextmanager
 def booted(folder: Path, names: Sequence[str], system: tuple[str, str]) -> Iterator[list[Host]]:
     """Boot hosts that have the current files in /dist, and the earlier ones in /previous."""
-    require((DIST / "SHA256SUMS").exists() and (PREVIOUS / "SHA256SUMS").exists(), "packages: make previous-package")
+    require(
+        (DIST / "SHA256SUMS").exists() and (PREVIOUS_DIST / "SHA256SUMS").exists(), "packages: make previous-package"
+    )
     with debian_hosts(folder, names, boot=False) as hosts:
         for host in hosts:
             host.system = system
-            host.mounts |= {"/dist": DIST, "/previous": PREVIOUS}
+            host.mounts |= {"/dist": DIST, "/previous": PREVIOUS_DIST}
         boot_all(hosts)
         yield hosts
 
@@ -251,10 +254,10 @@ def test_archive_gives_a_cluster_on_debian_12_that_serves_through_an_upgrade(tmp
         check_tracking(hosts, hosts[1], "docker")
 
 
-def test_hosts_of_0_8_0_move_from_pip_to_the_package_while_they_serve(tmp_path: Path) -> None:
+def test_hosts_of_the_previous_release_move_from_pip_to_the_package_while_they_serve(tmp_path: Path) -> None:
     with booted(tmp_path, ["n1", "worker"], WITH_PYTHON) as hosts:
         for host in hosts:
-            host.install("0.8.0")
+            host.install(PREVIOUS)
         set_up_cluster(hosts[:1], hosts[1:])
         hosts[0].output(REGISTER)
         with no_failed_lookups(hosts):

@@ -1,6 +1,6 @@
-"""A cluster of each real release is upgraded to this tree as ``docs/upgrade.md`` describes, while clients use it.
+"""A cluster of the previous release is upgraded to this tree as ``docs/upgrade.md`` says, while clients use it.
 
-Starting the daemons is the main cost, so one scenario per release checks everything. The release writes the data and
+Starting the daemons is the main cost, so one scenario checks all the data. The release writes it and
 answers a list of queries. Every later state of every host must give the same answers, and may only add fields.
 """
 
@@ -16,49 +16,30 @@ import signal
 import threading
 import time
 from contextlib import ExitStack, contextmanager
+from functools import partial
 
 import pytest
 
 from discovery import __version__
-from discovery.feature_levels import CONTAINERS, CONVERGENCE, DECLARATIONS, EXACT, LEVEL, OWN_KEYS, SITES
+from discovery.feature_levels import FLOOR, LEVEL
+from harness.cluster.frozen import differences
 from harness.cluster.installations import Deployment, EdgeHost, Host
 from harness.cluster.nodes import HOST, free_port
-from harness.cluster.releases import EARLIER_RELEASES, source_of
+from harness.cluster.releases import PREVIOUS, source_of
 from harness.cluster.site import probing
 from harness.dev.tree import ROOT
 from harness.fakes.tcp_server import TcpServer
 from harness.waiting import eventually
 
-LEVELS = {
-    "0.1.0": EXACT,
-    "0.7.0": SITES,
-    "0.8.0": CONVERGENCE,
-    "0.9.0": CONTAINERS,
-    "0.10.0": DECLARATIONS,
-    "0.11.0": OWN_KEYS,
-}
-*OLDER, LATEST = EARLIER_RELEASES
 WAIT_S = 60
 AWAY_S_MAX = 8  # an agent that is away for 9 s may fail
 SERVICES = "namespaces/default/services"
 ONCE = {"headers": {"Idempotency-Key": "once"}}
 ROUTING = {"split": {"v1": 100, "v2": 0}, "aliases": ["canary.cluster.local"]}
 # Fields that change with time or with unrelated writes.
-VOLATILE = {"remaining", "Index", "KnownLeader", "LastContact"}
+VOLATILE = frozenset({"remaining", "Index", "KnownLeader", "LastContact"})
 # An agent that starts rewrites its own records, and may rewrite the results of its checks.
 REWRITTEN = {"revision", "ModifyIndex"}
-
-# What no member of 0.1.0 could apply.
-NEWER_THAN_0_1 = [
-    ("PUT", f"{SERVICES}/named/instances/a", {"address": "db.example", "ttl": None}),
-    ("PUT", f"{SERVICES}/my_db/instances/a", {"address": "10.0.0.1", "ttl": None}),
-    ("PUT", f"{SERVICES}/placed/instances/a", {"address": "10.0.0.1", "locality": "eu/a"}),
-    ("PUT", f"{SERVICES}/mirrored/instances/a", {"address": "10.0.0.1", "mirror": {"sync": "consul/old"}}),
-    ("PUT", f"{SERVICES}/weighted", {"use_weight": True}),
-    ("PUT", f"{SERVICES}/aliased", {"aliases": ["other.cluster.local"]}),
-    ("POST", "tokens", {"name": "team", "allow": ["operate:alias:*.team.cluster.local"]}),
-    ("PUT", "settings", {"consul_ids": "agent"}),
-]  # fmt: skip
 
 
 def call(host, method, path, body=None, **options):
@@ -86,18 +67,6 @@ def level(node):
 
 def versions(node):
     return {member["id"]: member["version"] for member in call(node, "GET", "cluster")["members"]}
-
-
-def differences(old, new, where, ignored=VOLATILE):
-    """Yield what ``new`` has lost or changed."""
-    if isinstance(old, dict) and isinstance(new, dict):
-        for name in old.keys() - ignored:
-            yield from differences(old[name], new.get(name, "missing"), f"{where} {name}", ignored)
-    elif isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
-        for number, pair in enumerate(zip(old, new, strict=True)):
-            yield from differences(*pair, f"{where}[{number}]", ignored)
-    elif old != new:
-        yield f"{where}: {old!r} is now {new!r}"
 
 
 def metrics_of(host):
@@ -240,7 +209,7 @@ class Data:
         return session
 
     def write_routing(self, node):
-        """Write what needs feature levels 8 to 10: host names, underscores, a policy, an alias and a locality."""
+        """Write host names, underscores, a policy, an alias and a locality."""
         for number in (1, 2):
             register(node, "canary", f"i{number}", f"10.4.0.{number}", tags=[f"v{number}"], locality="us/x")
         call(node, "PUT", f"{SERVICES}/canary", ROUTING)
@@ -273,9 +242,8 @@ class Data:
 class Upgrade:
     """The steps of the scenario."""
 
-    def __init__(self, release, folder, stack):
-        self.release, self.old, self.stack = release, source_of(release), stack
-        self.has_agents = release != "0.1.0"
+    def __init__(self, folder, stack):
+        self.old, self.stack = source_of(PREVIOUS), stack
         self.site = Deployment(folder, self.old, stack)
         self.nodes, self.edge, self.hosts = self.site.nodes, self.site.edge, self.site.hosts
         self.data = Data()
@@ -288,15 +256,11 @@ class Upgrade:
     # The release
 
     def start_release(self):
-        if self.has_agents:
-            self.site.start_with_init()
-        else:
-            self.site.start_with_flags("--dns-consul-zone", "consul")
+        self.site.start_with_init()
         first = self.nodes[0]
-        eventually(lambda: set(versions(first).values()) == {self.release}, WAIT_S, "three nodes of the release")
-        eventually(lambda: level(first) == LEVELS[self.release], WAIT_S, "the level of the release")
-        if self.has_agents:
-            self.wait_for_agents(*self.hosts)
+        eventually(lambda: set(versions(first).values()) == {PREVIOUS}, WAIT_S, "three nodes of the release")
+        eventually(lambda: level(first) == FLOOR, WAIT_S, "the level of the release")
+        self.wait_for_agents(*self.hosts)
 
     def wait_for_agents(self, *hosts):
         def alive():
@@ -312,16 +276,15 @@ class Upgrade:
         data.write_instances(node, self.backend.port)
         data.write_keys_and_tokens(node)
         data.write_consul(node)
-        for number, host in enumerate(self.hosts if self.has_agents else self.nodes):
+        for number, host in enumerate(self.hosts):
             data.write_local(host, number)
         options = "--id", "a", "--address", "10.6.0.1", "--ttl", "30", "--", "sleep", "600"
         self.client.enter_context(self.site.running(self.old, "run live", *options))
         data.show(f"{SERVICES}/live/instances/a", names={"live.default": ["10.6.0.1"]}, hosted=True)
-        if self.has_agents:
-            data.write_routing(node)
-            self.east = self.site.add(Host("east", self.site.folder, options=("--datacenter", "east")), self.old)
-            data.write_site(node, self.east.start().wait_ready())
-            self.start_sync(self.old)
+        data.write_routing(node)
+        self.east = self.site.add(Host("east", self.site.folder, options=("--datacenter", "east")), self.old)
+        data.write_site(node, self.east.start().wait_ready())
+        self.start_sync(self.old)
 
     def start_sync(self, source):
         options = "--site", "east", "--source", self.east.url, "--namespace", "default"
@@ -359,7 +322,7 @@ class Upgrade:
         self.wait_for_writes()
         self.check_answers()
         for node in self.nodes:
-            assert level(node) == LEVELS[self.release]
+            assert level(node) == FLOOR
             assert call(node, *self.data.once, **ONCE)["lease"]["id"] == self.data.once_result["lease"]["id"]
             call(node, "PUT", f"{SERVICES}/mixed", {"dns_ttl": 1})
             service = {"Name": "mixed", "ID": "mixed", "Address": "10.7.0.1", "Check": {"TTL": "1h"}}
@@ -370,20 +333,13 @@ class Upgrade:
             resolves(self.hosts, "mixed.service.consul.")
         new = self.nodes[0]
         call(new, "PUT", f"{SERVICES}/mixed", call(new, "GET", f"{SERVICES}/mixed"))  # it shows fields of later levels
-        for request in () if self.has_agents else NEWER_THAN_0_1:
-            refusal = new.request(*request)
-            assert (refusal.status, b"feature level" in refusal.body) == (409, True), request
-        if LEVELS[self.release] < OWN_KEYS:
-            assert new.request("DELETE", "kv/?prefix=true&all=true").status == 409  # old nodes delete own keys too
-        if LEVELS[self.release] < CONVERGENCE:
-            assert not has_adopted(new)  # its corrections would need that level
         with self.writing:  # on a busy machine, a write would fall between every two reads
             eventually(lambda: self.stored(new) == self.stored(self.nodes[2]), WAIT_S, "equal states in both versions")
 
     def stored(self, node):
         """Return the records behind the Consul API, and the sizes that quotas count."""
         keys = call(node, "GET", "kv/consul/?prefix=true&consistency=strong")["items"]
-        quotas = call(node, "GET", "quotas")["quotas"] if self.has_agents else []
+        quotas = call(node, "GET", "quotas")["quotas"]
         return keys, {quota["resource"]: quota["used"] for quota in quotas}
 
     # Clients
@@ -463,8 +419,7 @@ class Upgrade:
         print(f"{host.id} was away for more than {AWAY_S_MAX} s, so its lock is no longer checked")
         for answers, path in itertools.product(self.answers.values(), local_paths(host)):
             answers.pop(path, None)
-        if self.has_agents:
-            self.report_passing(host)
+        self.report_passing(host)
         self.wait_for_names(self.hosts)
 
     def report_passing(self, host):
@@ -500,7 +455,7 @@ class Upgrade:
         self.make_leader(first)
         self.check_mixed_cluster()  # under a new one
         self.mixed_backup = first.request("GET", "snapshot?consistency=strong").body
-        self.replace(second, self.old, self.release)
+        self.replace(second, self.old, PREVIOUS)
         self.check_answers([second])
         self.replace(second, ROOT, __version__)
         self.crash_after_install(third)
@@ -508,53 +463,20 @@ class Upgrade:
         for node in self.nodes:
             eventually(lambda node=node: level(node) == LEVEL, WAIT_S, f"the new level at {node.id}")
         eventually(lambda: not call(first, "GET", "settings")["edge_keys"], WAIT_S, "the new default")
-        if LEVELS[self.release] < CONVERGENCE:  # such an edge cannot follow without the keys
-            call(first, "PUT", "settings", {"edge_keys": True})
-        else:
-            eventually(lambda: not has_saved_keys(self.edge), WAIT_S, "the release's edge to drop the keys")
+        eventually(lambda: not has_saved_keys(self.edge), WAIT_S, "the release's edge to drop the keys")
         self.wait_for_agents(*self.nodes)
         eventually(lambda: first.run("status", *self.site.client_flags()), WAIT_S, "a healthy cluster")
         self.check_answers()
-
-    def check_edge_of_0_1(self):
-        """An edge of 0.1.0 serves what it can of newer data, whether it gets it as changes or in a full state."""
-        node, edge = self.nodes[0], self.edge
-        full_syncs = edge.full_syncs()
-        register(node, "named", "gone", "gone.example")
-        self.data.write_routing(node)
-        call(node, "DELETE", f"{SERVICES}/named/instances/gone")
-        register(node, "last", "a", "10.0.0.9")
-        late = EdgeHost("e2", self.site.folder, follow=edge.follow, options=edge.options, token=edge.token)
-        self.late_edge = self.site.add(late, self.old).start().wait_ready()
-        for host in (edge, late):
-            resolves([host], "last.default", "10.0.0.9")
-            resolves([host], "canary.default", "10.4.0.1", "10.4.0.2")
-            for name, address in (("db_1.my_db", "10.4.1.1"), ("aliased", "10.4.2.1"), ("tagged", "10.4.3.1")):
-                resolves([host], f"{name}.default", address)
-            assert len(host.query("_http-legacy_discovery._tcp.my_db.default", "SRV").answers) == 1
-            assert host.query("named.default").answers == host.query("_http._tcp.named.default", "SRV").answers == ()
-            assert call(host, "GET", "/v1/health/service/named?passing") == []
-            assert "k" * 4_000 in call(host, "GET", "/v1/kv/?keys")
-            for path in ("instances", "kv/?prefix=true", "/v1/catalog/nodes", "/v1/health/state/any"):
-                call(host, "GET", path)
-            assert "db.example" not in str(
-                call(host, "POST", "/v3/discovery:endpoints", {"resource_names": ["named.default"]})
-            )
-        assert edge.full_syncs() == full_syncs
-        assert late.terminate() == 0
-        for answers in self.answers.values():
-            answers.pop("tokens", None)  # the list has grown
 
     def upgrade_edge_and_sync(self):
         self.upgrade_live(self.edge)
         self.wait_for_agents(self.edge)
         self.wait_for_names([self.edge])
         assert call(self.edge, "GET", f"{SERVICES}/canary/instances/i1")["locality"] == "us/x"
-        if self.has_agents:
-            self.sync.close()
-            self.start_sync(ROOT)
-            register(self.east, "later", "a", "10.5.0.2")
-            resolves(self.hosts, "later.service.east.consul.", "10.5.0.2")
+        self.sync.close()
+        self.start_sync(ROOT)
+        register(self.east, "later", "a", "10.5.0.2")
+        resolves(self.hosts, "later.service.east.consul.", "10.5.0.2")
         self.check_answers()
         for host in self.hosts:
             self.check_metrics(host)
@@ -566,24 +488,17 @@ class Upgrade:
     def restart_everything(self):
         """Kill the nodes, and restart the edges during their outage."""
         edge = self.edge
-        if self.has_agents:
-            self.report_passing(edge)  # tells the edge the client's token
-            eventually(lambda: has_adopted(edge), WAIT_S, "the edge's record")
+        self.report_passing(edge)  # tells the edge the client's token
+        eventually(lambda: has_adopted(edge), WAIT_S, "the edge's record")
         self.site.cluster.close()
-        if self.has_agents:  # this needs level 12, and an agent that has adopted the services of its host
-            eventually(lambda: edge.request("PUT", "/v1/agent/check/fail/service:app-e1-1").status == 200, WAIT_S)
-            resolves([edge], "app-e1.service.consul.")
+        eventually(lambda: edge.request("PUT", "/v1/agent/check/fail/service:app-e1-1").status == 200, WAIT_S)
+        resolves([edge], "app-e1.service.consul.")
         assert edge.terminate() == 0
         edge.restart()
         resolves([edge], "canary.cluster.local.", "10.4.0.1")
-        if not self.has_agents:  # this edge has only the incomplete state that 0.1.0 stored
-            resolves([self.late_edge.install(ROOT).restart()], "canary.default", "10.4.0.1", "10.4.0.2")
         self.site.cluster.start()
-        if not self.has_agents:
-            resolves([self.late_edge], "canary.default", "10.4.0.1")
-            self.late_edge.close()
         self.wait_for_agents(*self.hosts)
-        for host in self.hosts if self.has_agents else ():  # after a slow start, an agent waits for new reports
+        for host in self.hosts:  # after a slow start, an agent waits for new reports
             self.report_passing(host)
         self.wait_for_names(self.hosts)
         self.check_writes()
@@ -596,10 +511,9 @@ class Upgrade:
         self.client.close()
         self.sync.close()
         resolves(self.hosts, "live.default")
-        if self.has_agents:
-            joined = self.site.add(Host("n4", self.site.folder), ROOT)
-            joined.set_up(*self.site.join_node)
-            resolves([joined], "web.default", "10.1.0.1", "10.1.0.2")
+        joined = self.site.add(Host("n4", self.site.folder), ROOT)
+        joined.set_up(*self.site.join_node)
+        resolves([joined], "web.default", "10.1.0.1", "10.1.0.2")
         third.kill()
         self.backend.close()
         hosts = first, second, self.edge
@@ -620,7 +534,7 @@ class Upgrade:
 
     def restore_backups(self):
         """Restore the release's backup into this version, and the mixed cluster's backup into the release."""
-        folder, latest = self.site.folder, self.nodes[0].request("GET", "snapshot").body
+        folder = self.site.folder
         for host in self.hosts:
             host.close()
         fresh = self.site.add(Host("fresh", folder), ROOT).start()
@@ -628,24 +542,8 @@ class Upgrade:
         edge = self.site.add(EdgeHost("e3", folder, follow=[fresh.wait_ready().url]), ROOT).start().wait_ready()
         fresh.run("snapshot", "restore", str(self.backup), "--server", fresh.url, warns=True)  # of its tokens
         older.wait_ready()
-        if not self.has_agents:
-            assert older.request("PUT", "snapshot", latest).status == 400
         call(older, "PUT", "snapshot", self.mixed_backup)
         resolves([older, edge], "web.default", "10.1.0.1", "10.1.0.2")
-        if not self.has_agents:  # the backup brings the settings of its release, which differ from a new cluster's
-            eventually(lambda: not call(edge, "GET", "settings")["edge_keys"], WAIT_S, "the new default")
-            for host in (fresh, edge):
-                assert call(host, "GET", "settings") == {
-                    "consul_ids": "cluster",
-                    "consul_zone": False,
-                    "edge_keys": False,
-                    "check_targets": "any",
-                    "suspects": True,
-                    "service_addresses": False,
-                }
-                assert host.query("ext.node.consul.").rcode == "REFUSED"
-            assert "app-n1-1" in call(edge, "GET", "/v1/agent/services")
-            fresh.run("settings", "--consul-zone", "--server", fresh.url)
         resolves([fresh, edge], "best.query.consul.", "10.2.0.8")
         expected = {query: answer for query, answer in self.answers["n1"].items() if query not in self.data.hosted}
         if "tokens" in expected:  # the leader revokes those of the backup's nodes, which are not members here
@@ -657,19 +555,58 @@ class Upgrade:
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("release", [*(pytest.param(old, marks=pytest.mark.long) for old in OLDER), LATEST])
-def test_rolling_upgrade_keeps_all_data_and_loses_no_write_or_answer(tmp_path, release):
+def test_rolling_upgrade_keeps_all_data_and_loses_no_write_or_answer(tmp_path):
     with ExitStack() as stack:
-        upgrade = Upgrade(release, tmp_path, stack)
+        upgrade = Upgrade(tmp_path, stack)
         upgrade.start_release()
         upgrade.write_data()
         upgrade.record_answers()
         with upgrade.traffic():
             upgrade.upgrade_nodes()
-            if release == "0.1.0":
-                upgrade.check_edge_of_0_1()
             upgrade.upgrade_edge_and_sync()
         upgrade.restart_everything()
         upgrade.use_old_data()
         upgrade.restore_backups()
+    assert "Traceback" not in upgrade.site.logs()
+
+
+@pytest.mark.timeout(300)
+def test_live_upgrade_of_nodes_and_edge_fails_no_request(tmp_path, print_result):
+    """Each host gets writes, heartbeats, strong reads and lookups throughout. No client retries or fails over."""
+    with ExitStack() as stack:
+        upgrade = Upgrade(tmp_path, stack)
+        upgrade.start_release()
+        first, second, third = upgrade.nodes
+        lease = call(first, "POST", "leases", {"ttl": 60})["id"]
+        call(first, "PUT", f"{SERVICES}/live/instances/a", {"address": "10.6.0.1", "lease": lease})
+        resolves(upgrade.hosts, "live.default", "10.6.0.1")
+        upgrade.make_leader(second)
+        numbers, lookups = itertools.count(), itertools.count()
+
+        def use_api(host):
+            key = f"written/{next(numbers)}"
+            call(host, "PUT", f"kv/{key}", b"x")
+            upgrade.written.add(key)
+            call(host, "PUT", f"leases/{lease}")
+            call(host, "GET", f"{SERVICES}/live/instances/a?consistency=strong")
+
+        def resolve(host):
+            assert host.query("live.default", timeout_s=10).addresses == ["10.6.0.1"]
+            next(lookups)
+
+        def must_answer(probe, host):
+            try:
+                probe(host)
+            except (OSError, http.client.HTTPException) as error:  # which `probing` would ignore
+                raise AssertionError(f"{host.id} did not answer") from error
+
+        with probing(*(partial(must_answer, probe, host) for host in upgrade.hosts for probe in (use_api, resolve))):
+            for host in (first, second, third, upgrade.edge):  # a follower, the leader, the last node
+                upgrade.wait_for_writes()
+                assert f"to {__version__}" in host.install(ROOT).run("upgrade", "--data-dir", str(host.data))
+                eventually(lambda: first.run("status", *upgrade.site.client_flags()), WAIT_S, "a healthy cluster")
+            eventually(lambda: level(first) == LEVEL, WAIT_S, "the new level")
+            upgrade.wait_for_writes()
+        upgrade.check_writes()
+        print_result(f"none of {3 * len(upgrade.written)} requests and {next(lookups)} lookups failed")
     assert "Traceback" not in upgrade.site.logs()

@@ -7,7 +7,6 @@ import time
 
 import pytest
 
-from harness.cluster.releases import source_of
 from harness.cluster.setup_hosts import join_commands, machines
 from harness.waiting import eventually
 
@@ -31,11 +30,9 @@ def stop(host, daemon):
 
 
 def test_replacement_of_all_nodes(tmp_path):
-    with machines(tmp_path, ["n1", "n2", "running", "absent", "old"]) as (n1, n2, running, absent, old):
+    with machines(tmp_path, ["n1", "n2", "running", "absent"]) as (n1, n2, running, absent):
         join_node, join_edge = join_commands(n1.output("discovery init"))
         daemons = {host: commands(host.output(join_edge)) for host in (running, absent)}
-        n1.output("discovery settings --edge-keys")  # an edge of 0.7.0 cannot follow without them
-        old.output(f"PYTHONPATH={source_of('0.7.0')} {join_edge}")
         token = n1.output("discovery tokens create web --allow register:default/web").strip()
         running.output(
             f"DISCOVERY_TOKEN={token} discovery run web --server https://{n1.address}:8500 --address 10.9.0.1 --ttl 12 "
@@ -50,11 +47,8 @@ def test_replacement_of_all_nodes(tmp_path):
         eventually(lambda: time.monotonic() > learned)
         removal = n2.shell("discovery members remove n1")
         assert removal.returncode == 0, removal.stderr
-        assert [line.split()[3] for line in removal.stderr.splitlines() if "cut off" in line] == ["old"]
         n1.power_off()
-        eventually(lambda: problems(n2).keys() >= {"absent", "old"}, 90)
-        assert problems(n2).keys() == {"absent", "old"}
-        assert "gone (release 0.7.0" in problems(n2)["old"]
+        eventually(lambda: problems(n2).keys() == {"absent"}, 90)
         assert "gone (all were replaced" in problems(n2)["absent"]
 
         stop(running, daemons[running])
@@ -62,7 +56,7 @@ def test_replacement_of_all_nodes(tmp_path):
         eventually(lambda: running.shell(IS_CONNECTED).returncode == 0)
 
         join_edge = n2.output("discovery tokens join --edge").strip()
-        for host in (running, absent, old):
+        for host in (running, absent):
             host.output(join_commands(join_edge)[0])
         assert problems(n2) == {}
         assert n1.address in (running.folder / "etc/discovery/discovery.toml").read_text(), "it needed no repair"

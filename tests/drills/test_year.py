@@ -23,7 +23,7 @@ import pytest
 
 from harness.cluster.dns_query import query_dns
 from harness.cluster.hosts import DNS_PORT, HTTP_PORT, NETWORK, RAFT_PORT, in_namespace
-from harness.cluster.releases import source_of
+from harness.cluster.releases import PREVIOUS, source_of
 from harness.cluster.requirements import require_client
 from harness.cluster.setup_hosts import join_commands, machines
 from harness.dev.tree import ROOT
@@ -209,7 +209,7 @@ def assert_disk_gives_no_access(host, office, node):
             assert [file for file in files if secret in file.read_bytes()] == []
 
 
-@pytest.mark.parametrize("release", ["", "0.7.0"], ids=["new", "upgraded"])
+@pytest.mark.parametrize("release", ["", PREVIOUS], ids=["new", "upgraded"])
 def test_users_are_undisturbed_by_a_year_of_maintenance(tmp_path, require_tool, print_result, release):
     require_tool("curl", "curl")
     require_tool("pgrep", "procps")

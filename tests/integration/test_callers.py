@@ -12,7 +12,7 @@ from discovery.client import Client
 from harness.cluster.cli import run_cli
 from harness.cluster.installations import Deployment, Host
 from harness.cluster.nodes import running_node
-from harness.cluster.releases import source_of
+from harness.cluster.releases import PREVIOUS, source_of
 from harness.dev.tree import ROOT
 from harness.waiting import eventually
 
@@ -57,39 +57,28 @@ def test_explain_finds_a_missing_ca_and_mistyped_callers(tmp_path):
 @pytest.mark.long
 def test_list_survives_older_clients_an_upgrade_an_outage_and_a_rebuild(tmp_path):
     with ExitStack() as stack:
-        site = Deployment(tmp_path, source_of("0.7.0"), stack)
+        site = Deployment(tmp_path, source_of(PREVIOUS), stack)
         site.start_with_init()
         first, edge, flags = site.nodes[0], site.edge, site.client_flags()
         at_edge = [f"--server={edge.url}", "--token-file", str(site.token_file)]
         first.register("api", "a", "10.0.0.7", ports={"mesh-http": 21000}, ttl=None)
         first.register("web", "w", "10.0.0.8", ttl=None)
-        allow = ("service", "set", "api", "--allow-from", "web")
 
-        assert "upgrade that server" in run_cli(*allow, *flags, code=1).stderr
-        upgrade(first)
-        site.cluster.leader()
-        assert "feature level 12" in run_cli(*allow, *flags, code=1).stderr
-        assert "mesh_level" in explain("api", "--from", "web", *flags)[1]
-        run_cli("settings", "--edge-keys", f"--server={first.url}", *flags)  # an edge of that release needs them
-        for node in site.nodes[1:]:
+        run_cli("service", "set", "api", "--allow-from", "web", *flags)
+        for node in site.nodes:
             upgrade(node)
-        eventually(lambda: first.request("GET", "cluster").json()["level"] >= 12, WAIT_S, "level 12")
-        run_cli(*allow, *flags)
+        site.cluster.leader()
         assert explain("api", "--from", "web", *flags) == (True, {})
         assert "allow_from none -> default/web" in run_cli("audit", *flags).stdout
 
         # The edge and its command line are still those of the release.
         edge.run("service", "set", "api", "--dns-ttl", "7", *at_edge)
         edge.run("service", "set", "api", "--dns-ttl", "8", *flags)
-        edge.run("service", "set", "api", "--unset", "all", *at_edge)
         edge.request("PUT", "/v1/agent/service/register", {"Name": "api", "Address": "10.0.0.9"})
         assert edge.request("PUT", "/v1/agent/service/deregister/api").status == 200
-        assert (callers(first), callers(edge)) == (["default/web"], None)
+        assert callers(first) == callers(edge) == ["default/web"]
         assert edge.query("api.default").addresses == ["10.0.0.7"]
-        may_call, findings = explain("api", "--from", "web", *at_edge)
-        assert may_call is None, findings
 
-        # Neither the edge's saved state nor a client's cache has the list, and it does not change again.
         client = stack.enter_context(Client([edge.url], token=edge.token))
         cache = client.watch("api")
         upgrade(edge)

@@ -13,7 +13,6 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster import releases
 from harness.cluster.cli import run_cli
 from harness.cluster.edges import running_edge
 from harness.cluster.nodes import bearer, running_node
@@ -148,18 +147,3 @@ def test_edge_that_follows_an_edge_has_no_keys_either(tmp_path: Path) -> None:
             assert node.request("PUT", "kv/hush", b"hush-2", headers=app).status == 200
             eventually(lambda: second.request("GET", "kv/hush", headers=app).body == b"hush-2", what="a forwarded read")
             assert (second.terminate(), b"hush" in on_disk(second)) == (0, False)
-
-
-@pytest.mark.long
-def test_edge_of_release_0_7_0_accepts_both_secrets(tmp_path: Path) -> None:
-    old = releases.running_from(releases.source_of("0.7.0"))
-    with site(tmp_path, edge_keys=True, prefix=old) as (node, edge, cli):
-        texts = [node.create_token("web", "read"), cli("tokens", "rotate", "web")]
-
-        def statuses() -> list[int]:
-            return [edge.request("GET", "instances", headers=bearer(text)).status for text in texts]
-
-        eventually(lambda: statuses() == [200, 200], what="both secrets")
-        cli("tokens", "extend", "web", "--overlap", "0")
-        eventually(lambda: statuses() == [401, 200], what="the end of the overlap")
-        cli("settings", "--no-edge-keys", code=1)

@@ -12,8 +12,7 @@ import yaml
 from discovery import __version__
 from discovery.cli.setup import chart
 from discovery.cli.setup.chart.credentials import LAYOUT
-from harness.cluster.releases import RELEASES
-from harness.cluster.requirements import require, require_client
+from harness.cluster.requirements import require_client
 from harness.dev.manifests import CHART, generated, helm
 from harness.dev.tree import ROOT
 
@@ -60,25 +59,6 @@ def kustomize(directory: Path) -> dict:
 def test_plain_manifests_are_current() -> None:
     for name, text in generated().items():
         assert (ROOT / "deploy/kubernetes" / name).read_text() == text, "run make manifests"
-
-
-def test_plain_manifests_have_the_objects_of_release_0_8_0(tmp_path: Path) -> None:
-    archive = ["git", "-C", ROOT, "archive", f"{RELEASES['0.8.0']}:deploy/kubernetes"]
-    files = subprocess.run(archive, capture_output=True, check=False)
-    require(files.returncode == 0, "the git history")
-    subprocess.run(["tar", "-xC", tmp_path], input=files.stdout, check=True)
-    old = kustomize(tmp_path)
-    for name in generated():
-        (tmp_path / name).write_text((ROOT / "deploy/kubernetes" / name).read_text())
-    new = kustomize(tmp_path)
-
-    # Later releases have changed only how a node stops, the resolution of CNAMEs, and the DNS clients.
-    [node] = pod(new)["containers"]
-    del node["lifecycle"]
-    node["readinessProbe"]["periodSeconds"] = 5
-    added = ("DISCOVERY_DNS_CLIENTS", "DISCOVERY_DNS_FORWARD", "DISCOVERY_DNS_LINGER")
-    node["env"] = [each for each in node["env"] if each["name"] not in added]
-    assert new == old
 
 
 def test_chart_has_the_version_of_the_project() -> None:

@@ -19,7 +19,7 @@ from discovery.sync.kubernetes.transport import ApiServerError
 from harness.cluster.installations import Deployment
 from harness.cluster.link import Link
 from harness.cluster.nodes import HOST, Node, free_port, request, running_node
-from harness.cluster.releases import source_of
+from harness.cluster.releases import PREVIOUS, source_of
 from harness.cluster.requirements import PROGRAM
 from harness.cluster.secured import SecuredCluster
 from harness.dev.tree import ROOT
@@ -282,35 +282,6 @@ def test_family_that_the_cluster_lacks_is_reported(
         assert export.objects("services")["web"]["spec"]["clusterIPs"] == before["spec"]["clusterIPs"]
 
 
-def export_with(export: Export, release: str) -> None:
-    """Run an earlier release once, which leaves no replica key."""
-    old = export.start("--once", env={"PYTHONPATH": str(source_of(release))})
-    assert old.process.wait(WAIT_S) == 0
-
-
-def test_services_of_release_0_8_are_corrected(export: Export) -> None:
-    ports = [{"name": "grpc", "port": 1}, {"name": "https", "port": 2}, {"port": 3}]
-    export.register("four", "10.1.0.1", ports=ports)
-    export.register("six", "fd00::1", ports=ports)
-    export_with(export, "0.8.0")
-    export.wait_for("four", "10.1.0.1")
-    export.wait_for("six", "fd00::1")
-    four, six = (export.wait_for_families(name, "IPv4", "IPv6") for name in ("four", "six"))
-
-    result = export.once("--export-grace", "0")
-
-    assert result.returncode == 0, result.stderr
-    services = export.objects("services")
-    assert services["four"]["metadata"]["uid"] == four["metadata"]["uid"]
-    assert services["four"]["spec"]["clusterIPs"] == four["spec"]["clusterIPs"][:1]
-    assert services["six"]["spec"]["clusterIPs"] == six["spec"]["clusterIPs"][1:]
-    slice_ports = [port for body in export.objects("endpointslices").values() for port in body["ports"]]
-    for found in (services["four"]["spec"]["ports"], services["six"]["spec"]["ports"], slice_ports):
-        protocols = {(port["name"], port.get("appProtocol")) for port in found}
-        assert protocols == {("grpc", "kubernetes.io/h2c"), ("https", "https"), ("default", None)}
-    assert "Planned writes: 0." in export.once("--dry-run").stderr
-
-
 def replay_once(export: Export) -> Iterator[Consumer]:
     """Run the export once, and yield a consumer after each event that the API server reports for the slices."""
     path, consumer = resource_path("endpointslices", export.ns), Consumer()
@@ -327,10 +298,11 @@ def replay_once(export: Export) -> Iterator[Consumer]:
     assert consumer.slices.keys() == export.objects("endpointslices").keys()
 
 
-def test_endpoints_survive_the_upgrade_from_0_9_and_changes_of_other_ports(export: Export) -> None:
+def test_endpoints_survive_an_upgrade_and_changes_of_other_ports(export: Export) -> None:
     export.register("plain", "10.1.0.2")
     export.register("web", "10.1.0.1", ports=TWO_PORTS)
-    export_with(export, "0.9.0")
+    old = export.start("--once", env={"PYTHONPATH": str(source_of(PREVIOUS))})
+    assert old.process.wait(WAIT_S) == 0
     name, plain = min(export.objects("endpointslices").items())
     http = {("plain", "10.1.0.2", "http", 8080), ("web", "10.1.0.1", "http", 8080)}
     everything = {*http, ("web", "10.1.0.1", "metrics", 9100)}
@@ -348,14 +320,14 @@ def test_endpoints_survive_the_upgrade_from_0_9_and_changes_of_other_ports(expor
             assert http <= consumer.merged
 
 
-def test_replica_writes_the_objects_of_0_10_until_the_last_such_replica_has_gone(export, request) -> None:
+def test_replicas_of_two_releases_write_the_same_objects(export, request) -> None:
     crd = install_crd(export.api, "httproutes")
     request.addfinalizer(lambda: export.api.kubectl("delete", "crd", crd))  # other tests share the API server
     export.call("PUT", "web", {"use_priority": True, "split": {"v1": 100, "v2": 0}})
     export.register("web", "10.1.0.1", tags=["v1"], ports=TWO_PORTS, meta={"protocol": "tcp"})
     export.register("web", "10.1.0.2", tags=["v1"], priority=1)
     export.register("web", "10.1.0.3", tags=["v2"])
-    old = export.start("--ttl=5s", env={"PYTHONPATH": str(source_of("0.10.0"))})
+    old = export.start("--ttl=5s", env={"PYTHONPATH": str(source_of(PREVIOUS))})
     eventually(lambda: export.objects("httproutes"), WAIT_S, "the route")
     export.wait_for_status(lambda view: view["connected"] == 1)
     before = export.versions("httproutes")
@@ -379,67 +351,6 @@ def test_kubernetes_accepts_every_target_port(export: Export) -> None:
 
     assert result.returncode == 0, result.stderr
     assert len(export.objects("services")["web"]["spec"]["ports"]) == len(names)
-
-
-def ports_per_slice(export: Export) -> set[int]:
-    return {len(body["ports"]) for body in export.objects("endpointslices").values()}
-
-
-def test_replica_writes_the_slices_of_0_9_until_the_last_such_replica_has_gone(export: Export) -> None:
-    export.register("web", "10.1.0.1", ports=TWO_PORTS)
-    export.register("twins", "10.1.0.3")
-    twin = {"addresses": ["10.1.0.3"], "ports": [{"name": "http", "port": 81}], "status": "draining", "ttl": None}
-    export.call("PUT", "twins/instances/unready", twin)
-    old = export.start("--ttl=1h", env={"PYTHONPATH": str(source_of("0.9.0"))})
-    eventually(lambda: len(export.objects("endpointslices")) == 3, WAIT_S, "the slices of 0.9.0")
-    export.wait_for_status(lambda view: view["connected"] == 1)
-    [key] = export.node.request("GET", f"kv/sync/kubernetes-export/{export.ns}/replica/?prefix=true").json()["items"]
-    before = export.versions()
-
-    export.start()
-    export.start()
-    export.wait_for_status(lambda view: view["connected"] == 3)
-    export.assert_quiet()
-    assert export.versions() == before
-
-    old.process.send_signal(signal.SIGSTOP)  # the new replicas must not rely on it
-    export.register("web", "10.1.0.2", ports=TWO_PORTS)
-    export.call("DELETE", "web/instances/10.1.0.1")
-    export.wait_for("web", "10.1.0.2")
-    before = export.versions()
-    old.process.send_signal(signal.SIGCONT)
-    export.assert_quiet()
-    assert export.versions() == before
-
-    old.kill()
-    assert export.node.request("DELETE", f"leases/{key['lease']}").status < 300  # instead of waiting for --ttl
-    eventually(lambda: ports_per_slice(export) == {1}, WAIT_S, "one port per slice")
-    export.wait_for("web", "10.1.0.2", "10.1.0.2")
-
-    export.start(env={"PYTHONPATH": str(source_of("0.9.0"))})  # a rollback
-    export.wait_for("web", "10.1.0.2")
-    eventually(lambda: "Planned writes: 0." in export.once("--dry-run").stderr, WAIT_S, "the end of the rollback")
-    export.assert_quiet()
-
-
-def test_slice_of_0_9_stays_current_while_a_quota_refuses_its_successors(export: Export) -> None:
-    export.register("web", "10.1.0.1", ports=TWO_PORTS)
-    export.register("web", "10.1.0.2", ports=TWO_PORTS)
-    export_with(export, "0.9.0")
-    quotas, one = f"/api/v1/namespaces/{export.ns}/resourcequotas", {"count/endpointslices.discovery.k8s.io": "1"}
-    quota = export.api.request("POST", quotas, {"metadata": {"name": "slices"}, "spec": {"hard": one}}).json()
-    quota["status"] = {"hard": one, "used": one}  # no controller runs
-    assert export.api.request("PUT", f"{quotas}/slices/status", quota).status == 200
-    export.start()
-    export.wait_for_status(lambda view: "exceeded quota: slices" in (view["reason"] or ""))
-
-    export.call("DELETE", "web/instances/10.1.0.1")
-    export.register("web", "10.1.0.3", ports=TWO_PORTS)
-    export.wait_for("web", "10.1.0.2", "10.1.0.3")
-
-    assert export.api.request("DELETE", f"{quotas}/slices").status == 200
-    eventually(lambda: ports_per_slice(export) == {1}, WAIT_S, "one port per slice")
-    export.wait_for_status(lambda view: view["connected"] and not view["reason"])
 
 
 def test_status_names_a_service_that_cannot_be_exported(export: Export) -> None:
@@ -534,22 +445,16 @@ def test_objects_of_users_and_other_registries_stay(export: Export, tmp_path: Pa
         export.wait_for("web", "10.2.0.1")
 
 
-@pytest.mark.parametrize(("release", "answer"), [("", "endpoints"), ("0.7.0", "endpoints"), ("0.7.0", "cluster-ip")])
-def test_export_and_import_do_not_loop(export: Export, release: str, answer: str) -> None:
+def test_export_and_import_do_not_loop(export: Export) -> None:
     api, ns, node = export.api, export.ns, export.node
     export.register("web", "10.1.0.1")
-    if release:
-        options = ("--kubeconfig", str(api.kubeconfig()), "--server", node.url, "--namespace", ns, "--answer", answer)
-        env = {"PYTHONPATH": str(source_of(release))}
-        export.syncs.append(SyncProcess(export.folder / "old.log", *options, "--cluster", ns, env=env))
-    export.start("--export-grace", "0s", *(() if release else ("--namespace", ns)))
+    export.start("--export-grace", "0s", "--namespace", ns)
     export.wait_for("web", "10.1.0.1")
     api.service("pods", ns, clusterIP="None")
     api.slice("pods", pod("a", "10.3.0.1"), namespace=ns)
     wait_for_dns(node, f"pods.{ns}", "10.3.0.1")
     export.assert_quiet()
-    if not release:
-        assert node.request("GET", f"namespaces/{ns}/services/web").json()["instances"] == 1
+    assert node.request("GET", f"namespaces/{ns}/services/web").json()["instances"] == 1
     export.call("DELETE", "web/instances/10.1.0.1")
     api.delete("services", "pods", ns)
     wait_for_dns(node, f"web.{ns}")

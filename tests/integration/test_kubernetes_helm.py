@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from harness.cluster.debian_hosts import code_blocks
-from harness.cluster.releases import RELEASES
+from harness.cluster.releases import PREVIOUS, RELEASES
 from harness.cluster.requirements import require
 from harness.dev.manifests import CHART, helm
 from harness.dev.tree import ROOT
@@ -43,7 +43,7 @@ def api(tmp_path_factory):
 @pytest.fixture(scope="module")
 def old_chart(tmp_path_factory):
     folder = tmp_path_factory.mktemp("chart")
-    archive = ["git", "-C", ROOT, "archive", f"{RELEASES['0.9.0']}:deploy/helm/discovery"]
+    archive = ["git", "-C", ROOT, "archive", f"{RELEASES[PREVIOUS]}:deploy/helm/discovery"]
     files = subprocess.run(archive, capture_output=True, check=False)
     require(files.returncode == 0, "the git history")
     subprocess.run(["tar", "-xC", folder], input=files.stdout, check=True)
@@ -97,25 +97,29 @@ def admit(api, resource, namespace):
     return response.json()["spec"]
 
 
-def without_new_settings(objects):
-    """Drop the settings of the container setup that release 0.9.0 lacks. They restart no pod."""
+def without_changed_settings(objects):
+    """Drop the settings in which the chart differs from that of the previous release."""
     for each in objects:
         if "settings" in each.get("data", {}):
             settings = json.loads(each["data"]["settings"])
-            each["data"]["settings"] = {key: settings[key] for key in settings.keys() - {"pods", "restore"}}
+            each["data"]["settings"] = {key: settings[key] for key in settings.keys() - {"pods"}}
+        if each["kind"] == "StatefulSet":
+            [node] = each["spec"]["template"]["spec"]["containers"]
+            changed = ("DISCOVERY_DNS_CLIENTS", "DISCOVERY_DNS_SERVICE_TTL")
+            node["env"] = [variable for variable in node["env"] if variable["name"] not in changed]
     return objects
 
 
-def test_upgrade_with_the_values_of_release_0_9_0_only_adds_settings(api, old_chart):
+def test_upgrade_with_the_values_of_the_previous_release_changes_only_settings(api, old_chart):
     release = Release(api, old_chart, f"--set=clientNamespaces={{{api.namespace()}}}")
-    before = without_new_settings(release.objects())
+    before = without_changed_settings(release.objects())
     release.upgrade()
-    assert without_new_settings(release.objects()) == before
+    assert without_changed_settings(release.objects()) == before
     release.upgrade(reuse="--reset-then-reuse-values")
-    assert without_new_settings(release.objects()) == before
+    assert without_changed_settings(release.objects()) == before
 
 
-def test_usual_values_can_be_added_to_release_0_9_0(api, old_chart, tmp_path):
+def test_usual_values_can_be_added_to_the_previous_release(api, old_chart, tmp_path):
     values = tmp_path / "values.yaml"
     values.write_text(USUAL_VALUES + code_blocks("deploy/kubernetes-recovery.md", "Schedule backups", "yaml")[0])
     release = Release(api, old_chart)

@@ -10,13 +10,12 @@ from typing import Any
 
 import pytest
 
-from discovery.feature_levels import BASE, LEVEL
+from discovery.feature_levels import LEVEL
 from harness.cluster.nodes import Node
 from harness.waiting import eventually
 
 FROZEN = Path(__file__).parents[1] / "data" / "before-members"
 EXPECTED = json.loads((FROZEN / "expected.json").read_bytes())
-OLDER = ("env", f"DISCOVERY_TESTING_LEVEL={BASE}")
 TXN = (
     b'{"compare": [{"key": "config/a", "target": "version", "op": "==", "value": 2}], '
     b'"then": [{"put": {"key": "txn", "value_base64": "MQ=="}}], "else": []}'
@@ -100,25 +99,13 @@ def test_older_data_directory_loads_completely(older: Node) -> None:
     }
 
 
-def test_downgrade_works_only_until_feature_level_rises(older: Node) -> None:
-    before = (older.data / "identity.json").read_bytes()
-    older.prefix = OLDER
+def test_downgrade_fails_once_the_feature_level_has_risen(older: Node) -> None:
     older.start().wait_ready()
-    assert level(older) == BASE
-    refused = older.request("POST", "cluster/members", {"id": "n2", "raft": "127.0.0.1:1"})
-    assert (refused.status, "held back by n1" in refused.json()["detail"]) == (409, True)
-    assert older.register("web", "web-9", "10.0.0.9", ttl=None).status == 201
-    older.kill()
-    assert json.loads(before) == identity(older), "an older version can read it"
-
-    older.prefix = ()
-    older.restart()
     eventually(lambda: identity(older).get("level") == LEVEL, 30, "the level in the identity")
-    assert "10.0.0.9" in older.query("web.default").addresses
     older.kill()
     assert identity(older)["format"] == 2, "a version without feature levels must reject this format"
 
-    older.prefix = OLDER
+    (older.data / "identity.json").write_text(json.dumps(identity(older) | {"level": LEVEL + 1}))
     assert older.start().wait_exit(60) == 2
-    assert f"at feature level {LEVEL}, but this version supports only up to 1" in older.log()
+    assert f"at feature level {LEVEL + 1}, but this version supports only up to {LEVEL}" in older.log()
     assert "Install the version that the other members run" in older.log()

@@ -28,7 +28,7 @@ from harness.cluster.cli import run_cli
 from harness.cluster.installations import Host
 from harness.cluster.link import Link
 from harness.cluster.nodes import Node
-from harness.cluster.releases import source_of
+from harness.cluster.releases import PREVIOUS, source_of
 from harness.cluster.requirements import CLIENTS, require
 from harness.cluster.secured import SecuredCluster
 from harness.guides import Page
@@ -487,7 +487,7 @@ def test_import_warns_if_the_server_is_installed_too(installed_client: Path, tmp
 
 
 def other_version(wheel: Path, version: str, folder: Path) -> Path:
-    """Return a wheel of the same name with the files of release 0.8.0, or with this tree's under a later version."""
+    """Return a wheel of the same name with the files of the previous release, or this tree's under a later version."""
     name = wheel.name.partition("-")[0]
     files = folder / name
     shutil.unpack_archive(wheel, files, "zip")
@@ -495,7 +495,7 @@ def other_version(wheel: Path, version: str, folder: Path) -> Path:
         directory.rename(files / directory.name.replace(__version__, version))
     for file in (*files.glob("*.dist-info/METADATA"), files / "discovery/__init__.py"):
         file.write_text(file.read_text().replace(__version__, version))
-    if version == "0.8.0":
+    if version == PREVIOUS:
         shutil.rmtree(files / "discovery")
         shutil.copytree(source_of(version) / "discovery", files / "discovery", ignore=lambda *_: ["__pycache__"])
     paths = [path.relative_to(files) for path in files.rglob("*") if path.is_file()]
@@ -512,7 +512,7 @@ def other_version(wheel: Path, version: str, folder: Path) -> Path:
         ("client server", "", "client"),
         ("server client", "client 99.0.0", "client"),
         ("client server", "client 99.0.0", "server"),
-        ("server client", "server 0.8.0", "client"),
+        ("server client", f"server {PREVIOUS}", "client"),
     ],
 )
 def test_advised_repair_works_after_installing_both(

@@ -20,7 +20,7 @@ from discovery.reserved_keys.agents import TTL_MS
 from harness.cluster.edges import running_edge
 from harness.cluster.nodes import querying, running_node
 from harness.cluster.processes import alive, children
-from harness.cluster.releases import install, source_of
+from harness.cluster.releases import PREVIOUS, install, source_of
 from harness.cluster.requirements import PIP_PROGRAM
 from harness.containers.samples import ID, inspection
 from harness.dev.tree import ROOT
@@ -189,7 +189,7 @@ def test_successor_that_fails_to_load_leaves_the_old_processes(tmp_path, imports
 
 
 def test_previous_release_reports_a_failed_load_and_is_replaced_if_it_hangs(tmp_path, imports):
-    install(source_of("0.9.0"), imports.folder)
+    install(source_of(PREVIOUS), imports.folder)
     prefix = (*imports.prefix, sys.executable, "-P", str(SHORT_DEADLINE))
     with running_node(tmp_path, prefix=prefix, program=PIP_PROGRAM) as node:
         old = node.node_process()

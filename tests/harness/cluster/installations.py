@@ -152,18 +152,6 @@ class Deployment:
         host.install(source)
         return self._stack.enter_context(closing(host))
 
-    def start_with_flags(self, *options: str) -> None:
-        """Start the hosts with ``--peer``, ``--follow`` and the given options, and bootstrap a token."""
-        first, token_file = self.nodes[0], self.folder / "operator.token"
-        for node in self.nodes:
-            node.options = ("--http-anonymous", "none", *options)
-        self.cluster.start()
-        token_file.write_text(first.run("tokens", "bootstrap", "--data-dir", str(first.data), "--server", first.url))
-        self._use_token(token_file)
-        self.edge.follow = self.cluster.urls
-        self.edge.options = ("--token-file", str(token_file), *first.options)
-        self.edge.start().wait_ready()
-
     def start_with_init(self) -> None:
         """Run ``discovery init`` and ``discovery join``. Then restart the daemons as children of this process."""
         first = self.nodes[0]

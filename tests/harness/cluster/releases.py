@@ -1,11 +1,8 @@
-"""Run a release from the git history, as the start of an upgrade or the baseline of a benchmark."""
+"""Run the previous release from the git history, as the start of an upgrade or the baseline of a benchmark."""
 
 from __future__ import annotations
 
-import shutil
 import subprocess
-import sys
-import sysconfig
 import tempfile
 from contextlib import suppress
 from pathlib import Path
@@ -25,19 +22,12 @@ RELEASES: Final = {
     "0.10.0": "5856d8c926ac0e9cfe172fc0ada9fd356e4e4597",
     "0.11.0": "4be8610407273eb6e0a36db85ee78ecc700a37e8",
 }
-EARLIER_RELEASES: Final = [version for version in RELEASES if version != __version__]
-"""The releases from which tests upgrade. They tell an upgraded host by its version, so this tree's own is left out."""
-RELEASED_LIBRARY: Final = Path(sys.prefix, "released", "pysyncobj")
-"""The PySyncObj from ``requirements/released.txt``."""
-NEED_RELEASED_LIBRARY: Final = {"0.1.0", "0.7.0"}
-"""The releases that refuse to start with the PySyncObj of this tree."""
+PREVIOUS: Final = next(version for version in reversed(RELEASES) if version != __version__)
+"""The only release that tests run beside this tree. Of older ones, they have only the data."""
 
 
 def source_of(version: str) -> Path:
-    """Return a directory with a release and any older PySyncObj that it needs.
-
-    It is unpacked once, and keeps its bytecode between runs.
-    """
+    """Return a directory with a release. It is unpacked once, and keeps its bytecode between runs."""
     commit = RELEASES[version]
     target = cache() / f"release-{version}-{commit}"
     if not target.exists():
@@ -47,23 +37,19 @@ def source_of(version: str) -> Path:
         with tempfile.TemporaryDirectory(dir=cache()) as folder:
             (unpacked := Path(folder, "source")).mkdir()
             subprocess.run(["tar", "-xC", str(unpacked)], input=archive.stdout, check=True)  # noqa: S603, S607
-            if version in NEED_RELEASED_LIBRARY:
-                require(RELEASED_LIBRARY.is_dir(), f"{RELEASED_LIBRARY}: make test-setup")
-                shutil.copytree(RELEASED_LIBRARY, unpacked / "pysyncobj")
             with suppress(OSError):  # another process was faster
                 unpacked.rename(target)
     return target
 
 
 def install(source: Path, folder: Path) -> None:
-    """Install a release or this tree with its PySyncObj in ``folder``.
+    """Install a release or this tree in ``folder``.
 
     As with pip, running processes see the new files under the old paths.
     """
-    libraries = source if (source / "pysyncobj").exists() else Path(sysconfig.get_path("purelib"))
-    for package in (libraries / "pysyncobj", source / "discovery"):
-        (link := folder / "new").symlink_to(package)
-        link.replace(folder / package.name)
+    link = folder / "new"
+    link.symlink_to(source / "discovery")
+    link.replace(folder / "discovery")
 
 
 def running_from(folder: Path) -> tuple[str, ...]:
@@ -72,5 +58,5 @@ def running_from(folder: Path) -> tuple[str, ...]:
 
 
 def previous_release(folder: Path, **settings: Any) -> Node:
-    """Return a node of release 0.1.0 that is not yet started."""
-    return Node("n1", folder / "old", prefix=running_from(source_of("0.1.0")), program=PIP_PROGRAM, **settings)
+    """Return a node of the previous release that is not yet started."""
+    return Node("n1", folder / "old", prefix=running_from(source_of(PREVIOUS)), program=PIP_PROGRAM, **settings)

@@ -2,7 +2,7 @@
 
 ``python -m harness.dev.interfaces VERSION`` writes the file of a release. Each line is ``KIND NAME: PARTS``.
 
-The functions describe whichever ``discovery`` package is importable, so they know where each release keeps its tables.
+The functions describe whichever ``discovery`` package is importable.
 """
 
 from __future__ import annotations
@@ -22,24 +22,14 @@ from typing import Any, Final
 import click
 
 import discovery
+from discovery.api import openapi
 from harness.cluster.releases import running_from, source_of
 from harness.dev.tree import ROOT
 
 FOLDER: Final = ROOT / "tests/data/interfaces"
-EARLY_RELEASES: Final = ("0.1.0", "0.7.0", "0.8.0")
-EARLY_MODULES: Final = {"model", "command", "errors", "limits", "client", "api", "raft", "store", "registry"}
-"""The public modules of the early releases. Of the names that later ones add, only the client's are public."""
 
 Entry = tuple[str, Iterable[str]]
 Bindings = dict[str, ast.expr]
-
-
-def _find(*locations: str) -> Any:
-    """Return the object at the first location that this version has."""
-    for location in locations[:-1]:
-        with suppress(ImportError, AttributeError):
-            return pkgutil.resolve_name(location)
-    return pkgutil.resolve_name(locations[-1])
 
 
 # HTTP
@@ -47,17 +37,15 @@ def _find(*locations: str) -> Any:
 
 def routes() -> Iterator[Entry]:
     """Yield each method of each route of all APIs, with the query parameters of the native ones."""
-    modules = ["routes", "consul.routes"]
-    if discovery.__version__ not in EARLY_RELEASES:
-        modules += ["eureka.routes", "login.consul"]
-    for route in (route for module in modules for route in _find(f"discovery.api.{module}:ROUTES")):
+    modules = ("routes", "consul.routes", "eureka.routes", "login.consul")
+    for route in (route for module in modules for route in pkgutil.resolve_name(f"discovery.api.{module}:ROUTES")):
         for method, endpoint in route.methods.items():
             yield f"route {method} {_anonymous(route.pattern)}", sorted(endpoint.query)
 
 
 def bodies() -> Iterator[Entry]:
     """Yield the JSON fields of each request and each successful response in the OpenAPI document."""
-    document = _find("discovery.api.openapi:document")(_find("discovery.api.routes:ROUTES"))
+    document = openapi.document(pkgutil.resolve_name("discovery.api.routes:ROUTES"))
     for path, item in document["paths"].items():
         for method, operation in item.items():
             if method == "parameters":
@@ -94,7 +82,7 @@ def _fields(schema: Any, components: Mapping[str, Any], prefix: str = "") -> Ite
 
 def commands(command: click.Command | None = None, name: str = "discovery") -> Iterator[Entry]:
     """Yield each command with its flags."""
-    command = command or _find("discovery.cli.root:group")
+    command = command or pkgutil.resolve_name("discovery.cli.root:group")
     options = [param for param in command.params if isinstance(param, click.Option)]
     yield f"command {name}", sorted(flag for option in options for flag in (*option.opts, *option.secondary_opts))
     if isinstance(command, click.Group):
@@ -104,13 +92,13 @@ def commands(command: click.Command | None = None, name: str = "discovery") -> I
 
 def configuration() -> Iterator[Entry]:
     """Yield each key of the configuration file with its type and its environment variables."""
-    for option in _find("discovery.config.schema:OPTIONS", "discovery.config_schema:OPTIONS"):
+    for option in pkgutil.resolve_name("discovery.config.schema:OPTIONS"):
         yield f"option {option.key}", (option.kind, *option.variables)
 
 
 def labels() -> Iterator[Entry]:
     """Yield the container labels that have a fixed name. Those for ports and metadata are not in the table."""
-    for suffix in _find("discovery.containers.model.labels:_PARSERS", "discovery.containers.labels:_VALUES"):
+    for suffix in pkgutil.resolve_name("discovery.containers.model.labels:_PARSERS"):
         yield f"label discovery.{suffix}", ()
 
 
@@ -172,25 +160,13 @@ def _words(expression: ast.expr, bindings: Bindings) -> Iterator[str]:
 
 
 def python_names() -> Iterator[Entry]:
-    """Yield each exported name and each public member of an exported class, with its :func:`parameters`."""
-    public = EARLY_MODULES if discovery.__version__ in EARLY_RELEASES else {"client"}
-    for short in sorted(public & {module.name for module in pkgutil.iter_modules(discovery.__path__)}):
-        module = importlib.import_module(f"discovery.{short}")
-        for name in getattr(module, "__all__", None) or _defined_names(inspect.getsource(module)):
-            value = getattr(module, name)
-            yield f"python {module.__name__}:{name}", parameters(value)
-            for member, attribute in members(value).items():
-                yield f"python {module.__name__}:{name}.{member}", parameters(attribute)
-
-
-def _defined_names(source: str) -> list[str]:
-    names = []
-    for node in ast.parse(source).body:
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
-            names.append(node.name)
-        elif isinstance(node, ast.Assign | ast.AnnAssign):
-            names += _variables(node.targets[0] if isinstance(node, ast.Assign) else node.target)
-    return [name for name in names if not name.startswith("_")]
+    """Yield each name that the client exports, and each public member of such a class, with its :func:`parameters`."""
+    module = importlib.import_module("discovery.client")
+    for name in module.__all__:
+        value = getattr(module, name)
+        yield f"python {module.__name__}:{name}", parameters(value)
+        for member, attribute in members(value).items():
+            yield f"python {module.__name__}:{name}.{member}", parameters(attribute)
 
 
 def members(value: object) -> dict[str, object]:

@@ -1,4 +1,4 @@
-"""This tree still has the interfaces of every release, as ``tests/data/interfaces/`` lists them."""
+"""This tree still has the interfaces of the last release, as ``tests/data/interfaces/`` lists them."""
 
 from __future__ import annotations
 
@@ -20,11 +20,14 @@ SOURCES = {
     ("label",): interfaces.labels,
     ("metric",): interfaces.metrics,
 }
+LAST = list(RELEASES)[-1]
+REMOVED = {"command discovery agent"}
+"""What this version has removed since then. The changelog gives the upgrade step for each."""
 members = cache(interfaces.members)
 
 
-def frozen(version, kinds):
-    entries = {name: parts for name, parts in interfaces.frozen(version).items() if name.split()[0] in kinds}
+def frozen(kinds):
+    entries = {name: parts for name, parts in interfaces.frozen(LAST).items() if name.split()[0] in kinds}
     assert entries
     return entries
 
@@ -33,12 +36,13 @@ def frozen(version, kinds):
 def test_released_interfaces_still_exist(kinds):
     current = {name: set(parts) for name, parts in SOURCES[kinds]()}
     missing = []
-    for version in RELEASES:
-        for name, parts in frozen(version, kinds).items():
-            if name not in current:
-                missing.append(f"{version}: {name}")
-            elif lost := set(parts) - current[name]:
-                missing.append(f"{version}: {name}: {' '.join(sorted(lost))}")
+    for name, parts in frozen(kinds).items():
+        if name in REMOVED:
+            assert name not in current
+        elif name not in current:
+            missing.append(name)
+        elif lost := set(parts) - current[name]:
+            missing.append(f"{name}: {' '.join(sorted(lost))}")
     assert missing == []
 
 
@@ -66,9 +70,8 @@ def accepts_released_calls(name, released):
     return bool(current) and is_prefix and old_names <= names and required <= old_required
 
 
-@pytest.mark.parametrize("version", RELEASES)
-def test_released_python_names_accept_the_same_calls(version):
-    entries = frozen(version, ["python"])
+def test_released_python_names_accept_the_same_calls():
+    entries = frozen(["python"])
     assert {name: " ".join(words) for name, words in entries.items() if not accepts_released_calls(name, words)} == {}
 
 
@@ -90,11 +93,6 @@ def test_incompatible_python_name_is_detected(name, released):
     assert not accepts_released_calls(f"python discovery.store:{name}", released.split())
 
 
-def test_next_release_freezes_only_python_names_of_the_client():
-    modules = {name.partition(":")[0] for name, _ in interfaces.python_names()}
-    assert modules == {"python discovery.client"}
-
-
 @pytest.mark.parametrize("route", ["GET /api/v1/audit", "GET /v1/agent/self", "POST /v1/acl/login", "GET /eureka/apps"])
 def test_next_release_freezes_the_routes_of_every_api(route):
     assert f"route {route}" in dict(interfaces.routes())
@@ -106,7 +104,6 @@ def test_contributing_page_lists_the_commit_of_each_release():
 
 
 @pytest.mark.system
-@pytest.mark.parametrize("version", RELEASES)
-def test_list_is_that_of_the_real_release(version):
+def test_list_is_that_of_the_real_release():
     """Deleting a line must not make a removal pass."""
-    assert (interfaces.FOLDER / f"{version}.txt").read_text() == interfaces.record(version)
+    assert (interfaces.FOLDER / f"{LAST}.txt").read_text() == interfaces.record(LAST)
