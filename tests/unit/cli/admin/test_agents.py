@@ -104,6 +104,13 @@ def test_cause_of_a_failed_edge(contacted, earlier, cause):
     assert [finding.what[: len(cause)] for finding in diagnose(view) if finding.node == "e"] == [cause]
 
 
+def test_settings_refuses_cluster_wide_ids_without_a_request(cli, server):
+    result = cli("settings", "--consul-ids", "cluster")
+    assert result.exit_code == 2
+    assert "cluster-wide Consul IDs are no longer supported" in result.stderr
+    assert server.requests == []
+
+
 def test_settings_sends_only_the_given_options(cli, server):
     server.respond_with((200, {"consul_ids": "agent", "consul_zone": False}))
     assert cli("settings").stdout == "consul_ids   agent\nconsul_zone  false\n"
