@@ -35,8 +35,8 @@ from discovery.command import MarkPorts
 from discovery.config.schema import Config
 from discovery.consul.check_reaper import CheckReaper
 from discovery.dns.zone.settings import DnsSettings
-from discovery.errors import CorruptData, DiskFull, RegistryError
-from discovery.feature_levels import UnsupportedFeatureLevel
+from discovery.errors import ConfigError, CorruptData, DiskFull, RegistryError
+from discovery.feature_levels import FLOOR, UnsupportedFeatureLevel, refusal
 from discovery.feed.server import FeedHub
 from discovery.liveness.host_monitor import HostMonitor
 from discovery.node import live_recovery, self_registration
@@ -311,13 +311,16 @@ class Node:
 
 
 def check_compatibility(config: Config) -> None:
-    """Fail an upgrade's preflight check if :func:`main` would exit with 2, which would stop the entire daemon.
+    """Fail an upgrade's preflight check if the new node process would exit with 2, or could not write.
 
     Raises:
         ConfigError, CorruptData: the installed packages or the data directory are incompatible with this version.
     """
     verify_source()
-    data_dir.check_directory(Path(config.data_dir), config.id, config.zone)
+    identity = data_dir.check_directory(Path(config.data_dir), config.id, config.zone)
+    # Even an older member that is down counts: under the present leader, this node would refuse all writes.
+    if identity is not None and identity.bootstrapped and identity.level < FLOOR:
+        raise ConfigError(refusal("a member of this cluster (see `discovery members`)"))
 
 
 def _raft_config(settings: NodeSettings, certificates: Certificates) -> RaftConfig:

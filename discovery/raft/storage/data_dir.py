@@ -107,20 +107,18 @@ class DataDirectory:
         return identity
 
 
-def check_directory(path: Path, node: str, zone: str) -> None:
-    """Check before a live upgrade that this version can serve the directory, which a running node keeps using.
+def check_directory(path: Path, node: str, zone: str) -> Identity | None:
+    """Run the startup checks on a directory that a running node may be using. Return its identity, if it has one.
 
     Raises:
-        ConfigError: as :meth:`DataDirectory.identity`, or the cluster's feature level is too high or too low.
+        ConfigError: as :meth:`DataDirectory.identity`, or the directory is at a higher feature level.
         CorruptData: the identity file is damaged.
     """
     if not (path / IDENTITY_FILE).exists():
-        return
+        return None
     identity = _read_identity(path, node, zone)
     check_level(path, identity, feature_levels.LEVEL)
-    # Even an older member that is down counts: under the present leader, this node would refuse all writes.
-    if identity.bootstrapped and identity.level < feature_levels.FLOOR:
-        raise ConfigError(feature_levels.refusal("a member of this cluster (see `discovery members`)"))
+    return identity
 
 
 def check_level(path: Path, identity: Identity, known_level: int) -> None:

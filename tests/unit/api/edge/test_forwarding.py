@@ -117,7 +117,7 @@ def dead() -> Any:
 
 
 async def test_every_write_is_forwarded_with_its_target(edge: Any) -> None:
-    async with scripted_node(OK) as node, edge(url(node)) as client:
+    async with scripted_node(OK) as node, edge(url(node), registration=AGENT) as client:
         for route in (*ROUTES, *CONSUL_ROUTES):
             for method, endpoint in route.methods.items():
                 if is_forwarded(endpoint):
@@ -325,7 +325,7 @@ async def test_waiting_requests_are_bounded(edge: Any, monkeypatch: pytest.Monke
 async def test_renewal_does_not_wait_for_writes_that_a_silent_node_holds(edge, monkeypatch, path) -> None:
     monkeypatch.setattr(upstream, "IN_FLIGHT_MAX", 1)
     monkeypatch.setattr(upstream, "QUEUED_MAX", 0)
-    async with scripted_node(None) as node, edge(url(node)) as client:
+    async with scripted_node(None) as node, edge(url(node), registration=AGENT) as client:
         write = asyncio.ensure_future(client.request("PUT", "/api/v1/kv/a", b"1"))
         await until(lambda: node.heads)
         node.response = OK
