@@ -58,7 +58,7 @@ export PYTHONSAFEPATH := 1
 # The tests start hundreds of processes. Without cached bytecode, each would take twice as long to start.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run test test-slow test-slow-integration test-slow-unit test-all slow-list test-setup test-system test-long check lint types coverage mutate simulate bench soak docs fmt man manifests dist-chart protos pictures packages arm64-tools lintian-tools qemu-tools clients programs slow-programs layers wheels dist dist-python previous-package unpacked-package lock clean
+.PHONY: help run test test-slow test-slow-integration test-slow-unit test-all slow-list test-setup test-system test-long check lint types coverage mutate simulate bench soak docs fmt man manifests freeze dist-chart protos pictures packages arm64-tools lintian-tools qemu-tools clients programs slow-programs layers wheels dist dist-python previous-package unpacked-package lock clean
 
 help:
 	@echo 'Everyday'
@@ -91,6 +91,7 @@ help:
 	@echo '  make manifests    Regenerate the plain Kubernetes manifests from the Helm chart.'
 	@echo '  make protos       Extract the descriptors of the xDS messages from the package xds-protos.'
 	@echo '  make pictures     Regenerate the screenshots of the web UI.'
+	@echo '  make freeze       Record the data that this release stores, in tests/data/releases/.'
 	@echo '  make slow-list    Time the unit and simulation tests, or those in T, and update tests/slow.txt.'
 	@echo '  make lock         Update the lock files in requirements/ (needs uv, micromamba and npm).'
 	@echo '  make clean        Remove the environments, caches, builds and .run/.'
@@ -236,6 +237,10 @@ protos: $(STAMP)
 
 pictures: $(STAMP) clients
 	$(BIN)/python -m harness.dev.screenshots docs/pictures
+
+# The network namespace keeps this machine's addresses out of the data.
+freeze: $(STAMP)
+	unshare --map-root-user --net sh -c 'ip link set lo up && $(BIN)/python -m harness.dev.freeze_data $(BIN)/discovery'
 
 lock:
 	uv pip compile $(COMPILE) --extra zookeeper pyproject.toml -o $(RUN_LOCK)

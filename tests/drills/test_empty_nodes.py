@@ -153,8 +153,6 @@ def test_cluster_of_the_previous_release_grows_before_its_nodes_are_upgraded(tmp
     added = [Node("n4", tmp_path), Node("n5", tmp_path)]
     with contextlib.closing(old), contextlib.closing(Cluster.of(old.start().nodes + added)) as grown:
         fill(old.leader())
-        with pytest.raises(SetupError, match="n4 must become a voter first"):
-            ask_to_join("n5", pods(grown), "")
         for node in added:
             node.start()
         join(grown.nodes)

@@ -46,6 +46,7 @@ def test_removed_node_joins_again_after_rotations_with_a_new_token_only(tmp_path
 def test_rotations_lock_out_no_running_host(tmp_path):
     with machines(tmp_path, ["n1", "w1"]) as (n1, w1):
         command = join_commands(n1.output("discovery init"))[1]
+        n1.output("discovery settings --edge-keys")  # a new key shows that the edge follows
         w1.output(command)
         rotate = "discovery tokens rotate joined-edge-w1 --overlap 0"
         assert "on that host" in n1.shell(rotate).stderr

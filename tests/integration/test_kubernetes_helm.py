@@ -104,9 +104,10 @@ def without_changed_settings(objects):
             settings = json.loads(each["data"]["settings"])
             each["data"]["settings"] = {key: settings[key] for key in settings.keys() - {"pods"}}
         if each["kind"] == "StatefulSet":
-            [node] = each["spec"]["template"]["spec"]["containers"]
+            pod = each["spec"]["template"]["spec"]
             changed = ("DISCOVERY_DNS_CLIENTS", "DISCOVERY_DNS_SERVICE_TTL")
-            node["env"] = [variable for variable in node["env"] if variable["name"] not in changed]
+            for container in (*pod["initContainers"], *pod["containers"]):
+                container["env"] = [variable for variable in container["env"] if variable["name"] not in changed]
     return objects
 
 

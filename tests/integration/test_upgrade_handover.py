@@ -199,7 +199,7 @@ def test_previous_release_reports_a_failed_load_and_is_replaced_if_it_hangs(tmp_
             finish(command, code=1)
         imports.order.unlink()
         assert alive(old)
-        assert "an upgrade has failed" in conditions(node)["reload"]
+        assert "failed to load" in conditions(node)["upgrade"]
 
         os.kill(old, signal.SIGSTOP)
 

@@ -25,7 +25,7 @@ ONCE: Final = ("PUT", "kv/app/once?if_revision=0", b"once")
 """A write that the release got with the idempotency key ``once``. It fails if it is applied again."""
 AGENTS: Final = 7
 """The first minor version with agents."""
-_PORTS: Final = {"http_port": 11_500, "dns_port": 11_600, "raft_port": 11_300}  # below those of free_port()
+_PORTS: Final = 11_500, 11_600, 11_300  # HTTP, DNS and Raft, below those of free_port()
 _NodeT = TypeVar("_NodeT", bound=Node)
 
 
@@ -47,7 +47,7 @@ class Site:
     def _host(self, kind: type[_NodeT], id: str, number: int) -> _NodeT:
         # An agent distrusts its record after a reboot, and the archive was written on another machine.
         prefix = ("env", f"--chdir={self.folder}", "DISCOVERY_TESTING_BOOT_ID=frozen")
-        host = kind(id, self.folder, host=f"{self._network}.{number}", prefix=prefix, program=self._program, **_PORTS)
+        host = kind(id, self.folder, *_PORTS, host=f"{self._network}.{number}", prefix=prefix, program=self._program)
         host.options = ("--http-anonymous", "none")
         if self.minor >= AGENTS:  # the default is an address of the machine
             host.options = (*host.options, "--agent-address", host.host)
