@@ -206,8 +206,6 @@ class PlainSettingsView(TypedDict):
 BY_NAME: Final = {setting.name: setting for setting in SETTINGS}
 RULES: Final = tuple(setting for setting in SETTINGS if setting.is_rule)
 KEPT_IF_OMITTED: Final = tuple(setting for _, setting in sorted(BY_NAME.items()) if setting.cleared_by)
-LEVEL: Final = max(setting.level for setting in SETTINGS)
-"""The feature level from which a node or an edge knows every setting."""
 _FIELDS: Final = {setting.name: setting.field for setting in SETTINGS}
 
 

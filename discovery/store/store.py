@@ -13,7 +13,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice
-from operator import attrgetter
 from types import MappingProxyType
 from typing import Any, Final
 
@@ -25,7 +24,6 @@ from discovery.command import Command, Failure, Idempotency, LeaseEffect, Meta, 
 from discovery.model import Change, ChangeSet, Event, Instance, InstanceRecord, KeyRecord, Lease, ServiceRecord, Token
 from discovery.naming.sites import is_mirror
 from discovery.naming.zones import AliasIndex
-from discovery.reserved_keys import own_keys
 from discovery.store import replica
 from discovery.store.apply import (
     audit,
@@ -529,14 +527,6 @@ class Store:
     def has_deletable_key(self, prefix: str) -> bool:
         """Return whether a delete of a prefix would remove a key."""
         return any(self._tables.keys.deletable(prefix))
-
-    def own_keys_under(self, prefix: str) -> own_keys.Entry | None:
-        """Return an entry with keys that a delete of a prefix removes below feature level 15, and spares from then."""
-        keys = self._tables.keys
-        for entry in sorted(own_keys.spared_by(prefix), key=attrgetter("prefix")):
-            if entry in map(own_keys.find, keys.without_agent_records(keys.with_prefix(entry.prefix))):
-                return entry
-        return None
 
     def all_keys(self) -> Iterable[tuple[str, KeyRecord]]:
         """Return a live view of all keys and records, in no particular order. Listing 100,000 takes a few ms."""

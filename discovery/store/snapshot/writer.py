@@ -78,19 +78,12 @@ StagedRow = tuple[int, int, bytes]  # id of the restore, log time in ms, a part 
 
 
 class Converter(NamedTuple):
-    """The functions that are applied to the instances, key values, service settings and tokens that are written."""
+    """The functions that are applied to the instances, service settings and tokens that are written."""
 
     instance: Callable[[InstanceRecord], Any]
-    value: Callable[[str, bytes], bytes] = lambda key, value: value
     settings: Callable[[ServiceRecord], Any] = lambda record: record
     tokens: Callable[[list[Token]], Iterable[Any]] = lambda tokens: tokens
     hides_keys: bool = False  # leave out the keys of users, as :mod:`discovery.reserved_keys.edge_keys` describes
-    hides_mark_log: bool = False  # an edge below feature level 15 rejects that section
-
-    def key(self, key: str, record: KeyRecord) -> KeyRecord:
-        """Return a key's record with the converted value."""
-        value = self.value(key, record.value)
-        return record if value is record.value else msgspec.structs.replace(record, value=value)
 
 
 _CANONICAL: Final = Converter(canonical_record, settings=canonical_settings, tokens=partial(map, canonical_token))
@@ -201,7 +194,7 @@ class Snapshot:
 
         Args:
             without: sections to omit, such as :data:`NODE_ONLY`.
-            convert: applied to every instance, key and service settings before it is written.
+            convert: applied to every instance, token and service settings before it is written.
         """
         pending = bytearray()
         for frame in self._frames(ordered=False, without=without, convert=convert):
@@ -282,7 +275,7 @@ class Snapshot:
                 (number, lease.ttl_ms, lease.version, lease.remaining_ms, lease.implicit) for number, lease in leases
             ),
             "instances": instances if convert is None else map(convert.instance, instances),
-            "keys": keys if convert is None else ((key, convert.key(key, record)) for key, record in keys),
+            "keys": keys,
             "changes": change_rows(self._change_sets, convert),
             "events": map(Event.row, self._events),
             "dedup": self._idempotency.items(),
@@ -299,7 +292,7 @@ class Snapshot:
             "lost": map(LostInstance.row, self._lost),
             "arrivals": self._arrivals,
             "away": self._away,
-            "marks": () if convert is not None and convert.hides_mark_log else self._mark_events,
+            "marks": self._mark_events,
         }
 
 
@@ -348,8 +341,6 @@ def change_rows(change_sets: Iterable[ChangeSet], convert: Converter | None = No
                 records[0] = convert.instance(records[0])
             elif convert is not None and records[1] is not None:
                 records[1] = convert.settings(records[1])
-            elif convert is not None and records[2] is not None:
-                records[2] = convert.key(change.name, records[2])
             yield (
                 change_set.revision,
                 change_set.serial,
