@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import socket
@@ -14,6 +15,8 @@ _NETLINK_ROUTE: Final = 0  # the module socket has this name only on Linux
 _RTM_NEWLINK, _RTM_GETLINK, _RTM_NEWADDR, _RTM_GETADDR = 16, 18, 20, 22  # linux/rtnetlink.h
 _NLM_F_REQUEST_DUMP: Final = 0x301
 _NLM_F_REQUEST_ACK: Final = 0x5
+_NLM_F_DUMP_INTR: Final = 0x10
+_DUMP_ATTEMPTS: Final = 10
 _NLMSG_ERROR, _NLMSG_DONE = 2, 3
 _NLA_TYPE_MASK: Final = 0x3FFF
 _IFA_ADDRESS, _IFA_LOCAL = 1, 2  # linux/if_addr.h; on a point-to-point link, IFA_LOCAL is the local end
@@ -98,13 +101,19 @@ def subscribe(protocol: int = _NETLINK_ROUTE, groups: int = _RTMGRP_LINKS_AND_AD
     return sock
 
 
-def _dump(kind: int, size: int) -> Iterator[bytes]:
+def _dump(kind: int, size: int) -> list[bytes]:
     return request(socket.NETLINK_ROUTE, kind, bytes(size))
 
 
-def request(protocol: int, kind: int, body: bytes) -> Iterator[bytes]:
-    """Ask for a dump, and yield the datagrams of the response. Raises OSError."""
-    return _exchange(protocol, message(kind, body, _NLM_F_REQUEST_DUMP))
+def request(protocol: int, kind: int, body: bytes) -> list[bytes]:
+    """Ask for a dump, and return the datagrams of the response. Raises OSError.
+
+    A dump that a change has interrupted may lack entries that did not change, so it is repeated.
+    """
+    for _ in range(_DUMP_ATTEMPTS):
+        with contextlib.suppress(InterruptedError):
+            return list(_exchange(protocol, message(kind, body, _NLM_F_REQUEST_DUMP)))
+    raise OSError(errno.EAGAIN, "the kernel's tables change too often to be read")
 
 
 def change(protocol: int, data: bytes) -> None:
@@ -135,12 +144,14 @@ def _exchange(protocol: int, sent: bytes) -> Iterator[bytes]:
 
 
 def messages(data: bytes) -> Iterator[tuple[int, bytes]]:
-    """Yield the type and payload of each netlink message."""
+    """Yield the type and payload of each netlink message. Raises InterruptedError for an inconsistent dump."""
     start = 0
     while len(data) - start >= _HEADER.size:
-        length, kind = _HEADER.unpack_from(data, start)[:2]
+        length, kind, flags, _, _ = _HEADER.unpack_from(data, start)
         if not _HEADER.size <= length <= len(data) - start:
             return
+        if flags & _NLM_F_DUMP_INTR:
+            raise InterruptedError
         yield kind, data[start + _HEADER.size : start + length]
         start += (length + 3) & ~3
 
