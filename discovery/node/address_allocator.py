@@ -33,6 +33,7 @@ from discovery.reserved_keys.overlay_blocks import Table
 from discovery.reserved_keys.service_addresses import AddressRecord
 from discovery.store import Store
 from discovery.traffic import balancing
+from discovery.traffic.subnet_users import SubnetUsers
 
 ACTOR: Final = "service addresses"
 SERVICES_PER_WRITE: Final = 250
@@ -42,10 +43,14 @@ _DAY_S: Final = 86_400
 
 
 class Need(NamedTuple):
-    """Whether a service has any use for an address, and why DNS must not answer with one, or an empty string."""
+    """Whether a service has any use for an address, and why DNS must not answer with one, or an empty string.
+
+    ``addresses`` are those that would be an obstacle inside a container network.
+    """
 
     is_in_use: bool
     obstacle: str
+    addresses: tuple[str, ...] = ()
 
 
 def need_of(store: Store, service: Service, former_obstacle: str, inner_subnets: tuple[str, ...]) -> Need:
@@ -58,7 +63,8 @@ def need_of(store: Store, service: Service, former_obstacle: str, inner_subnets:
         return Need(bool(registered), obstacle)
     instances = candidates(store, *service) or [each.spec for each in registered.values()]
     if instances:
-        return Need(True, balancing.instance_obstacle(instances, inner_subnets) or "")
+        obstacle = balancing.instance_obstacle(instances, inner_subnets)
+        return Need(True, obstacle or "", tuple(balancing.plain_addresses(instances)))
     # The next instances are probably like the last ones, and no caller should keep an address that misses them.
     expects_obstacle = not is_declared and former_obstacle not in ("off", "type")
     return Need(is_declared, former_obstacle if expects_obstacle else "")
@@ -119,9 +125,10 @@ class AddressAllocator(LeaderLoop):
         self._due: set[Service] = set()
         self._is_sweep = False
         self._swept_s = -math.inf
-        self._swept_for: object = None  # the settings and subnets of the last sweep
+        self._swept_for: object = None  # the setting and the range of the last sweep
         self._range = ""  # empty while there is nothing to do
         self._inner_subnets: tuple[str, ...] = ()
+        self._subnet_users: SubnetUsers[Service] = SubnetUsers()
         self._basis: object = None  # that of _range and _inner_subnets
         self._waiting: set[Service] = set()  # for an address, because the range is full
         self._full_at_s = -math.inf
@@ -178,11 +185,13 @@ class AddressAllocator(LeaderLoop):
         if basis != self._basis:
             self._basis = basis
             self._range = self._table().range
+            before = self._inner_subnets
             self._inner_subnets = self._agents.hosts.inner_subnets(self._range) if self._range else ()
+            self._due.update(self._subnet_users.affected(before, self._inner_subnets))
 
     def _queue_sweep(self) -> None:
         store = self._registry.store
-        subject = (stored_settings(store.key).service_addresses, self._range, self._inner_subnets)
+        subject = (stored_settings(store.key).service_addresses, self._range)
         if subject == self._swept_for and time.monotonic() - self._swept_s < SWEEP_INTERVAL_S:
             return
         self._swept_for, self._swept_s, self._is_sweep = subject, time.monotonic(), True
@@ -204,6 +213,7 @@ class AddressAllocator(LeaderLoop):
             writes.note(key, store.key(key))
             record = service_addresses.find(store.key, *service)
             need = need_of(store, service, "" if record is None else record.obstacle, self._inner_subnets)
+            self._subnet_users.note(service, need.addresses)
             if record is None or service_addresses.block_of(record.address) not in usable:  # as in another range
                 writes.set(key, None)
                 if need.is_in_use and not need.obstacle:

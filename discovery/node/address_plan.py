@@ -20,6 +20,7 @@ from discovery.reserved_keys import service_addresses, sync_keys
 from discovery.store import Store
 from discovery.traffic import balancing, health, marks, reach, selection
 from discovery.traffic.selection import Position
+from discovery.traffic.subnet_users import SubnetUsers
 
 GRACE_S: Final = 15.0
 """The time in which a lease's expiry may turn out to be its agent's, and in which a returned agent restores it."""
@@ -93,7 +94,9 @@ class AddressPlan:
         self._backlog: Final[set[Service]] = set()  # these can wait for those that are due
         self._in_doubt: Final[set[Service]] = set()  # those whose slots depend on the time
         self._ended: Final[dict[Service, set[str]]] = {}  # the IDs of instances that somebody has removed
-        self._grace_until_s: Final[dict[Service | str, float]] = {}  # by service, by host, or "" for all
+        self._grace_until_s: Final[dict[Service | str, float]] = {}  # by service or by host
+        self._startup_grace_until_s = 0.0
+        self._subnet_users: Final[SubnetUsers[Service]] = SubnetUsers()
 
     @property
     def has_due_work(self) -> bool:
@@ -116,7 +119,7 @@ class AddressPlan:
         for key, record in store.keys(service_addresses.PREFIX):
             self._take_record(key, record)
         self._due.update(self._addresses)
-        self._grace_until_s[""] = now_s + GRACE_S
+        self._startup_grace_until_s = now_s + GRACE_S
 
     def applied(self, changes: Iterable[Change], now_s: float) -> None:
         """Note the changes of one revision, or those between the store and this host's view."""
@@ -162,7 +165,9 @@ class AddressPlan:
         """Note what all services depend on."""
         before, self._surroundings = self._surroundings, surroundings
         self._review_hosts(store, set(before.silent_peers) ^ set(surroundings.silent_peers))
-        if (before.position, before.inner_subnets) != (surroundings.position, surroundings.inner_subnets):
+        if before.inner_subnets != surroundings.inner_subnets:
+            self._backlog.update(self._subnet_users.affected(before.inner_subnets, surroundings.inner_subnets))
+        if before.position != surroundings.position:
             self._backlog.update(self._addresses)
 
     def set_failed(self, store: Store, hosts: Collection[str], now_s: float) -> None:
@@ -216,10 +221,12 @@ class AddressPlan:
         ended = self._ended.pop(service, set())
         addresses = self._addresses.get(service)
         if addresses is None:
+            self._subnet_users.note(service, ())
             return True  # its address was released
 
         previous = [self.by_address[address] for address in sorted(addresses)]
         specs = candidates(store, *service)
+        self._subnet_users.note(service, balancing.plain_addresses(specs))
         if self._restored_s is not None:
             specs = self._without_revived(store, service, specs, previous)
         ports = self._selected(store, service, specs)
@@ -274,7 +281,8 @@ class AddressPlan:
             has_failed = backend.host in self.failed_s
             record = store.instance(*service, backend.id)
             if record is None:
-                grace_until_s = max(self._grace_until_s.get(subject, 0) for subject in (service, backend.host, ""))
+                graces = (self._grace_until_s.get(subject, 0) for subject in (service, backend.host))
+                grace_until_s = max(self._startup_grace_until_s, *graces)
                 may_run = bool(backend.host) and (has_failed or now_s < grace_until_s)
             else:
                 may_run = has_failed and record.spec.local and record.spec.status == "not_ready"

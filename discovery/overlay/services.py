@@ -6,7 +6,7 @@ container network only if the overlay has mapped that container for that service
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from ipaddress import IPv4Network, collapse_addresses
 from typing import NamedTuple
 
@@ -19,6 +19,7 @@ from discovery.reserved_keys.overlay_blocks import OverlayHost
 from discovery.reserved_keys.service_addresses import block_of
 from discovery.syntax.inputs import IPV4
 from discovery.traffic import balancing, reach
+from discovery.traffic.subnet_users import SubnetUsers
 
 
 class _Surroundings(NamedTuple):
@@ -45,6 +46,7 @@ class Planner:
         self._blocks: frozenset[str] = frozenset()
         self._addresses: dict[tuple[str, str], list[str]] = {}  # by namespace and name; a restore can leave two
         self._slots: dict[str, Slots] = {}
+        self._subnet_users: SubnetUsers[str] = SubnetUsers()
         self._unconfirmed_s: dict[str, list[float]] = {}  # by service address, the times of its unconfirmed instances
 
     def plan(
@@ -69,9 +71,8 @@ class Planner:
 
         is_confirmed = is_recent(wanted.confirmed_s, now_s)
         surroundings = self._survey(tunnel, state, dead_peers, is_confirmed)
-        if surroundings != self._surroundings:
-            changed.update(self._services)
-        elif targets != self._targets:
+        changed.update(self._affected_by(surroundings))
+        if targets != self._targets:
             changed.update(address for address, _ in self._local_pairs(self._targets) | self._local_pairs(targets))
         self._surroundings, self._targets = surroundings, targets
         changed.update(self._unconfirmed_s)
@@ -89,6 +90,12 @@ class Planner:
         valid_until_s = min([wanted.confirmed_s, *in_use_s]) + CONFIRMED_S_MAX if is_confirmed else None
         return rules, Balancing(self._slots, valid_until_s, frozenset(dead_peers))
 
+    def _affected_by(self, surroundings: _Surroundings) -> Iterable[str]:
+        before = self._surroundings
+        if before is None or before._replace(inner_subnets=surroundings.inner_subnets) != surroundings:
+            return self._services
+        return self._subnet_users.affected(before.inner_subnets, surroundings.inner_subnets)
+
     def _follow(self, services: Mapping[str, BalancedService]) -> set[str]:
         """Take over the daemon's services, and return the addresses of those that have changed."""
         before = self._services
@@ -99,7 +106,9 @@ class Planner:
         self._services = services
         for address in changed:
             self._unconfirmed_s.pop(address, None)
-            if address in services and (times := _unconfirmed_times(services[address])):
+            backends = _backends(services.get(address))
+            self._subnet_users.note(address, (backend.address for backend in backends))
+            if times := [backend.unconfirmed_s for backend in backends if backend.unconfirmed_s is not None]:
                 self._unconfirmed_s[address] = times
         if any(_name(before.get(address)) != _name(services.get(address)) for address in changed):
             self._blocks = frozenset(map(block_of, filter(IPV4.fullmatch, services)))
@@ -137,9 +146,8 @@ def _name(service: BalancedService | None) -> tuple[str, str] | None:
     return None if service is None else (service.namespace, service.name)
 
 
-def _unconfirmed_times(service: BalancedService) -> list[float]:
-    backends = (backend for port in service.ports.values() for backend in port)
-    return [backend.unconfirmed_s for backend in backends if backend.unconfirmed_s is not None]
+def _backends(service: BalancedService | None) -> list[Backend]:
+    return [] if service is None else [backend for port in service.ports.values() for backend in port]
 
 
 def _slots_of(

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 import zlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from fractions import Fraction
 from typing import Final, Literal, NamedTuple
 
@@ -98,13 +98,21 @@ def endpoint(spec: Instance, inner_subnets: tuple[str, ...]) -> Endpoint | Reaso
         return "ipv6"
     if any(spec.networks):
         return "networks"
-    addresses = spec.addresses
-    if spec.is_mirrored and reach.is_canonical(published := meta.get(reach.PUBLISHED, "")) and ":" not in published:
-        addresses += (published,)  # another site has its own overlay
-    for address in addresses:
+    for address in plain_addresses([spec]):
         if not reach.is_within(address, NOT_REMOTE) and not reach.is_within(address, inner_subnets):
             return Endpoint(address, ports) if ports else "no_ports"
     return "local_address"
+
+
+def plain_addresses(instances: Iterable[Instance]) -> Iterator[str]:
+    """Yield the addresses at which instances may be reached outside the overlay, in the order of preference."""
+    for spec in instances:
+        meta = dict(spec.meta)
+        if spec.is_mirrored or reach.CONTAINER_ID not in meta:
+            yield from spec.addresses
+        published = meta.get(reach.PUBLISHED, "")
+        if spec.is_mirrored and reach.is_canonical(published) and ":" not in published:
+            yield published  # another site has its own overlay
 
 
 def _container_endpoint(meta: dict[str, str], registered: tuple[str, ...]) -> Endpoint | Reason:

@@ -14,7 +14,7 @@ from discovery.containers.model import overlay_files
 from discovery.containers.model.overlay_files import CONFIRMED_S_MAX, UNCONFIRMED_S_MAX, Report, Services, is_recent
 from discovery.errors import Unavailable
 from discovery.model import Instance, Policy, Port, Service
-from discovery.node import address_allocator, address_installer
+from discovery.node import address_allocator, address_installer, address_plan
 from discovery.node.address_allocator import AddressAllocator
 from discovery.node.address_installer import TROUBLE_S_MAX, AddressInstaller
 from discovery.node.address_plan import GRACE_S, RESTORE_S
@@ -517,3 +517,28 @@ async def test_running_installer_follows_a_change_by_itself(web):
 
     await until(lambda: web.backends() == [A, B])
     task.cancel()
+
+
+async def test_new_subnet_plans_only_the_services_inside_it(web, monkeypatch):
+    web.register("inside", "172.20.0.5")
+    web.register("outside", "10.0.0.7")
+    await web.settle()
+    address = web.record("inside").address
+    assert web.backends(address) == ["172.20.0.5"]
+    planned = []
+    candidates = address_plan.candidates
+
+    def note(store, namespace, name):
+        planned.append(name)
+        return candidates(store, namespace, name)
+
+    for module in (address_plan, address_allocator):
+        monkeypatch.setattr(module, "candidates", note)
+    network = {"bridges": ["172.20.0.0/16"], "has_overlay": True}
+    node = {"name": "h3", "address": "10.0.0.3", "role": "edge", "network": network}
+    web.registry.apply(Put(NODES + "h3", msgspec.json.encode(node)))
+    await web.settle()
+
+    assert set(planned) == {"inside"}
+    assert web.backends(address) == []
+    assert web.record("inside").obstacle == "local_address"

@@ -128,3 +128,20 @@ def test_unconfirmed_instance_is_dropped_on_time_without_the_daemon_and_shortens
     assert before.valid_until_s == NOW_S - 500 + CONFIRMED_S_MAX
     assert after.slots["10.210.255.1"] == {(80, "tcp"): ("10.210.2.3",)}
     assert after.valid_until_s == NOW_S + CONFIRMED_S_MAX
+
+
+def test_new_bridge_plans_only_the_services_inside_it():
+    backends = {"10.210.255.1": "10.0.0.7", "10.210.255.2": "172.20.0.5"}
+    by_address = {
+        address: BalancedService("default", "web", {"80/tcp": (Backend(backend, 1, "a"),)})
+        for address, backend in backends.items()
+    }
+    wanted, planner = Services(confirmed_s=NOW_S, by_address=by_address), Planner()
+    bridge = Link("br1", "bridge", subnets={"172.20.0.1": IPv4Network("172.20.0.0/16")})
+
+    _, before = planner.plan(wanted, TUNNEL, STATE, {}, [], NOW_S)
+    _, after = planner.plan(wanted, TUNNEL, HostState((*STATE.links, bridge)), {}, [], NOW_S)
+
+    assert after.slots["10.210.255.1"] is before.slots["10.210.255.1"]
+    assert before.slots["10.210.255.2"]
+    assert not after.slots["10.210.255.2"]
