@@ -12,11 +12,11 @@ import signal
 import subprocess
 import textwrap
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from discovery.conditions import Condition
-from discovery.overlay import conntrack, iptables, nftables, routing, rules, service_table
+from discovery.overlay import conntrack, iptables, links, nftables, routing, rules, service_table
 from discovery.overlay.host import INTERFACE, HostState
 from discovery.overlay.plan import Balancing, KernelPlan, Tunnel
 
@@ -24,6 +24,7 @@ logger: Final = logging.getLogger(__name__)
 
 PACKAGES: Final = {"ip": "iproute2", "bridge": "iproute2", "nft": "nftables"}
 TIMEOUT_S: Final = 15.0
+TABLE_SHARE_MAX: Final = 0.9
 _FAILED_LINE: Final = re.compile(r"(?:/dev/stdin|-):(\d+)")
 """How ``nft`` and ``ip`` refer to a line of their input."""
 _QUOTED_CHARS_MAX: Final = 120
@@ -45,6 +46,16 @@ def missing_program() -> Condition | None:
             what = f"lacks the program {program}, which the overlay needs"
             return Condition("overlay_program", what, f"install the package {package}")
     return None
+
+
+def table_conditions() -> Iterator[Condition]:
+    """Yield the condition of a host whose connection table is nearly full."""
+    with contextlib.suppress(OSError):  # a container may hide the numbers
+        count, limit = conntrack.table_use()
+        if 0 < limit * TABLE_SHARE_MAX <= count:
+            what = f"tracks nearly its limit of {limit:,} connections, at which the kernel drops new ones"
+            remedy = f"run `sysctl -w net.netfilter.nf_conntrack_max={2 * limit}`, and put that into /etc/sysctl.d"
+            yield Condition("connection_table", what, remedy)
 
 
 def _run(command: str, stdin: str = "") -> str:
@@ -94,8 +105,17 @@ def remove() -> None:
     routing.delete_interface()  # first, because the rules guard it
     nftables.delete_tables()
     routing.delete_rules()
-    routing.empty_group(rules.KNOWN_PORTS_GROUP)  # hairpin mode stays: engines set it too
+    routing.empty_group(links.KNOWN_PORTS_GROUP)  # hairpin mode stays: engines set it too
     _set_accept_rule("")
+
+
+def close_unguarded_tunnel() -> bool:
+    """Remove the overlay if its tunnel is known to lack its guard. Return whether it is gone."""
+    with contextlib.suppress(OSError):  # in doubt, the last rules stay in force
+        if observe().tunnel is None or not nftables.has_guard():
+            remove()
+            return True
+    return False
 
 
 def _accept_rule_commands(cidr: str) -> list[str]:
@@ -129,89 +149,107 @@ class Kernel:
     def __init__(self) -> None:
         self.dropped_calls = 0
         self.service_error = ""
-        self._balancing: Balancing | None = None  # what is installed, if that is known
+        # What is installed, or None if that is unknown, as after a step that has failed.
+        self._plan: KernelPlan | None = None
+        self._ruleset: rules.Ruleset | None = None
+        self._balancing: Balancing | None = None
         self._slot_counts: set[int] = set()  # those that have a chain
         self._dropped_in_table = 0  # the part of dropped_calls that the installed counters show
         self._range = ""
-        self._tables = ""  # the installed input for nft
-        self._listing = ""  # how nft listed it then
+        self._contents: object = None  # of the tables after the last change
         self._link: object = None  # the result of _describe_link after the last change
 
     def apply(self, plan: KernelPlan, state: HostState) -> None:
-        """Make the kernel agree with a plan. Raises OSError.
+        """Make the kernel agree with a plan. If that raises OSError, the previous rules or the new ones are in force.
 
         Args:
             state: observed before the plan's containers were last known to run.
         """
+        before, self._plan = self._plan, None
         if plan.tunnel.range != self._range or not self._has_service_table():
             self._balancing = None
         self._range = plan.tunnel.range
         # A firewall reload removes the rule. New tables reset the counters, so that the drops since then do not count.
         was_reloaded = _set_accept_rule(self._range)
-        tables = rules.tables(plan)
-        if tables != self._tables or was_reloaded or not self._has_tables():
-            self._tables = ""  # if a step fails, the next call repeats them all
-            _run("nft -f -", tables)
-            self._listing = _list_tables()
-            self._balance(plan)  # before the flows go, so that their next packets find the new slots
-            conntrack.forget_stale_flows(plan)
-            self._tables = tables
-            self._dropped_in_table = 0
-        else:
-            self.apply_balancing(plan)
+        if before is None or was_reloaded or not self._has_tables():
+            before = self._ruleset = None
+        self._set_rules(rules.ruleset(plan))
+        self._balance(before, plan)
 
-        port_commands = list(rules.port_commands(plan, state))
+        port_commands = list(links.port_commands(plan, state))
         with contextlib.suppress(CommandFailed):  # a port goes away with its container
             _batch("ip -force", port_commands)
-        if port_commands and plan.access is not None:  # the callers behind these ports are identified only now
-            conntrack.forget_stale_flows(plan)
+        has_new_callers = before is None or not _callers(plan) <= _callers(before)
+        if plan.access is not None and (port_commands or has_new_callers):
+            conntrack.forget_unidentified_flows(plan)
 
         if self._link != _describe_link(plan.tunnel, state):
-            _batch("ip", rules.link_commands(plan.tunnel, state))
+            _batch("ip", links.link_commands(plan.tunnel, state))
             entries = json.loads(_run(f"bridge -json fdb show dev {INTERFACE}"))
             installed = {each["mac"] for each in entries if "dst" in each}
-            _batch("bridge", rules.forwarding_commands(plan.tunnel, installed))
+            _batch("bridge", links.forwarding_commands(plan.tunnel, installed))
             self._link = _describe_link(plan.tunnel, observe())
-        _batch("ip", rules.rule_commands(plan.tunnel, state))
+        _batch("ip", links.rule_commands(plan.tunnel, state))
+        self._plan = plan
 
     def apply_balancing(self, plan: KernelPlan) -> None:
         """Like :meth:`apply`, for a plan that differs from the last one only in its slots. This is much faster."""
-        tables, self._tables = self._tables, ""  # if a step fails, the next call of apply repeats them all
-        if self._balance(plan):
-            conntrack.forget_stale_flows(plan)
-        self._tables = tables
+        before, self._plan = self._plan, None
+        self._balance(before, plan)
+        self._plan = plan
 
-    def _balance(self, plan: KernelPlan) -> bool:
-        """Install the slots, and return whether flows may be out of date now."""
-        installed, self._balancing = self._balancing, None
-        if installed == plan.balancing:
-            self._balancing = installed
-            return False
+    def _set_rules(self, wanted: rules.Ruleset) -> None:
+        installed = self._ruleset
+        if installed == wanted:
+            return
+        _run("nft -f -", rules.transaction(installed, wanted))
+        self._contents = nftables.contents()
+        if not nftables.has_guard():  # otherwise the damage would count as what was installed
+            raise OSError("another program has removed the new rules at once")
+        self._ruleset = wanted
+        if installed is None or installed.frame != wanted.frame:
+            self._dropped_in_table = 0
+
+    def _balance(self, before: KernelPlan | None, plan: KernelPlan) -> None:
+        """Install the slots. Then delete the stale flows, so that their next packets find the new slots."""
+        from_slots = self._set_slots(plan.balancing)
+        from_rules = None if before is None else conntrack.removed_destinations(before, plan)
+        if from_slots is None or from_rules is None:
+            conntrack.forget_stale_flows(plan, None)
+        elif from_slots or from_rules:
+            conntrack.forget_stale_flows(plan, from_slots | from_rules)
+
+    def _set_slots(self, wanted: Balancing) -> set[str] | None:
+        """Return the destinations that have lost slots, or ``None`` if the previous slots are unknown."""
+        installed = self._balancing
+        if installed == wanted:
+            return set()
+        self._balancing = None
         try:
-            may_have_stale_flows = self._change_slots(installed, plan.balancing)
+            removed = self._change_slots(installed, wanted)
         except CommandFailed as error:
             if installed is not None:  # another program may have removed elements, so replace the table
-                return self._balance(plan)
+                return self._set_slots(wanted)
+            # The old slots stay. The kernel stops using them before their addresses can have new owners.
             self.service_error = str(error)
-            nftables.delete_service_table()  # old slots could lead to other services
-            return True
+            return set()
         self.service_error = ""
-        self._balancing = plan.balancing
-        return may_have_stale_flows
+        self._balancing = wanted
+        return removed if installed is not None else None
 
-    def _change_slots(self, installed: Balancing | None, wanted: Balancing) -> bool:
+    def _change_slots(self, installed: Balancing | None, wanted: Balancing) -> set[str]:
+        before = {} if installed is None else installed.slots
+        difference = service_table.Difference(before, wanted.slots)
         if not wanted.slots:
             nftables.delete_service_table()
-            return True
+            return difference.removed_destinations
         start = ""
-        is_new = installed is None or not installed.slots
-        if installed is None or is_new:
-            start, installed, self._slot_counts = service_table.empty_table(self._range), Balancing(), set()
-        difference = service_table.Difference(installed.slots, wanted.slots)
+        if not before:
+            start, self._slot_counts = service_table.empty_table(self._range), set()
         remaining_s = None if wanted.valid_until_s is None else wanted.valid_until_s - time.time()
         _run("nft -f -", "".join([start, *difference.commands(self._slot_counts), service_table.validity(remaining_s)]))
         self._slot_counts |= difference.sizes
-        return is_new or difference.removes_destination or wanted.dead_peers != installed.dead_peers
+        return difference.removed_destinations
 
     def _has_service_table(self) -> bool:
         """Return whether the table of services has the rules that were installed, if any were."""
@@ -237,15 +275,14 @@ class Kernel:
 
     def _has_tables(self) -> bool:
         """Return whether the tables are as they were installed."""
-        with contextlib.suppress(CommandFailed):
-            if _list_tables() == self._listing:
-                return True
+        if nftables.contents() == self._contents:
+            return True
         logger.info("restoring the overlay's rules, which another program has changed")
         return False
 
 
-def _list_tables() -> str:
-    return "".join(_run(f"nft --stateless list table {table}") for table in rules.TABLES)
+def _callers(plan: KernelPlan) -> set[object]:
+    return set() if plan.access is None else set(plan.access.sources.items())
 
 
 def _describe_link(tunnel: Tunnel, state: HostState) -> object:

@@ -233,8 +233,8 @@ class Overlay:
 
     def _assign(self, targets: Mapping[str, Target], groups: Iterable[CallerGroup], block: str) -> list[Condition]:
         """Update the ledger, and return why some containers are not in it."""
-        running = dict.fromkeys(map(access.ledger_id, groups), True)
-        running |= {id: target.declares_port for id, target in targets.items()}
+        running = dict.fromkeys(map(access.ledger_id, groups), "")
+        running |= {id: target.replica for id, target in targets.items()}
         updated, self._stopped_s = ledger.assign(self._ledger.value, self._stopped_s, running, time.monotonic())
         try:
             self._ledger.save(updated)
@@ -244,7 +244,7 @@ class Overlay:
             what = f"has no cluster address for {left_out} of its containers, because its block {block} is full"
             remedy = (
                 "label the containers that no other host calls with discovery.overlay=false, or move some elsewhere; "
-                f"a stopped container with a port keeps its address for {limits.OVERLAY_QUARANTINE_S // 60} minutes"
+                f"a stopped container keeps its address for {limits.OVERLAY_QUARANTINE_S // 60} minutes"
             )
             return [Condition("overlay_full", what, remedy)]
         return []
@@ -264,19 +264,33 @@ class Overlay:
             yield from engine.conditions()
         if time.monotonic() - self._dropped_at_s < DROPS_REPORTED_S:
             yield FIREWALL_DROPS
+        yield from kernel.table_conditions()
         if error := self._kernel.service_error:
             yield Condition("service_addresses", f"cannot install the service addresses: {error}", KERNEL_REMEDY)
 
     async def _handle_failure(self, error: OSError) -> None:
-        """Close the tunnel if the failure lasts. Its rules may be missing or out of date."""
+        """Report a failure that lasts. The last rules are still right for the containers that they know."""
+        is_closed = await asyncio.to_thread(kernel.close_unguarded_tunnel)
         self._failing_since_s = min(self._failing_since_s, time.monotonic())
         if time.monotonic() - self._failing_since_s < FAILING_S_MAX:
             logger.info("retrying a change of the overlay: %s", error)
             return
-        with contextlib.suppress(OSError):
-            await asyncio.to_thread(kernel.remove)
-        failed = Condition("overlay", f"cannot set up the overlay: {error}", KERNEL_REMEDY)
-        self._publish(self._without_tunnel([kernel.missing_program() or failed]))
+        if is_closed:
+            failed = Condition("overlay", f"cannot set up the overlay: {error}", KERNEL_REMEDY)
+            self._publish(self._without_tunnel([kernel.missing_program() or failed]))
+            return
+        what = f"cannot change the overlay's rules, so new containers and changes of access must wait: {error}"
+        failed = Condition("overlay", what, KERNEL_REMEDY)
+        self._publish(self._with_last_rules([kernel.missing_program() or failed]))
+
+    def _with_last_rules(self, raised: Sequence[Condition]) -> Report:
+        last = self._report.value
+        entries = {}
+        for id, inspected in self._containers().items():
+            unmapped = ClusterAddress(inspected.container.started_at)
+            entry = last.containers.get(id, unmapped)
+            entries[id] = entry if entry.started_at == unmapped.started_at else unmapped
+        return replace(last, containers=entries, conditions=conditions.bounded(raised))
 
     def _publish(self, report: Report) -> None:
         raised = list(report.conditions)

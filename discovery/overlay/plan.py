@@ -57,6 +57,11 @@ ANY_PORT: Final = (0, "any")
 """The key of the slots for all other ports."""
 
 
+def destinations(slots: Slots, port: tuple[int, str]) -> tuple[str, ...]:
+    """Return the addresses that get the calls to a port of a service address."""
+    return slots.get(port, slots.get(ANY_PORT, ()))
+
+
 class ServiceRules(msgspec.Struct, frozen=True):
     """What the overlay's own table must know of the service addresses.
 
@@ -101,8 +106,9 @@ class KernelPlan(msgspec.Struct, frozen=True):
     access: Access | None = None
 
     def translations(self) -> set[tuple[str, str]]:
-        """Return each cluster address with each bridge address that it may lead to."""
-        return {(address, each.address) for address, target in self.targets.items() for each in target.attachments}
+        """Return each cluster address and each service address with each bridge address that it may lead to."""
+        pairs = {(address, each.address) for address, target in self.targets.items() for each in target.attachments}
+        return pairs | self.services.translations
 
 
 def gateway(host: OverlayHost) -> str:

@@ -1,17 +1,20 @@
-"""Write a plan as input for ``nft``, ``ip`` and ``bridge``. No I/O."""
+"""Write a plan, or the change from one plan to the next, as input for ``nft``. No I/O."""
 
 from __future__ import annotations
 
+import hashlib
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from ipaddress import IPv4Network
+from itertools import groupby
+from operator import itemgetter
 from string import Template
-from typing import Final
+from typing import Final, NamedTuple
 
 from discovery.overlay import access
 from discovery.overlay.access import Access
-from discovery.overlay.host import INTERFACE, MAIN_TABLE, RULE_PROTOCOL, HostState
-from discovery.overlay.plan import MTU, PORT, VNI, KernelPlan, Tunnel, gateway, mac
+from discovery.overlay.host import INTERFACE
+from discovery.overlay.plan import PORT, VNI, KernelPlan, gateway
 
 TABLE: Final = "discovery_overlay"
 TABLES: Final = (f"ip {TABLE}", f"ip6 {TABLE}", f"bridge {TABLE}")
@@ -20,11 +23,9 @@ ALLOWED_MARK: Final = "0x1000"
 TO_TARGET_MARK: Final = "0x800"
 """Marks the packets that were translated to a container of this host, for the bridge table."""
 UNKNOWN_PORT_MARK: Final = "0x400"
-"""Marks the calls from a bridge port that is not in the following group."""
-KNOWN_PORTS_GROUP: Final = PORT
-"""The device group of the bridge ports that may get calls."""
-RULE_PRIORITY: Final = 210
-"""The priority of the routing rule. It precedes those of strongSwan (220) and Tailscale (5210)."""
+"""Marks the calls from a bridge port that is not in the group of known ports."""
+GUARD_CHAINS: Final = frozenset({"prerouting", "input", "tunnel_packet", "forward", "guard", "guard_call"})
+"""Without their rules, any machine could send through the tunnel to the host and its containers."""
 _DELETE_TABLES: Final = "".join(f"add table {table}\ndelete table {table}\n" for table in TABLES)
 """Adds each table first, because deleting a missing one would fail the transaction."""
 
@@ -33,30 +34,30 @@ _RULES: Final = Template("""
 table ip discovery_overlay {
     counter offered {}
     counter passed {}
-    set peers { type ipv4_addr; $peers }
-    set peer_blocks { type ipv4_addr; $peer_blocks }
-    set closed_bridges { type ifname; $closed_bridges }
-    set translations { type ipv4_addr . ipv4_addr; $translations }
-    set neighbors { type ifname . ipv4_addr; $neighbors }
-    set ports { type ipv4_addr . inet_proto . inet_service; $ports }
-    set multihomed { type ipv4_addr; $multihomed }
-    set unisolated { type ipv4_addr; $unisolated }
-    set service_blocks { type ipv4_addr; $service_blocks }
+    set peers { type ipv4_addr; }
+    set peer_blocks { type ipv4_addr; }
+    set closed_bridges { type ifname; }
+    set translations { type ipv4_addr . ipv4_addr; }
+    set neighbors { type ifname . ipv4_addr; }
+    set ports { type ipv4_addr . inet_proto . inet_service; }
+    set multihomed { type ipv4_addr; }
+    set unisolated { type ipv4_addr; }
+    set service_blocks { type ipv4_addr; }
     set inner_subnets { type ipv4_addr; flags interval; $inner_subnets }
-    map by_bridge { type ifname . ipv4_addr : ipv4_addr; $by_bridge }
-    map by_port { type ipv4_addr . inet_proto . inet_service : ipv4_addr; $by_port }
-    map by_address { type ipv4_addr : ipv4_addr; $by_address }
+    map by_bridge { type ifname . ipv4_addr : ipv4_addr; }
+    map by_port { type ipv4_addr . inet_proto . inet_service : ipv4_addr; }
+    map by_address { type ipv4_addr : ipv4_addr; }
 
     # The following are empty without private projects. The first four have bridge addresses.
-    set private { type ipv4_addr; $private }
-    set open_to_all { type ipv4_addr; $open_to_all }
-    set shared_ports { type ipv4_addr . inet_proto . inet_service; $shared_ports }
-    set declared_ports { type ipv4_addr . inet_proto . inet_service; $declared_ports }
-    set private_cluster_addresses { type ipv4_addr; $private_cluster_addresses }
-    set private_blocks { type ipv4_addr; $private_blocks }
-    map sources { type ifname . ipv4_addr : ipv4_addr; $sources }
-    map local_callers { type ifname . ipv4_addr : verdict; $local_callers }
-    map remote_callers { type ipv4_addr : verdict; $remote_callers }
+    set private { type ipv4_addr; }
+    set open_to_all { type ipv4_addr; }
+    set shared_ports { type ipv4_addr . inet_proto . inet_service; }
+    set declared_ports { type ipv4_addr . inet_proto . inet_service; }
+    set private_cluster_addresses { type ipv4_addr; }
+    set private_blocks { type ipv4_addr; }
+    map sources { type ifname . ipv4_addr : ipv4_addr; }
+    map local_callers { type ifname . ipv4_addr : verdict; }
+    map remote_callers { type ipv4_addr : verdict; }
 
     # Calls come only from peers and from this host's containers.
     chain guard {
@@ -197,7 +198,7 @@ table ip discovery_overlay {
         ip daddr . meta l4proto . th dport @declared_ports goto allow
         goto refuse_translated
     }
-$caller_chains
+
     chain allow {
         meta mark set meta mark | $allowed
         # A first packet that is offered to the other firewalls, but has not passed, was dropped by one.
@@ -226,7 +227,7 @@ table ip6 discovery_overlay {
 # The next owner of a bridge address has a new bridge port. It gets no call until the overlay process has put that port
 # into a group, which it does after it has removed the mappings of dead containers.
 table bridge discovery_overlay {
-    set targets { type ipv4_addr; $targets }
+    set targets { type ipv4_addr; }
     chain unknown_ports {
         type filter hook postrouting priority 0
         meta mark & $to_target != 0 ip daddr @targets oifgroup 0 drop
@@ -240,23 +241,63 @@ _UNKNOWN_CALLERS: Final = Template("""
         type filter hook prerouting priority -300
         iifgroup 0 ip daddr $range meta mark set meta mark | $unknown_port
     }""")
-_CALLER_CHAIN: Final = Template("""
-    chain $name {
-        ip daddr { $addresses } goto allow
-        goto refuse_translated
-    }""")
 
 
-def tables(plan: KernelPlan) -> str:
-    """Return the transaction that replaces the overlay's tables, and touches no others."""
-    elements: defaultdict[str, set[str]] = defaultdict(set)
-    chains = _caller_chains(plan.access or Access())
-    for name, element in [*_elements(plan), *_access_elements(plan, chains)]:
-        elements[name].add(element)
-    values: defaultdict[str, object] = defaultdict(str)  # nft has no syntax for an empty list of elements
-    for name, members in elements.items():
-        listed = ", ".join(sorted(members))
-        values[name] = f"elements = {{ {listed} }};"
+class Ruleset(NamedTuple):
+    """The overlay's tables.
+
+    Args:
+        frame: the transaction that replaces them, without the following, and touches no other table.
+        chains: the private containers that each chain for callers allows, by its name.
+        elements: each element, after the name of its set or map.
+    """
+
+    frame: str
+    chains: Mapping[str, frozenset[str]] = {}
+    elements: frozenset[tuple[str, str]] = frozenset()
+
+
+def ruleset(plan: KernelPlan) -> Ruleset:
+    """Return the tables for a plan."""
+    names = _chain_names(plan.access or Access())
+    elements = frozenset([*_elements(plan), *_access_elements(plan, names)])
+    return Ruleset(_frame(plan), {name: reached for reached, name in names.items()}, elements)
+
+
+def transaction(before: Ruleset | None, after: Ruleset) -> str:
+    """Return the input that turns one ruleset into another. ``None`` stands for any."""
+    commands = []
+    if before is None or before.frame != after.frame:
+        before = Ruleset(after.frame)
+        commands.append(after.frame)
+
+    # An element can lead only to a chain that exists.
+    for name in sorted(after.chains.keys() - before.chains.keys()):
+        addresses = ", ".join(sorted(after.chains[name]))
+        commands.append(f"add chain ip {TABLE} {name}\n")
+        commands.append(f"add rule ip {TABLE} {name} ip daddr {{ {addresses} }} goto allow\n")
+        commands.append(f"add rule ip {TABLE} {name} goto refuse_translated\n")
+    removed_keys = ((name, element.partition(" : ")[0]) for name, element in before.elements - after.elements)
+    commands += _element_commands("delete", removed_keys)
+    commands += _element_commands("add", after.elements - before.elements)
+    for name in sorted(before.chains.keys() - after.chains.keys()):
+        commands.append(f"flush chain ip {TABLE} {name}\n")
+        commands.append(f"delete chain ip {TABLE} {name}\n")
+    return "".join(commands)
+
+
+def _element_commands(verb: str, elements: Iterable[tuple[str, str]]) -> Iterator[str]:
+    for name, members in groupby(sorted(elements), itemgetter(0)):
+        family = "bridge" if name == "targets" else "ip"
+        listed = ", ".join(member for _, member in members)
+        yield f"{verb} element {family} {TABLE} {name} {{ {listed} }}\n"
+
+
+def _frame(plan: KernelPlan) -> str:
+    values: defaultdict[str, object] = defaultdict(str)
+    # Older kernels cannot reliably change a set of intervals in place. nft has no syntax for an empty list.
+    if subnets := ", ".join(plan.services.inner_subnets):
+        values["inner_subnets"] = f"elements = {{ {subnets} }};"
 
     tunnel = plan.tunnel
     values.update(
@@ -280,10 +321,6 @@ def tables(plan: KernelPlan) -> str:
         # Masquerading would show the gateway of the server's own network, which PostgreSQL's `samenet` trusts.
         values["hide_local_caller"] = f"snat to {gateway(tunnel.own)}"
         values["unknown_callers"] = _UNKNOWN_CALLERS.substitute(values)
-        values["caller_chains"] = "".join(
-            _CALLER_CHAIN.substitute(name=name, addresses=", ".join(sorted(reached)))
-            for reached, name in chains.items()
-        )
     return _DELETE_TABLES + _RULES.substitute(values)
 
 
@@ -296,17 +333,14 @@ def _elements(plan: KernelPlan) -> Iterator[tuple[str, str]]:
         yield "closed_bridges", _quoted(bridge)
     for block in plan.services.blocks:
         yield "service_blocks", str(IPv4Network(block).network_address)
-    for subnet in plan.services.inner_subnets:
-        yield "inner_subnets", subnet
-    for service_address, bridge_address in plan.services.translations:
-        yield "translations", f"{service_address} . {bridge_address}"
+    for called, bridge_address in plan.translations():
+        yield "translations", f"{called} . {bridge_address}"
     is_masqueraded = plan.access is None  # otherwise the replies follow a container's default route
     for address, target in plan.targets.items():
         default_address = target.attachments[0].address
         yield "by_address", f"{address} : {default_address}"
         for attachment in target.attachments:
             yield "targets", attachment.address
-            yield "translations", f"{address} . {attachment.address}"
             if attachment.is_open and target.private is None:
                 destination = attachment.address if is_masqueraded else default_address
                 yield "neighbors", f"{_quoted(attachment.bridge)} . {address}"
@@ -321,10 +355,13 @@ def _elements(plan: KernelPlan) -> Iterator[tuple[str, str]]:
             yield "unisolated", address
 
 
-def _caller_chains(allowed: Access) -> dict[frozenset[str], str]:
-    """Return the name of a chain for each set of private containers that some caller reaches."""
-    reached = sorted(filter(None, {*allowed.local.values(), *allowed.remote.values()}), key=sorted)
-    return {addresses: f"from_group_{number}" for number, addresses in enumerate(reached)}
+def _chain_names(allowed: Access) -> dict[frozenset[str], str]:
+    """Name a chain for each set of private containers that some caller reaches. No other set affects that name."""
+    names = {}
+    for addresses in filter(None, {*allowed.local.values(), *allowed.remote.values()}):
+        digest = hashlib.sha256(" ".join(sorted(addresses)).encode()).hexdigest()
+        names[addresses] = f"to_{digest[:24]}"
+    return names
 
 
 def _access_elements(plan: KernelPlan, chains: Mapping[frozenset[str], str]) -> Iterator[tuple[str, str]]:
@@ -357,72 +394,3 @@ def _access_elements(plan: KernelPlan, chains: Mapping[frozenset[str], str]) -> 
 def _quoted(interface: str) -> str:
     """Quote a name. nft has no escape for a quote, so such a name matches no interface."""
     return '"' + interface.replace('"', "/").replace("*", "/") + '"'
-
-
-def link_commands(tunnel: Tunnel, state: HostState) -> Iterator[str]:
-    """Yield the ``ip`` commands that set up the interface and its routes, without disturbing what is correct."""
-    own = tunnel.own
-    link = state.tunnel
-    network = IPv4Network(tunnel.range)
-    # glibc prefers the closest address within the caller's subnet. With the range as that subnet, a program on the host
-    # would send all its calls to one container.
-    subnet = IPv4Network(f"{gateway(own)}/32")
-    has_range = any(route.link == INTERFACE and route.network == network for route in state.routes)
-    has_addresses = link is not None and link.mac == mac(own) and link.subnets == {gateway(own): subnet}
-
-    if has_addresses and has_range:  # keep the interface, and remove only the peers that have left
-        blocks = {peer.block for peer in tunnel.peers}
-        for route in state.routes:
-            leads_to_peer = route.link == INTERFACE and bool(route.gateway)
-            if leads_to_peer and str(route.network) not in blocks:
-                yield f"route delete {route.network} dev {INTERFACE}"
-                yield f"neighbor flush to {route.gateway} dev {INTERFACE} nud permanent"
-    else:
-        if link is not None:
-            yield f"link delete {INTERFACE}"
-        vxlan = f"vxlan id {VNI} dstport {PORT} local {own.address} nolearning"
-        yield f"link add {INTERFACE} address {mac(own)} arp off multicast off type {vxlan}"
-        yield f"address add {subnet} dev {INTERFACE}"
-
-    yield f"link set {INTERFACE} mtu {MTU} up"
-    yield f"route replace {network} dev {INTERFACE} src {gateway(own)}"
-    for peer in tunnel.peers:
-        yield f"neighbor replace {gateway(peer)} lladdr {mac(peer)} dev {INTERFACE} nud permanent"
-        mtu = tunnel.path_mtus.get(peer.block, MTU)
-        yield f"route replace {peer.block} via {gateway(peer)} dev {INTERFACE} mtu lock {mtu}"
-
-
-def rule_commands(tunnel: Tunnel, state: HostState) -> Iterator[str]:
-    """Yield the ``ip`` commands that keep a wider route in another table, such as a VPN's, from taking the calls.
-
-    The rule exists only while it is needed, because any rule slows down all of the host's route lookups.
-    """
-    is_needed = any(route.table != MAIN_TABLE for route in state.wider_routes(tunnel.range))
-    wanted = {IPv4Network(tunnel.range)} if is_needed else set()
-    rule = f"lookup main priority {RULE_PRIORITY} protocol {RULE_PROTOCOL}"
-    for network in wanted.difference(state.ruled_ranges):
-        yield f"rule add to {network} {rule}"
-    for network in set(state.ruled_ranges) - wanted:
-        yield f"rule delete to {network} {rule}"
-
-
-def forwarding_commands(tunnel: Tunnel, installed: set[str]) -> Iterator[str]:
-    """Yield the ``bridge`` commands that send each peer's frames to it, given the MAC addresses with an entry."""
-    for stale in sorted(installed - set(map(mac, tunnel.peers))):
-        yield f"fdb delete {stale} dev {INTERFACE}"
-    for peer in tunnel.peers:
-        yield f"fdb replace {mac(peer)} dev {INTERFACE} dst {peer.address}"
-
-
-def port_commands(plan: KernelPlan, state: HostState) -> Iterator[str]:
-    """Yield the ``ip`` commands that open new bridge ports to calls. Run them after :func:`tables`."""
-    bridges = {each.bridge for target in plan.targets.values() for each in target.attachments}
-    if plan.access is not None:
-        bridges.update(caller.bridge for caller in plan.access.local)
-    for link in state.links:
-        if link.master not in bridges:
-            continue
-        if not link.group:
-            yield f"link set dev {link.name} group {KNOWN_PORTS_GROUP}"
-        if not link.has_hairpin:  # for a container that calls itself
-            yield f"link set dev {link.name} type bridge_slave hairpin on"

@@ -1,7 +1,7 @@
 """Write the table that balances service addresses, and its changes, as input for ``nft``. No I/O.
 
-It is apart from the overlay's table, which is replaced and listed as a whole. All services share its maps and chains,
-so that a change costs the same however many there are. What stays untranslated reaches the overlay's chain ``refuse``.
+It is apart from the overlay's table, which is compared with the kernel's as a whole. All services share its maps and
+chains, so a change costs the same however many there are. What stays untranslated reaches the chain ``refuse``.
 
 The map ``sizes`` leads from a port with three slots to the chain ``pick_3``. That goes to one of ``slot_0`` to
 ``slot_2`` at random, which each have a map. nftables 0.9.8 would refuse one map with the slot in its key.
@@ -16,7 +16,7 @@ from collections.abc import Iterator, Mapping
 from string import Template
 from typing import Final
 
-from discovery.overlay.plan import ANY_PORT, Slots
+from discovery.overlay.plan import ANY_PORT, Slots, destinations
 
 TABLE: Final = "discovery_services"
 _IN: Final = f"ip {TABLE}"
@@ -77,12 +77,12 @@ class Difference:
 
     Attributes:
         sizes: the numbers of slots that it needs a chain for.
-        removes_destination: an instance no longer gets the calls to a port.
+        removed_destinations: those that no longer get the calls to some port.
     """
 
     def __init__(self, before: Mapping[str, Slots], after: Mapping[str, Slots]) -> None:
         self.sizes: set[int] = set()
-        self.removes_destination = False
+        self.removed_destinations: set[str] = set()
         self._deleted: dict[str, list[str]] = defaultdict(list)  # by the name of the map
         self._added: dict[str, list[str]] = defaultdict(list)
         changed = [address for address, slots in after.items() if before.get(address) is not slots]
@@ -92,11 +92,10 @@ class Difference:
                 number, protocol = port
                 maps, key = ("any_", address) if port == ANY_PORT else ("", f"{address} . {protocol} . {number}")
                 self._compare(maps, key, old.get(port, ()), new.get(port, ()))
+                self.removed_destinations |= set(destinations(old, port)).difference(destinations(new, port))
 
     def _compare(self, maps: str, key: str, old: tuple[str, ...], new: tuple[str, ...]) -> None:
         """Note the changes of one key, in the maps whose names begin with ``maps``."""
-        if not set(old) <= set(new):
-            self.removes_destination = True
         if len(old) != len(new):
             if old:
                 self._deleted[f"{maps}sizes"].append(key)

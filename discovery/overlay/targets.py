@@ -62,7 +62,7 @@ class Target(msgspec.Struct, frozen=True):
         ports: the bridge address for each port number and protocol that other hosts reach.
         is_multihomed: the container's default route may lead through another network.
         is_unisolated: its engine may let other bridges of the host reach every port, as Podman does by default.
-        declares_port: the container labels, exposes or publishes a port, even if only for its own host.
+        replica: what the container has in common with those that may inherit its cluster address.
         private: who may call it, if it is in a private project. Other containers then reach only some of ``ports``.
     """
 
@@ -71,7 +71,7 @@ class Target(msgspec.Struct, frozen=True):
     instances: tuple[Key, ...] = ()
     is_multihomed: bool = False
     is_unisolated: bool = False
-    declares_port: bool = True
+    replica: str = ""
     private: PrivateContainer | None = None
 
 
@@ -102,9 +102,19 @@ def target_of(inspected: Inspected, options: Options, bridges: list[Link]) -> Ta
         instances=tuple(instances),
         is_multihomed=len(container.networks) > 1,
         is_unisolated=inspected.is_podman,
-        declares_port=bool(container.exposed) or any(spec.ports for spec in specs),
+        replica=_replica(container, specs),
         private=private,
     )
+
+
+def _replica(container: Container, specs: Sequence[ServiceSpec]) -> str:
+    """Name a container's services and its place among their containers."""
+    services = {f"{spec.service}.{spec.namespace}" for spec in specs}
+    if place := compose.replica_of(container.labels):
+        return " ".join([*sorted(services), place])
+    # Jobs have random names, and would fill the block. No caller has a reason to tell them apart.
+    is_job = not container.exposed and not any(spec.ports for spec in specs)
+    return " ".join([*sorted(services), "" if is_job else container.name])
 
 
 def private_container(inspected: Inspected, specs: Sequence[ServiceSpec]) -> PrivateContainer | None:

@@ -10,7 +10,7 @@ from ipaddress import IPv4Network
 import pytest
 from msgspec.structs import replace
 
-from discovery.overlay import changes, kernel, probes, rules
+from discovery.overlay import changes, conntrack, kernel, links, probes, rules
 from discovery.overlay.host import Route
 from discovery.overlay.plan import PORT, VNI, gateway, mac
 from discovery.overlay.targets import Attachment
@@ -431,12 +431,70 @@ def test_links_and_routes_are_read_from_the_kernel(site):
 
 def test_error_names_the_rule_that_the_kernel_refuses(site, monkeypatch):
     refused = "fib saddr . iif oif missing masquerade"  # only a chain of the type nat may masquerade
-    text = rules.tables(site.here.plan)
+    text = rules.transaction(None, rules.ruleset(site.here.plan))
     text += f"table ip discovery_overlay {{\n  chain input {{\n    {refused}\n  }}\n}}\n"
-    monkeypatch.setattr(rules, "tables", lambda plan: text)
+    monkeypatch.setattr(rules, "transaction", lambda before, after: text)
+    site.here.kernel = kernel.Kernel()
 
     with pytest.raises(kernel.CommandFailed, match=f"`{refused}`.*not supported"):
         site.here.apply()
+
+
+def test_failing_nft_leaves_the_last_rules_in_force(site, monkeypatch):
+    find = kernel._find
+    monkeypatch.setattr(kernel, "_find", lambda program: "/bin/false" if program == "nft" else find(program))
+    site.here.apply()  # a check of the rules needs no program
+    with pytest.raises(kernel.CommandFailed):
+        site.here.apply(targets={WEB: target(), "10.210.0.3": target("172.17.0.3")})
+
+    with site.here.inside():
+        assert not kernel.close_unguarded_tunnel()
+    assert site.remote.call(WEB) == "web"
+
+    site.here.shell("nft flush chain ip discovery_overlay tunnel_packet")
+    with site.here.inside():
+        assert kernel.close_unguarded_tunnel()
+    assert site.here.observe().tunnel is None
+
+
+def test_call_takes_one_entry_of_the_connection_table(site):
+    def count():
+        with site.here.inside():
+            return conntrack.table_use()[0]
+
+    before = count()
+    for _ in range(200):
+        assert site.remote.send(WEB) == "web"
+
+    assert count() - before <= 200 + 2 * len(links.SOURCE_PORTS)
+
+
+def test_tunnel_passes_a_firewall_that_admits_only_tracked_packets(site):
+    site.here.shell("iptables -P INPUT DROP")
+    site.here.shell("iptables -A INPUT -p udp --dport 4790 -m conntrack --ctstate NEW -j ACCEPT")
+
+    assert site.remote.call(WEB) == "web"
+
+
+def test_change_reads_only_the_flows_of_removed_containers(site, monkeypatch):
+    site.here.start("other", "br0", "172.17.0.3")
+    site.here.apply(targets={WEB: target(), "10.210.0.3": target("172.17.0.3")})
+    assert site.remote.send(WEB) == "web"
+    assert site.remote.send("10.210.0.3") == "other"
+    read = []
+    monkeypatch.setattr(conntrack, "staleness", lambda plan: read.append)
+
+    site.here.apply(targets={WEB: target()})
+
+    assert [flow.called for flow in read] == ["10.210.0.3"]
+
+
+def test_nearly_full_connection_table_is_reported(site, monkeypatch):
+    assert site.remote.send(WEB) == "web"
+    with site.here.inside():
+        assert not list(kernel.table_conditions())
+        monkeypatch.setattr(kernel, "TABLE_SHARE_MAX", 1e-9)  # the limit is that of the whole machine
+        assert [each.name for each in kernel.table_conditions()] == ["connection_table"]
 
 
 def test_blocked_tunnel_and_dropped_calls_are_noticed(site, monkeypatch):

@@ -37,6 +37,13 @@ def service_of(labels: Mapping[str, str]) -> tuple[str, str] | None:
     return f"{namespace}-project" if namespace == OWN_SERVICE[0] else namespace, dns_name(service)
 
 
+def replica_of(labels: Mapping[str, str]) -> str:
+    """Return a container's Compose project, service and number, or an empty string."""
+    if _NUMBER not in labels or is_one_off(labels) or service_of(labels) is None:
+        return ""
+    return "/".join(labels.get(key, "") for key in (PROJECT, _SERVICE, _NUMBER))
+
+
 def dns_name(text: str) -> str:
     """Convert any text to a valid namespace or service name. A valid name is returned unchanged.
 

@@ -103,7 +103,7 @@ def test_peer_speaks_only_for_group_addresses_in_its_own_block():
 
 
 def test_group_keeps_its_address_while_its_containers_restart():
-    running, _ = ledger.assign(ledger.Ledger(), {}, {access.ledger_id(BACK): True, "a" * 64: True}, 0)
+    running, _ = ledger.assign(ledger.Ledger(), {}, {access.ledger_id(BACK): "", "a" * 64: "db"}, 0)
     stopped, _ = ledger.assign(running, {}, {}, 1)
 
     assert list(access.group_addresses(stopped, OWN.block)) == [GroupAddress("10.210.1.2", BACK)]

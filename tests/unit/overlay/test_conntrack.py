@@ -61,6 +61,6 @@ def test_only_stale_flows_are_deleted(monkeypatch, protocol, called, reached, se
     monkeypatch.setattr(netlink, "request", lambda *arguments: [dump])
     monkeypatch.setattr(netlink, "change", change)
 
-    conntrack.forget_stale_flows(PLAN)
+    conntrack.forget_stale_flows(PLAN, None)
 
     assert sent == ([(DELETE, IPV4 + original)] if is_stale else [])

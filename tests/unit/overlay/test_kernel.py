@@ -21,7 +21,6 @@ ACCEPT = "-m mark --mark 0x1000/0x1000 -m conntrack --ctorigdst 10.210.0.0/16 -j
 
 FORWARDING = "bridge -json fdb show dev discovery0"
 FIREWALL = "iptables -w 5 -S"
-TABLE = "nft --stateless list table ip discovery_overlay"
 SET_TABLES = "nft -f -"
 SET_PORTS = "ip -force -batch -"
 SET_LINK = "ip -batch -"
@@ -34,8 +33,8 @@ class Programs:
 
     def __init__(self):
         self.kernel = kernel.Kernel()
-        self.outputs = {f"nft --stateless list table {table}": "rules" for table in rules.TABLES}
-        self.outputs |= {FORWARDING: "[]", FIREWALL: f"-A FORWARD {ACCEPT}\n"}
+        self.contents = "rules"
+        self.outputs = {FORWARDING: "[]", FIREWALL: f"-A FORWARD {ACCEPT}\n"}
         self.count(offered=0, passed=0)
         self.state = HostState()
         self.failing = set()
@@ -50,8 +49,6 @@ class Programs:
     def run(self, command, stdin=""):
         if command in self.failing:
             raise kernel.CommandFailed(command)
-        if command == SET_TABLES:
-            self.failing.discard(TABLE)
         if command in self.outputs:
             return self.outputs[command]
         self.changes[command] = stdin
@@ -71,7 +68,9 @@ def programs(monkeypatch):
     monkeypatch.setattr(routing, "observe", lambda: programs.state)
     monkeypatch.setattr(nftables, "counters", lambda: programs.counters)
     monkeypatch.setattr(nftables, "delete_service_table", lambda: None)
-    monkeypatch.setattr(conntrack, "forget_stale_flows", lambda plan: programs.run(FORGET_FLOWS))
+    monkeypatch.setattr(conntrack, "forget_stale_flows", lambda plan, reached: programs.run(FORGET_FLOWS, reached))
+    monkeypatch.setattr(nftables, "contents", lambda: programs.contents)
+    monkeypatch.setattr(nftables, "has_guard", lambda: bool(programs.contents))
     return programs
 
 
@@ -79,7 +78,7 @@ def test_rules_are_in_place_before_ports_and_the_tunnel_open(programs):
     programs.add_port()
     programs.outputs[FORWARDING] = json.dumps([{"mac": "former", "dst": "10.0.0.9"}, {"mac": "own"}])
     assert programs.apply() == [SET_TABLES, FORGET_FLOWS, SET_PORTS, SET_LINK, SET_FORWARDING]
-    assert programs.changes[SET_TABLES] == rules.tables(PLAN)
+    assert programs.changes[SET_TABLES] == rules.transaction(None, rules.ruleset(PLAN))
     assert programs.changes[SET_FORWARDING] == "fdb delete former dev discovery0\n"
 
 
@@ -88,22 +87,17 @@ def test_only_what_the_plan_changes_is_applied(programs):
     programs.count(offered=5, passed=5)
     assert programs.apply() == []
     assert programs.apply(KernelPlan(TUNNEL)) == [SET_TABLES, FORGET_FLOWS]
+    assert programs.changes[FORGET_FLOWS] == {"172.17.0.2"}
+    assert programs.apply() == [SET_TABLES]
 
     peer = OverlayHost("n2", "10.0.0.2", "10.210.2.0/24")
     assert SET_LINK in programs.apply(KernelPlan(replace(TUNNEL, peers=(peer,))))
 
 
-@pytest.mark.parametrize(
-    ("query", "output", "repair"),
-    [
-        (TABLE, "", [SET_TABLES, FORGET_FLOWS]),
-        (FIREWALL, "", [f"iptables -w 5 -I FORWARD {ACCEPT}", SET_TABLES, FORGET_FLOWS]),
-    ],
-)
-def test_change_by_another_program_is_repaired(programs, query, output, repair):
+def test_reload_of_the_firewall_is_repaired(programs):
     programs.apply()
-    programs.outputs[query] = output
-    assert programs.apply() == repair
+    programs.outputs[FIREWALL] = ""
+    assert programs.apply() == [f"iptables -w 5 -I FORWARD {ACCEPT}", SET_TABLES, FORGET_FLOWS]
 
 
 @pytest.mark.parametrize(
@@ -120,10 +114,17 @@ def test_change_of_the_interface_is_repaired(programs, state, repair):
     assert programs.apply() == repair
 
 
-def test_deleted_table_is_restored(programs):
+def test_changed_table_is_restored(programs):
     programs.apply()
-    programs.failing = {TABLE}
+    programs.contents = "fewer rules"
     assert programs.apply() == [SET_TABLES, FORGET_FLOWS]
+    assert programs.changes[FORGET_FLOWS] is None
+
+
+def test_rules_that_vanish_at_once_do_not_count_as_installed(programs):
+    programs.contents = ""
+    with pytest.raises(OSError, match="removed the new rules"):
+        programs.apply()
 
 
 @pytest.mark.parametrize("next_plan", [PLAN, KernelPlan(TUNNEL)])
@@ -150,7 +151,7 @@ def test_each_dropped_call_counts_once(programs):
         programs.kernel.poll()
         assert programs.kernel.dropped_calls == dropped
 
-    programs.apply(KernelPlan(TUNNEL))  # new tables have new counters
+    programs.apply(KernelPlan(replace(TUNNEL, mss=1000)))  # new tables have new counters
     programs.count(offered=2, passed=0)
     programs.kernel.poll()
     assert programs.kernel.dropped_calls == 7

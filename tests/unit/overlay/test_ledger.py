@@ -12,25 +12,22 @@ from discovery.overlay.ledger import SIZE, Ledger, assign
 
 
 def services(*ids):
-    return dict.fromkeys(ids, True)
-
-
-def new_container(rng):
-    return f"{rng.choice(['service', 'job'])}{rng.randrange(1000)}"
+    return {id: id for id in ids}
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_address_gets_no_new_owner_within_the_quarantine_through_churn_and_reboots(seed):
+def test_address_passes_to_no_other_replica_within_the_quarantine_through_churn_and_reboots(seed):
     rng = random.Random(seed)
-    ledger, stopped, running = Ledger(), {}, []
-    now_s = booted_s = reuses = 0
+    ledger, stopped, running = Ledger(), {}, {}
+    now_s = booted_s = reuses = successions = 0
     last_use = {}
     for _ in range(200):
         now_s += rng.randrange(120)
         if rng.random() < 0.05:
             stopped, booted_s = {}, now_s
-        kept = [id for id in running if rng.random() < 0.7]
-        running = {id: id.startswith("service") for id in [*kept, *(new_container(rng) for _ in range(25))]}
+        running = {id: replica for id, replica in running.items() if rng.random() < 0.7}
+        for number in rng.sample(range(1000), 25):
+            running[f"container{number}"] = f"replica{number % 400}"
         before = ledger
 
         ledger, stopped = assign(ledger, stopped, running, now_s - booted_s)
@@ -40,12 +37,27 @@ def test_address_gets_no_new_owner_within_the_quarantine_through_churn_and_reboo
         for id in ledger.slots.keys() & running:
             slot = ledger.slots[id]
             assert before.slots.get(id, slot) == slot
-            owner, used_s = last_use.get(slot, (id, 0))
-            was_job_in_full_block = owner.startswith("job") and len(ledger.slots) == SIZE
-            assert owner == id or now_s - used_s >= OVERLAY_QUARANTINE_S or was_job_in_full_block
-            reuses += owner != id
-            last_use[slot] = (id, now_s)
+            owner, replica, used_s = last_use.get(slot, (id, running[id], 0))
+            assert replica == running[id] or now_s - used_s >= OVERLAY_QUARANTINE_S
+            reuses += replica != running[id]
+            successions += replica == running[id] and owner != id
+            last_use[slot] = (id, running[id], now_s)
     assert reuses
+    assert successions
+
+
+def test_deployment_of_a_busy_host_keeps_every_address():
+    first, stopped = assign(Ledger(), {}, {f"old{n}": f"replica{n}" for n in range(150)}, 0)
+    second, _ = assign(first, stopped, {f"new{n}": f"replica{n}" for n in range(150)}, 1)
+
+    assert second.slots == {f"new{n}": first.slots[f"old{n}"] for n in range(150)}
+
+
+def test_predecessor_that_still_runs_keeps_its_address():
+    first, stopped = assign(Ledger(), {}, {"old": "web"}, 0)
+    second, _ = assign(first, stopped, {"old": "web", "new": "web"}, 1)
+
+    assert second.slots == {"old": 0, "new": 1}
 
 
 def test_crash_loop_uses_one_address():
@@ -81,34 +93,9 @@ def test_free_address_is_reused_only_after_all_others():
     assert slots == [*range(SIZE), 0]
 
 
-def test_full_block_reuses_the_address_of_the_job_that_stopped_first():
-    others = services(*map(str, range(SIZE - 3)))
-    running = {"database": True, "late-job": False, "early-job": False} | others
-    full, stopped = assign(Ledger(), {}, running, 0)
-    for now_s, id in enumerate(["database", "early-job", "late-job"], 1):
-        del running[id]
-        full, stopped = assign(full, stopped, running, now_s)
+def test_ledger_without_replicas_learns_them_from_the_running_containers():
+    saved = msgspec.json.decode(b'{"slots": {"old": 0, "gone": 1}, "cursor": 2, "portless": ["gone"]}', type=Ledger)
+    learned, stopped = assign(saved, {}, {"old": "web"}, 0)
+    deployed, _ = assign(learned, stopped, {"new": "web", "other": "db"}, 1)
 
-    ledger, stopped = assign(full, stopped, running | services("web"), 4)
-    assert ledger.slots["web"] == full.slots["early-job"]
-    assert "late-job" in ledger.slots
-
-    ledger, stopped = assign(ledger, stopped, running | {"new-job": False} | services("web", "api"), 5)
-    assert ledger.slots["api"] == full.slots["late-job"]
-    assert ledger.slots["database"] == full.slots["database"]
-    assert "new-job" not in ledger.slots
-
-
-def test_running_job_keeps_its_address_in_a_full_block():
-    jobs = dict.fromkeys(map(str, range(SIZE)), False)
-    full, stopped = assign(Ledger(), {}, jobs, 0)
-
-    ledger, _ = assign(full, stopped, jobs | services("web"), 1)
-
-    assert ledger == full
-
-
-def test_saved_ledger_knows_the_jobs_and_one_without_that_field_has_none():
-    ledger, _ = assign(Ledger(), {}, {"job": False, "web": True}, 0)
-    assert msgspec.json.decode(msgspec.json.encode(ledger), type=Ledger).portless == {"job"}
-    assert msgspec.json.decode(b'{"slots": {"job": 0}, "cursor": 1}', type=Ledger) == Ledger({"job": 0}, 1)
+    assert deployed.slots == {"new": 0, "gone": 1, "other": 2}

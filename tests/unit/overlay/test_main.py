@@ -38,6 +38,7 @@ class FakeKernel:
             Link("docker0", "bridge", subnets={"172.17.0.1": IPv4Network("172.17.0.0/16")}),
         ]
         self.has_tunnel = False
+        self.has_guard = True
         self.is_failing = False
         self.plans = []
         self.observations = 0
@@ -82,6 +83,13 @@ class FakeKernel:
         if self.new_drops:
             self.dropped_calls += self.new_drops.pop()
         return self.needs_repair
+
+    def table_conditions(self):
+        return ()
+
+    def close_unguarded_tunnel(self):
+        self.has_tunnel &= self.has_guard
+        return not self.has_tunnel
 
     def remove(self):
         self.has_tunnel = False
@@ -209,13 +217,16 @@ async def test_measured_mtu_of_a_path_is_installed(running, monkeypatch):
     await until(lambda: running.kernel.plans[-1].tunnel.path_mtus == {peer.block: 1330})
 
 
-@pytest.mark.parametrize(("labels", "portless"), [({}, {ID}), ({"discovery.port": "80"}, set())])
-async def test_ledger_notes_a_container_without_a_port(host, labels, portless):
-    host.engine.containers[ID]["Config"] = {"Labels": {"discovery.service": "job", **labels}}
-    host.engine.containers[ID]["NetworkSettings"]["Ports"] = {}
-    host.start()
-    await until(host.address)
-    assert host.ledger().value.portless == portless
+async def test_successor_with_the_same_name_inherits_the_address(running):
+    successor = "b" * 64
+    running.engine.containers[successor] = running.engine.containers.pop(ID) | {"Id": successor}
+    await running.engine.emit("die", ID)
+    await until(lambda: running.address() is None)
+
+    await running.engine.emit("start", successor)
+
+    entry = await until(lambda: running.report().containers.get(successor))
+    assert entry.address == ADDRESS
 
 
 async def test_changes_do_not_wait_for_the_periodic_check(host, monkeypatch):
@@ -289,19 +300,21 @@ async def test_address_that_cannot_be_saved_is_not_used(host):
     assert not host.kernel.plans[-1].targets
 
 
-async def test_only_a_lasting_failure_closes_the_tunnel(running):
+@pytest.mark.parametrize("has_guard", [True, False])
+async def test_lasting_failure_is_reported_and_closes_only_an_unguarded_tunnel(running, has_guard):
+    running.kernel.has_guard = has_guard
     for _ in range(2):
         running.kernel.is_failing = True
         await running.full_round()
-        assert running.address() == ADDRESS
+        assert not running.report().conditions
+        assert running.kernel.has_tunnel == has_guard
 
         running.now += main.FAILING_S_MAX
         await running.condition("no VXLAN")
-        assert running.address() == ""
-        assert not running.kernel.has_tunnel
+        assert running.address() == (ADDRESS if has_guard else "")
 
         running.kernel.is_failing = False
-        await until(running.address)
+        await until(lambda: running.address() and not running.report().conditions)
 
 
 async def test_failure_from_the_start_is_logged_once(host, monkeypatch, caplog):

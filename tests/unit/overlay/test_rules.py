@@ -6,7 +6,7 @@ from ipaddress import IPv4Network
 import pytest
 from msgspec.structs import replace
 
-from discovery.overlay import rules
+from discovery.overlay import links, rules
 from discovery.overlay.host import HostState, Link, Route
 from discovery.overlay.plan import KernelPlan, Tunnel
 from discovery.overlay.targets import Attachment, Target
@@ -20,7 +20,7 @@ LINK = Link("discovery0", "vxlan", subnets={"10.210.1.1": IPv4Network("10.210.1.
 RANGE_ROUTE = Route(IPv4Network(TUNNEL.range), "discovery0")
 CREATE = [
     "link add discovery0 address 02:d2:0a:00:00:01 arp off multicast off "
-    "type vxlan id 210 dstport 4790 local 10.0.0.1 nolearning",
+    "type vxlan id 210 dstport 4790 srcport 49152 49184 local 10.0.0.1 nolearning",
     "address add 10.210.1.1/32 dev discovery0",
 ]
 UPDATE = [
@@ -33,8 +33,8 @@ UPDATE = [
 
 def elements(target, closed_bridges=()):
     """Return the elements of each set and map that has any."""
-    text = rules.tables(KernelPlan(TUNNEL, {"10.210.1.2": target}, closed_bridges))
-    return {name: listed.split(", ") for name, listed in re.findall(r"(\w+) { type .* elements = { (.*) };", text)}
+    text = rules.transaction(None, rules.ruleset(KernelPlan(TUNNEL, {"10.210.1.2": target}, closed_bridges)))
+    return {name: listed.split(", ") for name, listed in re.findall(r"add element \w+ \w+ (\w+) { (.*) }", text)}
 
 
 def test_tables_have_the_peers_and_the_open_ports():
@@ -75,15 +75,26 @@ def test_name_of_a_bridge_is_neither_syntax_nor_a_wildcard():
 
 
 def test_transaction_deletes_each_table_before_it_defines_it():
-    text = rules.tables(KernelPlan(TUNNEL))
+    text = rules.ruleset(KernelPlan(TUNNEL)).frame
     tables = re.findall(r"(?m)^table (.*) {", text)
     assert tables == list(rules.TABLES)
     for table in tables:
         assert text.index(f"add table {table}") < text.index(f"delete table {table}") < text.index(f"\ntable {table}")
 
 
+def test_change_names_only_the_elements_that_differ():
+    others = {f"10.210.1.{n}": Target((Attachment("br0", f"172.17.0.{n}"),)) for n in range(10, 200)}
+    before = rules.ruleset(KernelPlan(TUNNEL, others | {"10.210.1.2": WEB}))
+    after = rules.ruleset(KernelPlan(TUNNEL, others | {"10.210.1.2": replace(WEB, ports={(81, "tcp"): "172.17.0.2"})}))
+
+    assert rules.transaction(before, after).splitlines() == [
+        "delete element ip discovery_overlay ports { 10.210.1.2 . tcp . 80 }",
+        "add element ip discovery_overlay ports { 10.210.1.2 . tcp . 81 }",
+    ]
+
+
 def test_missing_interface_is_created():
-    assert list(rules.link_commands(TUNNEL, HostState())) == CREATE + UPDATE
+    assert list(links.link_commands(TUNNEL, HostState())) == CREATE + UPDATE
 
 
 @pytest.mark.parametrize(
@@ -96,7 +107,7 @@ def test_missing_interface_is_created():
     ],
 )
 def test_outdated_interface_is_replaced(link, route):
-    commands = rules.link_commands(TUNNEL, HostState((link,), (route,)))
+    commands = links.link_commands(TUNNEL, HostState((link,), (route,)))
     assert list(commands) == ["link delete discovery0", *CREATE, *UPDATE]
 
 
@@ -107,7 +118,7 @@ def test_correct_interface_loses_only_the_routes_of_former_peers():
         Route(IPv4Network("10.210.3.0/24"), "discovery0", "10.210.3.1"),
         Route(IPv4Network("192.168.0.0/24"), "eth0", "10.0.0.254"),
     )
-    assert list(rules.link_commands(TUNNEL, HostState((Link("eth0"), LINK), routes))) == [
+    assert list(links.link_commands(TUNNEL, HostState((Link("eth0"), LINK), routes))) == [
         "route delete 10.210.3.0/24 dev discovery0",
         "neighbor flush to 10.210.3.1 dev discovery0 nud permanent",
         *UPDATE,
@@ -115,20 +126,20 @@ def test_correct_interface_loses_only_the_routes_of_former_peers():
 
 
 def test_frames_go_only_to_current_peers():
-    assert list(rules.forwarding_commands(TUNNEL, {"02:d2:0a:00:00:02", "02:d2:0a:00:00:03"})) == [
+    assert list(links.forwarding_commands(TUNNEL, {"02:d2:0a:00:00:02", "02:d2:0a:00:00:03"})) == [
         "fdb delete 02:d2:0a:00:00:03 dev discovery0",
         "fdb replace 02:d2:0a:00:00:02 dev discovery0 dst 10.0.0.2",
     ]
 
 
 def test_only_new_ports_on_the_bridges_of_targets_are_opened():
-    links = (
+    ports = (
         Link("elsewhere", master="br1"),
         Link("new", master="br0"),
         Link("grouped", master="br0", group=7),
         Link("done", master="br0", group=4790, has_hairpin=True),
     )
-    assert list(rules.port_commands(KernelPlan(TUNNEL, {"10.210.1.2": WEB}), HostState(links))) == [
+    assert list(links.port_commands(KernelPlan(TUNNEL, {"10.210.1.2": WEB}), HostState(ports))) == [
         "link set dev new group 4790",
         "link set dev new type bridge_slave hairpin on",
         "link set dev grouped type bridge_slave hairpin on",
@@ -136,13 +147,13 @@ def test_only_new_ports_on_the_bridges_of_targets_are_opened():
 
 
 def test_reverse_path_is_checked_only_where_old_kernels_allow_it():
-    chains = rules.tables(KernelPlan(TUNNEL)).split("    chain ")
+    chains = rules.ruleset(KernelPlan(TUNNEL)).frame.split("    chain ")
     [checking] = [chain for chain in chains if " fib " in chain]
     assert "hook prerouting" in checking
 
 
 def test_rules_have_the_values_of_the_tunnel():
-    text = rules.tables(KernelPlan(TUNNEL))
+    text = rules.ruleset(KernelPlan(TUNNEL)).frame
     assert 'oifname "discovery0" snat to 10.210.1.1\n' in text
     assert "ip daddr != 10.0.0.1 drop" in text
     assert "ip daddr 10.210.0.0/16 drop" in text

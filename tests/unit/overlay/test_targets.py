@@ -5,6 +5,7 @@ from __future__ import annotations
 from ipaddress import IPv4Network
 
 import pytest
+from msgspec.structs import replace
 
 from discovery.containers.model import address
 from discovery.containers.model.container import Binding, Container, Network, parse_network, with_shared_network
@@ -50,6 +51,31 @@ def test_exposed_ports_are_open_unless_they_are_published_only_on_loopback():
 def test_port_that_a_pod_publishes_only_on_loopback_stays_closed():
     guest = with_shared_network([container((), published={}), container()])
     assert set(target(guest).ports) == {(53, "udp"), (80, "tcp")}
+
+
+def test_replica_follows_the_name_and_the_service():
+    replica = target(container()).replica
+
+    assert target(replace(container(), id="b" * 64)).replica == replica
+    assert target(replace(container(), name="other")).replica != replica
+    assert target(container(service="db")).replica != replica
+    assert target(container(namespace="shop")).replica != replica
+
+
+def test_replica_of_compose_follows_the_number_through_a_temporary_name():
+    def replica(name, number):
+        member = {"project": "shop", "service": "web", "container-number": number}
+        labels = container().labels | {f"com.docker.compose.{key}": value for key, value in member.items()}
+        return target(replace(container(), name=name, labels=labels)).replica
+
+    assert replica("0123456789ab_shop-web-1", "1") == replica("shop-web-1", "1")
+    assert replica("shop-web-1", "2") != replica("shop-web-1", "1")
+
+
+def test_jobs_of_one_service_share_their_addresses():
+    job = replace(container(published={}), exposed=())
+
+    assert target(replace(job, name="brave_turing")).replica == target(job).replica
 
 
 def test_labeled_ports_replace_the_exposed_ones():
