@@ -11,7 +11,6 @@ from ssl import SSLContext
 from typing import Final
 
 import msgspec
-from aiohttp import web
 
 from discovery import limits
 from discovery.access import acl
@@ -290,7 +289,7 @@ def make_app(
 
 async def serve(
     server: Server, sockets: Iterable[socket], *, ssl_context: SSLContext | None = None, shutdown_timeout_s: float = 5.0
-) -> web.ServerRunner:
+) -> Runner:
     """Serve on ``sockets``, which must be bound and may be listening. ``await runner.cleanup()`` drains and stops."""
     runner = Runner(server, shutdown_timeout=shutdown_timeout_s)
     await runner.setup()

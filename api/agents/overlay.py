@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Final
 
 import msgspec
 from aiohttp import web
 
 from discovery import limits
-from discovery.access import host_tokens
 from discovery.api.request.context import ALREADY_VISIBLE, JSON, Call
 from discovery.api.request.token_access import require_agent
 from discovery.api.schema import codec, requests
@@ -19,11 +18,9 @@ from discovery.api.schema.types import TEXT, Body, Field
 from discovery.command import Delete, Put
 from discovery.consul import agent_membership
 from discovery.errors import Conflict, NotApplied, NotFound, PreconditionFailed
-from discovery.registry import host_removal
+from discovery.registry.overlay_hosts import OverlayReader
 from discovery.reserved_keys import openings, overlay_blocks
-from discovery.reserved_keys.consul_records import NodeRecord
-from discovery.reserved_keys.overlay_blocks import Holder, Overlap, OverlayHost, OverlayHosts, Table
-from discovery.traffic.hosts import HostNetwork
+from discovery.reserved_keys.overlay_blocks import Holder, Table
 from discovery.traffic.projects import Opening
 
 ATTEMPTS_MAX: Final = 8
@@ -36,48 +33,8 @@ BODY: Final = Body(
 )
 
 
-def _stored(call: Call) -> tuple[Table, int]:
-    """Return the table of blocks and the revision of its key."""
-    stored = call.store.key(overlay_blocks.KEY)
-    if stored is None:
-        return Table(), 0
-    return overlay_blocks.read(stored.value), stored.mod_revision
-
-
-def _hosts(call: Call, table: Table) -> Iterator[OverlayHost]:
-    for block, holder in table.holders.items():
-        agent = agent_membership.find(call.store, holder.name)
-        if holder.vacated_s or agent is None or agent.record != holder.record:
-            continue
-        is_alive = agent_membership.is_alive(call.store, agent.name)
-        if is_alive or not _was_removed(call, agent):
-            network = agent.network or HostNetwork()
-            yield OverlayHost(
-                agent.name,
-                agent.address,
-                block,
-                is_alive,
-                network.has_private_projects,
-                network.environment,
-                network.group_addresses,
-            )
-
-
-def _was_removed(call: Call, agent: NodeRecord) -> bool:
-    """Return whether a failed agent is no member. A node's record outlasts its removal, and a restore revives any."""
-    if agent.role == "node":
-        return not call.registry.is_member(agent.name)
-    return host_removal.is_revoked(call.store, host_tokens.of_edge(agent.name))
-
-
-def _overlaps(call: Call, cidr: str) -> Iterator[Overlap]:
-    """Yield the members' bridges in a range. Those of a failed member count, because it may return."""
-    for name, subnet in call.app.agents.bridges_overlapping(cidr):
-        agent = agent_membership.find(call.store, name)
-        if agent is None:
-            continue
-        if agent_membership.is_alive(call.store, name) or not _was_removed(call, agent):
-            yield Overlap(name, subnet)
+def _reader(call: Call) -> OverlayReader:
+    return OverlayReader(call.store, call.app.agents, call.registry.is_member)
 
 
 def _require_range(cidr: str) -> None:
@@ -85,24 +42,11 @@ def _require_range(cidr: str) -> None:
         codec.reject("range", overlay_blocks.RANGE_RULE, cidr)
 
 
-def _openings(call: Call) -> tuple[Opening, ...]:
-    return tuple(filter(None, (openings.of_key(key) for key, _ in call.store.keys(openings.PREFIX))))
-
-
-def _view(call: Call, proposed: str | None = None) -> OverlayHosts:
-    table, _ = _stored(call)
-    hosts = tuple(sorted(_hosts(call, table), key=lambda host: host.name))
-    in_use = table.range if hosts else ""
-    cidr = proposed or in_use
-    overlaps = tuple(_overlaps(call, cidr)) if overlay_blocks.is_range(cidr) else ()
-    return OverlayHosts(in_use, hosts, call.store.history, call.store.revision, overlaps, _openings(call))
-
-
 async def list_hosts(call: Call) -> web.StreamResponse:
     """List the members that have the overlay, the bridges that overlap its range, and the openings."""
     if proposed := call.option("range"):
         _require_range(proposed)
-    return call.read_response(_view(call, proposed), call.store.revision, call.store.revision)
+    return call.read_response(_reader(call).view(proposed), call.store.revision, call.store.revision)
 
 
 async def claim(call: Call) -> web.StreamResponse:
@@ -119,11 +63,11 @@ async def claim(call: Call) -> web.StreamResponse:
     def with_claim(table: Table, now_s: int) -> Table:
         if (agent := agent_membership.find(call.store, name)) is None:
             raise NotFound(f"there is no agent named {name}")
-        abandoned = table.holders.keys() - {host.block for host in _hosts(call, table)}
+        abandoned = table.holders.keys() - {host.block for host in _reader(call).hosts(table)}
         table = overlay_blocks.vacate(table, abandoned, now_s)
         has_block = bool(saved) or (table.range == cidr and bool(_held_by(table, name)))
         if not has_block:  # otherwise, 409 would close a working tunnel
-            overlaps = list(_overlaps(call, cidr))
+            overlaps = list(_reader(call).overlaps(cidr))
             if overlaps:
                 raise Conflict(overlay_blocks.describe_overlaps(cidr, overlaps))
         table, _ = overlay_blocks.claim(table, Holder(name, agent.record), cidr, saved, call.store.history, now_s)
@@ -135,7 +79,7 @@ async def claim(call: Call) -> web.StreamResponse:
             f"the range {cidr} is full: it has blocks for {len(blocks)} hosts, "
             f"and that of a removed host is free after {limits.OVERLAY_QUARANTINE_S // 60} minutes"
         )
-    return call.json_response(_view(call), ALREADY_VISIBLE)
+    return call.json_response(_reader(call).view(), ALREADY_VISIBLE)
 
 
 async def release(call: Call) -> web.StreamResponse:
@@ -149,7 +93,7 @@ async def open_target(call: Call) -> web.StreamResponse:
     """Let a project call every port of private containers. Also succeeds if it may already."""
     opening = _opening_in_path(call)
     await call.registry.barrier()
-    existing = _openings(call)
+    existing = _reader(call).openings()
     if opening not in existing and len(existing) >= limits.OVERLAY_OPENINGS_MAX:
         raise Conflict(
             f"there are {len(existing):,} openings, which is the limit; close some, or use the label discovery.open_to"
@@ -191,7 +135,7 @@ async def _update(call: Call, change: Callable[[Table, int], Table]) -> Table:
     """Apply a function of the table and the Unix time with a guarded write, and return the new table."""
     for _ in range(ATTEMPTS_MAX):
         await call.registry.barrier()
-        before, revision = _stored(call)
+        before, revision = _reader(call).table()
         after = change(before, int(time.time()))
         with contextlib.suppress(PreconditionFailed):
             if after != before:

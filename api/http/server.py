@@ -156,10 +156,10 @@ class Connection(web.RequestHandler):
         """Start aiohttp's task first, because it must exist before a rejection can end it."""
         super().connection_made(transport)
         name = transport.get_extra_info("peername")
-        source = name[0] if isinstance(name, tuple) else ""
+        source = name[0] if isinstance(name, tuple) else "127.0.0.1"  # a Unix socket
         self.peer = client_of(source)
         name = transport.get_extra_info("sockname")
-        self.local = name[0] if isinstance(name, tuple) else ""
+        self.local = name[0] if isinstance(name, tuple) else source
         self.allowance = limits.OWN_HOST_FACTOR if source in (self.local, "127.0.0.1") else 1
         self.server.admit(self)
 

@@ -36,6 +36,7 @@ CONNECT_TIMEOUT_S: Final = 1.0
 TIMEOUT_S: Final = 12.0  # with a single server; longer than the server's 10 s write timeout
 FAILOVER_TIMEOUT_S: Final = 3.0  # with several servers; the next one is tried while the outcome is still unknown
 LOOP_TURNS: Final = 20  # of the event loop; enough for a request on a new TLS connection
+CONNECTIONS_MAX: Final = 64
 PAGE_SIZE: Final = 1000
 
 
@@ -143,6 +144,7 @@ class AsyncClient:
         token_file: a token file that is read for every request, or empty.
         tls_context: returns the TLS context, once.
         connect_timeout_s: for TCP and TLS together.
+        socket_path: a Unix socket that stands in for the servers' addresses.
     """
 
     def __init__(
@@ -152,10 +154,12 @@ class AsyncClient:
         token_file: str = "",
         tls_context: Callable[[], ssl.SSLContext] = client_tls.context,
         connect_timeout_s: float = CONNECT_TIMEOUT_S,
+        socket_path: str = "",
     ) -> None:
+        self._socket_path = socket_path
         self._connect_timeout_s = connect_timeout_s
         self._servers = to_list(servers)
-        self._token = token
+        self.token = token
         self._token_file = token_file
         self._tls_context = tls_context
         self._session: aiohttp.ClientSession | None = None
@@ -173,12 +177,16 @@ class AsyncClient:
 
     def _open(self) -> aiohttp.ClientSession:
         if self._session is None:
-            create_socket = functools.partial(_create_socket, self._sockets)
-            connector = aiohttp.TCPConnector(limit=64, ssl=self._tls_context(), socket_factory=create_socket)
             trace = aiohttp.TraceConfig()
             trace.on_request_headers_sent.append(_record_sending)
-            self._session = aiohttp.ClientSession(connector=connector, trace_configs=[trace])
+            self._session = aiohttp.ClientSession(connector=self._connector(), trace_configs=[trace])
         return self._session
+
+    def _connector(self) -> aiohttp.BaseConnector:
+        if self._socket_path:
+            return aiohttp.UnixConnector(self._socket_path, limit=CONNECTIONS_MAX)
+        create_socket = functools.partial(_create_socket, self._sockets)
+        return aiohttp.TCPConnector(limit=CONNECTIONS_MAX, ssl=self._tls_context(), socket_factory=create_socket)
 
     async def close(self) -> None:
         """Close all connections, so that the event loop can end."""
@@ -224,9 +232,9 @@ class AsyncClient:
                 return await self._send("", step, expect_json=True)
             return await self._send(step, request, expect_json)
 
-        if isinstance(self._token, Login):
-            return await protocol.drive_async(self._token.authorize(request.timeout_s or TIMEOUT_S), perform)
-        return await self._send(self._token, request, expect_json)
+        if isinstance(self.token, Login):
+            return await protocol.drive_async(self.token.authorize(request.timeout_s or TIMEOUT_S), perform)
+        return await self._send(self.token, request, expect_json)
 
     async def _send(self, token: str, request: Request | Stream, expect_json: bool) -> protocol.Response:
         reasons = []
@@ -254,7 +262,7 @@ class AsyncClient:
 
     def _reread(self, token: str) -> str:
         if self._token_file:
-            self._token = token = client_tls.read_token(self._token_file, token)
+            self.token = token = client_tls.read_token(self._token_file, token)
         return token
 
     def _headers(self, token: str) -> dict[str, str]:

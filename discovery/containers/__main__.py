@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 import signal
-import sys
+from pathlib import Path
 
 from discovery.system import standby
 
@@ -15,13 +15,13 @@ if __name__ == "__main__":
 with standby.reporting_failure():
     import msgspec
 
-    from discovery.containers.model.settings import TrackerSettings
-    from discovery.containers.tracker.main import run
+    from discovery.containers.model.settings import ChildSettings
+    from discovery.containers.tracker.main import run_for_daemon
     from discovery.system import log
 
 parser = argparse.ArgumentParser(prog="discovery.containers", description="Run the container tracker of a node.")
 parser.add_argument("--settings", required=True, help="JSON, see discovery/containers/model/settings.py")
-settings = msgspec.json.decode(parser.parse_args().settings, type=TrackerSettings)
+settings = msgspec.json.decode(parser.parse_args().settings, type=ChildSettings)
 log.setup(settings.log_format, settings.log_level, process="agent")
 standby.wait_for_predecessor()
-sys.exit(run(settings))
+run_for_daemon(Path(settings.report_socket).parent)

@@ -1,8 +1,9 @@
-"""Give the overlay process this host's service addresses, and tell DNS which callers can use them."""
+"""Send the container process its peers and this host's service addresses, and tell DNS which callers can use them."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 import time
 from collections.abc import Callable, Iterator
@@ -16,15 +17,18 @@ from discovery.agent.view import HostView
 from discovery.api.request.backends import ServedRegistry
 from discovery.conditions import Condition
 from discovery.config.schema import Config
+from discovery.containers.link import Link
 from discovery.containers.model import overlay_files
+from discovery.containers.model.messages import Peers
 from discovery.containers.model.overlay_files import Report, Services, is_recent
 from discovery.model import ChangeSet
 from discovery.node.address_plan import AddressPlan, Surroundings
 from discovery.registry.agent_directory import AgentDirectory
-from discovery.reserved_keys import core_keys, service_addresses
+from discovery.registry.overlay_hosts import OverlayReader
+from discovery.reserved_keys import core_keys, openings, overlay_blocks, service_addresses
 from discovery.reserved_keys.agents import stored_settings
 from discovery.reserved_keys.core_keys import ALIVE
-from discovery.system.state_file import StateFile, follow_directory
+from discovery.system.state_file import StateFile
 from discovery.system.tasks import wait_for_event
 from discovery.traffic.hosts import AddressState
 from discovery.traffic.selection import Position
@@ -34,7 +38,9 @@ PAUSE_S: Final = 0.02  # between two rounds, so that a burst of changes is writt
 CONFIRM_INTERVAL_S: Final = 100.0
 TROUBLE_S_MAX: Final = 15.0
 """How long DNS answers with addresses that may not work. Callers that start with their host must get them too."""
-_FOLLOWED_KEYS: Final = (service_addresses.PREFIX, core_keys.SETTINGS, core_keys.SUSPECTS, f"{ALIVE}/")
+SAVE_INTERVAL_S: Final = 10.0
+_PEER_KEYS: Final = (overlay_blocks.KEY, openings.PREFIX, core_keys.NODES, f"{ALIVE}/")
+_FOLLOWED_KEYS: Final = (service_addresses.PREFIX, core_keys.SETTINGS, core_keys.SUSPECTS, *_PEER_KEYS)
 _FALLBACK: Final = "so its callers get the addresses of instances"
 NOT_INSTALLED: Final = Condition(
     "service_addresses",
@@ -61,7 +67,8 @@ class AddressInstaller:
         is_balancing, silent_peers: for :class:`discovery.traffic.hosts.HostNetwork`.
     """
 
-    def __init__(self, config: Config, registry: ServedRegistry, on_change: Callable[[], None]) -> None:
+    def __init__(self, config: Config, registry: ServedRegistry, link: Link, on_change: Callable[[], None]) -> None:
+        self._link = link
         self._registry = registry
         self._on_change = on_change
         self._range = config.containers.overlay
@@ -70,12 +77,16 @@ class AddressInstaller:
         self._view = HostView.of(registry)
         self._woken = asyncio.Event()
 
-        self._directory = Path(config.data_dir, overlay_files.DIRECTORY)
-        self._file = StateFile(self._directory / overlay_files.SERVICES, Services())
-        self._report = StateFile(self._directory / overlay_files.REPORT, Report())
+        directory = Path(config.data_dir, overlay_files.DIRECTORY)
+        self._file = StateFile(directory / overlay_files.SERVICES, Services())
+        self._is_unsaved = asyncio.Event()
+        self._services = self._file.value
+        # The rules outlast a restart, so what was last reported about them holds until the process connects.
+        self._report = StateFile(directory / overlay_files.REPORT, Report()).value
+        self._has_new_peers = True
         self._plan = AddressPlan(self._file.value, self._range)
         self._is_planning = False  # not before the store is current: it may be older than the file
-        self._has_unsaved_slots = False
+        self._has_unsent_slots = False
         self._error: OSError | None = None
 
         self._agents_version = (-1, -1)
@@ -85,18 +96,19 @@ class AddressInstaller:
         self._trouble_since_s = math.inf
         self._ticked_s = -math.inf
 
-        self.state = AddressState(installed_revision=self._report.value.services_revision)
+        self.state = AddressState(installed_revision=self._report.services_revision)
         self.is_balancing = bool(self._range)
         self.silent_peers: tuple[str, ...] = ()
-        self.group_addresses = self._report.value.group_addresses if self._range else ()
+        self.group_addresses = self._report.group_addresses if self._range else ()
         registry.waiting.catalog_listeners.append(self)
         self._view.listeners.append(self._on_new_edition)
+        link.on(Report, self._on_report)
 
     def conditions(self) -> Iterator[Condition]:
         """Yield why this host's callers do not get the service addresses."""
         if self._error is not None:
             yield conditions.unsaved("the service addresses", self._error)
-        elif self._trouble is not None and self._plan.by_address and not self.is_balancing:
+        if self._trouble is not None and self._plan.by_address and not self.is_balancing:
             yield self._trouble
 
     # Change notifications
@@ -106,6 +118,7 @@ class AddressInstaller:
         must_wake = False
         for change in change_set.changes:  # every write pays for this loop, so it calls no function of ours
             must_wake |= change.resource == "key" and change.name.startswith(_FOLLOWED_KEYS)
+            self._has_new_peers |= must_wake and change.name.startswith(_PEER_KEYS)
         if self._is_planning and (must_wake or self._plan.by_address):
             self._plan.applied(change_set.changes, time.time())
             must_wake |= self._plan.has_work
@@ -114,6 +127,7 @@ class AddressInstaller:
 
     def replaced(self) -> None:
         """Plan all services again."""
+        self._has_new_peers = True
         if self._is_planning:
             self._plan.replaced(self._registry.store, time.time())
         self._woken.set()
@@ -127,34 +141,46 @@ class AddressInstaller:
             self._plan.applied(differences, time.time())
             self._woken.set()
 
-    def read_report(self) -> None:
-        """Take over what the overlay process has installed."""
-        version = self._report.value.services_version
-        if self._report.refresh():
-            has_progressed = self._report.value.services_version not in (version, 0)
-            if has_progressed and self._trouble is NOT_INSTALLED:  # it lags only because the changes keep coming
-                self._trouble_since_s = math.inf
-            self._woken.set()
+    def _on_report(self, report: Report) -> None:
+        has_progressed = report.services_version not in (self._report.services_version, 0)
+        if has_progressed and self._trouble is NOT_INSTALLED:  # it lags only because the changes keep coming
+            self._trouble_since_s = math.inf
+        self._report = report
+        self._woken.set()
 
     # The loop
 
     async def run(self) -> None:
-        """Follow the registry and the overlay process until canceled."""
-        async with asyncio.TaskGroup() as group:
-            if self._range:
-                group.create_task(follow_directory(self._directory, self.read_report))
+        """Follow the registry and the container process until canceled."""
+        if self._range:
+            self._link.send(replace(self._services, is_saved_copy=True))
+        saving = asyncio.create_task(self._save())
+        try:
             while True:
                 self._woken.clear()
                 await self.step()
                 await asyncio.sleep(PAUSE_S)
                 await wait_for_event(self._woken, TICK_S if self._range else None)
+        finally:
+            saving.cancel()
+            if self._is_unsaved.is_set():
+                with contextlib.suppress(OSError):
+                    self._file.save(self._services, durable=False)
 
     async def step(self) -> None:
-        """Bring the file and the attributes up to date."""
+        """Bring the container process and the attributes up to date."""
         self._follow_agents()
         if self._range:
-            await self._update_file()
+            self._send_peers()
+            await self._update_services()
         self._publish()
+
+    def _send_peers(self) -> None:
+        # The removal of a failed host changes no key of the overlay.
+        if self._registry.store.history and (self._has_new_peers or self._failed):
+            self._has_new_peers = False
+            reader = OverlayReader(self._registry.store, self._agents, self._registry.is_member)
+            self._link.send(Peers.of(reader.view()))
 
     def _follow_agents(self) -> None:
         version = (self._agents.version, self._agents.hosts.version)
@@ -166,12 +192,13 @@ class AddressInstaller:
     def _is_current(self) -> bool:
         return bool(self._registry.store.history) and self._registry.has_leader()
 
-    async def _update_file(self) -> None:
+    async def _update_services(self) -> None:
         plan, store = self._plan, self._registry.store
         if not self._is_planning:
             if not self._is_current() or any("reads" in problem.areas for problem in self._registry.readiness()):
                 return
             self._is_planning = True
+            self._has_unsent_slots = True  # the process may have newer ones than the saved copy
             plan.replaced(store, time.time())
         plan.set_failed(store, self._failed, time.time())
         plan.set_surroundings(store, Surroundings(self._position, self._inner_subnets, self.silent_peers))
@@ -180,7 +207,7 @@ class AddressInstaller:
             plan.tick(time.time())
 
         while plan.has_work:
-            self._has_unsaved_slots |= plan.step(self._view.store_of(plan.next_services()), time.time())
+            self._has_unsent_slots |= plan.step(self._view.store_of(plan.next_services()), time.time())
             if not plan.has_due_work:
                 break
             await asyncio.sleep(0)
@@ -188,46 +215,55 @@ class AddressInstaller:
             self._woken.set()
         if self._is_current():
             plan.confirm(time.time())
-        await self._save()
+        self._send_services()
 
-    async def _save(self) -> None:
-        plan, saved = self._plan, self._file.value
-        if not plan.by_address and not saved.by_address:
+    def _send_services(self) -> None:
+        plan, sent = self._plan, self._services
+        if not plan.by_address and not sent.by_address and not self._has_unsent_slots:
             return
         wanted = replace(
-            saved,
+            sent,
             revision=plan.revision,
             failed_s=plan.failed_s,
             suspect_hosts=tuple(sorted(self._registry.store.suspect_hosts)),
             history=plan.history,
         )
-        is_confirmation_due = not 0 <= plan.confirmed_s - saved.confirmed_s < CONFIRM_INTERVAL_S
-        if not (self._has_unsaved_slots or wanted != saved or is_confirmation_due):
-            return
-        services = replace(
-            wanted, version=time.time_ns(), confirmed_s=plan.confirmed_s, by_address=plan.by_address.copy()
-        )
-        try:
-            await asyncio.to_thread(self._file.save, services, durable=False)
-        except OSError as error:
-            self._error = error.with_traceback(None)
-        else:
-            self._error = None
-            self._has_unsaved_slots = False
+        is_confirmation_due = not 0 <= plan.confirmed_s - sent.confirmed_s < CONFIRM_INTERVAL_S
+        if self._has_unsent_slots or wanted != sent or is_confirmation_due:
+            self._has_unsent_slots = False
+            self._services = replace(
+                wanted, version=time.time_ns(), confirmed_s=plan.confirmed_s, by_address=plan.by_address.copy()
+            )
+            self._link.send(self._services)
+            if plan.by_address or sent.by_address:
+                self._is_unsaved.set()
+
+    async def _save(self) -> None:
+        """Keep a copy for the next start. Writing it costs as much as all services, so it may lag."""
+        while True:
+            await self._is_unsaved.wait()
+            self._is_unsaved.clear()
+            try:
+                await asyncio.to_thread(self._file.save, self._services, durable=False)
+                self._error = None
+            except OSError as error:
+                self._error = error.with_traceback(None)
+                self._is_unsaved.set()
+            await asyncio.sleep(SAVE_INTERVAL_S)
 
     def _find_trouble(self) -> Condition | None:
-        report, saved = self._report.value, self._file.value
-        if not report.block or self._error is not None:
+        report, sent = self._report, self._services
+        if not report.block:
             return NOT_INSTALLED
         if not self._plan.by_address:
             return None
-        if not self._is_planning or not is_recent(saved.confirmed_s, time.time()):
+        if not self._is_planning or not is_recent(sent.confirmed_s, time.time()):
             return UNCONFIRMED
-        return None if report.services_version == saved.version else NOT_INSTALLED
+        return None if report.services_version == sent.version else NOT_INSTALLED
 
     def _publish(self) -> None:
         before = (self.state, self.is_balancing, self.silent_peers, self.group_addresses)
-        report, hosts = self._report.value, self._agents.hosts
+        report, hosts = self._report, self._agents.hosts
         failed = (host for host in map(hosts.named, self._failed) if host and host.network.has_service_addresses)
         self.state = AddressState(
             is_default=stored_settings(self._registry.store.key).service_addresses,

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import socket
 from collections.abc import Callable, Iterator
+from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
 from ssl import SSLContext
@@ -13,7 +14,6 @@ from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 
 import msgspec
-from aiohttp import web
 
 import discovery
 from discovery import conditions, limits, model
@@ -22,14 +22,13 @@ from discovery.api import app
 from discovery.api.edge.forwarder import Link
 from discovery.api.http import tls
 from discovery.api.http.request_guard import zone_patterns
-from discovery.api.http.server import Server
+from discovery.api.http.server import Runner, Server
 from discovery.api.join.authority import Authority
 from discovery.api.request.backends import ReplacedStates, ServedRegistry
 from discovery.checks.allowlist import Allowlist
 from discovery.config.addresses import WILDCARDS, advertised_host, external_host, is_wildcard, split_address
 from discovery.config.schema import Config
 from discovery.config.upstreams import forwards_every_name
-from discovery.containers.model import project_names_file, projects_file
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.zone import static_file
 from discovery.dns.zone.settings import DnsSettings
@@ -37,11 +36,11 @@ from discovery.model import Token
 from discovery.naming.environments import namespace_in
 from discovery.node import external_urls
 from discovery.node.address_installer import AddressInstaller
+from discovery.node.container_link import ContainerLink, OnDoubts
 from discovery.node.control import Control, OnSettings
 from discovery.node.own_addresses import AddressWatch
 from discovery.node.own_network import NetworkWatch
 from discovery.node.self_registration import own_names
-from discovery.node.tracker_reports import OnDoubts, TrackerReports
 from discovery.raft.protocol.status import CertificateStatus
 from discovery.registry.agent_directory import AgentDirectory
 from discovery.reserved_keys.agents import AgentInfo
@@ -52,7 +51,6 @@ from discovery.security.server_tls import TlsFiles, load_https
 from discovery.store import Store
 from discovery.supervisor.launch import NodeSettings
 from discovery.system import host, liveness, log, resources
-from discovery.system.state_file import StateFile
 from discovery.system.tasks import BackgroundTasks
 from discovery.traffic.hosts import Host
 from discovery.traffic.projects import CallerGroup, ContainerService
@@ -105,16 +103,15 @@ class Frontend:
         self._tasks = tasks
         self._resolver = _create_resolver(settings, registry)
         self._server: Server | None = None
-        self._runner: web.ServerRunner | None = None
+        self._runner: Runner | None = None
         self.agent = describe_agent(settings)
         self._on_new_network = on_new_network
         self._network = NetworkWatch(settings.config, _dns_addresses(settings))
         self._xds: XdsServer | None = None
         self.cert_reloader = _https_reloader(settings.config, renewer)
         self.local_token = _create_local_token(settings.config)
-        self._tracker_reports = TrackerReports(settings.tracker_socket, on_doubts)
-        self._project_callers = _read_project_callers(settings.config)
-        self._projects = StateFile(Path(settings.config.data_dir, projects_file.FILE), projects_file.HostProjects())
+        self._containers = ContainerLink(settings, on_doubts, self._on_container_names, self._on_tracker_report)
+        self._project_callers = self._containers.names.project_callers(settings.config.containers.engines)
         self._has_tracker_report = False
         self._upstreams = settings.config.dns.forward
         self.has_current_addresses = asyncio.Event()
@@ -122,8 +119,8 @@ class Frontend:
         self.addresses = AddressWatch(
             Path(settings.config.data_dir), lambda: self.agent, lambda: registry.store, is_copy
         )
-        self._installer = AddressInstaller(settings.config, registry, self._refresh_network)
-        parts = (self._tracker_reports, self.addresses, self._installer)
+        self._installer = AddressInstaller(settings.config, registry, self._containers.link, self._refresh_network)
+        parts = (self._containers, self.addresses, self._installer)
         registry.conditions += [self._conditions, *(part.conditions for part in parts)]
 
     def _conditions(self) -> Iterator[conditions.Condition]:
@@ -166,7 +163,6 @@ class Frontend:
         await hub.start(self._settings.feed)
         control.listen(hub.set_workers, on_reload)
         self._tasks.spawn("static files", control.watch_static_files(self._settings.versions_file, self.reload))
-        self._tasks.spawn("tracker reports", self._tracker_reports.run(self._on_tracker_report))
         self._tasks.spawn("service addresses", self._installer.run())
 
     def _release_dns(self) -> None:
@@ -174,24 +170,24 @@ class Frontend:
             self.has_current_addresses.set()
             self._refresh_network()
 
+    def _on_container_names(self) -> None:
+        self._project_callers = self._containers.names.project_callers(self._settings.config.containers.engines)
+        self._refresh_network()
+
     def _on_tracker_report(self) -> None:
-        has_new_projects = self._projects.refresh() or not self._has_tracker_report
         self._has_tracker_report = True
-        previous = self._project_callers
-        self._project_callers = _read_project_callers(self._settings.config)
         reported = self.agent.network.project_names if self.agent.network else ()
-        if has_new_projects or self._project_callers != previous or self._contested_names() != reported:
+        if self._contested_names() != reported:
             self._refresh_network()
         self._release_dns()
 
     def _container_services(self) -> tuple[ContainerService, ...]:
         containers = self._settings.config.containers
-        return self._projects.value.services(containers.engines) if containers.private_projects else ()
+        return self._containers.names.services(containers.engines) if containers.private_projects else ()
 
     def _caller_projects(self) -> dict[str, CallerGroup]:
         containers = self._settings.config.containers
-        is_current = containers.private_projects and self._has_tracker_report  # an earlier tracker wrote the file
-        return self._projects.value.callers(containers.engines) if is_current else {}
+        return self._containers.names.callers(containers.engines) if containers.private_projects else {}
 
     def _contested_names(self) -> tuple[str, ...]:
         """Return the project names that services have too. Registering all would cost a write for each container."""
@@ -246,6 +242,7 @@ class Frontend:
         self._runner = await app.serve(
             self._server, listeners, ssl_context=self._tls_context(), shutdown_timeout_s=SHUTDOWN_TIMEOUT_S
         )
+        self._tasks.spawn("container process", self._containers.run(partial(self._runner.listen, ssl_context=None)))
         self._xds = xds
         if xds is not None:
             await xds.start([socket.socket(fileno=fd) for fd in self._settings.xds_fds], self._tls_context())
@@ -430,13 +427,3 @@ def _create_resolver(settings: NodeSettings, registry: ServedRegistry) -> Resolv
 
     dns = msgspec.convert(settings.dns, DnsSettings)
     return Resolver(settings.config.zone, dns, source, stale, static_file.read(dns), AgentDirectory.of(registry).hosts)
-
-
-def _read_project_callers(config: Config) -> dict[str, list[str]]:
-    """Return the project names of all tracked engines, with the subnets of their callers."""
-    saved = project_names_file.read(config.data_dir)
-    callers: dict[str, list[str]] = {}
-    for engine in config.containers.engines:
-        for name, subnets in saved.get(engine, {}).items():
-            callers.setdefault(name, []).extend(subnets)
-    return callers

@@ -1,7 +1,7 @@
 """The overlay: a cluster address for each registered container, carried over VXLAN and translated by nftables.
 
-It runs as its own process, and no packet passes through it. The daemon does not import this package; the two talk
-through :mod:`discovery.containers.model.overlay_files`.
+It is a part of the container process, and no packet passes through it. The daemon does not import this package; the two
+talk through :mod:`discovery.containers.link`.
 
 Without I/O: ``host`` (the host's links and routes), ``targets`` (who may reach what in a container), ``ledger``
 (which container has which address), ``access`` (who reaches private projects), ``plan`` (the tunnel), ``rules`` (the

@@ -1,4 +1,4 @@
-"""Follow one engine's containers with the tracker's watcher, and look up their networks."""
+"""Look up the networks of the containers that an engine's watcher knows."""
 
 from __future__ import annotations
 
@@ -6,18 +6,15 @@ import asyncio
 import contextlib
 import os
 import socket
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from ipaddress import IPv4Address
 from typing import Final
 from urllib.parse import urlsplit
 
 from discovery.conditions import Condition
 from discovery.containers.model.container import EngineNetwork
-from discovery.containers.model.desired import Claim, Options
 from discovery.containers.tracker.engine import Engine, EngineUnavailable
-from discovery.containers.tracker.plan import Cause
 from discovery.containers.tracker.tasks import TrackerTasks
-from discovery.containers.tracker.telemetry import Telemetry
 from discovery.containers.tracker.watcher import EngineWatcher
 from discovery.overlay.targets import Inspected
 from discovery.reserved_keys.agents import is_loopback
@@ -30,34 +27,29 @@ class LocalEngine:
     """An engine's running containers and networks. ``on_change`` is called whenever they may have changed.
 
     Attributes:
+        error: why its networks cannot be listed, or empty.
         is_known: whether the containers and their networks have been listed once.
     """
 
-    def __init__(self, url: str, options: Options, tasks: TrackerTasks, on_change: Callable[[], None]) -> None:
+    def __init__(self, watcher: EngineWatcher, tasks: TrackerTasks, on_change: Callable[[], None]) -> None:
         self.is_known = False
         self.networks: Mapping[str, EngineNetwork] = {}
         self._on_change = on_change
         self._outdated = asyncio.Event()
-        self._telemetry = Telemetry()
-        self._watcher = EngineWatcher(url, self, options, self._telemetry, tasks, self.refresh, runs_checks=False)
+        self._watcher = watcher
         self._listed_runs: set[tuple[str, str]] = set()
-        self._needs_gateways = options.sources.private_projects
         self._gateways: dict[str, str] = {}  # by container
         self._is_podman = False
         self._is_foreign = False
-        self._error = ""
-        tasks.spawn("engines", self._watcher.run())
+        self.error = ""
+        watcher.listeners.append(self._on_container)
         tasks.spawn("engines", self._follow_networks())
 
-    def set_claims(self, container: str, claims: Sequence[Claim], cause: Cause) -> None:
-        """Take the watcher's news of a container. One that has started may be on a new network."""
-        if container in self._watcher.running:
-            self.refresh()
-        if not claims:
+    def _on_container(self, id: str) -> None:
+        if id and id not in self._watcher.running:
             self._on_change()  # a death must not wait for the engine
-
-    async def report_stop(self, container: str) -> None:
-        """Do nothing: the reason for an exit does not matter here."""
+        else:
+            self.refresh()  # it may be on a new network
 
     def refresh(self) -> None:
         """List the networks again."""
@@ -76,10 +68,9 @@ class LocalEngine:
         if self._is_foreign:
             remedy = "publish their ports, or use an engine that runs as root on this host"
             yield Condition("overlay", f"{what}, which is rootless or remote", remedy, "advice")
-        elif self._error or any(each.name == "engine" for each in self._telemetry.conditions()):
-            remedy = "start the engine. If it runs, repeat `discovery overlay add`; a socket proxy must allow /networks"
-            reason = self._error or "the overlay process cannot reach it"
-            yield Condition("overlay", f"{what}: {reason}", remedy)
+        elif self.error:
+            remedy = "start the engine; a socket proxy must allow /networks"
+            yield Condition("overlay", f"{what}: {self.error}", remedy)
 
     async def _follow_networks(self) -> None:
         while True:
@@ -87,10 +78,10 @@ class LocalEngine:
             self._outdated.clear()
             try:
                 await self._list_networks()
-                self._error = ""
+                self.error = ""
                 self._on_change()
             except (EngineUnavailable, OSError) as error:
-                self._error = f"cannot list its networks: {error}"
+                self.error = f"cannot list its networks: {error}"
                 await asyncio.sleep(RETRY_S)
                 self.refresh()
 
@@ -103,9 +94,8 @@ class LocalEngine:
         self.networks = {} if self._is_foreign else await engine.list_networks()
         self._is_podman = "podman" in self._watcher.engine_name.lower()
         self._listed_runs = runs
-        if self._needs_gateways:
-            multihomed = (each for each in self._watcher.running.values() if len(each.networks) > 1)
-            self._gateways = {each.id: _default_gateway(each.pid) for each in multihomed}
+        multihomed = (each for each in self._watcher.running.values() if len(each.networks) > 1)
+        self._gateways = {each.id: _default_gateway(each.pid) for each in multihomed}
         self.is_known = True
 
 

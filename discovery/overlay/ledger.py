@@ -41,13 +41,14 @@ class Ledger(msgspec.Struct, frozen=True):
 
 
 def assign(
-    ledger: Ledger, stopped_s: Mapping[str, float], running: Mapping[str, str], now_s: float
+    ledger: Ledger, stopped_s: Mapping[str, float], running: Mapping[str, str], now_s: float, may_grow: bool = True
 ) -> tuple[Ledger, dict[str, float]]:
     """Give each running container a slot, as far as there are free ones. Return the new ledger and ``stopped_s``.
 
     Args:
         stopped_s: the monotonic time at which each quarantine began.
         running: the replica of each running container, or an empty string if none can inherit its address.
+        may_grow: false if the result cannot be saved. The next process would give a new address to another container.
     """
     stopped = {id: stopped_s.get(id, now_s) for id in ledger.slots if id not in running}
     expired = {id for id, since_s in stopped.items() if now_s - since_s >= limits.OVERLAY_QUARANTINE_S}
@@ -65,7 +66,7 @@ def assign(
     cursor = ledger.cursor  # rotation delays the reuse of an address beyond its quarantine
     search_order = [*range(cursor, SIZE), *range(cursor)]
     free = [slot for slot in search_order if slot not in taken]
-    waiting = [id for id in running if id not in slots]
+    waiting = [id for id in running if id not in slots and may_grow]
     for id, slot in zip(waiting, free, strict=False):
         slots[id] = slot
         cursor = slot + 1

@@ -1,9 +1,9 @@
-"""The overlay process: keep the kernel in step with this host's containers and the cluster's hosts.
+"""The network part of the container process: keep the kernel in step with this host's containers and its peers.
 
-It saves an assignment, installs it, and only then reports it to the tracker. It leaves everything in place when it
-exits, so calls continue.
+It saves an assignment, installs it, and only then lets the container be registered and its lookups be answered. It
+leaves everything in place when it exits, so calls continue.
 
-It reads and changes the kernel's configuration only after an event, so an idle host runs no program.
+It reads and changes the kernel's configuration only after an event, and in a thread, so that no exit waits for ``nft``.
 """
 
 from __future__ import annotations
@@ -15,7 +15,8 @@ import math
 import signal
 import socket
 import time
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -23,22 +24,27 @@ from msgspec.structs import replace
 
 from discovery import __version__, conditions, limits
 from discovery.conditions import Condition
-from discovery.config.schema import Containers
-from discovery.containers.model import address, overlay_files
+from discovery.containers.model import overlay_files
+from discovery.containers.model.container import Container
 from discovery.containers.model.desired import Options
-from discovery.containers.model.overlay_files import ClusterAddress, Membership, Report, Services, ServicesDecoder
-from discovery.containers.model.selection import Sources
+from discovery.containers.model.messages import Peers
+from discovery.containers.model.overlay_files import ClusterAddress, Report, Services
+from discovery.containers.tracker import main as tracker
+from discovery.containers.tracker.daemon import Daemon
+from discovery.containers.tracker.sink import ClaimSink
 from discovery.containers.tracker.tasks import TrackerTasks
+from discovery.containers.tracker.watcher import EngineWatcher
 from discovery.overlay import access, changes, kernel, ledger, services
+from discovery.overlay.cluster_addresses import ClusterAddresses
 from discovery.overlay.engines import LocalEngine
-from discovery.overlay.host import HostState
+from discovery.overlay.host import HostState, Link
+from discovery.overlay.membership import OverlayMembership
 from discovery.overlay.plan import KernelPlan, Tunnel, closed_bridges, plan_tunnel
 from discovery.overlay.probes import Probes
 from discovery.overlay.rules import ALLOWED_MARK
-from discovery.overlay.settings import SettingsFile
 from discovery.overlay.targets import Caller, Inspected, Target, callers_of, target_of
 from discovery.system import process
-from discovery.system.state_file import StateFile, follow_directory
+from discovery.system.state_file import StateFile
 from discovery.system.tasks import wait_for_event
 from discovery.traffic.projects import CallerGroup, GroupAddress
 
@@ -62,19 +68,34 @@ FIREWALL_DROPS: Final = Condition(
 
 
 class Overlay:
-    """The overlay of one host. Create it inside a running event loop."""
+    """The overlay of one host, as a :class:`discovery.containers.tracker.main.Network`.
 
-    def __init__(self, settings: Containers, directory: Path, tasks: TrackerTasks) -> None:
-        self._settings = settings
-        self._options = _options(settings)
+    Args:
+        directory: has its files.
+        sink: gets the claims with their cluster addresses.
+    """
+
+    def __init__(self, directory: Path, daemon: Daemon, options: Options, sink: ClaimSink, tasks: TrackerTasks) -> None:
+        self._settings = settings = daemon.greeting.result().settings
+        self._options = options
+        self._link = daemon.link
+        self._tasks = tasks
         self._woken = asyncio.Event()
         self._must_observe = False
-        self._engines = [LocalEngine(url, self._options, tasks, self._on_host_change) for url in settings.engines]
-        self._services = StateFile(directory / overlay_files.SERVICES, Services(), ServicesDecoder())
+        self._engines: list[LocalEngine] = []
+        self._on_rules: list[Callable[[], None]] = []
+        self._services: Services | None = None  # until the daemon has sent them, the installed ones stay
         self._planner = services.Planner()
-        self._membership = StateFile(directory / overlay_files.MEMBERSHIP, Membership())
-        self._report = StateFile(directory / overlay_files.REPORT, Report())
-        self._ledger = StateFile(directory / LEDGER_FILE, ledger.Ledger())
+        self._membership = OverlayMembership(
+            daemon.client, directory, settings.agent, settings.overlay, self._on_host_change
+        )
+        self._report_file = StateFile(directory / overlay_files.REPORT, Report())
+        self._report = self._report_file.value
+        self.sink = ClusterAddresses(sink, self._report.containers)
+        self.has_started = False
+        self._ledger_file = StateFile(directory / LEDGER_FILE, ledger.Ledger())
+        self._ledger = self._ledger_file.value
+        self._targets: dict[str, tuple[object, Target | None]] = {}  # by container, after what each was made from
         self._stopped_s: Mapping[str, float] = {}
         self._access = access.Access()
         self._access_inputs: object = None
@@ -87,7 +108,10 @@ class Overlay:
         self._dropped_at_s = -math.inf
         tasks.spawn("main", self._probes.run())
         tasks.spawn("main", self._probes.verify_doubts())
-        tasks.spawn("main", follow_directory(directory, self._read_files))
+        tasks.spawn("main", self._membership.run())
+        tasks.spawn("main", self._run())
+        self._link.on(Peers, lambda peers: self._membership.offer(peers.cluster()))
+        self._link.on(Services, self._on_services)
         for follower in changes.followers(settings.overlay, self._on_host_change):
             tasks.spawn("main", follower)
 
@@ -95,14 +119,27 @@ class Overlay:
         self._must_observe = True
         self._woken.set()
 
-    def _read_files(self) -> None:
-        if self._membership.refresh():
-            self._on_host_change()
-        if self._services.refresh():
+    def _on_services(self, wanted: Services) -> None:
+        if self._services is None or not wanted.is_saved_copy:
+            self._services = wanted
             self._woken.set()
 
-    async def run(self) -> None:
-        """Run until canceled."""
+    def follow(self, watcher: EngineWatcher, on_rules: Callable[[], None]) -> None:
+        """Give an engine's containers their rules, and call ``on_rules`` when more of them have those."""
+        self._engines.append(LocalEngine(watcher, self._tasks, self._on_host_change))
+        self._on_rules.append(on_rules)
+
+    def has_rules(self, container: Container) -> bool:
+        """Return whether a container has its rules, or is known to get none for now."""
+        entry = self._report.containers.get(container.id)
+        has_entry = entry is not None and entry.started_at == container.started_at
+        return has_entry or any(engine.error for engine in self._engines)
+
+    def conditions(self) -> Sequence[Condition]:
+        """Return what is wrong with the network."""
+        return [*(self._report.conditions if self.has_started else ()), *self._membership.conditions()]
+
+    async def _run(self) -> None:
         await self._wait_for_engines()
         self._must_observe = True
         while True:
@@ -115,16 +152,16 @@ class Overlay:
                 self._must_observe = True
             else:
                 self._failing_since_s = math.inf
-                self._publish(report)
+                await self._publish(report)
                 await wait_for_event(self._woken, CHECK_INTERVAL_S)
 
     async def _wait_for_engines(self) -> None:
-        """Leave the mappings of the previous process alone until their containers are known."""
+        """Leave the mappings of the previous process alone until their containers and services are known."""
         with contextlib.suppress(OSError):  # includes the timeout
             if kernel.observe().tunnel is None:
                 return
             async with asyncio.timeout(ENGINE_WAIT_S):
-                while not all(engine.is_known for engine in self._engines):
+                while self._services is None or not all(engine.is_known for engine in self._engines):
                     await self._woken.wait()
                     self._woken.clear()
 
@@ -178,12 +215,13 @@ class Overlay:
         targets = {}
         callers: dict[Caller, CallerGroup | None] = {}
         for id, inspected in containers.items():
-            if target := target_of(inspected, self._options, bridges):
+            if target := self._target_of(inspected, bridges):
                 targets[id] = target
             if self._settings.private_projects:
                 callers.update(callers_of(inspected, bridges))
-        raised += self._assign(targets, filter(None, callers.values()), tunnel.own.block)
-        assigned = self._ledger.value
+        self._targets = {id: self._targets[id] for id in containers}
+        raised += await self._assign(targets, filter(None, callers.values()), tunnel.own.block)
+        assigned = self._ledger
         groups = tuple(access.group_addresses(assigned, tunnel.own.block)) if self._settings.private_projects else ()
         addresses = {id: assigned.address(tunnel.own.block, id) for id in targets if id in assigned.slots}
 
@@ -191,7 +229,7 @@ class Overlay:
         internal = {subnet for network in networks if network.is_internal for subnet in network.subnets}
         closed = closed_bridges(state, tunnel.own.address, internal)
         targets_by_address = {addresses[id]: targets[id] for id in addresses}
-        wanted, dead_peers = self._services.value, self._probes.dead_peers
+        wanted, dead_peers = self._services or Services(), self._probes.dead_peers
         rules, balancing = self._planner.plan(wanted, tunnel, state, targets_by_address, dead_peers, time.time())
         allowed = self._plan_access(tunnel, groups, targets_by_address.values(), callers)
         await self._apply(KernelPlan(tunnel, targets_by_address, closed, rules, balancing, allowed), state)
@@ -231,15 +269,28 @@ class Overlay:
             self._access, self._access_inputs = access.plan_access(*inputs), inputs
         return self._access
 
-    def _assign(self, targets: Mapping[str, Target], groups: Iterable[CallerGroup], block: str) -> list[Condition]:
+    def _target_of(self, inspected: Inspected, bridges: list[Link]) -> Target | None:
+        """Return a container's target. Parsing all labels in each round would cost more than the rest."""
+        id, inputs = inspected.container.id, (inspected, bridges)
+        if id not in self._targets or self._targets[id][0] != inputs:
+            self._targets[id] = inputs, target_of(inspected, self._options, bridges)
+        return self._targets[id][1]
+
+    async def _assign(
+        self, targets: Mapping[str, Target], groups: Iterable[CallerGroup], block: str
+    ) -> list[Condition]:
         """Update the ledger, and return why some containers are not in it."""
         running = dict.fromkeys(map(access.ledger_id, groups), "")
         running |= {id: target.replica for id, target in targets.items()}
-        updated, self._stopped_s = ledger.assign(self._ledger.value, self._stopped_s, running, time.monotonic())
+        assign = partial(ledger.assign, self._ledger, self._stopped_s, running, time.monotonic())
+        updated, stopped_s = assign()
         try:
-            self._ledger.save(updated)
+            if updated != self._ledger_file.value:
+                await asyncio.to_thread(self._ledger_file.save, updated)
         except OSError as error:
+            self._ledger, self._stopped_s = assign(may_grow=False)
             return [conditions.unsaved("new cluster addresses", error)]
+        self._ledger, self._stopped_s = updated, stopped_s
         if left_out := len(running.keys() - updated.slots.keys()):
             what = f"has no cluster address for {left_out} of its containers, because its block {block} is full"
             remedy = (
@@ -277,14 +328,14 @@ class Overlay:
             return
         if is_closed:
             failed = Condition("overlay", f"cannot set up the overlay: {error}", KERNEL_REMEDY)
-            self._publish(self._without_tunnel([kernel.missing_program() or failed]))
+            await self._publish(self._without_tunnel([kernel.missing_program() or failed]))
             return
         what = f"cannot change the overlay's rules, so new containers and changes of access must wait: {error}"
         failed = Condition("overlay", what, KERNEL_REMEDY)
-        self._publish(self._with_last_rules([kernel.missing_program() or failed]))
+        await self._publish(self._with_last_rules([kernel.missing_program() or failed]))
 
     def _with_last_rules(self, raised: Sequence[Condition]) -> Report:
-        last = self._report.value
+        last = self._report
         entries = {}
         for id, inspected in self._containers().items():
             unmapped = ClusterAddress(inspected.container.started_at)
@@ -292,34 +343,33 @@ class Overlay:
             entries[id] = entry if entry.started_at == unmapped.started_at else unmapped
         return replace(last, containers=entries, conditions=conditions.bounded(raised))
 
-    def _publish(self, report: Report) -> None:
-        raised = list(report.conditions)
+    async def _publish(self, report: Report) -> None:
+        before, self._report = self._report, report
         for id, entry in report.containers.items():
-            if entry.address and entry != self._report.value.containers.get(id):
+            if entry.address and entry != before.containers.get(id):
                 logger.info("mapped a cluster address", extra={"container": id[:12], "address": entry.address})
-        try:
-            self._report.save(report, durable=False)
-            self._report.path.touch()  # the sign of life, also if nothing has changed
-        except OSError as error:  # the tracker notices the silence
-            raised.append(conditions.unsaved("the overlay's report", error))
-        for condition in raised:
+        for condition in report.conditions:
             if condition not in self._logged:
                 logger.warning("overlay needs attention: this host %s; %s", condition.what, condition.remedy)
-        self._logged = raised
+        self._logged = report.conditions
+
+        self.sink.update(report.containers)
+        if report.containers != before.containers or report.conditions != before.conditions:
+            for on_rules in self._on_rules:
+                on_rules()
+        if report != before or not self.has_started:
+            self._link.send(replace(report, containers={}))
+        if report != self._report_file.value:
+            with contextlib.suppress(OSError):  # the next process then only waits longer for its first round
+                await asyncio.to_thread(self._report_file.save, report, durable=False)
+        self.has_started = True
 
 
-def _options(settings: Containers) -> Options:
-    """Return the options with which the tracker selects services and their networks. No host name is needed."""
-    return Options("local", address.Options(network=settings.network, host="local"), sources=Sources.of(settings))
-
-
-def run(settings: SettingsFile) -> bool:
+def run(directory: Path) -> bool:
     """Run until a signal, or until the settings change. Return whether to start again, as after SIGHUP."""
-    # The tracker already logs what happens to each container.
-    logging.getLogger("discovery.containers").setLevel(logging.ERROR)
     logger.info("overlay process started", extra={"version": __version__})
     with process.signal_pipe((*_STOP_SIGNALS, signal.SIGHUP)) as signals:
-        asyncio.run(serve(settings, signals))
+        asyncio.run(serve(directory, signals))
         # A request to stop may arrive while the tasks end for a restart. From here on, one ends the process at once.
         for number in _STOP_SIGNALS:
             signal.signal(number, signal.SIG_DFL)
@@ -330,25 +380,14 @@ def run(settings: SettingsFile) -> bool:
     return _STOP_SIGNALS.isdisjoint(received)
 
 
-async def serve(settings: SettingsFile, signals: socket.socket) -> None:
+async def serve(directory: Path, signals: socket.socket) -> None:
     """Run until the settings change, or until ``signals`` is readable. Read nothing from it."""
     loop = asyncio.get_running_loop()
-    must_end = asyncio.Event()
+    stop = asyncio.Event()
 
     def on_signal() -> None:
         loop.remove_reader(signals)
-        must_end.set()
-
-    async def watch_settings() -> None:
-        while not settings.is_outdated():  # noqa: ASYNC110 -- a file has no event
-            await asyncio.sleep(CHECK_INTERVAL_S)
-        must_end.set()
+        stop.set()
 
     loop.add_reader(signals, on_signal)
-    with contextlib.closing(TrackerTasks()) as tasks:
-        tasks.spawn("main", Overlay(settings.config.containers, settings.directory, tasks).run())
-        tasks.spawn("main", watch_settings())
-        async with asyncio.TaskGroup() as group:
-            failure = group.create_task(tasks.wait_for_failure())
-            await must_end.wait()
-            failure.cancel()
+    await tracker.serve(directory, stop, partial(Overlay, directory))

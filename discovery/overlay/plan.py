@@ -182,7 +182,7 @@ def plan_tunnel(
     measured_mtus: Mapping[str, int] = {},
     environment: str = "",
 ) -> tuple[Tunnel | None, list[Condition]]:
-    """Return the tunnel if the host may have one, and what is wrong. The tracker reports a missing block.
+    """Return the tunnel if the host may have one, and what is wrong. The membership reports a missing block.
 
     Args:
         measured_mtus: the largest packet that has reached a peer, by its block.

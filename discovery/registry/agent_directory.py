@@ -128,7 +128,7 @@ class AgentDirectory:
     def bridges_overlapping(self, cidr: str) -> tuple[tuple[str, str], ...]:
         """Return the agent's name and the subnet of each container bridge that overlaps an IPv4 range."""
         key = cidr, self.hosts.version
-        if key != self._bridges_key:  # a tracker asks every second
+        if key != self._bridges_key:
             self._bridges = tuple(sorted(self._find_bridges(IPv4Network(cidr))))
             self._bridges_key = key
         return self._bridges

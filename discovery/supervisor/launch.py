@@ -15,18 +15,15 @@ import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
-from urllib.parse import urlsplit
 
 import msgspec
 
-from discovery.config.addresses import is_loopback, is_wildcard, listen_address
+from discovery.config.addresses import is_wildcard, listen_address
 from discovery.config.schema import AUTO, Config
-from discovery.containers.model.settings import TrackerSettings
+from discovery.containers.model.settings import ChildSettings
 from discovery.errors import ConfigError
-from discovery.model import is_host_name
-from discovery.security import LOCAL_TOKEN_FILE
 from discovery.supervisor.sockets import Sockets, bound_address, preferred_address
-from discovery.system import atomic_file, host, liveness, process, standby, syscalls
+from discovery.system import atomic_file, liveness, process, standby, syscalls
 
 CommandLine = tuple[Sequence[str], Sequence[int]]
 """The module and arguments of a process, and the file descriptors that it inherits."""
@@ -293,63 +290,11 @@ class Launcher:
 
     def helpers(self) -> Mapping[str, CommandLine]:
         """Return the command lines of the helper processes by name, built from the current configuration."""
-        if not self.config.containers.engines:
+        containers, log = self.config.containers, self.config.log
+        if not containers.engines or containers.overlay:  # the overlay's process needs privileges, so it is no child
             return {}
-        settings = msgspec.json.encode(self.agent()).decode()
-        return {"agent": (("discovery.containers", "--settings", settings), ())}
-
-    def agent(self) -> TrackerSettings:
-        """Return the container tracker's settings. It uses only the local node or edge, which runs whenever it does."""
-        containers = self.config.containers
-        token_file = str(Path(self.config.data_dir) / LOCAL_TOKEN_FILE)
-        return TrackerSettings(
-            engines=containers.engines,
-            servers=(f"{self._scheme}://{preferred_address(self.sockets.http)}",),
-            token_file=token_file if self.config.http.anonymous != "operate" else "",
-            host=containers.host or self.config.id,
-            host_address=containers.host_address or self._external_address(),
-            network=containers.network,
-            listen=containers.listen,
-            compose=containers.compose,
-            registrator=containers.registrator,
-            registrator_internal=containers.registrator_internal,
-            registrator_strict=containers.registrator_strict,
-            log_format=self.config.log.format,
-            log_level=self.config.log.level,
-            ca_file=self._own_ca_file(),
-            report_socket=str(self.directory / TRACKER_SOCKET),
-            dns_listen=self.config.dns.listen,
-            overlay=containers.overlay,
-            private_projects=containers.private_projects,
-            environment=containers.environment,
-            agent=self.config.id,
-            data_dir=self.config.data_dir,
-        )
-
-    def _own_ca_file(self) -> str:
-        """Return the file that vouches for this daemon's HTTPS certificate: its CA, or else the certificate itself."""
-        http = self.config.http
-        tls = self.config.tls
-        if http.cert and http.cert == tls.cert:
-            return tls.ca
-        return "" if os.environ.get("DISCOVERY_CA_FILE") else http.cert
-
-    def _external_address(self) -> str:
-        """Return a configured address at which other hosts reach this one, or an empty string."""
-        candidates = (self.http_url.partition("://")[2], self.raft_address, self.dns_address)
-        external = [parts[0] for text in candidates if (parts := listen_address(text)) and not is_loopback(text)]
-        own = "" if is_host_name(self.config.agent.address) else self.config.agent.address
-        return next(filter(None, (own, self.config.dns.advertise, *external)), "") or self._route_address()
-
-    def _route_address(self) -> str:
-        """Return the address from which an edge reaches its nodes, or an empty string. It resolves no name."""
-        hosts = [urlsplit(url).hostname or "" for url in self.config.edge.follow]
-        sources = (
-            host.default_address() if is_host_name(name) else host.source_address(name, 9)
-            for name in hosts
-            if name != "localhost"
-        )
-        return next(filter(None, sources), "")
+        settings = ChildSettings(str(self.directory / TRACKER_SOCKET), log.format, log.level)
+        return {"agent": (("discovery.containers", "--settings", msgspec.json.encode(settings).decode()), ())}
 
     def ready_line(self) -> str:
         """Return the line that ``serve`` prints when it is ready. Other programs parse it."""

@@ -50,16 +50,6 @@ def setns(fd: int, kind: int) -> None:
     _call("setns", fd, kind)
 
 
-def inotify_init() -> int:
-    """Return a nonblocking descriptor that reports the events of watched files (inotify(7))."""
-    return _call("inotify_init1", os.O_NONBLOCK | os.O_CLOEXEC)
-
-
-def inotify_add_watch(fd: int, path: os.PathLike[str], events: int) -> None:
-    """Watch a file or a directory. Repeating that changes nothing."""
-    _call("inotify_add_watch", fd, os.fsencode(path), events)
-
-
 def release_free_memory() -> None:
     """Return the free pages of the C heap to the kernel (malloc_trim(3)). Only glibc needs and has this function."""
     with contextlib.suppress(OSError):

@@ -133,27 +133,32 @@ def show(as_json: bool, client: http.Client) -> None:
 def run(file: Path) -> None:
     """Run the overlay process, as discovery-overlay.service does.
 
-    It needs CAP_NET_ADMIN, CAP_NET_RAW and the engines' sockets. The tunnel and the rules stay when it exits. It
-    executes itself again on SIGHUP, and when the section [containers] changes.
+    It registers this host's containers and writes their rules. It needs CAP_NET_ADMIN, CAP_NET_RAW and the engines'
+    sockets. The tunnel and the rules stay when it exits. It executes itself again on SIGHUP, and when the daemon starts
+    with other settings for containers.
     """
     from discovery.cli.setup import overlay_runner
-    from discovery.overlay import lock, main
-    from discovery.overlay.settings import SettingsFile
+    from discovery.config.loader import load_with_errors
+    from discovery.containers import lock
+    from discovery.containers.model import overlay_files
+    from discovery.overlay import main
     from discovery.system import log, process
 
-    settings = SettingsFile(file)
-    if settings.error:
-        output.fail(settings.error, code=2, hint="correct the file, or run `discovery overlay add`")
-    log.setup(settings.config.log.format, settings.config.log.level, process="overlay")
+    config, _ = load_with_errors(file, {}, {})  # it names files that this process cannot read
+    if not config.containers.overlay:
+        message = f"{file} is invalid, or does not set containers.overlay"
+        output.fail(message, code=2, hint="correct the file, or run `discovery overlay add`")
+    directory = Path(config.data_dir, overlay_files.DIRECTORY)
+    log.setup(config.log.format, config.log.level, process="overlay")
     process.raise_file_limit()
     try:
-        lock.acquire(settings.directory)
+        lock.acquire(directory)
     except BlockingIOError:
         output.fail("the overlay process is already running")
     except OSError as error:
         output.fail(str(error), hint="start the daemon first, and run this as root")
 
-    must_restart = main.run(settings)
+    must_restart = main.run(directory)
     if must_restart:
         arguments = overlay_runner.command(file)
         os.execv(arguments[0], arguments)  # noqa: S606

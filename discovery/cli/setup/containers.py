@@ -23,7 +23,7 @@ from discovery.config.schema import Config
 from discovery.config.upstreams import DNS_PORT
 from discovery.containers.model import resolvers
 from discovery.errors import ConfigError
-from discovery.node.tracker_reports import STARTING
+from discovery.node.container_link import SILENT_OVERLAY, STARTING
 from discovery.syntax.inputs import join_host_port
 from discovery.system import host, user_files
 
@@ -138,7 +138,7 @@ def _can_serve_dns(address: str) -> bool:
 def has_tracker_started(daemon: LocalDaemon) -> bool:
     """Return whether the daemon's tracker has listed the containers, or has failed to."""
     raised = daemon.conditions()
-    return raised is not None and STARTING not in raised
+    return raised is not None and STARTING not in raised and SILENT_OVERLAY not in raised
 
 
 def wait_for_tracker(daemon: LocalDaemon) -> None:

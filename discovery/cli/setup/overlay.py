@@ -9,7 +9,15 @@ import msgspec
 
 from discovery.cli.common import output
 from discovery.cli.common.progress import Progress
-from discovery.cli.setup import container_network, join_tokens, overlay_runner, preflight, runners, toml_edit
+from discovery.cli.setup import (
+    container_network,
+    containers,
+    join_tokens,
+    overlay_runner,
+    preflight,
+    runners,
+    toml_edit,
+)
 from discovery.cli.setup.container_network import NetworkOptions
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import Layout, rewrite
@@ -156,8 +164,9 @@ def _wait_for_tunnel(daemon: LocalDaemon) -> None:
         for condition in daemon.conditions() or ():
             if condition.name == overlay_files.BLOCK_REFUSED:
                 raise _error(condition)
-        if not report.refresh():  # it may be that of the previous process
+        if not containers.has_tracker_started(daemon):  # the report may be that of the previous process
             return False
+        report.refresh()
         if report.value.conditions and not report.value.block:
             raise _error(report.value.conditions[0])
         return bool(report.value.block)

@@ -11,8 +11,8 @@ from typing import Final
 from discovery.cli.setup import runners
 from discovery.cli.setup.layout import PUBLIC, Layout, make_way, write
 from discovery.cli.setup.runners import quote, run_command
+from discovery.containers import lock
 from discovery.containers.model import overlay_files
-from discovery.overlay import lock
 
 UNIT: Final = runners.UNIT.with_name("discovery-overlay.service")
 UNIT_TEMPLATE: Final = Path(__file__).with_name(UNIT.name)

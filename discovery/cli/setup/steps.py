@@ -421,12 +421,11 @@ def _finish(daemon: LocalDaemon, options: Options, progress: Progress) -> LocalD
     daemon.wait_until_ready()
     if not daemon.is_edge:
         daemon.ensure_operator_token()
-    if options.engines:
-        progress.label = "waiting for the container tracker"
-        containers.wait_for_tracker(daemon)
     if options.overlay or daemon.config.containers.overlay:
         daemon = overlay.add(daemon, options.overlay or OverlayOptions(), progress)
     if options.engines:
+        progress.label = "waiting for the container tracker"
+        containers.wait_for_tracker(daemon)
         containers.warn_of_conditions(daemon)
     return daemon
 

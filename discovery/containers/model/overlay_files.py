@@ -1,7 +1,7 @@
-"""The files through which the daemon, with its container tracker, and the overlay process talk. No I/O.
+"""The records of the overlay that are also saved, each by its owner and only for its next start. No I/O.
 
-The daemon has the registry and no privilege, and the overlay process has the reverse. Each works from the other's last
-file while the other is down. The two may be of different releases, so fields must keep their names and their order.
+The daemon owns :class:`Services`, and the container process owns :class:`Membership` and :class:`Report`. Fields must
+keep their names and their order.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ LOG_HINT: Final = "`journalctl -u discovery-overlay`"
 
 
 class Membership(msgspec.Struct, frozen=True):
-    """What the tracker has last learned from the cluster.
+    """What the container process has last learned from the cluster.
 
     Args:
         own: this host, once it has had a block.
@@ -63,16 +63,17 @@ class BalancedService(msgspec.Struct, frozen=True, gc=False, array_like=True):
     ports: dict[str, tuple[Backend, ...]] = {}
 
 
-class _Header(msgspec.Struct, frozen=True):
-    """The fields of :class:`Services` that concern all of them.
+class Services(msgspec.Struct, frozen=True):
+    """The service addresses, as the daemon wants them on this host.
 
     Args:
-        version: differs from that of every earlier file.
+        version: differs from that of every earlier record.
         revision: the highest of the addresses' revisions.
-        confirmed_s: the Unix time at which the file last agreed with a current registry.
+        confirmed_s: the Unix time at which the record last agreed with a current registry.
         failed_s: the Unix time at which each failed agent was last known to be alive.
         suspect_hosts: the hosts that the cluster has marked.
         history: that of the registry.
+        is_saved_copy: the daemon has just started, and the process may already have newer ones.
     """
 
     version: int = 0
@@ -81,39 +82,8 @@ class _Header(msgspec.Struct, frozen=True):
     failed_s: dict[str, float] = {}
     suspect_hosts: tuple[str, ...] = ()
     history: str = ""
-
-
-class Services(_Header, frozen=True):
-    """The service addresses, as the daemon wants them on this host."""
-
     by_address: dict[str, BalancedService] = {}
-
-
-class _EncodedServices(_Header, frozen=True):
-    by_address: dict[str, msgspec.Raw] = {}
-
-
-class ServicesDecoder:
-    """A decoder of :class:`Services` that returns the same object for each service that has not changed.
-
-    Decoding and comparing 10,000 services would take most of the time that a change needs to reach the kernel.
-    """
-
-    def __init__(self) -> None:
-        self._encoded: dict[str, msgspec.Raw] = {}
-        self._decoded: dict[str, BalancedService] = {}
-
-    def __call__(self, data: bytes) -> Services:
-        """Decode a file. Raises MsgspecError."""
-        file = msgspec.json.decode(data, type=_EncodedServices)
-        decoded = self._decoded.copy()
-        for address in self._encoded.keys() - file.by_address.keys():
-            del decoded[address]
-        for address, encoded in file.by_address.items():
-            if self._encoded.get(address) != encoded:
-                decoded[address] = msgspec.json.decode(encoded, type=BalancedService)
-        self._encoded, self._decoded = file.by_address, decoded
-        return Services(**msgspec.structs.asdict(file) | {"by_address": decoded})
+    is_saved_copy: bool = False
 
 
 def is_recent(time_s: float | None, now_s: float) -> bool:
@@ -139,11 +109,11 @@ class ClusterAddress(msgspec.Struct, frozen=True):
 
 
 class Report(msgspec.Struct, frozen=True):
-    """What the overlay process has installed in the kernel. It keeps touching the file, as a sign of life.
+    """What the overlay process has installed in the kernel.
 
     Args:
         block: empty while the host has no tunnel.
-        containers: by full id.
+        containers: by full id. The daemon does not get them.
         services_version, services_revision: those of the installed :class:`Services`.
         silent_peers: the names of the hosts from which the tunnel gets no response.
         group_addresses: the source addresses of its projects' calls.

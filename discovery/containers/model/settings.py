@@ -1,4 +1,4 @@
-"""The container tracker's settings, shared by ``discovery track`` and the node's supervisor. No I/O."""
+"""The container tracker's settings, from the options of ``discovery track`` or from a daemon. No I/O."""
 
 from __future__ import annotations
 
@@ -23,14 +23,13 @@ class TrackerSettings(msgspec.Struct, frozen=True, omit_defaults=True):
         compose: whether Compose services are registered without labels.
         registrator: whether Registrator's variables and labels are read.
         registrator_internal: the same, with exposed ports and container addresses instead of published ones.
-        learns: whether it learns the members. The tracker of a node or an edge uses only that one.
+        learns: whether it learns the members.
         registrator_strict: like ``registrator``, and no service is registered without its check.
         ca_file: the certificates to trust, in place of ``DISCOVERY_CA_FILE``.
-        report_socket: where the daemon receives the tracker's conditions; empty for a tracker that runs on its own.
         overlay: the range of the overlay; empty without one.
-        agent, data_dir: the name and the data directory of the daemon, for the overlay.
+        agent: the name of the daemon, for the overlay.
         dns_listen: the DNS addresses of the daemon, which containers should use.
-        private_projects, environment: the daemon's options of these names.
+        overlay_public, private_projects, environment: the daemon's options of these names.
     """
 
     engines: tuple[str, ...]
@@ -51,11 +50,18 @@ class TrackerSettings(msgspec.Struct, frozen=True, omit_defaults=True):
     learns: bool = False
     registrator_strict: bool = False
     ca_file: str = ""
-    report_socket: str = ""
     jwt_file: str = ""
     overlay: str = ""
     agent: str = ""
-    data_dir: str = ""
+    overlay_public: bool = False
     dns_listen: tuple[str, ...] = ()
     private_projects: bool = False
     environment: str = ""
+
+
+class ChildSettings(msgspec.Struct, frozen=True):
+    """What a supervisor tells its tracker. The rest comes from the daemon's main process, at ``report_socket``."""
+
+    report_socket: str
+    log_format: str = "text"
+    log_level: str = "info"

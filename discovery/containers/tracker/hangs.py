@@ -11,18 +11,15 @@ import asyncio
 import contextlib
 import itertools
 import math
-import socket
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Final
 
-import msgspec
-
 from discovery.checks.accept_queues import AcceptQueues
 from discovery.conditions import Condition
 from discovery.containers.model.desired import Claim, Key
-from discovery.containers.model.doubts import DOUBTS_MAX, DoubtReport
+from discovery.containers.model.messages import DOUBTS_MAX, Doubts
 from discovery.model import Doubt
 from discovery.system import proc_sockets
 
@@ -60,18 +57,15 @@ class HangWatch:
             what = f"cannot read the sockets of its containers ({self._error}), so one that hangs keeps getting calls"
             yield Condition("ports", what, "let the daemon read /proc/PID/net of other users' processes", "advice")
 
-    async def run(self, report_socket: str) -> None:
+    async def run(self, report: Callable[[Doubts], None]) -> None:
         """Report the doubts in each round in which there are any, and once when they have ended."""
         had_doubts = False
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as sock:
-            while True:
-                doubts = await self.find(time.monotonic())
-                if doubts or had_doubts:
-                    report = DoubtReport(tuple(itertools.islice(doubts.items(), DOUBTS_MAX)))
-                    with contextlib.suppress(OSError):  # the daemon's main process is restarting
-                        sock.sendto(msgspec.json.encode(report), report_socket)
-                had_doubts = bool(doubts)
-                await asyncio.sleep(POLL_S)
+        while True:
+            doubts = await self.find(time.monotonic())
+            if doubts or had_doubts:
+                report(Doubts(tuple(itertools.islice(doubts.items(), DOUBTS_MAX))))
+            had_doubts = bool(doubts)
+            await asyncio.sleep(POLL_S)
 
     async def find(self, now: float) -> dict[Key, Doubt]:
         """Do one round, and return the doubted instances."""

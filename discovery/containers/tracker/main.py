@@ -1,4 +1,4 @@
-"""The container tracker process: one watcher per engine, the reconciler, and a small HTTP listener.
+"""The container process: one watcher per engine, the reconciler, a small HTTP listener, and optionally the network.
 
 On shutdown the tracker renews its leases and deregisters nothing. The next tracker adopts the registrations, and if
 none starts, the leases expire. An exception in any task terminates the process, so that its supervisor restarts it.
@@ -15,22 +15,23 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import chain
 from pathlib import Path
-from typing import Final
+from typing import Any, Final, Protocol
 
-import msgspec
 from aiohttp import web
 
 from discovery import conditions
 from discovery.client.async_http import AsyncClient
 from discovery.client.login import Login
 from discovery.client.servers import to_list
-from discovery.containers.model import address, desired, overlay_files, resolvers
+from discovery.containers.link import short_path
+from discovery.containers.model import address, desired, resolvers
+from discovery.containers.model.container import Container
+from discovery.containers.model.messages import Status
 from discovery.containers.model.selection import Sources
 from discovery.containers.model.settings import TrackerSettings
-from discovery.containers.tracker.cluster_addresses import ClusterAddresses, conditions_without_overlay
+from discovery.containers.tracker.daemon import Daemon
 from discovery.containers.tracker.hangs import HangWatch
-from discovery.containers.tracker.name_watcher import NameWatcher, ProjectsFile
-from discovery.containers.tracker.overlay_membership import OverlayMembership
+from discovery.containers.tracker.name_watcher import NameBoard, NameWatcher
 from discovery.containers.tracker.reconciler import Reconciler, backoff_s, describe_error
 from discovery.containers.tracker.registrar import REGISTRY_ERRORS
 from discovery.containers.tracker.resolver_watcher import ResolverWatcher
@@ -41,13 +42,47 @@ from discovery.containers.tracker.watcher import EngineWatcher
 from discovery.security import client_tls
 from discovery.system import listener, process, resources
 from discovery.system.tasks import wait_for_event
+from discovery.traffic.hosts import OVERLAY_INTERFACE
 
 logger: Final = logging.getLogger(__name__)
 
 SWEEP_INTERVAL_S: Final = 600.0
 REPORT_INTERVAL_S: Final = 1.0
+GREETING_S_MAX: Final = 1.0
 ADOPTION_S_MAX: Final = 6.0  # how long after its start the daemon's tracker may put off a stop
 ADOPTION_POLL_S: Final = 0.05
+ABANDONED: Final = conditions.Condition(
+    "overlay",
+    "still has the overlay's tunnel, but does not update its peers because containers.overlay is not set",
+    "run `discovery overlay remove` or `discovery overlay add` on it",
+)
+
+
+class Network(Protocol):
+    """The part of a container process that writes the kernel's rules.
+
+    Attributes:
+        sink: gets the claims, and passes them on with their cluster addresses.
+        has_started: whether it has tried to install the rules once.
+    """
+
+    @property
+    def sink(self) -> ClaimSink: ...
+
+    @property
+    def has_started(self) -> bool: ...
+
+    def follow(self, watcher: EngineWatcher, on_rules: Callable[[], None]) -> None:
+        """Give an engine's containers their rules, and call ``on_rules`` when more of them have those."""
+
+    def has_rules(self, container: Container) -> bool:
+        """Return whether a container need not wait for its rules."""
+
+    def conditions(self) -> Sequence[conditions.Condition]:
+        """Return what is wrong with the network."""
+
+
+MakeNetwork = Callable[[Daemon, desired.Options, ClaimSink, TrackerTasks], Network]
 
 
 class Tracker:
@@ -58,17 +93,23 @@ class Tracker:
 
     Args:
         ready: called once, after the first resync of every engine.
+        daemon: the one that it belongs to, which has greeted it.
     """
 
-    def __init__(self, settings: TrackerSettings, ready: Callable[[], None] = lambda: None) -> None:
+    def __init__(
+        self,
+        settings: TrackerSettings,
+        ready: Callable[[], None] = lambda: None,
+        daemon: Daemon | None = None,
+        make_network: MakeNetwork | None = None,
+    ) -> None:
         self._settings = settings
         self._ready = ready
+        self._daemon = daemon
         self._ready_reported = False
         self._swept_engines = 0
         self._telemetry = Telemetry()
-        servers = to_list(settings.servers, learns=settings.learns)
-        token = Login(Path(settings.jwt_file), logger.warning) if settings.jwt_file else settings.token
-        self._client = AsyncClient(servers, token, settings.token_file, partial(client_tls.context, settings.ca_file))
+        self._client = _client_of(settings) if daemon is None else daemon.client
         self._tasks = TrackerTasks()
         self._reconciler = Reconciler(self._client, settings.host, self._telemetry, self._tasks, settings.environment)
         options = desired.Options(
@@ -80,40 +121,38 @@ class Tracker:
         )
         self.listen_address: tuple[str, int] | None = None
         self._resynced = asyncio.Event()
+        self._daemon_returned = asyncio.Event()
 
-        sink: ClaimSink = self._reconciler
-        self._overlay_parts: list[ClusterAddresses | OverlayMembership] = []
-        if settings.overlay:
-            directory = Path(settings.data_dir, overlay_files.DIRECTORY)
-            sink = ClusterAddresses(sink, directory)
-            self._overlay_parts = [sink, OverlayMembership(self._client, directory, settings.agent, settings.overlay)]
-
-        self._report_due = asyncio.Event()
-        self._watchers: list[EngineWatcher] = []
+        self._network: Network | None = None
+        self._board: NameBoard | None = None
+        if daemon is not None:
+            daemon.on_greeting = self._daemon_returned.set
+            self._board = NameBoard(daemon.greeting.result().names, daemon.link.send)
+            if make_network is not None:
+                self._network = make_network(daemon, options, self._reconciler, self._tasks)
         self._resolvers: list[ResolverWatcher] = []
-        projects = ProjectsFile(settings.data_dir) if settings.private_projects else None
-        for url in settings.engines:
-            resolver = ResolverWatcher(settings.dns_listen, settings.host_address)
-            self._resolvers.append(resolver)
-            observers: list[NameWatcher | ResolverWatcher] = [resolver]
-            if settings.data_dir:
-                observers.append(NameWatcher(settings.data_dir, options, self._report_due.set, projects))
-            watcher = EngineWatcher(
-                url, sink, options, self._telemetry, self._tasks, self._on_resync, observers=observers
-            )
-            self._watchers.append(watcher)
+        self._watchers = [self._create_watcher(url, options) for url in settings.engines]
         self._hangs = HangWatch(
             visible=lambda: chain.from_iterable(watcher.visible() for watcher in self._watchers),
             failing=lambda: chain.from_iterable(watcher.failing() for watcher in self._watchers),
         )
 
-    async def run(self) -> None:
-        """Run until SIGTERM or SIGINT."""
-        loop = asyncio.get_running_loop()
-        stop = asyncio.Event()
-        for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, stop.set)
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})  # see __main__.py
+    def _create_watcher(self, url: str, options: desired.Options) -> EngineWatcher:
+        network = self._network
+        resolver = ResolverWatcher(self._settings.dns_listen, self._settings.host_address)
+        self._resolvers.append(resolver)
+        has_rules = network.has_rules if network else lambda container: True
+        names = [] if self._board is None else [NameWatcher(self._board, options, has_rules)]
+        sink = network.sink if network else self._reconciler
+        watcher = EngineWatcher(
+            url, sink, options, self._telemetry, self._tasks, self._on_resync, observers=[resolver, *names]
+        )
+        if network:
+            network.follow(watcher, names[0].wake)
+        return watcher
+
+    async def run(self, stop: asyncio.Event) -> None:
+        """Run until ``stop`` is set."""
         async with self._client:
             runner = await self._listen()
             try:
@@ -134,14 +173,13 @@ class Tracker:
             tasks.append(group.create_task(self._sweep()))
             tasks.append(group.create_task(self._sweep_predecessors()))
             tasks.append(group.create_task(self._tasks.wait_for_failure()))
-            if self._settings.report_socket:
-                tasks.append(group.create_task(self._report()))
-                tasks.append(group.create_task(self._hangs.run(self._settings.report_socket)))
-            tasks += [group.create_task(part.run()) for part in self._overlay_parts]
+            if self._daemon is not None:
+                tasks.append(group.create_task(self._report(self._daemon)))
+                tasks.append(group.create_task(self._hangs.run(self._daemon.link.send)))
 
             adoption_deadline = asyncio.get_running_loop().time() + ADOPTION_S_MAX
             await stop.wait()
-            if self._settings.report_socket:
+            if self._daemon is not None and self._daemon.is_greeted:
                 await self._finish_adoption(adoption_deadline)
             for task in tasks:
                 task.cancel()
@@ -163,28 +201,33 @@ class Tracker:
         deadline = asyncio.get_running_loop().time() + ADOPTION_S_MAX
         while asyncio.get_running_loop().time() < deadline:
             has_swept = self._swept_engines + self._telemetry.unreachable_engines >= len(self._watchers)
-            if has_swept and not self._reconciler.may_have_old_addresses:
+            has_rules = self._network is None or self._network.has_started
+            if has_swept and has_rules and not self._reconciler.may_have_old_addresses:
                 return
             await asyncio.sleep(ADOPTION_POLL_S)
 
-    async def _report(self) -> None:
+    async def _report(self, daemon: Daemon) -> None:
         """Send the conditions to the daemon. A restarted daemon holds DNS queries until the first report."""
-        await self._wait_for_current_addresses()
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as sock:
-            while True:
+        while True:
+            self._daemon_returned.clear()
+            self._reconciler.hurry()
+            await self._wait_for_current_addresses()
+            while not self._daemon_returned.is_set():
                 own = [*self._telemetry.conditions(), *self._hangs.conditions(), *resources.conditions()]
-                if own or self._swept_engines:
+                if daemon.is_greeted and (own or self._swept_engines):
                     flaws = (flaw for watcher in self._resolvers for flaw in watcher.flaws())
-                    raised = conditions.bounded([*own, *self._overlay_conditions(), *resolvers.conditions(flaws)])
-                    with contextlib.suppress(OSError):  # the daemon's main process is restarting
-                        sock.sendto(msgspec.json.encode(raised), self._settings.report_socket)
-                await wait_for_event(self._report_due, REPORT_INTERVAL_S)
-                self._report_due.clear()
+                    raised = [*own, *self._network_conditions(), *resolvers.conditions(flaws)]
+                    daemon.link.send(Status(conditions.bounded(raised)))
+                await wait_for_event(self._daemon_returned, REPORT_INTERVAL_S)
 
-    def _overlay_conditions(self) -> Sequence[conditions.Condition]:
-        if not self._overlay_parts:
-            return conditions_without_overlay()
-        return [condition for part in self._overlay_parts for condition in part.conditions()]
+    def _network_conditions(self) -> Sequence[conditions.Condition]:
+        if self._network is not None:
+            return self._network.conditions()
+        try:
+            socket.if_nametoindex(OVERLAY_INTERFACE)
+        except OSError:
+            return ()
+        return (ABANDONED,)
 
     def _on_resync(self) -> None:
         self._resynced.set()
@@ -271,13 +314,55 @@ class Tracker:
         return web.json_response({"events": list(self._telemetry.recent_events)})
 
 
+def _client_of(settings: TrackerSettings) -> AsyncClient:
+    servers = to_list(settings.servers, learns=settings.learns)
+    token = Login(Path(settings.jwt_file), logger.warning) if settings.jwt_file else settings.token
+    return AsyncClient(servers, token, settings.token_file, partial(client_tls.context, settings.ca_file))
+
+
+def _stop_on_signals() -> asyncio.Event:
+    stop = asyncio.Event()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(number, stop.set)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})  # see __main__.py
+    return stop
+
+
 def run(settings: TrackerSettings, ready: Callable[[], None] = lambda: None) -> int:
-    """Run the tracker and return its exit code."""
+    """Run a tracker without a daemon until SIGTERM or SIGINT, and return its exit code."""
     process.raise_file_limit()  # two descriptors per container
 
     async def main() -> None:
-        await Tracker(settings, ready).run()
+        await Tracker(settings, ready).run(_stop_on_signals())
 
     with contextlib.suppress(KeyboardInterrupt):
         asyncio.run(main())
     return 0
+
+
+def run_for_daemon(directory: Path) -> None:
+    """Run the tracker of the daemon whose sockets are in a directory, until a signal or until its settings change."""
+    process.raise_file_limit()
+
+    async def main() -> None:
+        await serve(directory, _stop_on_signals())
+
+    with contextlib.suppress(KeyboardInterrupt):
+        asyncio.run(main())
+
+
+async def serve(directory: Path, stop: asyncio.Event, make_network: MakeNetwork | None = None) -> None:
+    """Run a daemon's container process until ``stop`` is set. New settings set it too."""
+    with short_path(directory) as path:
+        daemon = Daemon(path, on_new_settings=stop.set)
+        async with asyncio.TaskGroup() as group:
+            connection = group.create_task(daemon.run())
+            stopping = group.create_task(stop.wait())
+            either: list[asyncio.Future[Any]] = [daemon.greeting, stopping]
+            await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
+            # Even a process that is stopped at once renews the leases, if its daemon is up.
+            await asyncio.wait([daemon.greeting], timeout=GREETING_S_MAX)
+            if daemon.greeting.done():
+                await Tracker(daemon.greeting.result().settings, daemon=daemon, make_network=make_network).run(stop)
+            connection.cancel()
+            stopping.cancel()

@@ -3,25 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import logging
 import time
 from collections.abc import Callable, Iterable, Mapping
-from pathlib import Path
 from typing import Final
 
-from msgspec.structs import replace
-
-from discovery.containers.model import private_projects, project_names, project_names_file, projects_file
+from discovery.containers.model import host_names, private_projects, project_names
 from discovery.containers.model.container import Container
 from discovery.containers.model.desired import Options
-from discovery.containers.model.projects_file import EngineProjects, HostProjects
+from discovery.containers.model.host_names import EngineProjects, HostNames
 from discovery.containers.tracker.engine import Engine, EngineUnavailable, Event
-from discovery.system.state_file import StateFile
 from discovery.system.tasks import wait_for_event
 from discovery.traffic.projects import ContainerService
-
-logger: Final = logging.getLogger(__name__)
 
 REMOVED_S: Final = 60.0  # how long a removed container keeps its names for a successor
 RETRY_S: Final = 5.0
@@ -32,37 +24,32 @@ _ACTIONS: Final = frozenset(
 )
 
 
-class ProjectsFile:
-    """The writer of :data:`discovery.containers.model.projects_file.FILE`."""
+class NameBoard:
+    """The names of all engines, as the daemon is told them. An engine that is down keeps its last ones."""
 
-    def __init__(self, data_dir: str) -> None:
-        self._file = StateFile(Path(data_dir, projects_file.FILE), HostProjects())
-        # Other containers may have got the saved addresses while no tracker ran.
-        saved = {url: replace(each, callers={}) for url, each in self._file.value.by_engine.items()}
-        with contextlib.suppress(OSError):  # the next update reports it
-            self._file.save(HostProjects(saved), durable=False)
+    def __init__(self, saved: HostNames, send: Callable[[HostNames], None]) -> None:
+        self.names = saved
+        self._send = send
 
-    def services(self, url: str) -> tuple[ContainerService, ...]:
-        """Return the saved services of an engine."""
-        return self._file.value.services([url])
-
-    def update(self, url: str, projects: EngineProjects) -> bool:
-        """Save the projects of an engine, and return whether they have changed. Raises OSError."""
-        before = self._file.value
-        self._file.save(HostProjects(before.by_engine | {url: projects}), durable=False)
-        return self._file.value != before
+    def update(self, url: str, projects: EngineProjects, project_names: dict[str, list[str]]) -> None:
+        """Replace the names of an engine."""
+        names = HostNames(self.names.projects | {url: projects}, self.names.project_names | {url: project_names})
+        if names != self.names:
+            self.names = names
+            self._send(names)
 
 
 class NameWatcher:
-    """The writer of one engine's part of :mod:`discovery.containers.model.project_names_file`, and of ``projects``."""
+    """The names of one engine.
 
-    def __init__(
-        self, data_dir: str, options: Options, on_change: Callable[[], None], projects: ProjectsFile | None = None
-    ) -> None:
-        self._projects = projects
-        self._data_dir = data_dir
+    Args:
+        has_rules: returns whether a container's calls would pass. Its first lookup waits until it is reported.
+    """
+
+    def __init__(self, board: NameBoard, options: Options, has_rules: Callable[[Container], bool]) -> None:
+        self._board = board
+        self._has_rules = has_rules
         self._options = options
-        self._on_change = on_change
         self._containers: dict[str, Container] = {}
         self._removed_at: dict[str, float] = {}
         self._outdated: set[str] = set()
@@ -75,31 +62,41 @@ class NameWatcher:
             self._outdated.add(event.id)
             self._wake.set()
 
+    def wake(self) -> None:
+        """Look again which containers have their rules."""
+        self._wake.set()
+
     async def run(self, engine: Engine, *, is_podman: bool) -> None:
-        """Keep the file current during one connection to the engine. Raises :class:`EngineUnavailable`."""
+        """Keep the names current during one connection to the engine. Raises :class:`EngineUnavailable`."""
         listed = await engine.list_containers()
         self._outdated.update(self._containers, (entry.id for entry in listed))
         # A saved name may belong to a container that was removed just before this process started.
-        inherited = project_names_file.read(self._data_dir).get(engine.url, {})
-        inherited_services = () if self._projects is None else self._projects.services(engine.url)
+        inherited = self._board.names.project_names.get(engine.url, {})
+        inherited_services = self._board.names.services([engine.url])
+        subnets: Mapping[str, Iterable[str]] | None = None
         while True:
             self._wake.clear()
+            if self._outdated:
+                subnets = None
             for id in list(self._outdated):
                 await self._inspect(engine, id)
             self._forget_removed()
 
-            subnets = await self._subnets(engine)
+            if subnets is None:
+                subnets = await self._subnets(engine)
             containers = self._containers.values()
             names = project_names.callers_by_name(containers, subnets, self._options, is_podman=is_podman)
             if time.monotonic() - self._started_at >= REMOVED_S:
                 inherited, inherited_services = {}, ()
             for name, callers in inherited.items():
                 names[name] = sorted({*callers, *names.get(name, ())})
-            self._save(engine.url, names, self._describe_projects(subnets, inherited_services, is_podman=is_podman))
+            projects = self._describe_projects(subnets, inherited_services, is_podman=is_podman)
+            self._board.update(engine.url, projects, names)
 
             await asyncio.sleep(PAUSE_S)
             has_pending_work = self._outdated or self._removed_at or inherited or inherited_services
-            await wait_for_event(self._wake, RETRY_S if has_pending_work else REMOVED_S)
+            if not await wait_for_event(self._wake, RETRY_S if has_pending_work else REMOVED_S):
+                subnets = None
 
     async def _inspect(self, engine: Engine, id: str) -> None:
         self._outdated.discard(id)
@@ -130,20 +127,11 @@ class NameWatcher:
     def _describe_projects(
         self, subnets: Mapping[str, Iterable[str]], inherited: Iterable[ContainerService], *, is_podman: bool
     ) -> EngineProjects:
-        if self._projects is None:
+        if not self._options.sources.private_projects:
             return EngineProjects()
         services = list(inherited)
         for container in self._containers.values():
             services += private_projects.services_of(container, self._options)
         running = [each for id, each in self._containers.items() if each.alive and id not in self._removed_at]
-        callers = private_projects.callers_of(running, subnets, is_podman=is_podman)
-        return EngineProjects(projects_file.merged(services), callers)
-
-    def _save(self, url: str, names: dict[str, list[str]], projects: EngineProjects) -> None:
-        try:
-            if self._projects is not None and self._projects.update(url, projects):
-                self._on_change()
-            if project_names_file.update(self._data_dir, url, names):
-                self._on_change()
-        except OSError as error:
-            logger.warning("cannot save the names of this host's projects, will retry: %s", error)
+        callers = private_projects.callers_of(list(filter(self._has_rules, running)), subnets, is_podman=is_podman)
+        return EngineProjects(host_names.merged(services), callers)

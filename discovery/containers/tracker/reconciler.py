@@ -149,8 +149,15 @@ class Reconciler:
 
     @property
     def may_have_old_addresses(self) -> bool:
-        """Whether a registration that :meth:`sweep` has found may have an address that its container has lost."""
+        """Whether a registration may have an address that its container has lost."""
         return bool(self._inherited or self._removing) or any(map(self.planner.is_outdated, self._wakeups))
+
+    def hurry(self) -> None:
+        """Renew all leases and repeat the failed requests at once, because the daemon is back."""
+        for wakeup in self._wakeups.values():
+            wakeup.set()
+        for key in self._renewals:
+            self._renew_now(key)
 
     def _note_crash(self, container: str) -> None:
         held = ((key, self.planner.registered.get(key)) for key in self.planner.keys_of(container))
@@ -389,7 +396,7 @@ class Reconciler:
         return True
 
     def _on_rejected(self, claim: Claim, response: Response) -> float:
-        if response.status == 401:  # a restarted daemon has a new token, which the next attempt reads
+        if response.status == 401:  # a restarted daemon has a new token, which the next attempt has
             raise Unreachable(f"{response.server}: {response.error_text()}")
         self._report_refusal(claim, REJECTED_BY_REGISTRY, f"rejected by the registry: {response.error_text()}")
         return REJECTED_RETRY_S

@@ -83,11 +83,13 @@ class _Drain(NamedTuple):
 class EngineWatcher:
     """The watcher of one container engine.
 
+    Attributes:
+        listeners: called with a container's ID when it has been inspected or has exited, or with "" after a resync.
+
     Args:
         url: the URL of the engine's socket.
         tasks: runs the per-container tasks.
         on_resync: called after each full resync.
-        runs_checks: whether claims wait for their checks, and get their status from them.
         observers: follow the project names and the containers' resolvers, if a daemon needs them.
     """
 
@@ -100,7 +102,6 @@ class EngineWatcher:
         tasks: TrackerTasks,
         on_resync: Callable[[], None],
         *,
-        runs_checks: bool = True,
         observers: Sequence[NameWatcher | ResolverWatcher] = (),
     ) -> None:
         self.engine = Engine(
@@ -109,8 +110,9 @@ class EngineWatcher:
         self.running: dict[str, Container] = {}
         self.synced = False
         self.engine_name = ""
+        self.listeners: list[Callable[[str], None]] = []
 
-        self._checker = ClaimChecker(sink, options.host, telemetry, tasks) if runs_checks else sink
+        self._checker = ClaimChecker(sink, options.host, telemetry, tasks)
         self._sink = sink
         self._observers = observers
         self._options = options
@@ -442,6 +444,11 @@ class EngineWatcher:
             )
         self._telemetry.resynced(self.engine.path, len(self.running), unwatched)
         self._on_resync()
+        self._notify("")
+
+    def _notify(self, id: str) -> None:
+        for listener in self.listeners:
+            listener(id)
 
     def _resync_delay_s(self) -> float:
         """Return the seconds until the next resync."""
@@ -520,6 +527,7 @@ class EngineWatcher:
         detail = "; ".join(errors) if errors else desired.skipped
         self._claims[container.id] = desired.claims
         self._checker.set_claims(container.id, desired.claims, Cause(detail=detail))
+        self._notify(container.id)
 
     def _on_not_running(self, id: str, inspection: Container | None) -> None:
         """Handle a container that the engine reports as stopped or missing."""
@@ -600,6 +608,7 @@ class EngineWatcher:
         self._telemetry.container_died(self.engine.path, source, container.name, detail)
         self._telemetry.clear_refusals(container.id, INVALID_LABELS, ID_TAKEN, REJECTED_BY_REGISTRY)
         self._checker.set_claims(container.id, (), Cause(DIED, detail, planned=was_stopped or is_clean))
+        self._notify(container.id)
 
     def visible(self) -> Iterator[tuple[int, Sequence[Claim]]]:
         """Yield the pid and the claims of each registered container whose pid is valid here."""
@@ -609,8 +618,7 @@ class EngineWatcher:
 
     def failing(self) -> Iterator[Key]:
         """Yield the instances whose last probe has failed."""
-        if isinstance(self._checker, ClaimChecker):
-            yield from self._checker.failing()
+        return self._checker.failing()
 
     def has_exited(self, container: Container) -> bool:
         """Return whether the kernel has reported the exit of a container that may still be in ``running``."""

@@ -1,4 +1,4 @@
-"""The file in which the tracker passes its host's private projects to the daemon. No I/O."""
+"""The names of a host's containers, and who asks for them. The daemon saves them for its next start. No I/O."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ from discovery import limits
 from discovery.traffic.container_names import UNKNOWN_PROJECT
 from discovery.traffic.projects import CallerGroup, ContainerService
 
-FILE: Final = "projects.json"  # in the data directory
+PROJECTS_FILE: Final = "projects.json"  # in the data directory
+NAMES_FILE: Final = "project-names.json"
+NamesByEngine = dict[str, dict[str, list[str]]]
+"""By the engine's URL and the name, the sources of the queries for it."""
 
 
 class EngineProjects(msgspec.Struct, frozen=True):
@@ -23,9 +26,28 @@ class EngineProjects(msgspec.Struct, frozen=True):
 
 
 class HostProjects(msgspec.Struct, frozen=True):
-    """The content of :data:`FILE`."""
+    """The content of :data:`PROJECTS_FILE`."""
 
     by_engine: dict[str, EngineProjects] = {}
+
+
+class HostNames(msgspec.Struct, frozen=True):
+    """The private projects and the project names, each by the URL of their engine."""
+
+    projects: dict[str, EngineProjects] = {}
+    project_names: NamesByEngine = {}
+
+    def without_callers(self) -> HostNames:
+        """Return what still holds while nobody follows the containers."""
+        return replace(self, projects={url: replace(each, callers={}) for url, each in self.projects.items()})
+
+    def project_callers(self, engines: Iterable[str]) -> dict[str, list[str]]:
+        """Return the project names of some engines, with the subnets of their callers."""
+        callers: dict[str, list[str]] = {}
+        for url in engines:
+            for name, subnets in self.project_names.get(url, {}).items():
+                callers.setdefault(name, []).extend(subnets)
+        return callers
 
     def services(self, engines: Iterable[str]) -> tuple[ContainerService, ...]:
         """Return the services of some engines."""
@@ -41,7 +63,7 @@ class HostProjects(msgspec.Struct, frozen=True):
         return callers
 
     def _of(self, engines: Iterable[str]) -> list[EngineProjects]:
-        return [self.by_engine[url] for url in engines if url in self.by_engine]
+        return [self.projects[url] for url in engines if url in self.projects]
 
 
 def merged(services: Iterable[ContainerService]) -> tuple[ContainerService, ...]:

@@ -1,0 +1,65 @@
+"""The records that a daemon and its container process keep each other informed of. No I/O.
+
+The two may be of different releases, so fields must keep their names, and :data:`RECORDS` its order.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from discovery.conditions import Condition
+from discovery.containers.model.host_names import HostNames
+from discovery.containers.model.overlay_files import Report, Services
+from discovery.containers.model.settings import TrackerSettings
+from discovery.model import Doubt
+from discovery.reserved_keys.overlay_blocks import OverlayHost, OverlayHosts
+
+DOUBTS_MAX: Final = 128
+
+
+class Greeting(msgspec.Struct, frozen=True):
+    """From the daemon, once its API is up: what the process needs in order to start.
+
+    Args:
+        token: valid until the daemon's main process ends.
+        names: the last ones that the daemon has heard of.
+    """
+
+    settings: TrackerSettings
+    token: str = ""
+    names: HostNames = HostNames()
+
+
+class Peers(msgspec.Struct, frozen=True):
+    """From the daemon: the members with the overlay. Its hosts are apart, so that only the changed ones travel."""
+
+    rest: OverlayHosts
+    hosts: dict[str, OverlayHost] = {}
+
+    @classmethod
+    def of(cls, cluster: OverlayHosts) -> Peers:
+        """Return the message for a view of the cluster."""
+        return cls(msgspec.structs.replace(cluster, hosts=()), {host.block: host for host in cluster.hosts})
+
+    def cluster(self) -> OverlayHosts:
+        """Return the view of the cluster."""
+        hosts = sorted(self.hosts.values(), key=lambda host: host.name)
+        return msgspec.structs.replace(self.rest, hosts=tuple(hosts))
+
+
+class Status(msgspec.Struct, frozen=True):
+    """From the process, as its sign of life. The first one says that its containers' registrations are current."""
+
+    conditions: tuple[Condition, ...] = ()
+
+
+class Doubts(msgspec.Struct, frozen=True):
+    """From the process: the namespace, service and ID of each instance whose container seems to hang."""
+
+    doubts: tuple[tuple[tuple[str, str, str], Doubt], ...] = ()
+
+
+RECORDS: Final[tuple[type[msgspec.Struct], ...]] = (Greeting, Peers, Services, HostNames, Report, Doubts, Status)
+"""Records that are due together travel in this order."""

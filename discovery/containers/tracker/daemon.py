@@ -1,0 +1,67 @@
+"""The container process's side of the link to its daemon."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+from discovery.client.async_http import AsyncClient
+from discovery.client.servers import to_list
+from discovery.containers.link import API_SOCKET, LINK_SOCKET, Link
+from discovery.containers.model.messages import Doubts, Greeting, Status
+
+RECONNECT_S: Final = 0.1
+RECONNECT_S_MAX: Final = 1.0  # after a minute without a daemon
+_PROMPT_ATTEMPTS: Final = 600
+
+
+class Daemon:
+    """The daemon whose sockets are in ``directory``. Create it inside a running event loop.
+
+    Args:
+        on_new_settings: called when a later greeting has other settings, so that the process must start again.
+
+    Attributes:
+        client: uses its API through a socket, so it needs neither the daemon's certificates nor its files.
+        greeting: the first one. The process starts from it.
+        on_greeting: called for any other later one, which means that the daemon has restarted.
+        is_greeted: whether the daemon is connected now.
+    """
+
+    def __init__(self, directory: Path, on_new_settings: Callable[[], None]) -> None:
+        self._path = directory / LINK_SOCKET
+        self.link: Final = Link()
+        servers = to_list(["http://127.0.0.1"], learns=False)
+        self.client: Final = AsyncClient(servers, socket_path=str(directory / API_SOCKET))
+        self.greeting: Final[asyncio.Future[Greeting]] = asyncio.get_running_loop().create_future()
+        self._on_new_settings = on_new_settings
+        self.on_greeting: Callable[[], None] = lambda: None
+        self.is_greeted = False
+        self.link.on(Greeting, self._greeted)
+
+    def _greeted(self, greeting: Greeting) -> None:
+        self.client.token = greeting.token
+        self.is_greeted = True
+        if not self.greeting.done():
+            self.greeting.set_result(greeting)
+        elif greeting.settings != self.greeting.result().settings:
+            self._on_new_settings()
+        else:
+            self.on_greeting()
+
+    async def run(self) -> None:
+        """Stay connected until canceled."""
+        failures = 0
+        while True:
+            failures += 1
+            with contextlib.suppress(OSError):
+                await self.link.serve(*await asyncio.open_unix_connection(self._path))
+                failures = 0
+            # These two say how things are now, so a daemon that returns must not get old ones.
+            self.is_greeted = False
+            self.link.withdraw(Status)
+            self.link.withdraw(Doubts)
+            await asyncio.sleep(RECONNECT_S if failures < _PROMPT_ATTEMPTS else RECONNECT_S_MAX)

@@ -1,0 +1,210 @@
+"""The daemon's side of the link to its container process: its names, conditions and doubts, and its silence."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+import socket
+import time
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from discovery import conditions
+from discovery.conditions import Condition
+from discovery.containers import lock
+from discovery.containers.link import API_SOCKET, LINK_SOCKET, Link, short_path
+from discovery.containers.model import host_names, overlay_files
+from discovery.containers.model.host_names import HostNames, HostProjects, NamesByEngine
+from discovery.containers.model.messages import Doubts, Greeting, Status
+from discovery.model import Doubt
+from discovery.node.container_settings import tracker_settings
+from discovery.security import LOCAL_TOKEN_FILE, client_tls
+from discovery.supervisor.launch import NodeSettings
+from discovery.system.state_file import StateFile
+
+OnDoubts = Callable[[Mapping[tuple[str, str, str], Doubt]], None]
+
+SILENT_S_MAX: Final = 20.0
+CALLERS_S_MAX: Final = 5.0  # enough for a restart of the process
+CONNECT_S_MAX: Final = 1.5
+RETRY_S: Final = 5.0
+STARTING: Final = Condition("tracker", "is starting its container tracker", "wait a few seconds", "advice")
+SILENT: Final = Condition(
+    "tracker",
+    "has a container tracker that does not respond, so its containers leave DNS",
+    "see the daemon's log for the cause, and restart the daemon",
+)
+SILENT_OVERLAY: Final = Condition(
+    "overlay",
+    "has an overlay process that does not respond, so its containers leave DNS and new ones are not on the network",
+    f"see {overlay_files.LOG_HINT} for the cause, and run `discovery overlay add` on it",
+)
+
+
+class ContainerLink:
+    """What the daemon knows from its container process.
+
+    Args:
+        on_doubts: receives the instances whose containers seem to hang.
+        on_names_change: called when :attr:`names` may have changed.
+        on_report: called after each status.
+    """
+
+    def __init__(
+        self,
+        settings: NodeSettings,
+        on_doubts: OnDoubts,
+        on_names_change: Callable[[], None],
+        on_report: Callable[[], None],
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._settings = settings
+        self._on_names_change = on_names_change
+        self._on_report = on_report
+        self._clock = clock
+        self._data_dir = Path(settings.config.data_dir)
+        self._has_overlay = bool(settings.config.containers.overlay)
+        self._projects_file = StateFile(self._data_dir / host_names.PROJECTS_FILE, HostProjects())
+        self._names_file = StateFile[NamesByEngine](
+            self._data_dir / host_names.NAMES_FILE, {}, msgspec.json.Decoder(NamesByEngine).decode
+        )
+        self._names = HostNames(self._projects_file.value.by_engine, self._names_file.value).without_callers()
+        self._is_unsaved = asyncio.Event()
+        self._errors: dict[str, Condition] = {}
+        self._reported: tuple[Condition, ...] = (STARTING,)
+        self._reported_at = clock()
+        self._connection: asyncio.StreamWriter | None = None
+        self._serving = asyncio.Lock()
+        self._tracker_settings = tracker_settings(settings)
+        self._silence: asyncio.TimerHandle | None = None  # while the callers count
+        self._directory = Path(settings.tracker_socket).parent
+        if self._has_overlay:  # its unit sees no other directory of the daemon, and outlives the supervisor's
+            self._directory = self._data_dir / overlay_files.DIRECTORY
+
+        self.link: Final = Link()
+        self.link.on(HostNames, self._on_names)
+        self.link.on(Status, self._on_status)
+        self.link.on(Doubts, lambda message: on_doubts(dict(message.doubts)))
+
+    def conditions(self) -> Iterator[Condition]:
+        """Yield the conditions of the container process."""
+        if not self._settings.tracker_socket:
+            return
+        yield from self._errors.values()
+        if self._clock() - self._reported_at < SILENT_S_MAX:
+            yield from self._reported
+        else:
+            yield SILENT_OVERLAY if self._has_overlay else SILENT
+
+    @property
+    def names(self) -> HostNames:
+        """The last names. While the process is silent they lack the callers, whose addresses may have new owners."""
+        return self._names.without_callers() if self._silence is None else self._names
+
+    def _note_life(self) -> None:
+        if self._silence is not None:
+            self._silence.cancel()
+        self._silence = asyncio.get_running_loop().call_later(CALLERS_S_MAX, self._on_silence)
+
+    def _on_silence(self) -> None:
+        self._silence = None
+        self._on_names_change()
+
+    def _on_names(self, names: HostNames) -> None:
+        self._names = names
+        self._note_life()
+        self._is_unsaved.set()
+        self._on_names_change()
+
+    def _on_status(self, status: Status) -> None:
+        self._reported = status.conditions
+        self._reported_at = self._clock()
+        was_silent = self._silence is None
+        self._note_life()
+        if was_silent:
+            self._on_names_change()
+        self._on_report()
+
+    async def run(self, serve_api: Callable[[socket.socket], Awaitable[None]]) -> None:
+        """Serve the container process until canceled. ``serve_api`` accepts requests on a socket."""
+        if not self._settings.tracker_socket:
+            return
+        self._reported_at = self._clock()
+        with contextlib.ExitStack() as stack:
+            api, listener = await self._bind(stack)
+            await serve_api(api)
+            server = await asyncio.start_unix_server(self._serve, sock=listener)
+            stack.callback(server.close)
+            stack.callback(self._disconnect)
+            async with asyncio.TaskGroup() as group:
+                group.create_task(self._save_names())
+                if self._has_overlay:
+                    group.create_task(self._replace_unlinked_process())
+
+    async def _bind(self, stack: contextlib.ExitStack) -> tuple[socket.socket, socket.socket]:
+        while True:
+            try:
+                self._directory.mkdir(0o700, exist_ok=True)
+                with contextlib.ExitStack() as attempt:
+                    directory = attempt.enter_context(short_path(self._directory))
+                    sockets = _listening(directory / API_SOCKET), _listening(directory / LINK_SOCKET)
+                    stack.enter_context(attempt.pop_all())  # the event loop looks at the sockets' paths
+            except OSError as error:
+                self._errors["sockets"] = conditions.unsaved("the sockets for its container process", error)
+                await asyncio.sleep(RETRY_S)
+            else:
+                self._errors.pop("sockets", None)
+                return sockets
+
+    def _disconnect(self) -> None:
+        if self._connection is not None:
+            self._connection.transport.abort()
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._disconnect()  # a predecessor that hangs
+        self._connection = writer
+        async with self._serving:
+            needs_token = self._settings.config.http.anonymous != "operate"
+            token = client_tls.read_token(self._data_dir / LOCAL_TOKEN_FILE, "") if needs_token else ""
+            self.link.send(Greeting(self._tracker_settings, token, self._names.without_callers()))
+            await self.link.serve(reader, writer)
+            self._reported = (STARTING,)
+
+    async def _replace_unlinked_process(self) -> None:
+        """Make an overlay process of the previous release load the installed version. It would register nothing."""
+        await asyncio.sleep(CONNECT_S_MAX)
+        with contextlib.suppress(OSError):  # its silence is reported
+            if self._connection is None and (pid := lock.holder(self._directory)):
+                os.kill(pid, signal.SIGHUP)
+
+    async def _save_names(self) -> None:
+        while True:
+            await self._is_unsaved.wait()
+            self._is_unsaved.clear()
+            names = self._names.without_callers()
+            try:
+                await asyncio.to_thread(self._projects_file.save, HostProjects(names.projects), durable=False)
+                await asyncio.to_thread(self._names_file.save, names.project_names, durable=False)
+            except OSError as error:
+                self._errors["names"] = conditions.unsaved("the names of its projects", error)
+                self._is_unsaved.set()
+                await asyncio.sleep(RETRY_S)
+            else:
+                self._errors.pop("names", None)
+
+
+def _listening(path: Path) -> socket.socket:
+    path.unlink(missing_ok=True)  # that of the previous main process
+    with contextlib.ExitStack() as stack:
+        sock = stack.enter_context(socket.socket(socket.AF_UNIX))
+        sock.bind(str(path))
+        path.chmod(0o600)
+        sock.listen()
+        sock.setblocking(False)
+        stack.pop_all()
+    return sock

@@ -1,0 +1,46 @@
+"""Describe how one frozen record differs from the previous one, and rebuild it from that. No I/O.
+
+A field that is a dictionary travels as its changed entries. Every other field travels whole, so keep those small.
+"""
+
+from __future__ import annotations
+
+from typing import Generic, TypeVar
+
+import msgspec
+from msgspec.structs import asdict, replace
+
+T = TypeVar("T", bound=msgspec.Struct)
+
+
+class Difference(msgspec.Struct, Generic[T], frozen=True, array_like=True):
+    """A record without the entries that have stayed the same, and the keys that each of its dictionaries has lost."""
+
+    changed: T
+    removed: dict[str, list[str]] = {}
+
+
+def difference(before: T | None, after: T) -> Difference[T]:
+    """Return the change from one record to another. Without a previous record, that is the whole."""
+    changed, removed = {}, {}
+    for field, old in asdict(before).items() if before is not None else ():
+        if isinstance(old, dict):
+            new = getattr(after, field)
+            changed[field] = _changed_entries(old, new)
+            removed[field] = [key for key in old if key not in new]
+    return Difference(replace(after, **changed), removed)
+
+
+def _changed_entries(old: dict[str, object], new: dict[str, object]) -> dict[str, object]:
+    replaced = (key for key, value in new.items() if old.get(key) is not value)  # much cheaper than comparing
+    return {key: new[key] for key in replaced if old.get(key) != new[key]}
+
+
+def patched(before: T | None, change: Difference[T]) -> T:
+    """Return the record after a change. The entries that have not changed stay the same objects."""
+    fields = {}
+    for field, keys in change.removed.items():
+        fields[field] = getattr(before, field) | getattr(change.changed, field)
+        for key in keys:
+            del fields[field][key]
+    return replace(change.changed, **fields)
