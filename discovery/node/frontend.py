@@ -34,8 +34,8 @@ from discovery.dns.zone import static_file
 from discovery.dns.zone.settings import DnsSettings
 from discovery.model import Token
 from discovery.naming.environments import namespace_in
+from discovery.network.daemon.address_installer import AddressInstaller
 from discovery.node import external_urls
-from discovery.node.address_installer import AddressInstaller
 from discovery.node.container_link import ContainerLink, OnDoubts
 from discovery.node.control import Control, OnSettings
 from discovery.node.own_addresses import AddressWatch

@@ -39,8 +39,8 @@ from discovery.errors import ConfigError, CorruptData, DiskFull, RegistryError
 from discovery.feature_levels import FLOOR, UnsupportedFeatureLevel, refusal
 from discovery.feed.server import FeedHub
 from discovery.liveness.host_monitor import HostMonitor
+from discovery.network.daemon.address_allocator import AddressAllocator
 from discovery.node import live_recovery, self_registration
-from discovery.node.address_allocator import AddressAllocator
 from discovery.node.agent import REGISTERING, NodeAgent
 from discovery.node.backups import Backups
 from discovery.node.bootstrap import Bootstrap

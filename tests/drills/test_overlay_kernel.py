@@ -10,10 +10,10 @@ from ipaddress import IPv4Network
 import pytest
 from msgspec.structs import replace
 
-from discovery.overlay import changes, conntrack, kernel, links, probes, rules
-from discovery.overlay.host import Route
-from discovery.overlay.plan import PORT, VNI, gateway, mac
-from discovery.overlay.targets import Attachment
+from discovery.network.kernel import changes, conntrack, control, links, probes, rules
+from discovery.network.model.host import Route
+from discovery.network.model.plan import PORT, VNI, gateway, mac
+from discovery.network.model.targets import Attachment
 from discovery.system.tasks import wait_for_event
 from harness.containers.bridges import DROPPED, REFUSED, SILENCE_S, TIMEOUT_S, exchange
 from harness.containers.glibc_caller import call_by_name
@@ -333,7 +333,7 @@ def test_calls_continue_while_new_processes_replace_the_rules(site):
     def restart_often():
         for _ in range(3):
             for host in (site.here, site.there):
-                host.kernel = kernel.Kernel()
+                host.kernel = control.Kernel()
                 host.apply()
 
     answers = set()
@@ -416,7 +416,7 @@ def test_links_and_routes_are_read_from_the_kernel(site):
     site.here.shell("ip link set eth0 mtu 1400; ip address add 169.254.0.9/16 dev br1 scope link")
 
     with site.here.inside():
-        state = kernel.observe()
+        state = control.observe()
 
     assert state.tunnel.kind == "vxlan"
     assert state.tunnel.mac == mac(site.here.member)
@@ -434,26 +434,26 @@ def test_error_names_the_rule_that_the_kernel_refuses(site, monkeypatch):
     text = rules.transaction(None, rules.ruleset(site.here.plan))
     text += f"table ip discovery_overlay {{\n  chain input {{\n    {refused}\n  }}\n}}\n"
     monkeypatch.setattr(rules, "transaction", lambda before, after: text)
-    site.here.kernel = kernel.Kernel()
+    site.here.kernel = control.Kernel()
 
-    with pytest.raises(kernel.CommandFailed, match=f"`{refused}`.*not supported"):
+    with pytest.raises(control.CommandFailed, match=f"`{refused}`.*not supported"):
         site.here.apply()
 
 
 def test_failing_nft_leaves_the_last_rules_in_force(site, monkeypatch):
-    find = kernel._find
-    monkeypatch.setattr(kernel, "_find", lambda program: "/bin/false" if program == "nft" else find(program))
+    find = control._find
+    monkeypatch.setattr(control, "_find", lambda program: "/bin/false" if program == "nft" else find(program))
     site.here.apply()  # a check of the rules needs no program
-    with pytest.raises(kernel.CommandFailed):
+    with pytest.raises(control.CommandFailed):
         site.here.apply(targets={WEB: target(), "10.210.0.3": target("172.17.0.3")})
 
     with site.here.inside():
-        assert not kernel.close_unguarded_tunnel()
+        assert not control.close_unguarded_tunnel()
     assert site.remote.call(WEB) == "web"
 
     site.here.shell("nft flush chain ip discovery_overlay tunnel_packet")
     with site.here.inside():
-        assert kernel.close_unguarded_tunnel()
+        assert control.close_unguarded_tunnel()
     assert site.here.observe().tunnel is None
 
 
@@ -492,9 +492,9 @@ def test_change_reads_only_the_flows_of_removed_containers(site, monkeypatch):
 def test_nearly_full_connection_table_is_reported(site, monkeypatch):
     assert site.remote.send(WEB) == "web"
     with site.here.inside():
-        assert not list(kernel.table_conditions())
-        monkeypatch.setattr(kernel, "TABLE_SHARE_MAX", 1e-9)  # the limit is that of the whole machine
-        assert [each.name for each in kernel.table_conditions()] == ["connection_table"]
+        assert not list(control.table_conditions())
+        monkeypatch.setattr(control, "TABLE_SHARE_MAX", 1e-9)  # the limit is that of the whole machine
+        assert [each.name for each in control.table_conditions()] == ["connection_table"]
 
 
 def test_blocked_tunnel_and_dropped_calls_are_noticed(site, monkeypatch):
@@ -533,16 +533,16 @@ def test_removal_leaves_the_host_as_it_was(site):
 
     for _ in range(2):
         with host.inside():
-            kernel.remove()
+            control.remove()
 
     assert [host.output(command) for command in commands] == before
 
 
 def test_removal_needs_no_working_program(site, monkeypatch):
-    monkeypatch.setattr(kernel, "_find", lambda program: "/bin/false")
+    monkeypatch.setattr(control, "_find", lambda program: "/bin/false")
 
     with site.here.inside():
-        kernel.remove()
+        control.remove()
 
     assert "discovery0" not in site.here.output("ip link")
     assert "discovery" not in site.here.output("nft list tables")

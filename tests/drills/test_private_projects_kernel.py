@@ -10,9 +10,9 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.containers.model.overlay_files import Backend, BalancedService, Services
-from discovery.overlay.access import plan_access
-from discovery.overlay.services import Planner
-from discovery.overlay.targets import Attachment, Caller
+from discovery.network.model.access import plan_access
+from discovery.network.model.services import Planner
+from discovery.network.model.targets import Attachment, Caller
 from discovery.traffic import projects
 from discovery.traffic.balancing import ANY_PORT
 from discovery.traffic.projects import CallerGroup, GroupAddress, Opening, PrivateContainer

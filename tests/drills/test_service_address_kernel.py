@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from discovery import limits
 from discovery.containers.model.overlay_files import CONFIRMED_S_MAX, Backend, BalancedService, Services
-from discovery.overlay import kernel, service_table
-from discovery.overlay.services import Planner
+from discovery.network.kernel import control, service_table
+from discovery.network.model.services import Planner
 from harness.containers.bridges import DROPPED, REFUSED, SILENCE_S, TIMEOUT_S, exchange
 from harness.containers.overlay_site import WEB, overlay_site, target
 from harness.waiting import eventually
@@ -266,8 +266,8 @@ def test_table_is_replaced_if_a_change_does_not_fit(site):
 
 def test_failing_nft_leaves_the_last_slots_in_force(site, monkeypatch):
     balance(site.here, REMOTE_WEB)
-    find = kernel._find
-    monkeypatch.setattr(kernel, "_find", lambda program: "/bin/false" if program == "nft" else find(program))
+    find = control._find
+    monkeypatch.setattr(control, "_find", lambda program: "/bin/false" if program == "nft" else find(program))
 
     with pytest.raises(AssertionError, match="nft"):
         balance(site.here, REMOTE_WEB, LOCAL_WEB)

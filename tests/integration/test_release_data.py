@@ -12,8 +12,8 @@ import pytest
 
 from discovery.containers.model import overlay_files
 from discovery.feature_levels import FLOOR, HOLDS, LEVEL
-from discovery.overlay.ledger import Ledger
-from discovery.overlay.main import LEDGER_FILE
+from discovery.network.model.ledger import Ledger
+from discovery.network.process.main import LEDGER_FILE
 from harness.cluster.frozen import AGENTS, FOLDER, ONCE, SERVICES, differences, site_of
 from harness.cluster.nodes import bearer, free_port
 from harness.cluster.releases import RELEASES

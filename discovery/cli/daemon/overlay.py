@@ -141,7 +141,7 @@ def run(file: Path) -> None:
     from discovery.config.loader import load_with_errors
     from discovery.containers import lock
     from discovery.containers.model import overlay_files
-    from discovery.overlay import main
+    from discovery.network.process import main
     from discovery.system import log, process
 
     config, _ = load_with_errors(file, {}, {})  # it names files that this process cannot read
@@ -167,9 +167,9 @@ def run(file: Path) -> None:
 @overlay.command()
 def down() -> None:
     """Remove the tunnel and rules until the overlay process next runs."""
-    from discovery.overlay import kernel
+    from discovery.network.kernel import control
 
     try:
-        kernel.remove()
+        control.remove()
     except OSError as error:
         output.fail(str(error), hint="run this as root")

@@ -9,7 +9,7 @@ from discovery.containers.model import compose
 from discovery.containers.model.container import Container
 from discovery.containers.model.labels import DEFAULT_NAMESPACE
 from discovery.containers.model.selection import Sources, select_services
-from discovery.overlay.targets import Inspected, private_container
+from discovery.network.model.targets import Inspected, private_container
 from discovery.text import brief
 from discovery.traffic.projects import EVERY, Opening, PrivateContainer
 

@@ -26,7 +26,7 @@ from discovery.containers.model import project_names, releases
 from discovery.containers.model.container import Container
 from discovery.containers.model.releases import Feature, Release
 from discovery.naming.private_names import SHORT_NAMES_DOMAIN
-from discovery.overlay.rules import ALLOWED_MARK
+from discovery.network.kernel.rules import ALLOWED_MARK
 from discovery.system import user_files
 from discovery.system.dns_probe import ask
 from discovery.system.user_files import InvalidFile

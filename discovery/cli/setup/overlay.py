@@ -27,7 +27,8 @@ from discovery.conditions import Condition
 from discovery.config.loader import load
 from discovery.containers.model import overlay_files
 from discovery.containers.model.overlay_files import Membership, Report
-from discovery.overlay import kernel, plan
+from discovery.network.kernel import control
+from discovery.network.model import plan
 from discovery.reserved_keys import overlay_blocks
 from discovery.system import user_files
 from discovery.system.state_file import StateFile
@@ -57,9 +58,9 @@ def check(wanted: OverlayOptions, address: str, has_engines: bool, is_new_host: 
         hint = "add --containers to `discovery init` or `discovery join`"
         raise SetupError("the overlay needs a host that registers its containers", hint)
     preflight.require_root("the overlay")
-    if missing := kernel.missing_program():
+    if missing := control.missing_program():
         raise _error(missing)
-    if obstacle := plan.obstacle(kernel.observe(), wanted.range, address, wanted.allows_public, is_new_host):
+    if obstacle := plan.obstacle(control.observe(), wanted.range, address, wanted.allows_public, is_new_host):
         raise _error(obstacle)
 
 

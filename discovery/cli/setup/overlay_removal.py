@@ -24,7 +24,7 @@ from discovery.client.problem import format_problem
 from discovery.config.schema import Config
 from discovery.containers.model.overlay_files import REPORT, Report
 from discovery.errors import RegistryError
-from discovery.overlay import kernel
+from discovery.network.kernel import control
 from discovery.system import user_files
 from discovery.system.state_file import StateFile
 
@@ -86,7 +86,7 @@ def _close(layout: Layout) -> None:
     try:
         overlay_runner.uninstall(layout)
     finally:
-        kernel.remove()
+        control.remove()
 
 
 def _close_without_daemon(layout: Layout) -> None:

@@ -10,10 +10,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from discovery.overlay import kernel
-from discovery.overlay.host import HostState
-from discovery.overlay.plan import KernelPlan, Tunnel
-from discovery.overlay.targets import Attachment, Target
+from discovery.network.kernel import control
+from discovery.network.model.host import HostState
+from discovery.network.model.plan import KernelPlan, Tunnel
+from discovery.network.model.targets import Attachment, Target
 from discovery.reserved_keys.overlay_blocks import OverlayHost
 from harness.cluster.hosts import Hosts, hosts
 from harness.containers.bridges import Namespace
@@ -39,7 +39,7 @@ class Host(Namespace):
         super().__init__(stack, network.names[number], f"host{number}")
         self.member = OverlayHost(self.name, network.address(number), f"10.210.{number}.0/24")
         self.plan = KernelPlan(Tunnel(RANGE, self.member))
-        self.kernel = kernel.Kernel()
+        self.kernel = control.Kernel()
         self.set_sysctl("ipv4/ip_forward", 1)
         self.add_bridge("br0", "172.17.0")
         self.add_bridge("br1", "172.18.0")
@@ -48,11 +48,11 @@ class Host(Namespace):
     def apply(self, **fields: Any) -> None:
         self.plan = replace(self.plan, **fields)
         with self.inside():
-            self.kernel.apply(self.plan, kernel.observe())
+            self.kernel.apply(self.plan, control.observe())
 
     def observe(self) -> HostState:
         with self.inside():
-            return kernel.observe()
+            return control.observe()
 
     def poll(self) -> bool:
         with self.inside():

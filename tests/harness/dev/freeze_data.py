@@ -30,7 +30,7 @@ OVERLAY_WRITER: Final = """
 from pathlib import Path
 import msgspec
 from discovery.containers.model import overlay_files as files
-from discovery.overlay import ledger
+from discovery.network.model import ledger
 
 own = files.OverlayHost(name="e1", address="192.0.2.9", block="10.210.4.0/24")
 peer = files.OverlayHost(name="n1", address="192.0.2.1", block="10.210.5.0/24")

@@ -18,7 +18,7 @@ from typing import Any, Final
 from discovery.cli.setup.firewall import nft_rules, programs
 from discovery.cli.setup.firewall.nft_rules import Table
 from discovery.cli.setup.firewall.traffic import Traffic
-from discovery.overlay.rules import ALLOWED_MARK
+from discovery.network.kernel.rules import ALLOWED_MARK
 
 FILES: Final = (Path("/etc/sysconfig/nftables.conf"), Path("/etc/nftables.conf"))  # those of Red Hat and of Debian
 COMMENT: Final = "discovery"

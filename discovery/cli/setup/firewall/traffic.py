@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from discovery.config.addresses import WILDCARDS, is_loopback, listen_address
 from discovery.config.schema import Config
-from discovery.overlay import plan
+from discovery.network.model import plan
 from discovery.traffic.hosts import OVERLAY_INTERFACE
 
 Address = IPv4Address | IPv6Address

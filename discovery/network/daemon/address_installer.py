@@ -1,0 +1,281 @@
+"""Send the container process its peers and this host's service addresses, and tell DNS which callers can use them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Final
+
+from msgspec.structs import replace
+
+from discovery import conditions, limits
+from discovery.agent.view import HostView
+from discovery.api.request.backends import ServedRegistry
+from discovery.conditions import Condition
+from discovery.config.schema import Config
+from discovery.containers.link import Link
+from discovery.containers.model import overlay_files
+from discovery.containers.model.messages import Peers
+from discovery.containers.model.overlay_files import Report, Services, is_recent
+from discovery.model import ChangeSet
+from discovery.network.daemon.address_plan import AddressPlan, Surroundings
+from discovery.registry.agent_directory import AgentDirectory
+from discovery.registry.overlay_hosts import OverlayReader
+from discovery.reserved_keys import core_keys, openings, overlay_blocks, service_addresses
+from discovery.reserved_keys.agents import stored_settings
+from discovery.reserved_keys.core_keys import ALIVE
+from discovery.system.state_file import StateFile
+from discovery.system.tasks import wait_for_event
+from discovery.traffic.hosts import AddressState
+from discovery.traffic.selection import Position
+
+TICK_S: Final = 2.0
+PAUSE_S: Final = 0.02  # between two rounds, so that a burst of changes is written once
+CONFIRM_INTERVAL_S: Final = 100.0
+TROUBLE_S_MAX: Final = 15.0
+"""How long DNS answers with addresses that may not work. Callers that start with their host must get them too."""
+SAVE_INTERVAL_S: Final = 10.0
+_PEER_KEYS: Final = (overlay_blocks.KEY, openings.PREFIX, core_keys.NODES, f"{ALIVE}/")
+_FOLLOWED_KEYS: Final = (service_addresses.PREFIX, core_keys.SETTINGS, core_keys.SUSPECTS, *_PEER_KEYS)
+_FALLBACK: Final = "so its callers get the addresses of instances"
+NOT_INSTALLED: Final = Condition(
+    "service_addresses",
+    f"has an overlay process that does not install the service addresses, {_FALLBACK}",
+    f"correct the host's other problems, see {overlay_files.LOG_HINT}, and run `discovery overlay add` on it",
+)
+UNCONFIRMED: Final = Condition(
+    "service_addresses",
+    f"cannot confirm the instances behind its service addresses, {_FALLBACK}",
+    "restore its contact with a cluster that has a leader; until then, service addresses may refuse calls",
+)
+
+
+class AddressInstaller:
+    """The service addresses of a node or an edge. Run :meth:`run` as a task.
+
+    A host without the overlay installs nothing, but is the second name server of other hosts' containers.
+
+    Args:
+        on_change: called when one of the attributes has changed.
+
+    Attributes:
+        state: what the DNS workers must know.
+        is_balancing, silent_peers: for :class:`discovery.traffic.hosts.HostNetwork`.
+    """
+
+    def __init__(self, config: Config, registry: ServedRegistry, link: Link, on_change: Callable[[], None]) -> None:
+        self._link = link
+        self._registry = registry
+        self._on_change = on_change
+        self._range = config.containers.overlay
+        self._position = Position(config.id, config.agent.locality)
+        self._agents = AgentDirectory.of(registry)
+        self._view = HostView.of(registry)
+        self._woken = asyncio.Event()
+
+        directory = Path(config.data_dir, overlay_files.DIRECTORY)
+        self._file = StateFile(directory / overlay_files.SERVICES, Services())
+        self._is_unsaved = asyncio.Event()
+        self._services = self._file.value
+        # The rules outlast a restart, so what was last reported about them holds until the process connects.
+        self._report = StateFile(directory / overlay_files.REPORT, Report()).value
+        self._has_new_peers = True
+        self._plan = AddressPlan(self._file.value, self._range)
+        self._is_planning = False  # not before the store is current: it may be older than the file
+        self._has_unsent_slots = False
+        self._error: OSError | None = None
+
+        self._agents_version = (-1, -1)
+        self._failed: tuple[str, ...] = ()
+        self._inner_subnets: tuple[str, ...] = ()
+        self._trouble: Condition | None = None
+        self._trouble_since_s = math.inf
+        self._ticked_s = -math.inf
+
+        self.state = AddressState(installed_revision=self._report.services_revision)
+        self.is_balancing = bool(self._range)
+        self.silent_peers: tuple[str, ...] = ()
+        self.group_addresses = self._report.group_addresses if self._range else ()
+        registry.waiting.catalog_listeners.append(self)
+        self._view.listeners.append(self._on_new_edition)
+        link.on(Report, self._on_report)
+
+    def conditions(self) -> Iterator[Condition]:
+        """Yield why this host's callers do not get the service addresses."""
+        if self._error is not None:
+            yield conditions.unsaved("the service addresses", self._error)
+        if self._trouble is not None and self._plan.by_address and not self.is_balancing:
+            yield self._trouble
+
+    # Change notifications
+
+    def applied(self, change_set: ChangeSet) -> None:
+        """Note the changes of one revision."""
+        must_wake = False
+        for change in change_set.changes:  # every write pays for this loop, so it calls no function of ours
+            must_wake |= change.resource == "key" and change.name.startswith(_FOLLOWED_KEYS)
+            self._has_new_peers |= must_wake and change.name.startswith(_PEER_KEYS)
+        if self._is_planning and (must_wake or self._plan.by_address):
+            self._plan.applied(change_set.changes, time.time())
+            must_wake |= self._plan.has_work
+        if must_wake:
+            self._woken.set()
+
+    def replaced(self) -> None:
+        """Plan all services again."""
+        self._has_new_peers = True
+        if self._is_planning:
+            self._plan.replaced(self._registry.store, time.time())
+        self._woken.set()
+
+    def _on_new_edition(self) -> None:
+        """Follow what this host knows better than the store, such as a deregistration during an outage."""
+        view = self._view
+        if self._is_planning and self._plan.by_address:
+            self._plan.review(view.changed_services)
+            differences = [view.change_at(location) for location in view.changed if location in view.locations]
+            self._plan.applied(differences, time.time())
+            self._woken.set()
+
+    def _on_report(self, report: Report) -> None:
+        has_progressed = report.services_version not in (self._report.services_version, 0)
+        if has_progressed and self._trouble is NOT_INSTALLED:  # it lags only because the changes keep coming
+            self._trouble_since_s = math.inf
+        self._report = report
+        self._woken.set()
+
+    # The loop
+
+    async def run(self) -> None:
+        """Follow the registry and the container process until canceled."""
+        if self._range:
+            self._link.send(replace(self._services, is_saved_copy=True))
+        saving = asyncio.create_task(self._save())
+        try:
+            while True:
+                self._woken.clear()
+                await self.step()
+                await asyncio.sleep(PAUSE_S)
+                await wait_for_event(self._woken, TICK_S if self._range else None)
+        finally:
+            saving.cancel()
+            if self._is_unsaved.is_set():
+                with contextlib.suppress(OSError):
+                    self._file.save(self._services, durable=False)
+
+    async def step(self) -> None:
+        """Bring the container process and the attributes up to date."""
+        self._follow_agents()
+        if self._range:
+            self._send_peers()
+            await self._update_services()
+        self._publish()
+
+    def _send_peers(self) -> None:
+        # The removal of a failed host changes no key of the overlay.
+        if self._registry.store.history and (self._has_new_peers or self._failed):
+            self._has_new_peers = False
+            reader = OverlayReader(self._registry.store, self._agents, self._registry.is_member)
+            self._link.send(Peers.of(reader.view()))
+
+    def _follow_agents(self) -> None:
+        version = (self._agents.version, self._agents.hosts.version)
+        if version != self._agents_version:
+            self._agents_version = version
+            self._failed = tuple(name for name in self._agents.failed() if name != self._position.agent)
+            self._inner_subnets = self._agents.hosts.inner_subnets(self._range) if self._range else ()
+
+    def _is_current(self) -> bool:
+        return bool(self._registry.store.history) and self._registry.has_leader()
+
+    async def _update_services(self) -> None:
+        plan, store = self._plan, self._registry.store
+        if not self._is_planning:
+            if not self._is_current() or any("reads" in problem.areas for problem in self._registry.readiness()):
+                return
+            self._is_planning = True
+            self._has_unsent_slots = True  # the process may have newer ones than the saved copy
+            plan.replaced(store, time.time())
+        plan.set_failed(store, self._failed, time.time())
+        plan.set_surroundings(store, Surroundings(self._position, self._inner_subnets, self.silent_peers))
+        if time.monotonic() - self._ticked_s >= TICK_S:
+            self._ticked_s = time.monotonic()
+            plan.tick(time.time())
+
+        while plan.has_work:
+            self._has_unsent_slots |= plan.step(self._view.store_of(plan.next_services()), time.time())
+            if not plan.has_due_work:
+                break
+            await asyncio.sleep(0)
+        if plan.has_work:
+            self._woken.set()
+        if self._is_current():
+            plan.confirm(time.time())
+        self._send_services()
+
+    def _send_services(self) -> None:
+        plan, sent = self._plan, self._services
+        if not plan.by_address and not sent.by_address and not self._has_unsent_slots:
+            return
+        wanted = replace(
+            sent,
+            revision=plan.revision,
+            failed_s=plan.failed_s,
+            suspect_hosts=tuple(sorted(self._registry.store.suspect_hosts)),
+            history=plan.history,
+        )
+        is_confirmation_due = not 0 <= plan.confirmed_s - sent.confirmed_s < CONFIRM_INTERVAL_S
+        if self._has_unsent_slots or wanted != sent or is_confirmation_due:
+            self._has_unsent_slots = False
+            self._services = replace(
+                wanted, version=time.time_ns(), confirmed_s=plan.confirmed_s, by_address=plan.by_address.copy()
+            )
+            self._link.send(self._services)
+            if plan.by_address or sent.by_address:
+                self._is_unsaved.set()
+
+    async def _save(self) -> None:
+        """Keep a copy for the next start. Writing it costs as much as all services, so it may lag."""
+        while True:
+            await self._is_unsaved.wait()
+            self._is_unsaved.clear()
+            try:
+                await asyncio.to_thread(self._file.save, self._services, durable=False)
+                self._error = None
+            except OSError as error:
+                self._error = error.with_traceback(None)
+                self._is_unsaved.set()
+            await asyncio.sleep(SAVE_INTERVAL_S)
+
+    def _find_trouble(self) -> Condition | None:
+        report, sent = self._report, self._services
+        if not report.block:
+            return NOT_INSTALLED
+        if not self._plan.by_address:
+            return None
+        if not self._is_planning or not is_recent(sent.confirmed_s, time.time()):
+            return UNCONFIRMED
+        return None if report.services_version == sent.version else NOT_INSTALLED
+
+    def _publish(self) -> None:
+        before = (self.state, self.is_balancing, self.silent_peers, self.group_addresses)
+        report, hosts = self._report, self._agents.hosts
+        failed = (host for host in map(hosts.named, self._failed) if host and host.network.has_service_addresses)
+        self.state = AddressState(
+            is_default=stored_settings(self._registry.store.key).service_addresses,
+            installed_revision=report.services_revision,
+            failed_hosts=tuple(host.name for host in failed),
+        )
+        if self._range:
+            self._trouble = self._find_trouble()
+            self._trouble_since_s = min(self._trouble_since_s, time.monotonic()) if self._trouble else math.inf
+            self.is_balancing = time.monotonic() - self._trouble_since_s < TROUBLE_S_MAX
+            self.silent_peers = report.silent_peers[: limits.HOST_SILENT_PEERS_MAX]
+            self.group_addresses = report.group_addresses
+        if (self.state, self.is_balancing, self.silent_peers, self.group_addresses) != before:
+            self._woken.set()
+            self._on_change()

@@ -1,0 +1,121 @@
+"""Read, follow and delete the overlay's nftables tables through netlink, without running ``nft``."""
+
+from __future__ import annotations
+
+import errno
+import socket
+import struct
+from collections.abc import Iterator
+from typing import Final
+
+from discovery.network.kernel import service_table
+from discovery.network.kernel.rules import GUARD_CHAINS, TABLE
+from discovery.system import netlink
+
+NETLINK_NETFILTER: Final = 12
+_NFNLGRP_NFTABLES: Final = 1 << 6  # linux/netfilter/nfnetlink.h
+_BATCH_BEGIN, _BATCH_END = 0x10, 0x11
+_GETTABLE, _DELTABLE, _GETCHAIN, _GETRULE, _DELRULE = 0xA01, 0xA02, 0xA04, 0xA07, 0xA08  # linux/netfilter/nf_tables.h
+_GETSET, _GETSETELEM, _NEWGEN, _GETOBJ = 0xA0A, 0xA0D, 0xA0F, 0xA13
+_RULE_CHAIN, _SET_NAME, _SET_ELEMENTS = 2, 2, 3
+_TABLE: Final = 1  # every object has the name of its table in this attribute
+_OBJ_NAME, _OBJ_DATA, _COUNTER_PACKETS = 2, 4, 2
+_IP, _BRIDGE, _IP6 = 2, 7, 10
+_NLM_F_REQUEST: Final = 1
+_HEADER: Final = struct.Struct("!BxH")  # struct nfgenmsg: family, subsystem
+_BATCH: Final = _HEADER.pack(socket.AF_UNSPEC, _DELTABLE >> 8)
+_OWN_TABLE: Final = netlink.attribute(_TABLE, TABLE.encode() + b"\0")
+_SERVICE_TABLE: Final = netlink.attribute(_TABLE, service_table.TABLE.encode() + b"\0")
+_IPTABLES_TABLE: Final = "filter"
+_ABSENT: Final = (errno.ENOENT, errno.EOPNOTSUPP, errno.EAFNOSUPPORT, errno.EPROTONOSUPPORT)
+"""The errors for a missing table, also in a kernel that cannot have it."""
+
+
+def subscribe() -> socket.socket:
+    """Return a socket that gets a message for each change of the ruleset. Raises OSError."""
+    return netlink.subscribe(NETLINK_NETFILTER, _NFNLGRP_NFTABLES)
+
+
+def concerns(kind: int, payload: bytes) -> bool:
+    """Return whether a notification is about a table with rules of the overlay."""
+    if kind == _NEWGEN:  # it ends every transaction
+        return False
+    table = netlink.text(_attributes(payload).get(_TABLE, b""))
+    if table == service_table.TABLE:  # its elements change with every deployment
+        return kind in (_DELTABLE, _DELRULE)
+    return table in (TABLE, _IPTABLES_TABLE)
+
+
+def count_service_rules() -> int:
+    """Return the number of rules in the table of services. Listing it with ``nft`` can take seconds. Raises OSError."""
+    return sum(1 for _ in _dump(_GETRULE, _IP, _SERVICE_TABLE))
+
+
+def has_guard() -> bool:
+    """Return whether the rules exist that keep strangers out of the tunnel. Raises OSError."""
+    chains = {netlink.text(_attributes(rule)[_RULE_CHAIN]) for rule in _dump(_GETRULE, _IP, _OWN_TABLE)}
+    return chains >= GUARD_CHAINS and any(_dump(_GETRULE, _IP6, _OWN_TABLE))
+
+
+def contents() -> set[object]:
+    """Return a value that changes with every part of the overlay's tables, except their counters. Raises OSError."""
+    found: set[object] = set()
+    for family in (_IP, _IP6, _BRIDGE):
+        if not any(_dump(_GETTABLE, family, _OWN_TABLE)):
+            continue
+        for kind in (_GETTABLE, _GETCHAIN, _GETRULE):
+            # The header has the generation of the whole ruleset.
+            found.update((family, payload[_HEADER.size :]) for payload in _dump(kind, family, _OWN_TABLE))
+        for payload in _dump(_GETSET, family, _OWN_TABLE):
+            name = _attributes(payload)[_SET_NAME]
+            for part in _dump(_GETSETELEM, family, _OWN_TABLE, netlink.attribute(_SET_NAME, name)):
+                elements = netlink.attributes_of(_attributes(part)[_SET_ELEMENTS])
+                found.update((family, name, element) for _, element in elements)
+    return found
+
+
+def _dump(kind: int, family: int, table: bytes, selection: bytes = b"") -> Iterator[bytes]:
+    """Yield the objects of a table. For some kinds, the kernel sends those of all tables."""
+    [(_, name)] = netlink.attributes_of(table)
+    for data in netlink.request(NETLINK_NETFILTER, kind, _HEADER.pack(family, 0) + table + selection):
+        for _, payload in netlink.messages(data):
+            if table in payload and _attributes(payload)[_TABLE] == name:
+                yield payload
+
+
+def counters() -> dict[str, int]:
+    """Return the packets of each named counter. Raises OSError."""
+    packets = {}
+    for counter in map(_attributes, _dump(_GETOBJ, _IP, _OWN_TABLE)):
+        values = dict(netlink.attributes_of(counter[_OBJ_DATA]))
+        packets[netlink.text(counter[_OBJ_NAME])] = int.from_bytes(values.get(_COUNTER_PACKETS, b""), "big")
+    return packets
+
+
+def delete_tables() -> None:
+    """Delete those of the overlay's tables that exist. Raises OSError."""
+    delete_service_table()
+    for family in (_IP, _IP6, _BRIDGE):
+        _delete_table(family, _OWN_TABLE)
+
+
+def delete_service_table() -> None:
+    """Delete the table of services if it exists. Raises OSError."""
+    _delete_table(_IP, _SERVICE_TABLE)
+
+
+def _delete_table(family: int, name: bytes) -> None:
+    transaction = (
+        netlink.message(_BATCH_BEGIN, _BATCH, _NLM_F_REQUEST)
+        + netlink.message(_DELTABLE, _HEADER.pack(family, 0) + name)
+        + netlink.message(_BATCH_END, _BATCH, _NLM_F_REQUEST)
+    )
+    try:
+        netlink.change(NETLINK_NETFILTER, transaction)
+    except OSError as error:
+        if error.errno not in _ABSENT:
+            raise
+
+
+def _attributes(payload: bytes) -> dict[int, bytes]:
+    return dict(netlink.attributes_of(payload[_HEADER.size :]))

@@ -1,0 +1,105 @@
+"""Decide which callers reach every port of this host's private containers, and how its own callers appear. No I/O.
+
+The rule is in :mod:`discovery.traffic.projects`. A call from a host with private projects to another such host has one
+of these sources in the caller's block:
+
+- ``.1``: a container outside the projects. A host without private projects uses it for all its calls.
+- ``.255``: the host itself.
+- ``.0``: a container that its host has not identified yet. Its calls to private ports wait, instead of failing.
+- an address from the ledger: a group of a project's containers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from functools import cache
+from ipaddress import IPv4Network
+from typing import Final
+
+import msgspec
+
+from discovery.network.model.ledger import Ledger
+from discovery.network.model.targets import Caller, Target
+from discovery.reserved_keys.overlay_blocks import OverlayHost
+from discovery.reserved_keys.service_addresses import block_of
+from discovery.syntax.inputs import IPV4
+from discovery.traffic.projects import EVERY, CallerGroup, GroupAddress, Opening
+
+UNIDENTIFIED, OUTSIDER, HOST = 0, 1, 255
+_GROUP_START: Final = "{"  # of an ID in the ledger; that of a container is hexadecimal
+
+
+class Access(msgspec.Struct, frozen=True):
+    """The rules of a host with private projects. Each set has the bridge addresses of private containers.
+
+    Args:
+        local: what each container of this host reaches on every port.
+        remote: the same for each source address of another host's containers.
+        sources: the source address of each local container's calls to other hosts.
+        open_to_all: what everybody reaches on every port.
+    """
+
+    local: dict[Caller, frozenset[str]] = {}
+    remote: dict[str, frozenset[str]] = {}
+    sources: dict[Caller, str] = {}
+    open_to_all: frozenset[str] = frozenset()
+
+
+def source(host: OverlayHost, position: int) -> str:
+    """Return one of a host's fixed source addresses."""
+    return str(IPv4Network(host.block)[position])
+
+
+def ledger_id(group: CallerGroup) -> str:
+    """Return the ID under which the ledger has the address of a group."""
+    return msgspec.json.encode(group).decode()
+
+
+def group_addresses(ledger: Ledger, block: str) -> Iterator[GroupAddress]:
+    """Yield the addresses of the groups. Those in quarantine count, so that a restarted container calls at once."""
+    for id in sorted(ledger.slots):
+        if id.startswith(_GROUP_START):
+            yield GroupAddress(ledger.address(block, id), msgspec.json.decode(id, type=CallerGroup))
+
+
+def plan_access(
+    own: OverlayHost,
+    peers: Iterable[OverlayHost],
+    targets: Collection[Target],
+    callers: Mapping[Caller, CallerGroup | None],
+    openings: Collection[Opening],
+) -> Access:
+    """Return the rules for this host.
+
+    Args:
+        own, peers: with their group addresses.
+        callers: this host's running containers. One outside the projects has no group.
+    """
+
+    @cache
+    def reached_by(group: CallerGroup | None) -> frozenset[str]:
+        project = EVERY if group is None else group.project
+        addresses: set[str] = set()
+        for target in targets:
+            if target.private is None:
+                continue
+            is_member = group is not None and target.private.has_member(group)
+            if is_member or target.private.is_open_to(project, openings):
+                addresses.update(each.address for each in target.attachments)
+        return frozenset(addresses)
+
+    remote = {}
+    for peer in peers:
+        fixed = {source(peer, position) for position in (UNIDENTIFIED, OUTSIDER, HOST)}
+        for each in peer.group_addresses:
+            if IPV4.fullmatch(each.address) and block_of(each.address) == peer.block and each.address not in fixed:
+                remote[each.address] = reached_by(each.group)
+        remote[source(peer, OUTSIDER)] = frozenset()
+
+    address_of: dict[CallerGroup | None, str] = {each.group: each.address for each in own.group_addresses}
+    return Access(
+        local={caller: reached_by(group) for caller, group in callers.items()},
+        remote=remote,
+        sources={caller: address_of.get(group, source(own, OUTSIDER)) for caller, group in callers.items()},
+        open_to_all=reached_by(None),
+    )

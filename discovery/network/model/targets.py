@@ -1,0 +1,201 @@
+"""Decide whether a container gets a cluster address, and who reaches which of its ports there. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+import msgspec
+
+from discovery.containers.model import compose
+from discovery.containers.model.address import Endpoint, resolve_endpoint
+from discovery.containers.model.container import Binding, Container, EngineNetwork
+from discovery.containers.model.desired import Key, Options
+from discovery.containers.model.labels import ServiceSpec
+from discovery.containers.model.private_projects import network_names
+from discovery.containers.model.selection import select_services
+from discovery.model import Port
+from discovery.network.model.host import Link, bridge_to
+from discovery.reserved_keys.agents import is_loopback
+from discovery.traffic.projects import CallerGroup, PrivateContainer
+
+
+class Inspected(msgspec.Struct, frozen=True):
+    """A running container, with the networks of its engine by name.
+
+    Args:
+        default_gateway: that of its default route, if it has several networks and that matters.
+    """
+
+    container: Container
+    networks: Mapping[str, EngineNetwork]
+    is_podman: bool = False
+    default_gateway: str = ""
+
+    def network(self, name: str) -> EngineNetwork | None:
+        """Return one of the container's networks. Podman lists its default network under Docker's name for that."""
+        if self.is_podman and name == "podman" and name not in self.networks:
+            name = "bridge"
+        return self.networks.get(name)
+
+
+class Attachment(msgspec.Struct, frozen=True):
+    """A container's address on a bridge. ``is_open`` means that the bridge's containers may call each other."""
+
+    bridge: str
+    address: str
+    is_open: bool = True
+
+
+class Caller(NamedTuple):
+    """The source of a container's calls. A container could send with another's address, but not on another's bridge."""
+
+    bridge: str
+    address: str
+
+
+class Target(msgspec.Struct, frozen=True):
+    """What a cluster address is translated to.
+
+    Args:
+        attachments: a caller on one of these bridges reaches the container there, and the host at the first.
+        ports: the bridge address for each port number and protocol that other hosts reach.
+        is_multihomed: the container's default route may lead through another network.
+        is_unisolated: its engine may let other bridges of the host reach every port, as Podman does by default.
+        replica: what the container has in common with those that may inherit its cluster address.
+        private: who may call it, if it is in a private project. Other containers then reach only some of ``ports``.
+    """
+
+    attachments: tuple[Attachment, ...]
+    ports: dict[tuple[int, str], str] = {}
+    instances: tuple[Key, ...] = ()
+    is_multihomed: bool = False
+    is_unisolated: bool = False
+    replica: str = ""
+    private: PrivateContainer | None = None
+
+
+def target_of(inspected: Inspected, options: Options, bridges: list[Link]) -> Target | None:
+    """Return the target for a container, or ``None`` if it stays out of the overlay."""
+    container = inspected.container
+    specs = select_services(container, options.sources, options.namespace).specs
+    if not all(spec.overlay for spec in specs):
+        return None
+
+    attachments: dict[str, Attachment] = {}
+    ports: dict[tuple[int, str], str] = {}
+    instances = []
+    for spec in specs:
+        if found := _attachments(inspected, spec, options, bridges):
+            attachments |= {each.bridge: each for each in found}
+            ports |= {(port.port, port.protocol): found[0].address for port in _open_ports(container, spec)}
+            instances.append((spec.namespace, spec.service, spec.id or container.short_id))
+    if not instances:
+        return None
+    private = private_container(inspected, specs) if options.sources.private_projects else None
+    if private is not None:
+        first = next(iter(attachments.values())).address
+        ports = {(port.port, port.protocol): first for port in _published_ports(container)} | ports
+    return Target(
+        attachments=tuple(attachments.values()),
+        ports=ports,
+        instances=tuple(instances),
+        is_multihomed=len(container.networks) > 1,
+        is_unisolated=inspected.is_podman,
+        replica=_replica(container, specs),
+        private=private,
+    )
+
+
+def _replica(container: Container, specs: Sequence[ServiceSpec]) -> str:
+    """Name a container's services and its place among their containers."""
+    services = {f"{spec.service}.{spec.namespace}" for spec in specs}
+    if place := compose.replica_of(container.labels):
+        return " ".join([*sorted(services), place])
+    # Jobs have random names, and would fill the block. No caller has a reason to tell them apart.
+    is_job = not container.exposed and not any(spec.ports for spec in specs)
+    return " ".join([*sorted(services), "" if is_job else container.name])
+
+
+def private_container(inspected: Inspected, specs: Sequence[ServiceSpec]) -> PrivateContainer | None:
+    """Return who may call a container with these services if its project is private, or ``None`` if it is in none."""
+    container = inspected.container
+    member = compose.service_of(container.labels)
+    if member is None:
+        return None
+    labeled = [port for spec in specs if spec.has_labeled_ports for port in spec.ports]
+    shared = [*labeled, *_published_ports(container)]
+    declared = [*shared, *(port for spec in specs for port in _open_ports(container, spec))]
+    open_to = sorted({project for spec in specs for project in spec.open_to})
+    return PrivateContainer(member[1], _group(inspected, member[0]), _texts(declared), _texts(shared), tuple(open_to))
+
+
+def callers_of(inspected: Inspected, bridges: list[Link]) -> Iterator[tuple[Caller, CallerGroup | None]]:
+    """Yield each source of a container's calls, with its group if it is in a project."""
+    container = inspected.container
+    if container.network_owner:  # its calls are those of the owner
+        return
+    member = compose.service_of(container.labels)
+    group = None if member is None else _group(inspected, member[0])
+    for attached in container.networks:
+        network = inspected.network(attached.name)
+        is_routed_bridge = network is not None and network.driver == "bridge" and not network.is_internal
+        if is_routed_bridge and (bridge := bridge_to(bridges, attached.ipv4)):
+            yield Caller(bridge, attached.ipv4), group
+
+
+def _group(inspected: Inspected, project: str) -> CallerGroup:
+    allowing_calls = []
+    for attached in inspected.container.networks:
+        network = inspected.network(attached.name)
+        if network is not None and network.has_icc:
+            allowing_calls.append(attached)
+    return CallerGroup(project, network_names(allowing_calls))
+
+
+def _texts(ports: Sequence[Port]) -> tuple[str, ...]:
+    return tuple(f"{number}/{protocol}" for number, protocol in sorted({(each.port, each.protocol) for each in ports}))
+
+
+def _attachments(inspected: Inspected, spec: ServiceSpec, options: Options, bridges: list[Link]) -> list[Attachment]:
+    """Return those of a service's registered addresses that can be mapped."""
+    endpoint = resolve_endpoint(inspected.container, spec, options.address)
+    has_chosen_address = bool(spec.addresses or spec.address_mode)
+    if has_chosen_address or not isinstance(endpoint, Endpoint):
+        return []
+
+    networks = {each.ipv4: inspected.network(each.name) for each in inspected.container.networks}
+    attachments = []
+    for address in endpoint.addresses:
+        network = networks.get(address)
+        if network is None or network.is_internal:
+            continue
+        bridge = bridge_to(bridges, address)
+        if network.driver != "bridge" or not bridge:
+            return []  # the network spans hosts, and a cluster address would take ports from the callers there
+        attachments.append(Attachment(bridge, address, network.has_icc))
+    # A call that keeps a source outside the container's subnets should arrive where the replies leave.
+    default_bridge = bridge_to(bridges, inspected.default_gateway)
+    return sorted(attachments, key=lambda each: each.bridge != default_bridge)
+
+
+def _open_ports(container: Container, spec: ServiceSpec) -> tuple[Port, ...]:
+    """Return the ports that other hosts reach. Publishing a port only on loopback says that it is private."""
+    if spec.has_labeled_ports:
+        return spec.ports
+    return tuple(port for port in container.exposed if not _is_only_on_loopback(container, port))
+
+
+def _published_ports(container: Container) -> list[Port]:
+    """Return the ports that are published beyond loopback."""
+    published = [port for port in container.exposed if _bindings(container, port)]
+    return [port for port in published if not _is_only_on_loopback(container, port)]
+
+
+def _is_only_on_loopback(container: Container, port: Port) -> bool:
+    bindings = _bindings(container, port)
+    return bool(bindings) and all(is_loopback(binding.host_ip) for binding in bindings)
+
+
+def _bindings(container: Container, port: Port) -> tuple[Binding, ...]:
+    return container.bindings(port) or container.published_by_owner.get(f"{port.port}/{port.protocol}", ())

@@ -1,0 +1,394 @@
+"""The network part of the container process: keep the kernel in step with this host's containers and its peers.
+
+It saves an assignment, installs it, and only then lets the container be registered and its lookups be answered. It
+leaves everything in place when it exits, so calls continue.
+
+It reads and changes the kernel's configuration only after an event, and in a thread, so that no exit waits for ``nft``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+import signal
+import socket
+import time
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from msgspec.structs import replace
+
+from discovery import __version__, conditions, limits
+from discovery.conditions import Condition
+from discovery.containers.model import overlay_files
+from discovery.containers.model.container import Container
+from discovery.containers.model.desired import Options
+from discovery.containers.model.messages import Peers
+from discovery.containers.model.overlay_files import ClusterAddress, Report, Services
+from discovery.containers.tracker import main as tracker
+from discovery.containers.tracker.daemon import Daemon
+from discovery.containers.tracker.sink import ClaimSink
+from discovery.containers.tracker.tasks import TrackerTasks
+from discovery.containers.tracker.watcher import EngineWatcher
+from discovery.network.kernel import changes, control
+from discovery.network.kernel.probes import Probes
+from discovery.network.kernel.rules import ALLOWED_MARK
+from discovery.network.model import access, ledger, services
+from discovery.network.model.host import HostState, Link
+from discovery.network.model.plan import KernelPlan, Tunnel, closed_bridges, plan_tunnel
+from discovery.network.model.targets import Caller, Inspected, Target, callers_of, target_of
+from discovery.network.process.cluster_addresses import ClusterAddresses
+from discovery.network.process.engines import LocalEngine
+from discovery.network.process.membership import OverlayMembership
+from discovery.system import process
+from discovery.system.state_file import StateFile
+from discovery.system.tasks import wait_for_event
+from discovery.traffic.projects import CallerGroup, GroupAddress
+
+logger: Final = logging.getLogger(__name__)
+
+LEDGER_FILE: Final = "ledger.json"
+CHECK_INTERVAL_S: Final = 2.0
+RETRY_S: Final = 1.0
+ENGINE_WAIT_S: Final = 15.0
+FAILING_S_MAX: Final = 5.0  # a command may fail while a firewall reloads
+DROPS_REPORTED_S: Final = 60.0
+_STOP_SIGNALS: Final = frozenset({signal.SIGTERM, signal.SIGINT})
+_SIGNALS_MAX: Final = 4096
+KERNEL_REMEDY: Final = "compare its kernel and programs with what the overlay needs (docs/guides/overlay.md#limits)"
+FIREWALL_DROPS: Final = Condition(
+    "overlay_firewall",
+    "has a firewall that drops forwarded calls to cluster addresses",
+    f"make it forward packets with the mark {ALLOWED_MARK}; on that host, `discovery status` as root prints how "
+    "(docs/guides/overlay.md#firewalls)",
+)
+
+
+class Overlay:
+    """The overlay of one host, as a :class:`discovery.containers.tracker.main.Network`.
+
+    Args:
+        directory: has its files.
+        sink: gets the claims with their cluster addresses.
+    """
+
+    def __init__(self, directory: Path, daemon: Daemon, options: Options, sink: ClaimSink, tasks: TrackerTasks) -> None:
+        self._settings = settings = daemon.greeting.result().settings
+        self._options = options
+        self._link = daemon.link
+        self._tasks = tasks
+        self._woken = asyncio.Event()
+        self._must_observe = False
+        self._engines: list[LocalEngine] = []
+        self._on_rules: list[Callable[[], None]] = []
+        self._services: Services | None = None  # until the daemon has sent them, the installed ones stay
+        self._planner = services.Planner()
+        self._membership = OverlayMembership(
+            daemon.client, directory, settings.agent, settings.overlay, self._on_host_change
+        )
+        self._report_file = StateFile(directory / overlay_files.REPORT, Report())
+        self._report = self._report_file.value
+        self.sink = ClusterAddresses(sink, self._report.containers)
+        self.has_started = False
+        self._ledger_file = StateFile(directory / LEDGER_FILE, ledger.Ledger())
+        self._ledger = self._ledger_file.value
+        self._targets: dict[str, tuple[object, Target | None]] = {}  # by container, after what each was made from
+        self._stopped_s: Mapping[str, float] = {}
+        self._access = access.Access()
+        self._access_inputs: object = None
+        self._kernel = control.Kernel()
+        self._state = HostState()
+        self._applied: KernelPlan | None = None  # while the kernel is known to agree with it
+        self._probes = Probes(self._woken.set)
+        self._logged: Sequence[Condition] = ()
+        self._failing_since_s = math.inf
+        self._dropped_at_s = -math.inf
+        tasks.spawn("main", self._probes.run())
+        tasks.spawn("main", self._probes.verify_doubts())
+        tasks.spawn("main", self._membership.run())
+        tasks.spawn("main", self._run())
+        self._link.on(Peers, lambda peers: self._membership.offer(peers.cluster()))
+        self._link.on(Services, self._on_services)
+        for follower in changes.followers(settings.overlay, self._on_host_change):
+            tasks.spawn("main", follower)
+
+    def _on_host_change(self) -> None:
+        self._must_observe = True
+        self._woken.set()
+
+    def _on_services(self, wanted: Services) -> None:
+        if self._services is None or not wanted.is_saved_copy:
+            self._services = wanted
+            self._woken.set()
+
+    def follow(self, watcher: EngineWatcher, on_rules: Callable[[], None]) -> None:
+        """Give an engine's containers their rules, and call ``on_rules`` when more of them have those."""
+        self._engines.append(LocalEngine(watcher, self._tasks, self._on_host_change))
+        self._on_rules.append(on_rules)
+
+    def has_rules(self, container: Container) -> bool:
+        """Return whether a container has its rules, or is known to get none for now."""
+        entry = self._report.containers.get(container.id)
+        has_entry = entry is not None and entry.started_at == container.started_at
+        return has_entry or any(engine.error for engine in self._engines)
+
+    def conditions(self) -> Sequence[Condition]:
+        """Return what is wrong with the network."""
+        return [*(self._report.conditions if self.has_started else ()), *self._membership.conditions()]
+
+    async def _run(self) -> None:
+        await self._wait_for_engines()
+        self._must_observe = True
+        while True:
+            self._woken.clear()
+            try:
+                report = await self._reconcile()
+            except OSError as error:
+                await self._handle_failure(error)
+                await asyncio.sleep(RETRY_S)  # a failed attempt causes events itself, so do not wait for those
+                self._must_observe = True
+            else:
+                self._failing_since_s = math.inf
+                await self._publish(report)
+                await wait_for_event(self._woken, CHECK_INTERVAL_S)
+
+    async def _wait_for_engines(self) -> None:
+        """Leave the mappings of the previous process alone until their containers and services are known."""
+        with contextlib.suppress(OSError):  # includes the timeout
+            if control.observe().tunnel is None:
+                return
+            async with asyncio.timeout(ENGINE_WAIT_S):
+                while self._services is None or not all(engine.is_known for engine in self._engines):
+                    await self._woken.wait()
+                    self._woken.clear()
+
+    def _containers(self) -> dict[str, Inspected]:
+        return {each.container.id: each for engine in self._engines for each in engine.containers()}
+
+    def _without_tunnel(self, raised: Sequence[Condition]) -> Report:
+        self._probes.peers = ()
+        entries = {id: ClusterAddress(each.container.started_at) for id, each in self._containers().items()}
+        return Report(block="", containers=entries, conditions=conditions.bounded(raised))
+
+    async def _reconcile(self) -> Report:
+        needs_repair = await self._poll()
+        if needs_repair or self._must_observe:
+            self._must_observe = False
+            await self._observe()
+
+        state, settings = self._state, self._settings
+        membership, path_mtus = self._membership.value, self._probes.path_mtus
+        tunnel, raised = plan_tunnel(
+            membership, state, settings.overlay, settings.overlay_public, path_mtus, settings.environment
+        )
+        if tunnel is not None:
+            return await self._install(tunnel, state, raised)
+        if state.tunnel is not None:
+            await asyncio.to_thread(control.remove)
+        return self._without_tunnel(raised)
+
+    async def _poll(self) -> bool:
+        """Note dropped calls, and return whether the rules need a repair that no event has asked for."""
+        if self._applied is None:
+            return False
+        dropped_before = self._kernel.dropped_calls
+        needs_repair = await asyncio.to_thread(self._kernel.poll)
+        if self._kernel.dropped_calls > dropped_before:
+            self._dropped_at_s = time.monotonic()
+        return needs_repair
+
+    async def _observe(self) -> None:
+        self._applied = None
+        bridges_before = self._state.bridges
+        self._state = await asyncio.to_thread(control.observe)
+        if self._state.bridges != bridges_before:  # a new one may be internal
+            for engine in self._engines:
+                engine.refresh()
+
+    async def _install(self, tunnel: Tunnel, state: HostState, raised: list[Condition]) -> Report:
+        """Give the containers their cluster addresses, put those into the kernel, and return the report."""
+        containers = self._containers()
+        bridges = state.container_bridges(tunnel.own.address)
+        targets = {}
+        callers: dict[Caller, CallerGroup | None] = {}
+        for id, inspected in containers.items():
+            if target := self._target_of(inspected, bridges):
+                targets[id] = target
+            if self._settings.private_projects:
+                callers.update(callers_of(inspected, bridges))
+        self._targets = {id: self._targets[id] for id in containers}
+        raised += await self._assign(targets, filter(None, callers.values()), tunnel.own.block)
+        assigned = self._ledger
+        groups = tuple(access.group_addresses(assigned, tunnel.own.block)) if self._settings.private_projects else ()
+        addresses = {id: assigned.address(tunnel.own.block, id) for id in targets if id in assigned.slots}
+
+        networks = (network for engine in self._engines for network in engine.networks.values())
+        internal = {subnet for network in networks if network.is_internal for subnet in network.subnets}
+        closed = closed_bridges(state, tunnel.own.address, internal)
+        targets_by_address = {addresses[id]: targets[id] for id in addresses}
+        wanted, dead_peers = self._services or Services(), self._probes.dead_peers
+        rules, balancing = self._planner.plan(wanted, tunnel, state, targets_by_address, dead_peers, time.time())
+        allowed = self._plan_access(tunnel, groups, targets_by_address.values(), callers)
+        await self._apply(KernelPlan(tunnel, targets_by_address, closed, rules, balancing, allowed), state)
+        self._probes.doubt({*wanted.suspect_hosts, *wanted.failed_s})
+
+        entries = {id: ClusterAddress(each.container.started_at) for id, each in containers.items()}
+        for id, cluster_address in addresses.items():
+            target = targets[id]
+            ports = tuple(f"{port}/{protocol}" for port, protocol in sorted(target.ports))
+            started_at = entries[id].started_at
+            entries[id] = ClusterAddress(started_at, cluster_address, ports, target.instances, target.private)
+        installed = Services() if self._kernel.service_error else wanted
+        return Report(
+            block=tunnel.own.block,
+            containers=entries,
+            conditions=conditions.bounded([*raised, *self._conditions()]),
+            services_version=installed.version,
+            services_revision=installed.revision,
+            silent_peers=tuple(peer.name for peer in self._probes.silent_peers),
+            group_addresses=groups,
+        )
+
+    def _plan_access(
+        self,
+        tunnel: Tunnel,
+        groups: tuple[GroupAddress, ...],
+        targets: Collection[Target],
+        callers: Mapping[Caller, CallerGroup | None],
+    ) -> access.Access | None:
+        if not self._settings.private_projects:
+            return None
+        cluster = self._membership.value.cluster
+        blocks = {peer.block for peer in tunnel.peers}
+        peers = [host for host in cluster.hosts if host.block in blocks]
+        inputs = (replace(tunnel.own, group_addresses=groups), peers, list(targets), callers, cluster.openings)
+        if inputs != self._access_inputs:  # planning is too slow for each idle round in a large cluster
+            self._access, self._access_inputs = access.plan_access(*inputs), inputs
+        return self._access
+
+    def _target_of(self, inspected: Inspected, bridges: list[Link]) -> Target | None:
+        """Return a container's target. Parsing all labels in each round would cost more than the rest."""
+        id, inputs = inspected.container.id, (inspected, bridges)
+        if id not in self._targets or self._targets[id][0] != inputs:
+            self._targets[id] = inputs, target_of(inspected, self._options, bridges)
+        return self._targets[id][1]
+
+    async def _assign(
+        self, targets: Mapping[str, Target], groups: Iterable[CallerGroup], block: str
+    ) -> list[Condition]:
+        """Update the ledger, and return why some containers are not in it."""
+        running = dict.fromkeys(map(access.ledger_id, groups), "")
+        running |= {id: target.replica for id, target in targets.items()}
+        assign = partial(ledger.assign, self._ledger, self._stopped_s, running, time.monotonic())
+        updated, stopped_s = assign()
+        try:
+            if updated != self._ledger_file.value:
+                await asyncio.to_thread(self._ledger_file.save, updated)
+        except OSError as error:
+            self._ledger, self._stopped_s = assign(may_grow=False)
+            return [conditions.unsaved("new cluster addresses", error)]
+        self._ledger, self._stopped_s = updated, stopped_s
+        if left_out := len(running.keys() - updated.slots.keys()):
+            what = f"has no cluster address for {left_out} of its containers, because its block {block} is full"
+            remedy = (
+                "label the containers that no other host calls with discovery.overlay=false, or move some elsewhere; "
+                f"a stopped container keeps its address for {limits.OVERLAY_QUARANTINE_S // 60} minutes"
+            )
+            return [Condition("overlay_full", what, remedy)]
+        return []
+
+    async def _apply(self, plan: KernelPlan, state: HostState) -> None:
+        applied = self._applied
+        if applied is None or plan != replace(applied, balancing=plan.balancing):
+            await asyncio.to_thread(self._kernel.apply, plan, state)
+        elif plan != applied:
+            await asyncio.to_thread(self._kernel.apply_balancing, plan)
+        self._applied = plan
+        self._probes.peers = plan.tunnel.peers
+
+    def _conditions(self) -> Iterator[Condition]:
+        yield from self._probes.conditions()
+        for engine in self._engines:
+            yield from engine.conditions()
+        if time.monotonic() - self._dropped_at_s < DROPS_REPORTED_S:
+            yield FIREWALL_DROPS
+        yield from control.table_conditions()
+        if error := self._kernel.service_error:
+            yield Condition("service_addresses", f"cannot install the service addresses: {error}", KERNEL_REMEDY)
+
+    async def _handle_failure(self, error: OSError) -> None:
+        """Report a failure that lasts. The last rules are still right for the containers that they know."""
+        is_closed = await asyncio.to_thread(control.close_unguarded_tunnel)
+        self._failing_since_s = min(self._failing_since_s, time.monotonic())
+        if time.monotonic() - self._failing_since_s < FAILING_S_MAX:
+            logger.info("retrying a change of the overlay: %s", error)
+            return
+        if is_closed:
+            failed = Condition("overlay", f"cannot set up the overlay: {error}", KERNEL_REMEDY)
+            await self._publish(self._without_tunnel([control.missing_program() or failed]))
+            return
+        what = f"cannot change the overlay's rules, so new containers and changes of access must wait: {error}"
+        failed = Condition("overlay", what, KERNEL_REMEDY)
+        await self._publish(self._with_last_rules([control.missing_program() or failed]))
+
+    def _with_last_rules(self, raised: Sequence[Condition]) -> Report:
+        last = self._report
+        entries = {}
+        for id, inspected in self._containers().items():
+            unmapped = ClusterAddress(inspected.container.started_at)
+            entry = last.containers.get(id, unmapped)
+            entries[id] = entry if entry.started_at == unmapped.started_at else unmapped
+        return replace(last, containers=entries, conditions=conditions.bounded(raised))
+
+    async def _publish(self, report: Report) -> None:
+        before, self._report = self._report, report
+        for id, entry in report.containers.items():
+            if entry.address and entry != before.containers.get(id):
+                logger.info("mapped a cluster address", extra={"container": id[:12], "address": entry.address})
+        for condition in report.conditions:
+            if condition not in self._logged:
+                logger.warning("overlay needs attention: this host %s; %s", condition.what, condition.remedy)
+        self._logged = report.conditions
+
+        self.sink.update(report.containers)
+        if report.containers != before.containers or report.conditions != before.conditions:
+            for on_rules in self._on_rules:
+                on_rules()
+        if report != before or not self.has_started:
+            self._link.send(replace(report, containers={}))
+        if report != self._report_file.value:
+            with contextlib.suppress(OSError):  # the next process then only waits longer for its first round
+                await asyncio.to_thread(self._report_file.save, report, durable=False)
+        self.has_started = True
+
+
+def run(directory: Path) -> bool:
+    """Run until a signal, or until the settings change. Return whether to start again, as after SIGHUP."""
+    logger.info("overlay process started", extra={"version": __version__})
+    with process.signal_pipe((*_STOP_SIGNALS, signal.SIGHUP)) as signals:
+        asyncio.run(serve(directory, signals))
+        # A request to stop may arrive while the tasks end for a restart. From here on, one ends the process at once.
+        for number in _STOP_SIGNALS:
+            signal.signal(number, signal.SIG_DFL)
+        try:
+            received = signals.recv(_SIGNALS_MAX)
+        except BlockingIOError:
+            received = b""
+    return _STOP_SIGNALS.isdisjoint(received)
+
+
+async def serve(directory: Path, signals: socket.socket) -> None:
+    """Run until the settings change, or until ``signals`` is readable. Read nothing from it."""
+    loop = asyncio.get_running_loop()
+    stop = asyncio.Event()
+
+    def on_signal() -> None:
+        loop.remove_reader(signals)
+        stop.set()
+
+    loop.add_reader(signals, on_signal)
+    await tracker.serve(directory, stop, partial(Overlay, directory))

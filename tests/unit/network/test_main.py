@@ -1,0 +1,481 @@
+"""The overlay process, between a fake engine and a fake kernel."""
+
+import asyncio
+import contextlib
+import signal
+import socket
+from functools import partial
+from ipaddress import IPv4Network
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
+
+import pytest
+
+from discovery import limits
+from discovery.config.schema import Containers
+from discovery.containers.model import overlay_files
+from discovery.containers.model.overlay_files import Backend, BalancedService, Membership, Report, Services
+from discovery.containers.tracker.tasks import TrackerTasks
+from discovery.network.kernel import changes, probes
+from discovery.network.model import ledger
+from discovery.network.model.host import HostState, Link
+from discovery.network.process import engines, main
+from discovery.reserved_keys.overlay_blocks import OverlayHost, OverlayHosts
+from discovery.system.state_file import StateFile
+from harness.containers.samples import ID, inspection
+from harness.fakes.container_engine import FakeEngine
+from harness.waiting import until
+
+RANGE = "10.210.0.0/16"
+OWN = OverlayHost("n1", "10.0.0.1", "10.210.1.0/24")
+ADDRESS = "10.210.1.2"
+
+
+class FakeKernel:
+    """A stand-in for the module ``kernel`` and for its class."""
+
+    def __init__(self):
+        self.links = [
+            Link("eth0", subnets={OWN.address: IPv4Network("10.0.0.0/24")}),
+            Link("docker0", "bridge", subnets={"172.17.0.1": IPv4Network("172.17.0.0/16")}),
+        ]
+        self.has_tunnel = False
+        self.has_guard = True
+        self.is_failing = False
+        self.plans = []
+        self.observations = 0
+        self.dropped_calls = 0
+        self.service_error = ""
+        self.slot_changes = []
+        self.balancing = None  # the latest, whether a plan or a change of slots has brought it
+        self.new_drops = []
+        self.polls = 0
+        self.needs_repair = False
+        self.send_event = None
+
+    def followers(self, cidr, on_change):
+        self.send_event = on_change
+        return []
+
+    def Kernel(self):
+        return self
+
+    def missing_program(self):
+        return None
+
+    def observe(self):
+        self.observations += 1
+        tunnel = [Link("discovery0")] if self.has_tunnel else []
+        return HostState((*self.links, *tunnel))
+
+    def apply(self, plan, state):
+        if self.is_failing:
+            raise OSError("no VXLAN")
+        self.plans.append(plan)
+        self.balancing = plan.balancing
+        self.has_tunnel = True
+        self.needs_repair = False
+
+    def apply_balancing(self, plan):
+        self.slot_changes.append(plan.balancing)
+        self.balancing = plan.balancing
+
+    def poll(self):
+        self.polls += 1
+        if self.new_drops:
+            self.dropped_calls += self.new_drops.pop()
+        return self.needs_repair
+
+    def table_conditions(self):
+        return ()
+
+    def close_unguarded_tunnel(self):
+        self.has_tunnel &= self.has_guard
+        return not self.has_tunnel
+
+    def remove(self):
+        self.has_tunnel = False
+
+
+class Host:
+    """A host with a block and one container. Its clock moves only when a test changes ``now``."""
+
+    def __init__(self, directory):
+        self.directory = directory
+        self.now = 1000
+        self.kernel = FakeKernel()
+        self.tasks = TrackerTasks()
+        self.engine = FakeEngine(directory / "engine.sock")
+        self.engine.containers[ID] = inspection()
+        self.engine.overrides["/networks"] = [{"Name": "bridge", "Driver": "bridge"}]
+        self.membership = StateFile(directory / overlay_files.MEMBERSHIP, Membership())
+        self.membership.save(Membership(OWN), durable=False)
+
+    def start(self, url=None, **options):
+        settings = Containers(engines=(url or self.engine.tcp_url,), overlay=RANGE, **options)
+        self.tasks.spawn("test_main", main.Overlay(settings, self.directory, self.tasks).run())
+
+    def report(self):
+        return StateFile(self.directory / overlay_files.REPORT, Report()).value
+
+    def ledger(self):
+        return StateFile(self.directory / main.LEDGER_FILE, ledger.Ledger())
+
+    def address(self):
+        entry = self.report().containers.get(ID)
+        return None if entry is None else entry.address
+
+    async def condition(self, text):
+        [found] = await until(lambda: [each for each in self.report().conditions if text in f"{each.name} {each.what}"])
+        return found
+
+    async def full_round(self):
+        for _ in range(2):
+            before = self.kernel.observations
+            self.kernel.send_event()
+            await until(lambda before=before: self.kernel.observations > before)
+
+    def kernel_work(self):
+        return self.kernel.observations, len(self.kernel.plans)
+
+    async def settle(self):
+        """Wait for ten idle rounds. A start lists the networks several times, and each listing causes a full round."""
+        async with asyncio.timeout(30):
+            before = None
+            while self.kernel_work() != before:
+                before = self.kernel_work()
+                polls = self.kernel.polls
+                await until(lambda polls=polls: self.kernel.polls >= polls + 10)
+
+
+@pytest.fixture
+async def host(tmp_path, monkeypatch):
+    async def responds(peer, copies=1):
+        return False
+
+    host = Host(tmp_path)
+    monkeypatch.setattr(main, "kernel", host.kernel)
+    monkeypatch.setattr(main, "time", SimpleNamespace(monotonic=lambda: host.now, time=lambda: host.now))
+    monkeypatch.setattr(probes, "responds", responds)
+    monkeypatch.setattr(changes, "followers", host.kernel.followers)
+    for name in ("CHECK_INTERVAL_S", "RETRY_S"):
+        monkeypatch.setattr(main, name, 0.005)
+    monkeypatch.setattr(engines, "RETRY_S", 0.005)
+    monkeypatch.setattr(probes, "INTERVAL_S", 0.005)
+    async with host.engine:
+        other_tasks = asyncio.all_tasks()
+        with contextlib.closing(host.tasks):
+            failure = asyncio.create_task(host.tasks.wait_for_failure())
+            yield host
+            assert not failure.done(), failure.exception()
+            failure.cancel()
+        canceled = [task for task in asyncio.all_tasks() - other_tasks if task.cancelling()]
+        await asyncio.gather(*canceled, return_exceptions=True)
+
+
+@pytest.fixture
+async def running(host):
+    host.start()
+    await until(host.address)
+    return host
+
+
+async def test_address_is_saved_installed_and_reported(running):
+    report = running.report()
+    assert report.block == OWN.block
+    assert report.containers[ID].address == ADDRESS
+    assert report.containers[ID].started_at == inspection()["State"]["StartedAt"]
+    assert report.containers[ID].ports == ("8080/tcp",)
+    assert report.containers[ID].instances == (("default", "web", ID[:12]),)
+    assert not report.conditions
+    assert running.ledger().value.address(OWN.block, ID) == ADDRESS
+    assert running.kernel.plans[-1].translations() == {(ADDRESS, "172.17.0.2")}
+
+
+async def test_unchanged_report_shows_that_the_process_lives(running):
+    await running.full_round()
+    await until(StateFile(running.directory / overlay_files.REPORT, Report()).refresh)
+
+
+async def test_idle_host_neither_reads_nor_changes_the_kernel(running):
+    await running.settle()  # times out unless the host becomes idle
+
+    assert running.address() == ADDRESS
+
+
+async def test_repair_without_an_event_is_made(running):
+    await running.settle()
+    running.kernel.needs_repair = True
+    await until(lambda: not running.kernel.needs_repair)
+
+
+async def test_measured_mtu_of_a_path_is_installed(running, monkeypatch):
+    monkeypatch.setattr(probes, "responds", AsyncMock(return_value=True))
+    monkeypatch.setattr(probes, "measure", AsyncMock(return_value=1330))
+    peer = OverlayHost("n2", "10.0.0.2", "10.210.2.0/24")
+
+    running.membership.save(Membership(OWN, OverlayHosts(RANGE, (peer,))))
+
+    await until(lambda: running.kernel.plans[-1].tunnel.path_mtus == {peer.block: 1330})
+
+
+async def test_successor_with_the_same_name_inherits_the_address(running):
+    successor = "b" * 64
+    running.engine.containers[successor] = running.engine.containers.pop(ID) | {"Id": successor}
+    await running.engine.emit("die", ID)
+    await until(lambda: running.address() is None)
+
+    await running.engine.emit("start", successor)
+
+    entry = await until(lambda: running.report().containers.get(successor))
+    assert entry.address == ADDRESS
+
+
+async def test_changes_do_not_wait_for_the_periodic_check(host, monkeypatch):
+    monkeypatch.setattr(main, "CHECK_INTERVAL_S", 3600)
+    container = host.engine.containers.pop(ID)
+    host.start()
+    await until(lambda: "/networks" in host.engine.requests and host.report().block)
+
+    host.engine.containers[ID] = container
+    await host.engine.emit("start", ID)
+    await until(host.address)
+
+    host.engine.error_statuses["/networks"] = 500
+    del host.engine.containers[ID]
+    await host.engine.emit("die", ID)
+    await until(lambda: not host.kernel.plans[-1].targets and host.address() is None)
+
+    host.membership.save(Membership(OWN, is_refused=True))
+    await until(lambda: not host.report().block)
+    assert not host.kernel.has_tunnel
+
+
+async def test_new_process_keeps_the_mappings_until_it_knows_the_containers(host):
+    host.kernel.has_tunnel = True
+    host.engine.error_statuses["/networks"] = 500
+    host.start()
+    await until(lambda: host.engine.requests.count("/networks") > 2)
+    host.engine.error_statuses.clear()
+    await until(host.address)
+    assert ADDRESS in host.kernel.plans[0].targets
+
+
+async def test_restarted_container_is_not_mapped_until_its_networks_are_listed(running):
+    running.engine.error_statuses["/networks"] = 403
+    running.engine.containers[ID]["State"]["StartedAt"] = "2026-11-25T12:00:00Z"
+    await running.engine.emit("start", ID)
+    await running.condition("networks")
+    await until(lambda: running.address() is None)
+
+    running.engine.error_statuses.clear()
+    await until(running.address)
+    assert not running.report().conditions
+
+
+async def test_new_internal_network_is_closed(running):
+    running.engine.overrides["/networks"] = [
+        {"Name": "bridge", "Driver": "bridge", "IPAM": {"Config": [{"Subnet": "172.17.0.0/16"}]}},
+        {"Name": "db", "Driver": "bridge", "IPAM": {"Config": [{"Subnet": "172.18.0.0/16"}]}, "Internal": True},
+    ]
+    running.kernel.links.append(Link("br1", "bridge", subnets={"172.18.0.1": IPv4Network("172.18.0.0/16")}))
+    running.kernel.send_event()
+    assert await until(lambda: running.kernel.plans[-1].closed_bridges) == ("br1",)
+
+
+async def test_full_block_is_reported_until_a_quarantine_ends(host):
+    host.ledger().save(ledger.Ledger({f"stopped-{slot}": slot for slot in range(ledger.SIZE)}))
+    host.start()
+    await host.condition("overlay_full")
+    assert host.address() == ""
+
+    host.now += limits.OVERLAY_QUARANTINE_S
+    await until(host.address)
+    assert not host.report().conditions
+
+
+async def test_address_that_cannot_be_saved_is_not_used(host):
+    host.ledger().path.mkdir()
+    host.start()
+    await host.condition("cluster addresses")
+    await until(lambda: host.address() == "")
+    assert not host.kernel.plans[-1].targets
+
+
+@pytest.mark.parametrize("has_guard", [True, False])
+async def test_lasting_failure_is_reported_and_closes_only_an_unguarded_tunnel(running, has_guard):
+    running.kernel.has_guard = has_guard
+    for _ in range(2):
+        running.kernel.is_failing = True
+        await running.full_round()
+        assert not running.report().conditions
+        assert running.kernel.has_tunnel == has_guard
+
+        running.now += main.FAILING_S_MAX
+        await running.condition("no VXLAN")
+        assert running.address() == (ADDRESS if has_guard else "")
+
+        running.kernel.is_failing = False
+        await until(lambda: running.address() and not running.report().conditions)
+
+
+async def test_failure_from_the_start_is_logged_once(host, monkeypatch, caplog):
+    monkeypatch.setattr(main, "FAILING_S_MAX", 0)
+    host.kernel.is_failing = True
+    host.start()
+    await host.condition("no VXLAN")
+    await host.full_round()
+    await host.full_round()
+    assert caplog.text.count("no VXLAN") == 1
+
+
+async def test_dropped_calls_are_reported_for_a_while(running):
+    running.kernel.new_drops.append(2)
+    await running.condition("overlay_firewall")
+    running.now += main.DROPS_REPORTED_S
+    await until(lambda: not running.report().conditions)
+
+
+async def test_problems_of_the_tunnel_are_reported(running):
+    silent = OverlayHost("silent-peer", "10.0.0.2", "10.210.2.0/24")
+    public = OverlayHost("public-peer", "198.51.100.3", "10.210.3.0/24")
+    running.membership.save(Membership(OWN, OverlayHosts(RANGE, (silent, public))))
+    await running.condition("silent-peer")
+    await running.condition("public-peer")
+
+    running.membership.save(Membership(public))
+    await until(lambda: not running.report().block)
+    await running.condition(public.address)
+
+
+@pytest.mark.parametrize(("uid", "address", "conditions"), [(0, ADDRESS, []), (1000, "", ["advice"])])
+async def test_containers_of_a_rootless_engine_get_no_address(host, monkeypatch, uid, address, conditions):
+    monkeypatch.setattr(engines, "os", SimpleNamespace(stat=lambda path: SimpleNamespace(st_uid=uid)))
+    monkeypatch.setattr("discovery.containers.linux.pidfd.is_local_engine", lambda path: False)
+    host.start(host.engine.url)
+    await until(lambda: host.report().containers)
+    assert host.address() == address
+    assert [each.kind for each in host.report().conditions] == conditions
+
+
+@pytest.mark.parametrize(("name", "is_unisolated"), [("Engine", False), ("Podman Engine", True)])
+async def test_podman_is_recognized(host, name, is_unisolated):
+    host.engine.overrides["/version"] = {"Version": "5", "ApiVersion": "1.41", "Components": [{"Name": name}]}
+    host.start()
+    await until(host.address)
+    assert host.kernel.plans[-1].targets[ADDRESS].is_unisolated == is_unisolated
+
+
+@pytest.mark.parametrize("option", ["registrator", "registrator_internal", "registrator_strict"])
+async def test_containers_are_selected_with_the_options_of_the_tracker(host, option):
+    host.engine.containers[ID]["Config"] = {"Labels": {"SERVICE_NAME": "web"}, "ExposedPorts": {"80/tcp": {}}}
+    host.engine.containers[ID]["NetworkSettings"]["Ports"] = {"80/tcp": [{"HostIp": "", "HostPort": "8080"}]}
+    host.start(**{option: True})
+    await until(lambda: ID in host.report().containers)
+    assert bool(host.address()) == (option == "registrator_internal")  # the others register the published port
+
+
+async def test_unreachable_engine_is_reported_and_the_tunnel_stays(host, monkeypatch):
+    monkeypatch.setattr(main, "ENGINE_WAIT_S", 0)
+    host.kernel.has_tunnel = True
+    host.start(f"unix://{host.directory}/missing.sock")
+    await host.condition("missing.sock")
+    assert host.report().block == OWN.block
+
+
+async def test_exit_that_the_engine_has_not_reported_ends_the_mapping(running, monkeypatch):
+    monkeypatch.setattr(engines.EngineWatcher, "has_exited", lambda watcher, container: True)
+    await until(lambda: not running.kernel.plans[-1].targets)
+
+
+@pytest.mark.parametrize("event", ["signal", "edit"])
+async def test_process_leaves_the_tunnel_when_it_stops_or_restarts(host, event):
+    edited = asyncio.Event()
+    signals, sender = socket.socketpair()
+    config = SimpleNamespace(containers=Containers(overlay=RANGE))
+    settings = SimpleNamespace(config=config, directory=host.directory, is_outdated=edited.is_set)
+    triggers = {"edit": edited.set, "signal": partial(sender.send, bytes([signal.SIGTERM]))}
+    with signals, sender:
+        process = asyncio.create_task(main.serve(settings, signals))
+        await until(lambda: host.report().block)
+
+        triggers[event]()
+        await process
+
+    assert host.kernel.has_tunnel
+
+
+@pytest.mark.parametrize(
+    ("first", "while_ending", "starts_again"),
+    [
+        (signal.SIGTERM, None, False),
+        (signal.SIGINT, None, False),
+        (signal.SIGHUP, None, True),
+        ("edit", None, True),
+        ("edit", signal.SIGTERM, False),
+        (signal.SIGHUP, signal.SIGTERM, False),
+        (signal.SIGTERM, signal.SIGHUP, False),
+    ],
+)
+def test_request_to_stop_wins_over_a_restart(monkeypatch, caplog, first, while_ending, starts_again):
+    async def run_overlay():
+        if first != "edit":
+            signal.raise_signal(first)
+        try:
+            await asyncio.Event().wait()
+        finally:
+            if while_ending:
+                signal.raise_signal(while_ending)
+
+    caplog.set_level("ERROR", "discovery.containers")  # restores the level that the process sets
+    monkeypatch.setattr(main, "Overlay", lambda *_: SimpleNamespace(run=run_overlay))
+    config = SimpleNamespace(containers=None)
+    settings = SimpleNamespace(config=config, directory=None, is_outdated=lambda: first == "edit")
+
+    assert main.run(settings) == starts_again
+
+
+def want_service(host, version, address, **fields):
+    service = BalancedService("default", "vm", {"80/tcp": (Backend(address, 1, "a"),)})
+    services = Services(version, 7, host.now, by_address={"10.210.255.1": service}, **fields)
+    StateFile(host.directory / overlay_files.SERVICES, Services()).save(services, durable=False)
+
+
+async def test_change_of_a_service_touches_only_its_slots(host):
+    want_service(host, 1, "10.0.0.8")
+    host.start()
+    await until(lambda: host.address() and host.report().services_version == 1)
+    await host.settle()
+    before = host.kernel_work()
+
+    want_service(host, 2, "10.0.0.9")
+
+    await until(lambda: host.report().services_version == 2)
+    assert host.report().services_revision == 7
+    assert host.kernel.slot_changes[-1].slots == {"10.210.255.1": {(80, "tcp"): ("10.0.0.9",)}}
+    assert host.kernel_work() == before
+
+
+async def test_refused_service_table_is_reported_and_not_acknowledged(host):
+    host.kernel.service_error = "no numgen"
+    want_service(host, 1, "10.0.0.8")
+    host.start()
+
+    await host.condition("cannot install the service addresses: no numgen")
+
+    assert host.report().services_version == 0
+    assert host.report().block == OWN.block
+
+
+async def test_silent_peer_is_reported_but_dead_only_if_the_cluster_misses_it_too(host):
+    peer = OverlayHost("n2", "10.0.0.2", "10.210.2.0/24")
+    host.membership.save(Membership(OWN, OverlayHosts(RANGE, (OWN, peer))), durable=False)
+    want_service(host, 1, "10.210.2.2")
+    host.start()
+    await until(lambda: host.report().silent_peers == ("n2",))
+    assert host.kernel.plans[-1].balancing.slots["10.210.255.1"] == {(80, "tcp"): ("10.210.2.2",)}
+
+    want_service(host, 2, "10.210.2.2", suspect_hosts=("n2",))
+
+    await until(lambda: host.kernel.balancing.dead_peers == {peer})
+    assert host.kernel.balancing.slots["10.210.255.1"] == {}
