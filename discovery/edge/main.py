@@ -41,9 +41,10 @@ from discovery.edge.state_file import StateFile
 from discovery.errors import ConfigError, NotApplied
 from discovery.feed.frames import Sample
 from discovery.feed.server import FeedHub
+from discovery.frontend.control import Control, run_supervised
+from discovery.frontend.own_host import OwnHost
+from discovery.frontend.servers import Frontend, report_liveness
 from discovery.node.client_files import ClientFiles, find_ca_file
-from discovery.node.control import Control, run_supervised
-from discovery.node.frontend import Frontend, report_liveness
 from discovery.registry.metrics import conditions_of
 from discovery.reserved_keys.agents import AgentInfo
 from discovery.supervisor.launch import NodeSettings
@@ -80,14 +81,14 @@ class Edge:
         self._hub = FeedHub(on_serving=control.serving)
         self._replica = replica = Replica(config.id, self._hub)
         # The parts call these functions only while they run. By then, the parts that the functions name exist.
-        self._frontend = Frontend(
+        self._own = OwnHost(
             settings,
             replica,
-            self._tasks,
             on_doubts=lambda doubts: self._ports.set_container_doubts(doubts),
             on_new_network=lambda agent: self._agent_loop.wake(),
             is_copy=lambda: self._agent_loop.is_duplicate,
         )
+        self._frontend = Frontend(settings, replica, self._tasks, self._own)
         self._feed_client = feed = FeedClient(
             replica, config.edge.follow, config.edge.token_file, config.zone, config.edge.accept_history
         )
@@ -102,8 +103,8 @@ class Edge:
         file = record_file.RecordFile(data_dir, config.id, record_file.boot_id(), is_upgrade=control.is_upgrade)
         self._host = Host(file, replica, self._hub.override, self._token)
         lock = agent.lock_id(data_dir, self._host.record.boot)
-        description = msgspec.structs.replace(self._frontend.agent, id=agent.load_id(data_dir), lock=lock)
-        self._frontend.set_agent(self._host.identify(description))
+        description = msgspec.structs.replace(self._own.agent, id=agent.load_id(data_dir), lock=lock)
+        self._own.set_agent(self._host.identify(description))
         self._client_files = ClientFiles(find_ca_file(config, settings.config_file))
         self._checks = check_runner(
             replica,
@@ -117,7 +118,7 @@ class Edge:
             replica,
             self._upstream,
             lambda: self._agent_loop,
-            lambda: self._frontend.agent,
+            lambda: self._own.agent,
             self._token,
             lambda: feed.following and feed.synced.is_set(),
         )
@@ -140,18 +141,18 @@ class Edge:
     def _xds_server(self, config: Config) -> XdsServer:
         from discovery.edge import xds  # only at start-up, and only if xDS is enabled
 
-        return xds.create(self._replica, config, self._frontend)
+        return xds.create(self._replica, config, self._frontend.local_token, self._own.agent.position)
 
     def _describe(self) -> AgentInfo | None:
         if not self._has_address:
             return None
-        return self._client_files.describe(self._frontend.agent)
+        return self._client_files.describe(self._own.agent)
 
     def _address(self) -> str:
-        return self._frontend.agent.address if self._has_address else ""
+        return self._own.agent.address if self._has_address else ""
 
     def _set_address(self, address: str) -> None:
-        self._frontend.set_agent(msgspec.structs.replace(self._frontend.agent, address=address))
+        self._own.set_agent(msgspec.structs.replace(self._own.agent, address=address))
         self._has_address = True
         self._agent_loop.wake()
 
@@ -171,7 +172,7 @@ class Edge:
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, self._stop.set)
         self._cluster_tasks.spawn("agent", self._agent_loop.run())  # first, because the lease runs during a restart
         if not self._has_address:
-            fallback = self._frontend.agent.address
+            fallback = self._own.agent.address
             tracking = agent.track_address(self._feed_client.servers, fallback, self._set_address, self._replica)
             self._cluster_tasks.spawn("address", tracking)
         await self._frontend.start_feed(
@@ -193,7 +194,7 @@ class Edge:
         self._tasks.spawn("port reports", self._ports.deliver())
         following = self._client_files.run(self._replica.status, self._cluster.bundle, self._agent_loop.wake)
         self._tasks.spawn("client files", following)
-        self._tasks.spawn("addresses", self._frontend.addresses.run())
+        self._tasks.spawn("addresses", self._own.addresses.run())
         self._tasks.spawn("saving", self._save_loop())
         self._tasks.spawn("members", self._save_members_loop())
         gc.collect()
@@ -260,7 +261,7 @@ class Edge:
         await self._frontend.start(self._services, self._checks.allowlist, link=link, xds=self._xds)
         if self._feed_client.following:
             await self._agent_loop.wait_decided()
-        await self._frontend.has_current_addresses.wait()
+        await self._own.has_current_addresses.wait()
         while missing := [problem.detail for problem in self._replica.readiness() if "dns" in problem.areas]:
             nodes = ", ".join(self._feed_client.servers.urls)
             has_state = self._replica.store.history

@@ -22,7 +22,7 @@ from discovery.config.schema import Config
 from discovery.edge.replica import Replica
 from discovery.errors import ConfigError, CorruptData
 from discovery.feed import edge_frames, frames
-from discovery.node.control import when_unlocked
+from discovery.frontend.control import when_unlocked
 from discovery.raft.storage.data_dir import DataDirectory
 from discovery.reserved_keys import edge_keys
 from discovery.retry.server_list import Known, ServerList

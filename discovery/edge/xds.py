@@ -11,7 +11,8 @@ from discovery.api.envoy.xds.server import Server
 from discovery.api.envoy.xds.stream import Stream
 from discovery.config.schema import Config
 from discovery.edge.replica import Replica
-from discovery.node.frontend import Frontend
+from discovery.model import Token
+from discovery.traffic.selection import Position
 
 
 class EdgeServer(Server):
@@ -28,8 +29,8 @@ class EdgeServer(Server):
 class _InheritingAuthorizer(auth.EdgeAuthorizer):
     """An authorizer that admits every stream while the cluster allows anonymous reads."""
 
-    def __init__(self, replica: Replica, frontend: Frontend) -> None:
-        super().__init__(replica, frontend.local_token)
+    def __init__(self, replica: Replica, local_token: Token | None) -> None:
+        super().__init__(replica, local_token)
         self._replica: Final = replica
 
     async def authenticate(self, text: str) -> Access:
@@ -37,11 +38,11 @@ class _InheritingAuthorizer(auth.EdgeAuthorizer):
         return await super().authenticate(text) if self._replica.token_required else acl.FULL
 
 
-def create(replica: Replica, config: Config, frontend: Frontend) -> Server:
+def create(replica: Replica, config: Config, local_token: Token | None, position: Position) -> Server:
     """Return a server with the access rules of the edge's HTTP API."""
     authorizer = (
-        _InheritingAuthorizer(replica, frontend)
+        _InheritingAuthorizer(replica, local_token)
         if config.http.anonymous == acl.INHERIT
-        else auth.make_authorizer(replica, config.http.anonymous, frontend.local_token)
+        else auth.make_authorizer(replica, config.http.anonymous, local_token)
     )
-    return EdgeServer(replica, config.zone, authorizer, position=frontend.agent.position)
+    return EdgeServer(replica, config.zone, authorizer, position=position)

@@ -38,6 +38,9 @@ from discovery.dns.zone.settings import DnsSettings
 from discovery.errors import ConfigError, CorruptData, DiskFull, RegistryError
 from discovery.feature_levels import FLOOR, UnsupportedFeatureLevel, refusal
 from discovery.feed.server import FeedHub
+from discovery.frontend.control import Control, run_supervised, when_unlocked
+from discovery.frontend.own_host import OwnHost
+from discovery.frontend.servers import Frontend, report_liveness
 from discovery.liveness.host_monitor import HostMonitor
 from discovery.network.daemon.address_allocator import AddressAllocator
 from discovery.node import live_recovery, self_registration
@@ -46,10 +49,8 @@ from discovery.node.backups import Backups
 from discovery.node.bootstrap import Bootstrap
 from discovery.node.certificates import Certificates
 from discovery.node.client_files import ClientFiles, find_ca_file
-from discovery.node.control import Control, run_supervised, when_unlocked
 from discovery.node.dns_updates import UpdateHandler
 from discovery.node.empty_rules import EmptyRules
-from discovery.node.frontend import Frontend, report_liveness
 from discovery.node.local_services import NodeTransport, check_runner
 from discovery.node.member_reaper import MemberReaper
 from discovery.node.relocation import Relocator
@@ -108,27 +109,26 @@ class Node:
         self._bootstrap = Bootstrap(registry, self._raft, Path(config.data_dir), config.restore)
         self._backups = Backups(registry, config)
 
-        # The frontend calls these two only while it runs. By then, the parts that they name exist.
-        self._frontend = Frontend(
+        # The host calls these two only while it runs. By then, the parts that they name exist.
+        self._own = OwnHost(
             settings,
             registry,
-            self._tasks,
             on_doubts=lambda doubts: self._ports.set_container_doubts(doubts),
             on_new_network=lambda agent: self._agent.update(agent),
-            renewer=self._certificates.renewer,
         )
+        self._frontend = Frontend(settings, registry, self._tasks, self._own, self._certificates.renewer)
         self._self_registration = _create_self_registration(settings, registry)
         self._rotator = Rotator(self._raft, registry, self._certificates, self._cert_reloaders())
 
         boot = record_file.boot_id()
         file = record_file.RecordFile(Path(config.data_dir), config.id, boot, is_upgrade=control.is_upgrade)
         self._host = Host(file, registry, self._hub.override)
-        self._frontend.set_agent(self._host.identify(self._frontend.agent))
-        self._checks = check_runner(registry, config, lambda: self._frontend.agent.address, abort_process)
+        self._own.set_agent(self._host.identify(self._own.agent))
+        self._checks = check_runner(registry, config, lambda: self._own.agent.address, abort_process)
         self._services = self._local_services()
         self._client_files = ClientFiles(find_ca_file(config, settings.config_file))
         reconciler = self._services.reconciler
-        self._agent: NodeAgent = NodeAgent(registry, self._frontend.agent, self._client_files, reconciler)
+        self._agent: NodeAgent = NodeAgent(registry, self._own.agent, self._client_files, reconciler)
         self._ports: PortWatch = PortWatch(
             self._host, registry, lambda ports: registry.write(MarkPorts(config.id, ports))
         )
@@ -144,7 +144,7 @@ class Node:
     def _local_services(self) -> LocalServices:
         config = self._settings.config
         authorizer = auth.make_authorizer(self._registry, config.http.anonymous, self._frontend.local_token)
-        transport = NodeTransport(self._registry, self._frontend.agent, self._checks.allowlist, authorizer)
+        transport = NodeTransport(self._registry, self._own.agent, self._checks.allowlist, authorizer)
         return LocalServices(config, self._host, transport, self._checks, self._control.request_reload)
 
     def _open_raft(self, config: RaftConfig) -> Raft:
@@ -197,7 +197,7 @@ class Node:
         self._tasks.spawn("port reports", self._ports.deliver())
         update_client_files = self._client_files.run(self._registry.status, self._trust_bundle, self._agent.loop.wake)
         self._tasks.spawn("client files", update_client_files)
-        self._tasks.spawn("addresses", self._frontend.addresses.run())
+        self._tasks.spawn("addresses", self._own.addresses.run())
 
         self._tasks.spawn("consul", CheckReaper(self._registry).run())
         self._tasks.spawn("former members", self._member_reaper.run())
@@ -271,14 +271,14 @@ class Node:
 
         config = self._settings.config
         authorizer = auth.make_authorizer(self._registry, config.http.anonymous, self._frontend.local_token)
-        return server.Server(self._registry, config.zone, authorizer, position=self._frontend.agent.position)
+        return server.Server(self._registry, config.zone, authorizer, position=self._own.agent.position)
 
     async def _report_readiness(self) -> None:
         """Report what the node is waiting for until it is ready.
 
         Report a missing leader first, as it explains the rest.
         """
-        await self._frontend.has_current_addresses.wait()
+        await self._own.has_current_addresses.wait()
         while problems := self._registry.readiness():
             if REGISTERING in problems:
                 await self._agent.finish_startup()

@@ -56,21 +56,6 @@ def own_instance(node: str, http_url: str, dns_address: str, raft_address: str, 
     return Instance(NAMESPACE, SERVICE, node, (address,), tuple(ports), hostname=node)
 
 
-def own_names(node: str, zone: str, *consul_zones: str) -> frozenset[str]:
-    """Return the lower-case DNS names that resolve to this node, fully qualified and as shortened by search lists.
-
-    Args:
-        node: the node id.
-        zone: the main zone.
-        consul_zones: the zones for Consul-style names.
-    """
-    bases = f"{SERVICE}.{NAMESPACE}", f"{node}.{SERVICE}.{NAMESPACE}"
-    names = {f"{name}{suffix}" for name in bases for suffix in ("", ".svc", f".svc.{zone}")}
-    for consul_zone in consul_zones:
-        names |= {f"{name}.{consul_zone}" for name in ("consul.service", f"{node}.node")}
-    return frozenset(name.lower() for name in names)
-
-
 def _first_ip(texts: Iterable[str]) -> str | None:
     for text in texts:
         with contextlib.suppress(ValueError):

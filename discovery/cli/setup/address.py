@@ -28,7 +28,7 @@ from discovery.config.addresses import is_wildcard, parse_ip
 from discovery.config.loader import load
 from discovery.config.schema import Config
 from discovery.edge import removal
-from discovery.node import own_addresses
+from discovery.frontend import own_addresses
 from discovery.raft.protocol.identity import Identity
 from discovery.security import ca
 from discovery.syntax import inputs

@@ -23,7 +23,7 @@ from discovery.config.schema import Config
 from discovery.config.upstreams import DNS_PORT
 from discovery.containers.model import resolvers
 from discovery.errors import ConfigError
-from discovery.node.container_link import SILENT_OVERLAY, STARTING
+from discovery.frontend.container_link import SILENT_OVERLAY, STARTING
 from discovery.syntax.inputs import join_host_port
 from discovery.system import host, user_files
 

@@ -38,7 +38,7 @@ import discovery
 from discovery.agent import host
 from discovery.config import loader
 from discovery.feed import frames
-from discovery.node.control import Control
+from discovery.frontend.control import Control
 from discovery.node.main import Node
 from discovery.supervisor.launch import NodeSettings, dns_settings
 from harness.bench.http_clusters import Request

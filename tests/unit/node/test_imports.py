@@ -19,7 +19,7 @@ AT_START_UP = {"discovery.api.envoy.xds.server", "discovery.edge.xds"}  # import
 OPTIONAL = {"discovery.client.adapters.for_httpx", "discovery.client.adapters.for_requests"}
 
 
-@pytest.mark.parametrize("name", ["node", "edge", "supervisor", "config", "security", "system", "client"])
+@pytest.mark.parametrize("name", ["node", "edge", "frontend", "supervisor", "config", "security", "system", "client"])
 def test_no_function_imports_a_discovery_module(name: str) -> None:
     late_imports = {
         f"{node.module}.{alias.name}" if isinstance(node, ast.ImportFrom) else alias.name

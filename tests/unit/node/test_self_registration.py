@@ -8,6 +8,7 @@ import pytest
 
 from discovery.command import Deregister, Register
 from discovery.errors import NotApplied
+from discovery.frontend.servers import own_names
 from discovery.model import Port
 from discovery.node import self_registration
 from harness.api.registry import MemoryRegistry
@@ -140,7 +141,7 @@ def test_node_without_an_ip_address_is_not_registered() -> None:
 
 
 def test_own_names_include_search_list_and_consul_forms() -> None:
-    names = self_registration.own_names("N1", "cluster.local", "consul")
+    names = own_names("N1", "cluster.local", "consul")
     assert {"discovery.system", "n1.discovery.system.svc", "n1.discovery.system.svc.cluster.local"} < names
     assert {"consul.service.consul", "n1.node.consul"} < names
-    assert not any("consul" in name for name in self_registration.own_names("n1", "cluster.local"))
+    assert not any("consul" in name for name in own_names("n1", "cluster.local"))

@@ -14,7 +14,7 @@ from discovery.config import loader
 from discovery.config.schema import Config, with_value
 from discovery.dns.zone.settings import DnsSettings
 from discovery.errors import ConfigError
-from discovery.node.frontend import describe_agent
+from discovery.frontend.own_host import describe_agent
 from discovery.security import tokens
 from discovery.supervisor import launch
 from discovery.supervisor import sockets as listeners

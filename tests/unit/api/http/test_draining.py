@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 
 from discovery.config import loader
+from discovery.frontend.own_host import OwnHost
+from discovery.frontend.servers import Frontend
 from discovery.lease.leadership import log_task_failure
-from discovery.node.frontend import Frontend
 from discovery.supervisor.launch import NodeSettings, dns_settings
 from discovery.system.tasks import BackgroundTasks
 
@@ -23,13 +24,8 @@ async def test_draining_node_responds_with_connection_close(registry: Any, reque
     port, plain = listener.getsockname()[1], loader.load(None, {}, {})
     fds = (listener.detach(),)
     settings = NodeSettings(plain, "http://127.0.0.1", "", "", fds, -1, -1, "", dns_settings(plain, ()))
-    front = Frontend(
-        settings,
-        registry,
-        BackgroundTasks(log_task_failure),
-        on_doubts=lambda doubts: None,
-        on_new_network=lambda agent: None,
-    )
+    own = OwnHost(settings, registry, on_doubts=lambda doubts: None, on_new_network=lambda agent: None)
+    front = Frontend(settings, registry, BackgroundTasks(log_task_failure), own)
     await front.start()
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     responded = asyncio.Event()

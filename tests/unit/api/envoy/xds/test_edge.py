@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import socket
 from collections.abc import AsyncIterator
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -27,8 +26,7 @@ UNAUTHENTICATED = "16"
 async def replica(xds: Any) -> AsyncIterator[Replica]:
     """An edge without state. The clients of ``xds`` connect to it."""
     replica = Replica("e1", FeedHub())
-    frontend: Any = SimpleNamespace(local_token=None, agent=SimpleNamespace(position=Position("e1", "eu/a")))
-    server = edge_xds.create(replica, Config(http=Http(anonymous="inherit")), frontend)
+    server = edge_xds.create(replica, Config(http=Http(anonymous="inherit")), None, Position("e1", "eu/a"))
     bound = socket.create_server(("127.0.0.1", 0))
     xds.port = bound.getsockname()[1]
     await server.start([bound])

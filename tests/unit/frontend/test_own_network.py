@@ -7,7 +7,7 @@ import pytest
 
 from discovery.api.request.client_place import HostNetworks
 from discovery.config.schema import Config
-from discovery.node.own_network import NetworkWatch, parse_routes
+from discovery.frontend.own_network import NetworkWatch, parse_routes
 from discovery.system import netlink
 from discovery.system.netlink import Address, Link
 from discovery.traffic.hosts import SubnetRoute

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from discovery.command import Register
+from discovery.frontend import own_addresses
 from discovery.model import Instance
-from discovery.node import own_addresses
 from discovery.reserved_keys.agents import AgentInfo
 from discovery.store import Store
 from harness.api.registry import MemoryRegistry

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import pytest
 
 from discovery.errors import ConfigError
-from discovery.node.control import Control
+from discovery.frontend.control import Control
 
 Pair = tuple[socket.socket, Control]
 

@@ -21,8 +21,8 @@ from discovery.containers.link import API_SOCKET, LINK_SOCKET, Link, short_path
 from discovery.containers.model import host_names, overlay_files
 from discovery.containers.model.host_names import HostNames, HostProjects, NamesByEngine
 from discovery.containers.model.messages import Doubts, Greeting, Status
+from discovery.frontend.container_settings import tracker_settings
 from discovery.model import Doubt
-from discovery.node.container_settings import tracker_settings
 from discovery.security import LOCAL_TOKEN_FILE, client_tls
 from discovery.supervisor.launch import NodeSettings
 from discovery.system.state_file import StateFile

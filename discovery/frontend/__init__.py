@@ -1,0 +1,1 @@
+"""What the main processes of nodes and edges share: their servers, and what they know of their own host."""
