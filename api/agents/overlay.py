@@ -11,6 +11,7 @@ import msgspec
 from aiohttp import web
 
 from discovery import limits
+from discovery.api.agents.overlay_hosts import OverlayReader
 from discovery.api.request.context import ALREADY_VISIBLE, JSON, Call
 from discovery.api.request.token_access import require_agent
 from discovery.api.schema import codec, requests
@@ -18,7 +19,6 @@ from discovery.api.schema.types import TEXT, Body, Field
 from discovery.command import Delete, Put
 from discovery.consul import agent_membership
 from discovery.errors import Conflict, NotApplied, NotFound, PreconditionFailed
-from discovery.registry.overlay_hosts import OverlayReader
 from discovery.reserved_keys import openings, overlay_blocks
 from discovery.reserved_keys.overlay_blocks import Holder, Table
 from discovery.traffic.projects import Opening

@@ -10,6 +10,8 @@ from typing import Generic, TypeVar
 import msgspec
 from msgspec.structs import asdict, replace
 
+from discovery.mappings import changed_keys
+
 T = TypeVar("T", bound=msgspec.Struct)
 
 
@@ -26,14 +28,10 @@ def difference(before: T | None, after: T) -> Difference[T]:
     for field, old in asdict(before).items() if before is not None else ():
         if isinstance(old, dict):
             new = getattr(after, field)
-            changed[field] = _changed_entries(old, new)
-            removed[field] = [key for key in old if key not in new]
+            keys = changed_keys(old, new)
+            changed[field] = {key: new[key] for key in keys if key in new}
+            removed[field] = [key for key in keys if key not in new]
     return Difference(replace(after, **changed), removed)
-
-
-def _changed_entries(old: dict[str, object], new: dict[str, object]) -> dict[str, object]:
-    replaced = (key for key, value in new.items() if old.get(key) is not value)  # much cheaper than comparing
-    return {key: new[key] for key in replaced if old.get(key) != new[key]}
 
 
 def patched(before: T | None, change: Difference[T]) -> T:

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from discovery import conditions, limits
 from discovery.agent.view import HostView
+from discovery.api.agents.overlay_hosts import OverlayReader
 from discovery.api.request.backends import ServedRegistry
 from discovery.conditions import Condition
 from discovery.config.schema import Config
@@ -24,7 +25,6 @@ from discovery.containers.model.overlay_files import Report, Services, is_recent
 from discovery.model import ChangeSet
 from discovery.network.daemon.address_plan import AddressPlan, Surroundings
 from discovery.registry.agent_directory import AgentDirectory
-from discovery.registry.overlay_hosts import OverlayReader
 from discovery.reserved_keys import core_keys, openings, overlay_blocks, service_addresses
 from discovery.reserved_keys.agents import stored_settings
 from discovery.reserved_keys.core_keys import ALIVE
