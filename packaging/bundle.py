@@ -364,11 +364,14 @@ def maintainer() -> str:
 
 
 def preinst() -> bytes:
-    """Return the script that stops the installation while a daemon below the floor runs."""
+    """Return the script that stops the installation on a host that the new version cannot take over."""
     from discovery import feature_levels  # here, because `lock` runs without the project's environment
+    from discovery.config.validation import OVERLAY_ALONE
 
     refusal = feature_levels.refusal("the running daemon (version $release)")
-    return fill("debian/preinst", FLOOR_RELEASE=feature_levels.FLOOR_RELEASE, REFUSAL=refusal)
+    return fill(
+        "debian/preinst", FLOOR_RELEASE=feature_levels.FLOOR_RELEASE, REFUSAL=refusal, OVERLAY_ALONE=OVERLAY_ALONE
+    )
 
 
 def build_package(tree: Path, build: str, release: Release, architecture: Architecture, target: Path) -> None:

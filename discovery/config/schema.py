@@ -220,7 +220,7 @@ OPTIONS: Final[tuple[Option, ...]] = (
            "Register each Compose service by its name, with the project as its namespace"),
     Option("containers.private_projects", "boolean", CONTAINERS, "",
            "Register Compose services, resolve each project's names on all hosts, and keep its ports private; "
-           "--container-network sets it"),
+           "containers.overlay requires it"),
     Option("containers.environment", "text", CONTAINERS, "NAME",
            "Environment of this host, such as staging. Its containers share no name or access with other environments"),
     Option("containers.registrator", "boolean", CONTAINERS, "",

@@ -566,6 +566,12 @@ def _check_node_only_options(config: Config, raw: RawConfig) -> None:
 
 # Containers and enumerated values
 
+OVERLAY_ALONE: Final = (
+    "is no longer supported without the container network. With version 0.11.0 installed, run "
+    "`discovery overlay add --container-network`, which lists the ports that close and asks. "
+    "To close them without that list, set containers.private_projects = true"
+)
+
 
 def _check_containers(config: Config, raw: RawConfig) -> None:
     containers = config.containers
@@ -574,6 +580,8 @@ def _check_containers(config: Config, raw: RawConfig) -> None:
             raw.reject("containers.engines", "must be unix:///PATH or tcp://HOST:PORT", url)
     if containers.overlay and not overlay_blocks.is_range(containers.overlay):
         raw.reject("containers.overlay", overlay_blocks.RANGE_RULE, containers.overlay)
+    if containers.overlay and not containers.private_projects:
+        raw.reject("containers.overlay", OVERLAY_ALONE)
     if containers.environment and not environments.NAME.fullmatch(containers.environment):
         raw.reject("containers.environment", environments.NAME_RULE, containers.environment)
     elif containers.environment and not containers.private_projects:

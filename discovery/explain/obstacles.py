@@ -29,7 +29,7 @@ Obstacle = Literal[
     "internal_network",
     "environment",
 ]
-ADOPT: Final = "discovery overlay add --container-network"
+ADOPT: Final = "discovery overlay add --container-network"  # for a host of 0.11.0 with the overlay alone
 SCATTERED_CAUSE: Final = "which is usually two databases under one name"
 SCATTERED_REMEDY: Final = (
     "unless they are replicas, give one project another name (`docker compose -p NAME`, which starts with new "
@@ -131,6 +131,10 @@ class Fleet:
             return []
         lacking = [host.name for host in self.callers if host.network.has_containers and not host.network.has_overlay]
         return lacking + self._of_earlier_releases
+
+    def only_tracking(self) -> list[str]:
+        """Return the hosts that register their containers, but lack the overlay."""
+        return [host.name for host in self.callers if host.network.tracks_containers and not host.network.has_overlay]
 
     def project_services(self) -> Iterator[tuple[Host, ContainerService]]:
         """Yield the services of private projects, running or stopped, with each live host that has a container."""

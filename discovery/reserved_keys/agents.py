@@ -176,7 +176,7 @@ class StoredSettings(ClusterSettings, frozen=True):
     edge_keys_chosen: bool = False
 
 
-NEW_CLUSTER: Final = ClusterSettings("agent", consul_zone=True, edge_keys=False)
+NEW_CLUSTER: Final = ClusterSettings("agent", consul_zone=True, edge_keys=False, service_addresses=True)
 _decode_settings: Final = msgspec.json.Decoder(ClusterSettings).decode
 _decode_stored: Final = msgspec.json.Decoder(StoredSettings).decode
 

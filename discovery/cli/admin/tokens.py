@@ -256,7 +256,7 @@ def join(
     allowed = _container_namespaces(namespaces, environment or "") if containers else []
     systemd = join_tokens.uses_systemd(client)
     ttl_s = join_tokens.DEFAULT_TTL_S if ttl is None else ttl
-    overlay = join_tokens.overlay_flags(client, has_network, environment) if containers else []
+    overlay = join_tokens.overlay_flags(client, environment) if containers else []
     token = join_tokens.create(client, "edge" if edge else "node", ttl_s, containers=allowed)
     if token.is_for_kubernetes and token.external:  # no node has a unit, but the edge's host needs one
         systemd = True

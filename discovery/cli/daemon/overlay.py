@@ -21,8 +21,8 @@ from discovery.client import http
     commands=[overlay_openings.open_target, overlay_openings.close_target],
     epilog="""\b
 Examples:
-  discovery overlay add       # on each host of a cluster that was set up with --containers
-  discovery overlay add --container-network --environment staging
+  discovery overlay add       # on a host that only registers its containers
+  discovery overlay add --environment staging
   discovery overlay list
   discovery overlay remove""",
 )
@@ -32,11 +32,7 @@ def overlay() -> None:
 
 @overlay.command()
 @click.argument("cidr", required=False, type=commands.overlay_range)
-@click.option(
-    "--container-network/--no-container-network",
-    default=None,
-    help="Let this host's Compose projects span hosts and stay private, or end that and keep the overlay",
-)
+@click.option("--container-network", is_flag=True, hidden=True, expose_value=False)  # 0.11.0 needs it
 @commands.environment_options
 @commands.overlay_public_option
 @options.yes
@@ -44,7 +40,6 @@ def overlay() -> None:
 @commands.wait_option
 def add(
     cidr: str | None,
-    container_network: bool | None,
     environment: str | None,
     no_environment: bool,
     yes: bool,
@@ -52,17 +47,18 @@ def add(
     config_dir: Path | None,
     timeout_s: float,
 ) -> None:
-    """Add the overlay to this host.
+    """Give this host the container network.
 
-    CIDR is the range of the cluster addresses. It defaults to that of the other hosts, or else to 10.210.0.0/16. DNS
-    keeps answering, and containers keep running. Running the command again is harmless.
+    CIDR is the range of the cluster addresses. It defaults to that of the other hosts, or else to 10.210.0.0/16.
+    Containers keep running. A daemon under systemd restarts once, to lose the engine's socket. Running the command
+    again is harmless.
 
-    Before it changes the container network or the environment, it lists the effect on the running containers, and asks.
+    Before running containers lose access or names, it lists them, and asks.
     """
     from discovery.cli.setup import containers, engine_setting, runners, steps
     from discovery.cli.setup import overlay as setup
 
-    network = commands.network_options(container_network, environment, no_environment, yes)
+    environment = commands.chosen_environment(environment, no_environment)
     layout = commands.layout_of(config_dir, timeout_s)
     with commands.running(layout) as progress:
         daemon = steps.local_daemon(layout, timeout_s)
@@ -70,11 +66,10 @@ def add(
             daemon.runner.start()
         progress.label = "waiting for the daemon to reach the cluster's leader"
         daemon.wait_until_ready()
-        daemon = setup.add(daemon, setup.OverlayOptions(cidr or "", overlay_public, network), progress)
+        daemon = setup.add(daemon, setup.OverlayOptions(cidr or "", overlay_public, environment, yes), progress)
         containers.warn_of_conditions(daemon)
         paragraphs = [setup.summary(daemon), *commands.firewall_instructions(daemon)]
-        servers = engine_setting.choose_servers(daemon) if container_network else engine_setting.NameServers()
-        paragraphs += engine_setting.instructions(daemon, servers)
+        paragraphs += engine_setting.instructions(daemon, engine_setting.choose_servers(daemon))
     click.echo("\n\n".join(filter(None, paragraphs)))
 
 
@@ -82,10 +77,10 @@ def add(
 @commands.config_dir_option
 @commands.wait_option
 def remove(config_dir: Path | None, timeout_s: float) -> None:
-    """Remove the overlay from this host.
+    """Take this host out of the container network.
 
-    Removes the unit, the interface and the rules, and gives the host's block back. Containers keep running, and
-    DNS keeps answering, except that a node without a leader restarts. Connections to cluster addresses end. If the
+    Removes the unit, the interface and the rules, and gives the host's block back. Connections to cluster addresses
+    end. Containers keep running, and the daemon registers them itself; under systemd it restarts for that. If the
     daemon or its configuration is broken, the command still removes the tunnel, and says what is left to do.
     """
     from discovery.cli.setup import overlay_removal
@@ -94,8 +89,8 @@ def remove(config_dir: Path | None, timeout_s: float) -> None:
     with commands.running(layout) as progress:
         config = overlay_removal.remove(layout, timeout_s, progress)
     click.echo(f"{config.id} does not have the overlay now")
-    if config.containers.private_projects:  # otherwise `remove` and `add`, a usual repair, would open its databases
-        output.note("note: it keeps containers.private_projects and any environment, so `overlay add` brings both back")
+    if config.containers.environment:
+        output.note(f"note: it stays in the environment {config.containers.environment}")
 
 
 @overlay.command("list")

@@ -76,6 +76,7 @@ def run_daemon(command: str, file: Path | None, flags: dict[str, Any]) -> NoRetu
     """Run ``serve`` or ``edge`` until it stops. Exit with 2 if the configuration is invalid, or is for the other."""
     from discovery.supervisor import parked, start  # imported late to keep --help and completion quick
     from discovery.supervisor.config_reader import Sources
+    from discovery.system import standby
 
     parked.empty_store()
     try:
@@ -87,6 +88,7 @@ def run_daemon(command: str, file: Path | None, flags: dict[str, Any]) -> NoRetu
                 "--follow (key edge.follow): is required; set it to a node's URL, such as http://10.0.0.1:8500"
             )
     except ConfigError as error:
+        standby.report_failure(error.detail)
         click.echo(log.for_stderr(f"discovery {command}: {error.detail}"), err=True)
         sys.exit(2)
     sys.exit(start.serve(config, Sources(None if file is None else bytes(file), flags)))

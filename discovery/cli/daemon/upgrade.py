@@ -90,6 +90,6 @@ def _upgrade(directory: Path, deadline: float, report: Callable[[str], None]) ->
         output.warn(f"the daemon cannot update the clients' CA file: {error}; {hint}")
     try:
         overlay_runner.upgrade(directory)
-    except OSError as error:
-        output.warn(f"the overlay process keeps its version: {error}; run `discovery overlay add` as root")
+    except (SetupError, OSError) as error:
+        output.warn(f"the overlay process may keep its version: {error}; run `discovery overlay add` as root")
     return before, after, baseline.losses()

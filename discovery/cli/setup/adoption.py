@@ -10,29 +10,14 @@ from discovery.containers.model.container import Container
 from discovery.containers.model.labels import DEFAULT_NAMESPACE
 from discovery.containers.model.selection import Sources, select_services
 from discovery.network.model.targets import Inspected, private_container
-from discovery.text import brief
 from discovery.traffic.projects import EVERY, Opening, PrivateContainer
 
 
-def effects(
-    containers: Sequence[Container],
-    before: Sources,
-    after: Sources,
-    openings: Sequence[Opening],
-    plain_hosts: Sequence[str] = (),
-) -> list[str]:
-    """Return the lines to confirm. There are none if no container loses access or a name, or becomes reachable.
-
-    Args:
-        plain_hosts: the other hosts that have the overlay without the container network.
-    """
+def effects(containers: Sequence[Container], before: Sources, after: Sources, openings: Sequence[Opening]) -> list[str]:
+    """Return the lines to confirm. There are none if no container loses access or a name."""
     lines: list[str] = []
-    if after.private_projects and not before.private_projects:
-        services = _private(containers, after)
-        lines += _becoming_private(services, openings)
-        lines += _about_plain_hosts(services, openings, plain_hosts)
-    if before.private_projects and not after.private_projects:
-        lines += _ceasing_to_be_private(_private(containers, before), after)
+    if not before.private_projects:
+        lines += _becoming_private(_private(containers, after), openings)
     if before.environment != after.environment:
         lines += _renaming(containers, before, after)
     return lines
@@ -62,27 +47,6 @@ def _becoming_private(services: Sequence[tuple[str, PrivateContainer]], openings
         yield from _table(("SERVICE", "OTHER PROJECTS LOSE", "THEY KEEP"), rows)
         yield "To keep a project's access, first run `discovery overlay open SERVICE --to PROJECT` on a node."
         yield "In a project, a bare name such as `db` will mean only its own service. Write `db.default` for another."
-
-
-def _about_plain_hosts(
-    services: Sequence[tuple[str, PrivateContainer]], openings: Sequence[Opening], hosts: Sequence[str]
-) -> Iterator[str]:
-    closed = sorted({private.group.project for _, private in services if not private.is_open_to(EVERY, openings)})
-    if closed and hosts:
-        yield f"A project's own containers on {brief(hosts)} lose these ports too, until those hosts follow."
-        yield "For each project that spans hosts, first run this on a node. Close it when all its hosts have adopted:"
-        yield from (f"  discovery overlay open {project} --to '*'" for project in closed)
-
-
-def _ceasing_to_be_private(services: Sequence[tuple[str, PrivateContainer]], after: Sources) -> Iterator[str]:
-    if not services:
-        return
-    if after.compose:
-        yield "Every container and host of the overlay will reach the declared ports of these Compose services:"
-    else:
-        yield "These Compose services will leave the registry. Those with discovery.service stay, and open their ports:"
-    yield from _table(("SERVICE", "PORTS"), [(name, " ".join(private.declared_ports)) for name, private in services])
-    yield "A bare name will no longer lead to a project's service on another host."
 
 
 def _renaming(containers: Sequence[Container], before: Sources, after: Sources) -> Iterator[str]:

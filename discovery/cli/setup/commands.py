@@ -6,7 +6,7 @@ import contextlib
 import os
 import shlex
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from ipaddress import ip_address
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -34,7 +34,6 @@ from discovery.system import own_address, user_files
 from discovery.text import brief
 
 if TYPE_CHECKING:
-    from discovery.cli.setup.container_network import NetworkOptions
     from discovery.cli.setup.local import LocalDaemon
     from discovery.cli.setup.overlay import OverlayOptions
     from discovery.cli.setup.steps import Options
@@ -183,7 +182,7 @@ environment_options: Final = options.combined(
         "--environment",
         type=environment_name,
         metavar="NAME",
-        help="Keep this host's containers apart from those of other environments; needs --container-network",
+        help="Keep this host's containers apart from those of other environments",
     ),
     click.option("--no-environment", is_flag=True, help="Take this host out of its environment"),
 )
@@ -192,8 +191,7 @@ _host_options: Final = options.combined(
     click.option(
         "--container-network",
         is_flag=True,
-        help="Let Compose projects span hosts and stay private. Implies --containers and --overlay, and turns on "
-        "service addresses",
+        help="Register this host's containers, serve them DNS, and connect them to those of other hosts; needs root",
     ),
     environment_options,
     click.option(
@@ -202,8 +200,8 @@ _host_options: Final = options.combined(
         flag_value="",
         multiple=True,
         metavar="[URL]",
-        help="Register this host's containers and serve them DNS. Without URL, finds Docker or Podman "
-        "(repeatable). Access to an engine's socket equals root access",
+        help="Engine to use (repeatable). Implies --container-network if this host can run it and has no engine yet; "
+        "otherwise only registers the containers  [default: finds Docker or Podman]",
     ),
     click.option(
         "--overlay",
@@ -211,8 +209,8 @@ _host_options: Final = options.combined(
         flag_value="",
         default=None,
         metavar="[CIDR]",
-        help="Give registered containers addresses that other hosts reach; needs --containers and root. CIDR "
-        f"defaults to the cluster's range, or {overlay_blocks.DEFAULT_RANGE}",
+        help="Range of the containers' cluster addresses. Implies --container-network  "
+        f"[default: the cluster's range, or {overlay_blocks.DEFAULT_RANGE}]",
     ),
     overlay_public_option,
     click.option("--id", type=inputs.name, metavar="ID", help="Unique name of this host  [default: the host name]"),
@@ -295,14 +293,15 @@ def init(as_json: bool, **flags: Any) -> None:
 
     label = "restore" if settings.restore else ""
     environment = daemon.config.containers.environment
-    has_network = daemon.config.containers.private_projects
-    has_containers = bool(settings.engines or settings.overlay or has_network)
+    has_containers = bool(settings.engines or daemon.config.containers.overlay)
     namespaces = ["*"] if has_containers else []  # edges that join must be allowed to register theirs
     with running(settings.layout), daemon.client() as client:
         if settings.restore:
             output.warn_of_restored_tokens(_restored_tokens(client, daemon.config.id))
         systemd = settings.systemd or join_tokens.uses_systemd(client)
-        overlay = join_tokens.overlay_flags(client, has_network, environment) if namespaces else []
+        overlay = join_tokens.overlay_flags(client, environment) if namespaces else []
+        if overlay and daemon.config.containers.overlay_public:
+            overlay.append("--overlay-public")
         node = join_tokens.create(client, "node", join_tokens.DEFAULT_TTL_S, label, namespaces)
         edge = join_tokens.create(client, "edge", join_tokens.DEFAULT_TTL_S, label, namespaces)
     output.prepare_for_secret()
@@ -376,7 +375,7 @@ def join(token: str | None, edge: bool, token_file: str | None, as_json: bool, *
         output.fail("this join token is for a node, not for an edge", code=2, hint=hint)
     if edge and (flags["raft_port"] or flags["dns_names"]):
         raise click.UsageError("--raft-port and --dns-name do not apply to an edge")
-    if edge and (flags["containers"] or flags["container_network"]) and not parsed.containers:
+    if edge and (flags["containers"] or _asks_for_network(flags)) and not parsed.containers:
         hint = join_tokens.CONTAINERS_HINT
         output.fail("this join token does not let an edge register containers", code=2, hint=hint)
     settings = _settings(**flags)
@@ -468,7 +467,7 @@ def setup_engine(replace: bool, yes: bool, config_dir: Path | None) -> None:
         preflight.require_root("the engine's setting")
         daemon = steps.local_daemon(layout, timeout_s=1)
         if not daemon.config.containers.engines:
-            hint = "repeat its `init` or `join` command with --container-network or --containers"
+            hint = "repeat its `init` or `join` command with --container-network"
             raise SetupError("this host does not register containers", hint)
         if not daemon.address():  # containers would be left without a name server
             raise SetupError(f"{daemon.config.id} does not respond", "start it, then run this command again")
@@ -553,30 +552,28 @@ def layout_of(config_dir: Path | None, timeout_s: float = 1) -> Layout:
     return _settings(config_dir, data_dir=None, systemd=False, timeout_s=timeout_s).layout
 
 
-def network_options(
-    is_on: bool | None, environment: str | None, no_environment: bool, is_confirmed: bool
-) -> NetworkOptions | None:
-    """Return the values of ``--container-network`` and ``--environment``, or ``None`` if neither was given."""
-    from discovery.cli.setup.container_network import NetworkOptions
-
-    if no_environment:  # an empty name would also do, but an unset shell variable must not move a host
-        if environment:
-            raise click.UsageError("pass either --environment or --no-environment, not both")
-        environment = ""
-    if environment is not None and not is_on:
-        raise click.UsageError("an environment is a part of the container network, so add --container-network")
-    return None if is_on is None else NetworkOptions(is_on, environment, is_confirmed)
+def chosen_environment(environment: str | None, no_environment: bool) -> str | None:
+    """Return the environment that the options name, an empty string for none, or ``None`` to keep the host's."""
+    if environment and no_environment:
+        raise click.UsageError("pass either --environment or --no-environment, not both")
+    # There is no empty name, because an unset shell variable must not move a host.
+    return "" if no_environment else environment
 
 
-def _overlay_options(cidr: str | None, allows_public: bool, network: NetworkOptions | None) -> OverlayOptions | None:
+def _asks_for_network(flags: Mapping[str, Any]) -> bool:
+    names = ("container_network", "overlay_public", "environment", "no_environment")
+    return flags.get("overlay") is not None or any(map(flags.get, names))
+
+
+def _take_overlay_options(flags: dict[str, Any]) -> OverlayOptions:
     from discovery.cli.setup.overlay import OverlayOptions
 
-    if cidr is None and network is None:
-        if allows_public:
-            raise click.UsageError("--overlay-public needs --overlay")
-        return None
+    is_implied = not _asks_for_network(flags)
+    flags.pop("container_network", None)
     with as_usage_error(ValueError, option="--overlay"):
-        return OverlayOptions(overlay_range(cidr or ""), allows_public, network)
+        cidr = overlay_range(flags.pop("overlay", None) or "")
+    environment = chosen_environment(flags.pop("environment", None), flags.pop("no_environment", False))
+    return OverlayOptions(cidr, flags.pop("overlay_public", False), environment, flags.pop("yes", False), is_implied)
 
 
 def _settings(config_dir: Path | None, containers: Sequence[str] = (), **flags: Any) -> Options:
@@ -584,16 +581,13 @@ def _settings(config_dir: Path | None, containers: Sequence[str] = (), **flags: 
 
     if flags["timeout_s"] <= 0 or flags.get("cert_lifetime_s") == 0:
         raise click.UsageError("--wait and --cert-lifetime must be longer than 0")
-    is_on = flags.pop("container_network", None) or None  # without the flag, a host keeps what it has
-    network = network_options(
-        is_on, flags.pop("environment", None), flags.pop("no_environment", False), flags.pop("yes", False)
-    )
-    flags["overlay"] = _overlay_options(flags.get("overlay"), flags.pop("overlay_public", False), network)
+    overlay = _take_overlay_options(flags)
     default = default_layout(os.geteuid() == 0, os.environ)
     layout = Layout(config_dir or default.config_dir, flags["data_dir"] or default.data_dir)
-    if network and not containers:
-        containers = _configured_engines(layout) or [""]
-    return Options(layout, engines=_engines(containers, layout, flags["systemd"]) if containers else (), **flags)
+    if overlay.is_implied and not containers:
+        return Options(layout, **flags)
+    engines = _engines(containers or _configured_engines(layout) or [""], layout, flags["systemd"])
+    return Options(layout, engines=engines, overlay=overlay, **flags)
 
 
 def _configured_engines(layout: Layout) -> Sequence[str]:
@@ -635,7 +629,7 @@ def _closing_texts(daemon: LocalDaemon, settings: Options) -> tuple[str, str]:
     notes.append(containers.hint(config))
     if servers.best or (settings.systemd and not config.containers.engines):
         notes.append(resolver_setting.instructions(daemon.layout, config, servers))
-    end = [overlay.summary(daemon) if settings.overlay else "", *engine_setting.instructions(daemon, servers)]
+    end = [overlay.summary(daemon) if settings.engines else "", *engine_setting.instructions(daemon, servers)]
     return "".join(f"\n\n{text}" for text in notes if text), "".join(f"\n{text}\n" for text in end if text)
 
 

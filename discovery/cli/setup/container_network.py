@@ -1,13 +1,11 @@
-"""The options ``--container-network`` and ``--environment``: what they need of a cluster, and what they change."""
+"""Private projects and environments: what they need of a cluster, and what they change on a host."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Final
 
 import msgspec
-from msgspec.structs import replace
 
 from discovery.access import acl, host_tokens
 from discovery.cli.common import output
@@ -24,26 +22,6 @@ from discovery.reserved_keys.overlay_blocks import OverlayHosts
 _ADDRESSES_OFF: Final = (
     "Service addresses are off. To turn them on, run `discovery settings --service-addresses` on a node."
 )
-
-
-@dataclass(frozen=True)
-class NetworkOptions:
-    """The command line.
-
-    Args:
-        environment: ``None`` keeps that of the host, and an empty string clears it.
-        is_confirmed: do not ask before running containers lose access or names.
-    """
-
-    is_on: bool = True
-    environment: str | None = None
-    is_confirmed: bool = False
-
-    def environment_after(self, current: Containers) -> str:
-        """Return the environment of a host once these options are applied."""
-        if not self.is_on:
-            return ""
-        return current.environment if self.environment is None else self.environment
 
 
 def check_rules(rules: Sequence[str], environment: str, previous: str = "") -> None:
@@ -74,14 +52,14 @@ def _fits(pattern: str, environment: str, previous: str) -> bool:
     return covers_all or pattern.startswith(prefix)
 
 
-def confirm(daemon: LocalDaemon, current: Containers, wanted: NetworkOptions, engines: Sequence[str]) -> None:
-    """List what the options do to the running containers of some engines. If they do anything, ask the user."""
-    changed = replace(current, private_projects=wanted.is_on, environment=wanted.environment_after(current))
-    if changed == current:
-        return
+def confirm(daemon: LocalDaemon, current: Containers, changed: Containers, is_confirmed: bool) -> None:
+    """List what a change of the settings does to the running containers. If it does anything, ask the user."""
     before = Sources.of(current)
+    after = Sources.of(changed)
+    if before == after:
+        return
     containers = []
-    for url in engines:
+    for url in changed.engines:
         try:
             containers += engine_survey.running(url, reads_variables=before.registrator)
         except ConnectionError as error:
@@ -89,11 +67,8 @@ def confirm(daemon: LocalDaemon, current: Containers, wanted: NetworkOptions, en
                 str(error), "nothing has changed. Start the engine, then run this command again"
             ) from error
     cluster = msgspec.convert(daemon.read("overlay"), OverlayHosts)
-    plain_hosts = [
-        host.name for host in cluster.hosts if not host.has_private_projects and host.name != daemon.config.id
-    ]
-    if lines := adoption.effects(containers, before, Sources.of(changed), cluster.openings, plain_hosts):
-        preflight.confirm(lines, "change the container network", wanted.is_confirmed)
+    if lines := adoption.effects(containers, before, after, cluster.openings):
+        preflight.confirm(lines, "change the container network", is_confirmed)
 
 
 def finish(daemon: LocalDaemon) -> None:
@@ -127,7 +102,7 @@ def summary(daemon: LocalDaemon) -> list[str]:
     elif others and "" not in others:
         output.warn(
             f"this host has no environment, so it reaches no container of {' or '.join(sorted(others))}; "
-            "to give it one, run `discovery overlay add --container-network --environment NAME`"
+            "to give it one, run `discovery overlay add --environment NAME`"
         )
     if not daemon.read("settings").get("service_addresses"):
         lines.append(_ADDRESSES_OFF)

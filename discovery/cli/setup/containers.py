@@ -34,7 +34,7 @@ LIST_TIMEOUT_S: Final = 5.0
 _UNTRACKED: Final = Condition(
     "tracker",
     "runs containers with the label discovery.service, but does not register them",
-    "repeat its `init` or `join` command with --containers; a restore does not bring that option back",
+    "repeat its `init` or `join` command with --container-network; a restore does not bring that option back",
     "advice",
 )
 _UNIX: Final = "unix://"
@@ -55,7 +55,7 @@ def hint(config: Config) -> str:
     """Return how to register the containers of a host that has an engine and does not track it, or an empty string."""
     if config.containers.engines or not (_usual_sockets() or shutil.which("podman")):
         return ""
-    how = CONTAINERS_HINT if config.edge.follow else "repeat this command with --containers"
+    how = CONTAINERS_HINT if config.edge.follow else "repeat this command with --container-network"
     return f"This host has a container engine. To register its containers, {how}."
 
 
@@ -90,8 +90,24 @@ def find(urls: Sequence[str], systemd: bool) -> list[str]:
     return engines
 
 
+def sockets_of(engines: Sequence[str]) -> list[Path]:
+    """Return the sockets of the local engines, as far as they exist now."""
+    paths = (Path(url.removeprefix(_UNIX)) for url in engines if url.startswith(_UNIX))
+    return [path for path in paths if os.path.exists(path)]
+
+
+def share_sockets(layout: Layout, runner: runners.Runner) -> None:
+    """Give the configured engines to the process that follows them. Note it if the daemon must restart for that."""
+    settings = load(layout.config, {}, {}).containers
+    was_pending = layout.restart_marker.exists()
+    layout.restart_marker.touch()  # first, in case the command is interrupted
+    has_changed = runner.share_sockets(sockets_of(settings.engines), has_network=bool(settings.overlay))
+    if not (has_changed or was_pending):
+        layout.restart_marker.unlink()
+
+
 def configure(layout: Layout, engines: Sequence[str], address: str, runner: runners.Runner) -> bool:
-    """Add engines to the configuration and let the daemon use them. Return whether a running daemon must restart.
+    """Add engines to the configuration and share their sockets. Return whether a running daemon must restart.
 
     Args:
         address: the address of this host, at which its containers then reach DNS.
@@ -116,7 +132,7 @@ def configure(layout: Layout, engines: Sequence[str], address: str, runner: runn
             text = toml_edit.put(text, table, key, value)
     except ValueError as error:
         raise SetupError(f"{layout.config}: {error}", "add that line yourself, then run this command again") from error
-    has_new_access = runner.share_sockets([Path(url.removeprefix(_UNIX)) for url in engines if url.startswith(_UNIX)])
+    has_new_access = runner.share_sockets(sockets_of(engines), has_network=bool(config.containers.overlay))
     if text != before:
         rewrite(layout.config, text)
     return has_new_access or text != before
@@ -164,9 +180,10 @@ def summary(daemon: LocalDaemon) -> str:
     which = "Containers with the label discovery.service=NAME"
     if containers.private_projects:
         which = "Compose services, and containers with the label discovery.service=NAME,"
+    who = "only discovery-overlay.service" if runners.OVERLAY_ENGINE_DROP_IN.exists() else "the daemon now"
     return (
         f"{which} are registered from {', '.join(containers.engines)}.\n"
-        "Access to an engine's socket equals root access, and the daemon now has it."
+        f"Access to an engine's socket equals root access, and {who} has it."
     )
 
 

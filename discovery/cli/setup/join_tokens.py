@@ -112,20 +112,17 @@ def overlay_range(node: Client) -> str:
 def environments(node: Client) -> list[str]:
     """Return those of the hosts with the container network, where "" is none. Raises Unreachable, or exits."""
     hosts = options.read(node, f"{API}overlay").get("hosts", ())
-    return sorted({host["environment"] for host in hosts if host.get("has_private_projects")})
+    return sorted({host["environment"] for host in hosts})
 
 
-def overlay_flags(node: Client, has_network: bool = False, environment: str | None = None) -> list[str]:
-    """Return the options that give a new host the overlay of the others. Raises Unreachable, or exits."""
+def overlay_flags(node: Client, environment: str | None = None) -> list[str]:
+    """Return the options that give a new host the container network of the others. Raises Unreachable, or exits."""
     overlay = options.read(node, f"{API}overlay")
     if not overlay.get("hosts"):
         return []
-    is_public = not any(overlay_blocks.is_private(host["address"]) for host in overlay["hosts"])
-    flags = [NETWORK_FLAG] if has_network else []
-    if not has_network or overlay["range"] != overlay_blocks.DEFAULT_RANGE:
+    flags = [NETWORK_FLAG]
+    if overlay["range"] != overlay_blocks.DEFAULT_RANGE:
         flags.append(f"--overlay={overlay['range']}")
-    if is_public:
-        flags.append("--overlay-public")
     if environment:
         flags.append(f"--environment={environment}")
     return flags

@@ -1,9 +1,12 @@
-"""Add the overlay to this host, for ``--overlay`` and ``discovery overlay add``."""
+"""Give this host the container network, for ``init``, ``join`` and ``discovery overlay add``."""
 
 from __future__ import annotations
 
+import dataclasses
+import os
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import Final
 
 import msgspec
 
@@ -18,7 +21,6 @@ from discovery.cli.setup import (
     runners,
     toml_edit,
 )
-from discovery.cli.setup.container_network import NetworkOptions
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import Layout, rewrite
 from discovery.cli.setup.local import LocalDaemon
@@ -33,6 +35,10 @@ from discovery.reserved_keys import overlay_blocks
 from discovery.system import user_files
 from discovery.system.state_file import StateFile
 
+_WITHOUT_NETWORK: Final = """\
+This host registers its containers without the container network. A caller that keeps the address of a removed container
+can therefore reach another one."""
+
 
 @dataclass(frozen=True)
 class OverlayOptions:
@@ -40,27 +46,42 @@ class OverlayOptions:
 
     Args:
         range: an empty one stands for that of the cluster, or else the default.
-        network: ``None`` leaves the container network as it is.
+        environment: ``None`` keeps that of the host, and an empty string clears it.
+        is_confirmed: do not ask before running containers lose access or names.
+        is_implied: the user has only passed ``--containers``, so the host may do without the network.
     """
 
     range: str = ""
     allows_public: bool = False
-    network: NetworkOptions | None = None
+    environment: str | None = None
+    is_confirmed: bool = False
+    is_implied: bool = False
 
 
 def _error(condition: Condition) -> SetupError:
     return SetupError(f"this host {condition.what}", condition.remedy)
 
 
+def unmet_need(engines: Sequence[str], address: str) -> str:
+    """Return what a host lacks to run the network's rules, or an empty string."""
+    if os.geteuid() != 0:
+        return "root"
+    if not any(socket.stat().st_uid == 0 for socket in containers.sockets_of(engines)):
+        return "a local engine that runs as root"
+    if not plan.is_routable(address):
+        return f"an IPv4 address that other hosts reach, not {address}"
+    return ""
+
+
 def check(wanted: OverlayOptions, address: str, has_engines: bool, is_new_host: bool = False) -> None:
     """Check that a host with this address can have the overlay, and change nothing."""
     if not has_engines:
-        hint = "add --containers to `discovery init` or `discovery join`"
-        raise SetupError("the overlay needs a host that registers its containers", hint)
-    preflight.require_root("the overlay")
+        hint = "repeat its `init` or `join` command with --container-network"
+        raise SetupError("this host does not register containers", hint)
+    preflight.require_root("the container network")
     if missing := control.missing_program():
         raise _error(missing)
-    if obstacle := plan.obstacle(control.observe(), wanted.range, address, wanted.allows_public, is_new_host):
+    if obstacle := plan.obstacle(control.observe(), wanted.range, address, is_new_host):
         raise _error(obstacle)
 
 
@@ -77,9 +98,10 @@ def configure(layout: Layout, wanted: OverlayOptions) -> None:
     """Write the options to the configuration. Here, an empty range turns the overlay off."""
     current = load(layout.config, {}, {}).containers
     values: dict[str, str | bool] = {"overlay": wanted.range, "overlay_public": wanted.allows_public}
-    if wanted.network is not None:
-        values["private_projects"] = wanted.network.is_on
-        values["environment"] = wanted.network.environment_after(current)
+    if wanted.range:
+        values["private_projects"] = True
+    if wanted.environment is not None:
+        values["environment"] = wanted.environment
     changes = {key: value for key, value in values.items() if value != getattr(current, key)}
 
     text = user_files.read_text(layout.config)
@@ -105,18 +127,19 @@ def approve(
         rules: those that an edge's token is about to get.
     """
     current = load(daemon.layout.config, {}, {}).containers  # it has what the user has already confirmed
+    environment = current.environment if wanted.environment is None else wanted.environment
+    all_engines = tuple(dict.fromkeys([*current.engines, *engines]))
     cidr = _choose_range(daemon, wanted.range)
-    wanted = OverlayOptions(cidr, wanted.allows_public or current.overlay_public, wanted.network)
-    check(wanted, daemon.address(), bool(engines or current.engines))
+    wanted = dataclasses.replace(wanted, range=cidr, allows_public=wanted.allows_public or current.overlay_public)
+    check(wanted, daemon.address(), bool(all_engines))
     with daemon.client() as client:
-        check_bridges(client, daemon.config.id, wanted.range)
-    if wanted.network is None:
-        return wanted
+        check_bridges(client, daemon.config.id, cidr)
 
     if rules is None:
         rules = daemon.read("whoami").get("allow", ())
-    container_network.check_rules(rules, wanted.network.environment_after(current), current.environment)
-    container_network.confirm(daemon, current, wanted.network, list(dict.fromkeys([*current.engines, *engines])))
+    container_network.check_rules(rules, environment, current.environment)
+    changed = msgspec.structs.replace(current, engines=all_engines, private_projects=True, environment=environment)
+    container_network.confirm(daemon, current, changed, wanted.is_confirmed)
     return wanted
 
 
@@ -135,17 +158,27 @@ def add(daemon: LocalDaemon, wanted: OverlayOptions, progress: Progress) -> Loca
     """Give the overlay to a daemon that is ready, wait until it works, and return the daemon."""
     layout = daemon.layout
     stage(daemon, approve(daemon, wanted))
-    if wanted.network is not None and wanted.network.is_on:
-        container_network.finish(daemon)
+    container_network.finish(daemon)
 
     runner = runners.installed(layout, daemon.is_edge)
-    progress.label = "starting the overlay"
+    progress.label = "starting the container network"
+    containers.share_sockets(layout, runner)
     overlay_runner.restart(layout, isinstance(runner, runners.Systemd))
-    if layout.overlay_marker.exists():
-        daemon = daemon.reconfigured(runner)
-        layout.overlay_marker.unlink()
-        daemon.wait_until_ready()
+    daemon = apply_settings(daemon, runner)
+    daemon.wait_until_ready()
     _wait_for_tunnel(daemon)
+    return daemon
+
+
+def apply_settings(daemon: LocalDaemon, runner: runners.Runner) -> LocalDaemon:
+    """Put the pending changes in effect, and return the daemon."""
+    layout = daemon.layout
+    if layout.restart_marker.exists():  # a process keeps the groups of its start
+        daemon = daemon.restarted(runner)
+    elif layout.overlay_marker.exists():
+        daemon = daemon.reconfigured(runner)
+    layout.restart_marker.unlink(missing_ok=True)
+    layout.overlay_marker.unlink(missing_ok=True)
     return daemon
 
 
@@ -178,17 +211,20 @@ def _wait_for_tunnel(daemon: LocalDaemon) -> None:
 
 
 def summary(daemon: LocalDaemon) -> str:
-    """Return what the user must know about a host that has the overlay."""
-    saved = StateFile(overlay_runner.directory_of(daemon.layout) / overlay_files.MEMBERSHIP, Membership()).value
-    if saved.own is None:
+    """Return what the user must know about the network of a host that registers its containers."""
+    settings = daemon.config.containers
+    if not settings.overlay:
+        need = unmet_need(settings.engines, daemon.address())
+        remedy = f"The network needs {need}." if need else "To add the network, run `discovery overlay add`."
+        return f"{_WITHOUT_NETWORK} {remedy}"
+    own = StateFile(overlay_runner.directory_of(daemon.layout) / overlay_files.MEMBERSHIP, Membership()).value.own
+    if own is None:
         return ""
-    addresses = f"Registered containers get cluster addresses in {saved.own.block}."
     tunnel = f"The tunnel uses UDP port {plan.PORT}, and is not encrypted."
-    if daemon.config.containers.private_projects:
-        paragraphs = ["\n".join([f"{addresses} {tunnel}", *container_network.summary(daemon)])]
-    else:
-        access = "All hosts with the overlay, and their\ncontainers, reach their labeled or exposed ports."
-        paragraphs = [f"{addresses} {access} {tunnel}"]
+    if not plan.may_tunnel(own.address, settings.overlay_public):
+        tunnel = "The tunnel to other hosts stays closed, because this host has a public address."
+    lines = [f"Registered containers get cluster addresses in {own.block}. {tunnel}"]
+    lines += container_network.summary(daemon)
     if not overlay_runner.DROP_IN.exists():
-        paragraphs.append("After a reboot, start the daemon, and then the overlay with `discovery overlay add`.")
-    return "\n\n".join(paragraphs)
+        lines.append("\nAfter a reboot, start the daemon, and then the network with `discovery overlay add`.")
+    return "\n".join(lines)

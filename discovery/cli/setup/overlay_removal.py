@@ -22,11 +22,10 @@ from discovery.cli.setup.local import LocalDaemon
 from discovery.client.http import Unreachable, path
 from discovery.client.problem import format_problem
 from discovery.config.schema import Config
-from discovery.containers.model.overlay_files import REPORT, Report
+from discovery.containers.model.overlay_files import REPORT
 from discovery.errors import RegistryError
 from discovery.network.kernel import control
 from discovery.system import user_files
-from discovery.system.state_file import StateFile
 
 DRAIN_S_MAX: Final = 30
 _FAILURES: Final = (SetupError, RegistryError, Unreachable, user_files.InvalidFile, OSError)
@@ -42,7 +41,10 @@ def remove(layout: Layout, timeout_s: float, progress: Progress) -> Config:
             raise
         _close_without_daemon(_with_data_dir(layout))
         cause = error.detail if isinstance(error, RegistryError) else error
-        hint = "fix the cause, then run this command again, so that the other hosts stop trusting this one"
+        hint = (
+            "fix the cause, then run this command again, so that the containers return to DNS "
+            "and the other hosts stop trusting this one"
+        )
         raise SetupError(f"removed the tunnel and the rules, but could not update the daemon: {cause}", hint) from error
 
     # The peers must stop trusting this host before it stops filtering its containers' packets.
@@ -62,12 +64,17 @@ def _withdraw_addresses(daemon: LocalDaemon, progress: Progress) -> LocalDaemon:
     if daemon.config.containers.overlay:
         layout.overlay_marker.touch()
         overlay.configure(layout, overlay.OverlayOptions())
-    if layout.overlay_marker.exists() and runners.running_pid(layout):
+    if not (layout.overlay_marker.exists() or runners.OVERLAY_ENGINE_DROP_IN.exists()):
+        return daemon
+    overlay_runner.uninstall(layout)  # the daemon's tracker needs its port. The rules stay
+    containers.share_sockets(layout, daemon.runner)
+    if runners.running_pid(layout):
         progress.label = f"reconfiguring {daemon.config.id}"
-        daemon = daemon.reconfigured(daemon.runner)
+        daemon = overlay.apply_settings(daemon, daemon.runner)
         progress.label = "waiting for cached answers to expire"
         daemon.wait(lambda: containers.has_tracker_started(daemon), DRAIN_S_MAX)
         time.sleep(min(daemon.config.dns.ttl + 1, DRAIN_S_MAX))
+    layout.restart_marker.unlink(missing_ok=True)
     layout.overlay_marker.unlink(missing_ok=True)
     return daemon
 
@@ -90,10 +97,10 @@ def _close(layout: Layout) -> None:
 
 
 def _close_without_daemon(layout: Layout) -> None:
-    """Close the tunnel. An empty report makes a tracker that still runs withdraw the cluster addresses."""
+    """Close the tunnel. Nothing renews the containers' leases then, so their cluster addresses leave DNS."""
     _close(layout)
-    with contextlib.suppress(OSError):
-        StateFile(overlay_runner.directory_of(layout) / REPORT, Report()).save(Report(), durable=False)
+    with contextlib.suppress(OSError):  # a later process must not take those addresses for installed
+        (overlay_runner.directory_of(layout) / REPORT).unlink()
 
 
 def _with_data_dir(layout: Layout) -> Layout:

@@ -8,6 +8,7 @@ import signal
 from pathlib import Path
 from typing import Final
 
+from discovery.cli.common import output
 from discovery.cli.setup import runners
 from discovery.cli.setup.layout import PUBLIC, Layout, make_way, write
 from discovery.cli.setup.runners import quote, run_command
@@ -18,6 +19,10 @@ UNIT: Final = runners.UNIT.with_name("discovery-overlay.service")
 UNIT_TEMPLATE: Final = Path(__file__).with_name(UNIT.name)
 PACKAGED_UNIT: Final = runners.PACKAGED_UNIT.with_name(UNIT.name)
 DROP_IN: Final = Path(f"{UNIT}.d/host.conf")
+_KEEPS_SOCKET: Final = (
+    "note: the daemon no longer needs the container engine's socket. "
+    "It loses that access when you run `systemctl restart discovery`, or at the next boot"
+)
 
 
 def directory_of(layout: Layout) -> Path:
@@ -55,12 +60,10 @@ def _write_unit(layout: Layout) -> None:
         text = UNIT_TEMPLATE.read_text("utf-8")
         make_way(UNIT, text)
         write(UNIT, text, PUBLIC)
-    groups = run_command("systemctl", "show", "--value", "--property=SupplementaryGroups", runners.UNIT.name)
     lines = [
         "[Service]",
         "ExecStart=",
         "ExecStart=" + " ".join(quote(word).replace("$", "$$") for word in command(layout.config)),
-        f"SupplementaryGroups={groups}",
         "# Hide the daemon's keys and tokens.",
         f"TemporaryFileSystem={quote(str(layout.data_dir))}",
         f"BindPaths={quote(str(directory_of(layout)))}",
@@ -77,7 +80,7 @@ def uninstall(layout: Layout) -> None:
         run_command("systemctl", "disable", "--now", UNIT.name)
         UNIT.unlink(missing_ok=True)
         DROP_IN.unlink()
-        with contextlib.suppress(OSError):  # it has drop-ins of the operator
+        with contextlib.suppress(OSError):  # it has other drop-ins
             DROP_IN.parent.rmdir()
         run_command("systemctl", "daemon-reload")
     if pid := lock.holder(directory_of(layout)):
@@ -85,6 +88,19 @@ def uninstall(layout: Layout) -> None:
 
 
 def upgrade(data_dir: Path) -> None:
-    """Make a running overlay process switch to the installed version. Raises OSError."""
-    if pid := lock.holder(data_dir / overlay_files.DIRECTORY):
+    """Make a running overlay process switch to the installed version. Raises OSError or SetupError."""
+    directory = data_dir / overlay_files.DIRECTORY
+    if os.geteuid() == 0 and _has_units_of_previous_release(directory):
+        has_podman = runners.PODMAN_DROP_IN.exists() and runners.PODMAN_SOCKET.exists()
+        runners.share_with_unit([runners.PODMAN_SOCKET] if has_podman else [], has_network=True)
+        run_command("systemctl", "try-restart", UNIT.name)  # a process keeps the groups of its start
+        output.note(_KEEPS_SOCKET)
+    elif pid := lock.holder(directory):
         os.kill(pid, signal.SIGHUP)
+
+
+def _has_units_of_previous_release(directory: Path) -> bool:
+    """Return whether the overlay's unit serves a directory, and still shares the engines with the daemon's."""
+    if not DROP_IN.exists() or runners.OVERLAY_ENGINE_DROP_IN.exists():
+        return False
+    return f"BindPaths={quote(str(directory.absolute()))}\n" in DROP_IN.read_text("utf-8")

@@ -36,11 +36,13 @@ PACKAGED_UNIT: Final = Path("/usr/lib/systemd/system", UNIT.name)
 COMMAND_DROP_IN: Final = Path(f"{UNIT}.d/command.conf")
 DROP_IN: Final = Path(f"{UNIT}.d/client-files.conf")
 ENGINE_DROP_IN: Final = Path(f"{UNIT}.d/containers.conf")
+OVERLAY_ENGINE_DROP_IN: Final = UNIT.with_name("discovery-overlay.service.d") / ENGINE_DROP_IN.name
 PODMAN_SOCKET: Final = Path("/run/podman/podman.sock")
 PODMAN_DROP_IN: Final = UNIT.with_name("podman.socket.d") / "discovery.conf"
 QUADLET_DROP_IN: Final = Path("/etc/containers/systemd/container.d/discovery.conf")  # for all Quadlets, from Podman 5
 MANAGED_DIR: Final = "managed"
 USER: Final = "discovery"
+PODMAN_GROUP: Final = "discovery-podman"  # it has no member, so only a unit that names it gets it
 HIDDEN_FROM_UNIT: Final = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")  # noqa: S108 -- ProtectHome, PrivateTmp
 STOP_TIMEOUT_S: Final = 45.0
 LOG_TAIL_BYTES: Final = 4096
@@ -51,8 +53,12 @@ _FOR_CONTAINERS: Final = """\
 Before=docker.service podman-restart.service
 
 [Service]
+"""
+_FOR_DNS: Final = """\
 # The DNS ports stay open during a restart. Each address has two sockets.
 FileDescriptorStoreMax=64
+"""
+_FOR_TRACKER: Final = """\
 # The container tracker watches processes of other users.
 ProtectProc=default
 """
@@ -72,8 +78,8 @@ class Runner(Protocol):
     def restart(self) -> None:
         """Stop the daemon gracefully if it is running, and start it. Do not wait until it is ready."""
 
-    def share_sockets(self, sockets: Sequence[Path]) -> bool:
-        """Let the daemon use the sockets of container engines. Return whether that takes a restart."""
+    def share_sockets(self, sockets: Sequence[Path], *, has_network: bool) -> bool:
+        """Let the container process use the sockets of engines. Return whether the daemon must restart."""
 
     def check(self) -> None:
         """Raise SetupError if the daemon has exited."""
@@ -132,7 +138,7 @@ class Detached:
             terminate(pid)
         self.start()
 
-    def share_sockets(self, sockets: Sequence[Path]) -> bool:
+    def share_sockets(self, sockets: Sequence[Path], *, has_network: bool) -> bool:
         return False  # the daemon runs as the user who has just used them
 
     def check(self) -> None:
@@ -200,9 +206,8 @@ class Systemd:
         self._is_edge = is_edge
         self._installed = False
         self._previous_unit: Path | None = None
-        self._missing_drop_ins = [
-            path for path in (COMMAND_DROP_IN, ENGINE_DROP_IN, PODMAN_DROP_IN, QUADLET_DROP_IN) if not path.exists()
-        ]
+        drop_ins = (COMMAND_DROP_IN, ENGINE_DROP_IN, OVERLAY_ENGINE_DROP_IN, PODMAN_DROP_IN, QUADLET_DROP_IN)
+        self._missing_drop_ins = [path for path in drop_ins if not path.exists()]
 
     def start(self) -> None:
         layout = self._layout
@@ -231,8 +236,7 @@ class Systemd:
         if PACKAGED_UNIT.exists():
             self._previous_unit = make_way(UNIT)
             lines = re.findall(r"(?m)^(?:ExecStart|ExecReload|ReadWritePaths)=.*\n", text)
-            COMMAND_DROP_IN.parent.mkdir(exist_ok=True)
-            write(COMMAND_DROP_IN, "".join(["[Service]\nExecStart=\nExecReload=\n", *lines]), PUBLIC)
+            _write_drop_in(COMMAND_DROP_IN, "".join(["[Service]\nExecStart=\nExecReload=\n", *lines]))
         else:
             self._previous_unit = make_way(UNIT, text)
             write(UNIT, text, PUBLIC)
@@ -259,17 +263,8 @@ class Systemd:
         if self._is_edge:
             os.chown(layout.edge_token, user.pw_uid, user.pw_gid)
 
-    def share_sockets(self, sockets: Sequence[Path]) -> bool:
-        before = ENGINE_DROP_IN.read_text("utf-8") if ENGINE_DROP_IN.exists() else ""
-        groups = {*re.findall(r"(?m)^SupplementaryGroups=(.+)$", before), *map(_socket_group, sockets)} - {USER}
-        text = _FOR_CONTAINERS + "".join(f"SupplementaryGroups={name}\n" for name in sorted(groups))
-        ENGINE_DROP_IN.parent.mkdir(exist_ok=True)
-        write(ENGINE_DROP_IN, text, PUBLIC)
-        if PODMAN_SOCKET in map(Path.resolve, sockets):
-            QUADLET_DROP_IN.parent.mkdir(parents=True, exist_ok=True)
-            write(QUADLET_DROP_IN, _FOR_QUADLETS, PUBLIC)
-        run_command("systemctl", "daemon-reload")
-        return text != before
+    def share_sockets(self, sockets: Sequence[Path], *, has_network: bool) -> bool:
+        return share_with_unit(sockets, has_network=has_network)
 
     def check(self) -> None:
         if self._installed and _systemctl("show", "--value", "--property=NRestarts") not in ("", "0"):
@@ -320,8 +315,7 @@ def _share_ca_file(ca_file: Path, is_running: bool) -> None:
         link.unlink(missing_ok=True)
         link.symlink_to(shared.relative_to(ca_file.parent))
         link.replace(ca_file)
-    DROP_IN.parent.mkdir(exist_ok=True)
-    write(DROP_IN, f"[Service]\nReadWritePaths={quote(f'-{directory}')}\n", PUBLIC)
+    _write_drop_in(DROP_IN, f"[Service]\nReadWritePaths={quote(f'-{directory}')}\n")
     run_command("systemctl", "daemon-reload")
     if is_running and not _can_write(_systemctl("show", "--value", "--property=MainPID"), directory):
         try:
@@ -333,6 +327,40 @@ def _share_ca_file(ca_file: Path, is_running: bool) -> None:
 def enable_podman_socket() -> None:
     """Make systemd serve Podman's API, now and after a reboot."""
     run_command("systemctl", "enable", "--now", "podman.socket")
+
+
+def share_with_unit(sockets: Sequence[Path], *, has_network: bool) -> bool:
+    """Give these sockets and the earlier ones to one unit: the overlay's if there is one, or else the daemon's.
+
+    Return whether the daemon's unit has changed.
+    """
+    before = _read_drop_in(ENGINE_DROP_IN)
+    earlier = re.findall(r"(?m)^SupplementaryGroups=(.+)$", before + _read_drop_in(OVERLAY_ENGINE_DROP_IN))
+    groups = {*earlier, *map(_socket_group, sockets)} - {USER}
+    access = _FOR_TRACKER + "".join(f"SupplementaryGroups={name}\n" for name in sorted(groups))
+    text = _FOR_CONTAINERS + _FOR_DNS
+    if has_network:
+        _write_drop_in(OVERLAY_ENGINE_DROP_IN, _FOR_CONTAINERS + access)
+        _write_drop_in(ENGINE_DROP_IN, text)
+    else:
+        text += access
+        _write_drop_in(ENGINE_DROP_IN, text)
+        OVERLAY_ENGINE_DROP_IN.unlink(missing_ok=True)
+        with contextlib.suppress(OSError):  # it is missing, or has other drop-ins
+            OVERLAY_ENGINE_DROP_IN.parent.rmdir()
+    if PODMAN_SOCKET in map(Path.resolve, sockets):
+        _write_drop_in(QUADLET_DROP_IN, _FOR_QUADLETS)
+    run_command("systemctl", "daemon-reload")
+    return text != before
+
+
+def _read_drop_in(path: Path) -> str:
+    return path.read_text("utf-8") if path.exists() else ""
+
+
+def _write_drop_in(path: Path, text: str) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    write(path, text, PUBLIC)
 
 
 def _socket_group(path: Path) -> str:
@@ -352,17 +380,17 @@ def _socket_group(path: Path) -> str:
 
 
 def _share_podman_socket() -> None:
-    """Give Podman's socket and its directory to the unit's group, now and whenever systemd creates them again.
+    """Give Podman's socket and its directory to their own group, now and whenever systemd creates them again.
 
     Either keeps a group that an operator has given it. A failure must not keep Podman's socket from starting.
     """
-    groups = (0, _service_user().pw_gid)
+    run_command("systemd-sysusers", "--inline", f"g {PODMAN_GROUP} -")
+    groups = (0, grp.getgrnam(PODMAN_GROUP).gr_gid, _service_user().pw_gid)  # 0.11.0 used the last
     paths = [str(path) for path in (PODMAN_SOCKET.parent, PODMAN_SOCKET) if path.stat().st_gid in groups]
     if not paths:
         return
-    commands = (("chgrp", USER, *paths), ("chmod", "g+x", str(PODMAN_SOCKET.parent)))
-    PODMAN_DROP_IN.parent.mkdir(exist_ok=True)
-    write(PODMAN_DROP_IN, "[Socket]\n" + "".join(f"ExecStartPost=-{' '.join(each)}\n" for each in commands), PUBLIC)
+    commands = (("chgrp", PODMAN_GROUP, *paths), ("chmod", "g+x", str(PODMAN_SOCKET.parent)))
+    _write_drop_in(PODMAN_DROP_IN, "[Socket]\n" + "".join(f"ExecStartPost=-{' '.join(each)}\n" for each in commands))
     for each in commands:
         run_command(*each)
 

@@ -79,11 +79,6 @@ class Options:
     engines: Sequence[str] = ()  # their URLs
     overlay: OverlayOptions | None = None
 
-    @property
-    def network(self) -> container_network.NetworkOptions | None:
-        """The options of the container network, which is a part of the overlay's."""
-        return self.overlay.network if self.overlay else None
-
 
 def init(options: Options, progress: Progress) -> LocalDaemon:
     """Set up and start the first node of a cluster, which may be one that is rebuilt from a backup."""
@@ -91,11 +86,13 @@ def init(options: Options, progress: Progress) -> LocalDaemon:
         daemon = _resume(options, is_edge=False)
         _check_repeated_init(daemon.layout, options.ca, options.restore)
         _start(daemon, progress)
+        options = _for_running_host(options, daemon)
         daemon = _add_containers(daemon, options, progress)
     else:
         if options.overlay and not options.overlay.range and not options.restore:  # a backup may have a range
             options = dataclasses.replace(options, overlay=dataclasses.replace(options.overlay, range=DEFAULT_RANGE))
         host = _choose_host(options, options.address.ip if options.address else this_host.default_address())
+        options = _for_address(options, host.address)
         _check_host(options, host, is_edge=False)
         header = None
         if options.restore is not None:
@@ -116,6 +113,7 @@ def join(options: Options, token: JoinToken, progress: Progress) -> LocalDaemon:
     is_edge = token.role == "edge"
     if options.layout.config.exists():
         daemon, pinned = _resume_join(options, token, progress)
+        options = _for_running_host(options, daemon)
         permit = (token, pinned) if is_edge and token.containers else None
         return _finish(_add_containers(daemon, options, progress, permit), options, progress)
     progress.label = "verifying the cluster"
@@ -123,10 +121,11 @@ def join(options: Options, token: JoinToken, progress: Progress) -> LocalDaemon:
     url = urlsplit(server)
     address = options.address.ip if options.address else this_host.route_source(url.hostname or "", url.port or 443)
     host = _choose_host(options, address)
+    options = _for_address(options, host.address)
     _check_host(options, host, is_edge)
     nodes = remote.Remote(token, pinned, server)
-    if options.network:
-        container_network.check_rules(nodes.read("whoami").get("allow", ()), options.network.environment or "")
+    if options.overlay:
+        container_network.check_rules(nodes.read("whoami").get("allow", ()), options.overlay.environment or "")
     if is_edge:
         cluster = nodes.enroll_edge(host.id)
     else:
@@ -141,6 +140,23 @@ def join(options: Options, token: JoinToken, progress: Progress) -> LocalDaemon:
         with _blaming_the_firewall(daemon):
             _wait_for_vote(daemon, nodes, progress)
     return _finish(daemon, options, progress)
+
+
+def _for_address(options: Options, address: str) -> Options:
+    """Return the options without the network that ``--containers`` implies, if its rules cannot run."""
+    if options.overlay and options.overlay.is_implied and overlay.unmet_need(options.engines, address):
+        return dataclasses.replace(options, overlay=None)
+    return options
+
+
+def _for_running_host(options: Options, daemon: LocalDaemon) -> Options:
+    """Like :func:`_for_address`, but a host that already registers its containers keeps what it has."""
+    if not (options.overlay and options.overlay.is_implied):
+        return options
+    if daemon.config.containers.engines:
+        return dataclasses.replace(options, overlay=None)
+    daemon.wait_until_ready()  # an edge finds its address only then
+    return _for_address(options, daemon.address())
 
 
 @contextlib.contextmanager
@@ -203,7 +219,7 @@ def _add_containers(
         permit: the join token whose rules for containers an edge gets, and the CA that it pins.
     """
     approved = None
-    if options.overlay and options.network:  # before any change, because the user may decline
+    if options.overlay:  # before any change, because the user may decline
         daemon.wait_until_ready()
         rules = repair.rules_of(*permit) if permit else None
         approved = overlay.approve(daemon, options.overlay, options.engines, rules)
@@ -270,10 +286,12 @@ def _first_setup(
         if options.restore is not None and header is not None:
             stage_restore(layout, options.restore, header)
         files.write(layout.config, text, PUBLIC)
+        if options.overlay:
+            # Without a range, the daemon would register the containers itself. The cluster's replaces this one.
+            cidr = options.overlay.range or DEFAULT_RANGE
+            overlay.configure(layout, dataclasses.replace(options.overlay, range=cidr))
         if options.engines:
             containers.configure(layout, options.engines, host.address, runner)
-        if options.overlay:
-            overlay.configure(layout, options.overlay)
         if options.restore is not None:  # the backup has the cluster's settings
             layout.adoption_marker.unlink(missing_ok=True)
         yield LocalDaemon(layout, load(layout.config, {}, {}), runner, options.timeout_s)

@@ -110,6 +110,13 @@ def check_calls(facts: ClusterFacts) -> Iterator[Finding]:
     if lacking := fleet.lacking_overlay():
         what = f"has the overlay, but not on {brief(lacking)}, so calls between containers there and elsewhere may fail"
         yield Finding("advice", "", what, obstacles.REMEDIES["no_overlay"])
+    elif tracking := fleet.only_tracking():
+        what = (
+            f"registers containers without the container network on {brief(tracking)}, "
+            "so a caller that keeps the address of a removed container can reach another one"
+        )
+        remedy = "run `discovery overlay add` as root there, unless the engine is rootless (docs/guides/containers.md)"
+        yield Finding("advice", "", what, remedy)
 
     blocked: dict[obstacles.Obstacle, dict[str, str]] = {}  # for each service, a host that cannot call it
     for instance in map(Instance.from_json, facts.instances):
@@ -138,7 +145,7 @@ def check_projects(facts: ClusterFacts) -> Iterator[Finding]:
             f"has private projects, but not on {brief(lacking)}. "
             "Callers there reach no private port, and the projects there are open to all containers"
         )
-        yield Finding("advice", "", what, f"run `{obstacles.ADOPT}` on each of these hosts")
+        yield Finding("advice", "", what, f"run `{obstacles.ADOPT}` on each of these hosts before you upgrade it")
     if facts.settings is not None and not facts.settings.get("service_addresses"):
         what = "has private projects without service addresses, so a caller can keep the address of a removed container"
         yield Finding("advice", "", what, "run `discovery settings --service-addresses`")

@@ -40,7 +40,6 @@ table ip discovery_overlay {
     set translations { type ipv4_addr . ipv4_addr; }
     set neighbors { type ifname . ipv4_addr; }
     set ports { type ipv4_addr . inet_proto . inet_service; }
-    set multihomed { type ipv4_addr; }
     set unisolated { type ipv4_addr; }
     set service_blocks { type ipv4_addr; }
     set inner_subnets { type ipv4_addr; flags interval; $inner_subnets }
@@ -48,7 +47,7 @@ table ip discovery_overlay {
     map by_port { type ipv4_addr . inet_proto . inet_service : ipv4_addr; }
     map by_address { type ipv4_addr : ipv4_addr; }
 
-    # The following are empty without private projects. The first four have bridge addresses.
+    # The first four have bridge addresses.
     set private { type ipv4_addr; }
     set open_to_all { type ipv4_addr; }
     set shared_ports { type ipv4_addr . inet_proto . inet_service; }
@@ -94,14 +93,14 @@ table ip discovery_overlay {
         meta l4proto { tcp, udp, sctp } dnat to ip daddr . meta l4proto . th dport map @by_port
         dnat to ip daddr map @by_address
     }
-    # The reply must come back the same way.
+    # The reply must come back the same way. Masquerading a local call would show the gateway of the server's own
+    # network, which PostgreSQL's `samenet` trusts.
     chain translate_source {
         type nat hook postrouting priority 90
         ct original ip daddr $range meta mark & $allowed != 0 counter name "passed"
         oifname $link ip daddr & 255.255.255.0 @private_blocks ip daddr & 0.0.0.255 != 0.0.0.1 goto name_caller
         oifname $link snat to $gateway
-        ct original ip daddr $block ip saddr & 255.255.255.0 != @peer_blocks ct status dnat $hide_local_caller
-        ct original ip daddr @multihomed masquerade
+        ct original ip daddr $block ip saddr & 255.255.255.0 != @peer_blocks ct status dnat snat to $gateway
         ct original ip daddr & 255.255.255.0 @service_blocks goto translate_service_source
     }
     chain name_caller {
@@ -110,7 +109,7 @@ table ip discovery_overlay {
         snat to $unidentified_source
     }
     chain translate_service_source {
-        ip daddr @inner_subnets $hide_local_caller
+        ip daddr @inner_subnets snat to $gateway
         # A machine outside the overlay has no route to the gateway. The engine translates the calls of containers.
         ip saddr $gateway oifname != "lo" masquerade
     }
@@ -232,15 +231,13 @@ table bridge discovery_overlay {
         type filter hook postrouting priority 0
         meta mark & $to_target != 0 ip daddr @targets oifgroup 0 drop
     }
-$unknown_callers
-}
-""")
-# For the same reason, the next owner of a bridge address does not get the access of the previous one.
-_UNKNOWN_CALLERS: Final = Template("""
+    # For the same reason, it does not get the access of the previous owner.
     chain unknown_callers {
         type filter hook prerouting priority -300
         iifgroup 0 ip daddr $range meta mark set meta mark | $unknown_port
-    }""")
+    }
+}
+""")
 
 
 class Ruleset(NamedTuple):
@@ -259,7 +256,7 @@ class Ruleset(NamedTuple):
 
 def ruleset(plan: KernelPlan) -> Ruleset:
     """Return the tables for a plan."""
-    names = _chain_names(plan.access or Access())
+    names = _chain_names(plan.access)
     elements = frozenset([*_elements(plan), *_access_elements(plan, names)])
     return Ruleset(_frame(plan), {name: reached for reached, name in names.items()}, elements)
 
@@ -315,12 +312,7 @@ def _frame(plan: KernelPlan) -> str:
         unknown_port=UNKNOWN_PORT_MARK,
         host_source=access.source(tunnel.own, access.HOST),
         unidentified_source=access.source(tunnel.own, access.UNIDENTIFIED),
-        hide_local_caller="masquerade",
     )
-    if plan.access is not None:
-        # Masquerading would show the gateway of the server's own network, which PostgreSQL's `samenet` trusts.
-        values["hide_local_caller"] = f"snat to {gateway(tunnel.own)}"
-        values["unknown_callers"] = _UNKNOWN_CALLERS.substitute(values)
     return _DELETE_TABLES + _RULES.substitute(values)
 
 
@@ -335,22 +327,18 @@ def _elements(plan: KernelPlan) -> Iterator[tuple[str, str]]:
         yield "service_blocks", str(IPv4Network(block).network_address)
     for called, bridge_address in plan.translations():
         yield "translations", f"{called} . {bridge_address}"
-    is_masqueraded = plan.access is None  # otherwise the replies follow a container's default route
     for address, target in plan.targets.items():
-        default_address = target.attachments[0].address
+        default_address = target.attachments[0].address  # the replies follow the container's default route
         yield "by_address", f"{address} : {default_address}"
         for attachment in target.attachments:
             yield "targets", attachment.address
             if attachment.is_open and target.private is None:
-                destination = attachment.address if is_masqueraded else default_address
                 yield "neighbors", f"{_quoted(attachment.bridge)} . {address}"
-                yield "by_bridge", f"{_quoted(attachment.bridge)} . {address} : {destination}"
+                yield "by_bridge", f"{_quoted(attachment.bridge)} . {address} : {default_address}"
         for (port, protocol), bridge_address in target.ports.items():
             yield "ports", f"{address} . {protocol} . {port}"
             if bridge_address != default_address:
                 yield "by_port", f"{address} . {protocol} . {port} : {bridge_address}"
-        if target.is_multihomed and is_masqueraded:
-            yield "multihomed", address
         if target.is_unisolated:
             yield "unisolated", address
 
@@ -366,10 +354,8 @@ def _chain_names(allowed: Access) -> dict[frozenset[str], str]:
 
 def _access_elements(plan: KernelPlan, chains: Mapping[frozenset[str], str]) -> Iterator[tuple[str, str]]:
     """Like :func:`_elements`, for private projects."""
-    if plan.access is None:
-        return
     for peer in plan.tunnel.peers:
-        if peer.has_private_projects:
+        if peer.has_private_projects:  # one of 0.11.0 may have the overlay alone
             yield "private_blocks", str(IPv4Network(peer.block).network_address)
         yield "remote_callers", f"{access.source(peer, access.HOST)} : goto from_host"
     for source, reached in plan.access.remote.items():

@@ -30,7 +30,7 @@ HEADER_BYTES: Final = VXLAN_BYTES + TCP_IP_BYTES
 _SPECIFIC_PREFIX_MIN: Final = 8  # a VPN replaces the default route by a few shorter prefixes
 _PUBLIC_REMEDY: Final = (
     "use private addresses, such as those of WireGuard (docs/guides/overlay.md#over-wireguard), "
-    "or insist with --overlay-public"
+    "or run `discovery overlay add --overlay-public` on each host"
 )
 
 
@@ -95,7 +95,6 @@ class KernelPlan(msgspec.Struct, frozen=True):
     Args:
         targets: by cluster address.
         closed_bridges: those from which no cluster address can be called.
-        access: ``None`` on a host without private projects.
     """
 
     tunnel: Tunnel
@@ -103,7 +102,7 @@ class KernelPlan(msgspec.Struct, frozen=True):
     closed_bridges: tuple[str, ...] = ()
     services: ServiceRules = ServiceRules()
     balancing: Balancing = Balancing()
-    access: Access | None = None
+    access: Access = Access()
 
     def translations(self) -> set[tuple[str, str]]:
         """Return each cluster address and each service address with each bridge address that it may lead to."""
@@ -121,29 +120,27 @@ def mac(host: OverlayHost) -> str:
     return "02:d2:" + IPv4Address(host.address).packed.hex(":")
 
 
-def obstacle(
-    state: HostState, cidr: str, address: str, allows_public: bool, is_new_host: bool = False
-) -> Condition | None:
+def may_tunnel(address: str, allows_public: bool) -> bool:
+    """Return whether an address may be an end of the tunnel, which is neither encrypted nor authenticated."""
+    return allows_public or overlay_blocks.is_private(address)
+
+
+def obstacle(state: HostState, cidr: str, address: str, is_new_host: bool = False) -> Condition | None:
     """Return why setup must not give the overlay to a host with this address. An empty ``cidr`` is not checked.
 
     Args:
         is_new_host: whether it is not set up yet, so that a remedy must be an option of ``init`` and ``join``.
     """
-    found = _tunnel_obstacle(state, cidr, address, allows_public, is_new_host)
+    found = _tunnel_obstacle(state, cidr, address, is_new_host)
     return found or _hidden_subnet(state, cidr, is_new_host)
 
 
-def _tunnel_obstacle(
-    state: HostState, cidr: str, address: str, allows_public: bool, is_new_host: bool = False
-) -> Condition | None:
+def _tunnel_obstacle(state: HostState, cidr: str, address: str, is_new_host: bool = False) -> Condition | None:
     """Return why a host must not have a tunnel, even if it has one now."""
-    if not _is_routable(address):
+    if not is_routable(address):
         what = f"cannot use the overlay, which needs an IPv4 address that other hosts reach, not {address}"
         means = "--address" if is_new_host else "`discovery set-address`"
         return Condition("overlay", what, f"choose another with {means}")
-    if not (allows_public or overlay_blocks.is_private(address)):
-        what = f"has the public address {address}, and the overlay is neither encrypted nor authenticated"
-        return Condition("overlay", what, _PUBLIC_REMEDY)
     route = state.route_inside(cidr) if cidr else None
     if route is not None:
         what = f"cannot use the overlay's range {cidr}, which overlaps its route to {route.network}"
@@ -192,22 +189,16 @@ def plan_tunnel(
     blocks = set(overlay_blocks.blocks_of(cidr))
     if own is None or membership.is_refused or own.block not in blocks:
         return None, []
-    if found := _tunnel_obstacle(state, cidr, own.address, allows_public):
+    if found := _tunnel_obstacle(state, cidr, own.address):
         return None, [found]
 
-    others = (host for host in membership.cluster.hosts if host.address != own.address and host.block != own.block)
-    peers = []
-    raised = list(_wider_route_conditions(state, cidr))
-    for host in others:
-        if host.block not in blocks or not _is_routable(host.address):
-            continue  # that host reports it
-        if host.environment != environment:
-            continue
-        if allows_public or overlay_blocks.is_private(host.address):
-            peers.append(_as_end(host))
-        else:
-            what = f"has no tunnel to {host.name}, which has the public address {host.address}"
-            raised.append(Condition("overlay_tunnel", what, _PUBLIC_REMEDY))
+    others = []
+    for host in membership.cluster.hosts:
+        is_valid = host.block in blocks and is_routable(host.address)  # otherwise that host reports it
+        if is_valid and host.environment == environment and host.address != own.address and host.block != own.block:
+            others.append(host)
+    peers, raised = _allowed_peers(own, others, allows_public)
+    raised += _wider_route_conditions(state, cidr)
 
     # Until a new process has measured a path, the result of the previous one holds.
     installed_mtus = {str(route.network): route.mtu for route in state.routes if route.link == INTERFACE and route.mtu}
@@ -222,6 +213,27 @@ def plan_tunnel(
         return tunnel, raised
     mtu = min(underlay.mtu, MTU)  # a peer may lack jumbo frames
     return replace(tunnel, mss=mtu - HEADER_BYTES, underlay=underlay.name), raised
+
+
+def _allowed_peers(
+    own: OverlayHost, others: Collection[OverlayHost], allows_public: bool
+) -> tuple[list[OverlayHost], list[Condition]]:
+    """Return the peers, and why other hosts are none. Without peers, the rules drop every packet for the tunnel."""
+    if others and not may_tunnel(own.address, allows_public):
+        what = (
+            f"keeps its tunnel to other hosts closed, because it has the public address {own.address}, "
+            "and the tunnel is neither encrypted nor authenticated"
+        )
+        return [], [Condition("overlay_tunnel", what, _PUBLIC_REMEDY)]
+    peers = []
+    raised = []
+    for host in others:
+        if may_tunnel(host.address, allows_public):
+            peers.append(_as_end(host))
+        else:
+            what = f"has no tunnel to {host.name}, which has the public address {host.address}"
+            raised.append(Condition("overlay_tunnel", what, _PUBLIC_REMEDY))
+    return peers, raised
 
 
 def _as_end(host: OverlayHost) -> OverlayHost:
@@ -240,7 +252,8 @@ def closed_bridges(state: HostState, own_address: str, internal_subnets: Collect
     return tuple(closed)
 
 
-def _is_routable(address: str) -> bool:
+def is_routable(address: str) -> bool:
+    """Return whether a host with an address can have the overlay."""
     try:
         ip = IPv4Address(address)
     except ValueError:

@@ -60,7 +60,6 @@ class Target(msgspec.Struct, frozen=True):
     Args:
         attachments: a caller on one of these bridges reaches the container there, and the host at the first.
         ports: the bridge address for each port number and protocol that other hosts reach.
-        is_multihomed: the container's default route may lead through another network.
         is_unisolated: its engine may let other bridges of the host reach every port, as Podman does by default.
         replica: what the container has in common with those that may inherit its cluster address.
         private: who may call it, if it is in a private project. Other containers then reach only some of ``ports``.
@@ -69,7 +68,6 @@ class Target(msgspec.Struct, frozen=True):
     attachments: tuple[Attachment, ...]
     ports: dict[tuple[int, str], str] = {}
     instances: tuple[Key, ...] = ()
-    is_multihomed: bool = False
     is_unisolated: bool = False
     replica: str = ""
     private: PrivateContainer | None = None
@@ -100,7 +98,6 @@ def target_of(inspected: Inspected, options: Options, bridges: list[Link]) -> Ta
         attachments=tuple(attachments.values()),
         ports=ports,
         instances=tuple(instances),
-        is_multihomed=len(container.networks) > 1,
         is_unisolated=inspected.is_podman,
         replica=_replica(container, specs),
         private=private,

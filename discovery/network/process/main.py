@@ -218,12 +218,11 @@ class Overlay:
         for id, inspected in containers.items():
             if target := self._target_of(inspected, bridges):
                 targets[id] = target
-            if self._settings.private_projects:
-                callers.update(callers_of(inspected, bridges))
+            callers.update(callers_of(inspected, bridges))
         self._targets = {id: self._targets[id] for id in containers}
         raised += await self._assign(targets, filter(None, callers.values()), tunnel.own.block)
         assigned = self._ledger
-        groups = tuple(access.group_addresses(assigned, tunnel.own.block)) if self._settings.private_projects else ()
+        groups = tuple(access.group_addresses(assigned, tunnel.own.block))
         addresses = {id: assigned.address(tunnel.own.block, id) for id in targets if id in assigned.slots}
 
         networks = (network for engine in self._engines for network in engine.networks.values())
@@ -259,9 +258,7 @@ class Overlay:
         groups: tuple[GroupAddress, ...],
         targets: Collection[Target],
         callers: Mapping[Caller, CallerGroup | None],
-    ) -> access.Access | None:
-        if not self._settings.private_projects:
-            return None
+    ) -> access.Access:
         cluster = self._membership.value.cluster
         blocks = {peer.block for peer in tunnel.peers}
         peers = [host for host in cluster.hosts if host.block in blocks]

@@ -123,7 +123,8 @@ def needed(config: Config, around: Surroundings) -> list[Traffic]:
     if any(port == DNS_PORT for _, port in _open_listeners(config.dns.listen)):
         traffic += _container_queries(around.engines)
     if config.containers.overlay:
-        traffic += _from_hosts("the overlay's tunnel", str(around.address), plan.PORT, UDP, hosts, around)
+        if plan.may_tunnel(str(around.address), config.containers.overlay_public):
+            traffic += _from_hosts("the overlay's tunnel", str(around.address), plan.PORT, UDP, hosts, around)
         traffic += _overlay_calls(IPv4Network(config.containers.overlay), around.engines)
     return traffic
 
