@@ -32,6 +32,7 @@ FILES = [
     *(f"tests/drills/test_service_address_kernel.py::{name}" for name in SERVICE_TESTS),
     *(f"tests/drills/test_private_projects_kernel.py::{name}" for name in PROJECT_TESTS),
     "tests/drills/test_overlay_kernel.py",
+    "tests/drills/test_rule_changes_kernel.py",
 ]
 PYTEST = [sys.executable, "-P", "-m", "pytest", *FILES]
 GUEST_SCRIPT = f"""

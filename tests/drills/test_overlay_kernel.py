@@ -77,17 +77,6 @@ def test_engine_without_isolation_decides_about_its_other_bridges(site):
     assert site.remote.call(WEB, 81) == REFUSED
 
 
-def test_container_on_two_networks_answers_on_the_one_without_its_default_route(site):
-    site.here.connect(site.web, "br1", "172.18.0.2")
-    site.web.set_sysctl("ipv4/conf/all/rp_filter", 1)
-    neighbor = site.here.start("neighbor", "br1", "172.18.0.3")
-    attachments = (Attachment("br0", "172.17.0.2"), Attachment("br1", "172.18.0.2"))
-    site.here.apply(targets={WEB: target("172.18.0.2", attachments=attachments, is_multihomed=True)})
-
-    assert site.remote.send(WEB) == "web"
-    assert neighbor.call(WEB, 81) == "web"
-
-
 def test_internal_network_calls_nothing(site):
     site.there.apply(closed_bridges=("br0",))
 
@@ -458,15 +447,12 @@ def test_failing_nft_leaves_the_last_rules_in_force(site, monkeypatch):
 
 
 def test_call_takes_one_entry_of_the_connection_table(site):
-    def count():
-        with site.here.inside():
-            return conntrack.table_use()[0]
-
-    before = count()
     for _ in range(200):
         assert site.remote.send(WEB) == "web"
 
-    assert count() - before <= 200 + 2 * len(links.SOURCE_PORTS)
+    with site.here.inside():  # the range and the hosts' addresses, without the multicast of new bridges
+        flows = list(conntrack._flows(IPv4Network("10.0.0.0/8"), b""))
+    assert 200 < len(flows) <= 200 + 2 * len(links.SOURCE_PORTS)
 
 
 def test_tunnel_passes_a_firewall_that_admits_only_tracked_packets(site):

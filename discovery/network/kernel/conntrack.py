@@ -75,7 +75,7 @@ def forget_unidentified_flows(plan: KernelPlan) -> None:
 
 def removed_destinations(before: KernelPlan, after: KernelPlan) -> set[str] | None:
     """Return where the flows lead that a change makes stale, apart from its slots. ``None`` stands for anywhere."""
-    has_lost_peer = not set(before.tunnel.peers) <= set(after.tunnel.peers)
+    has_lost_peer = not {peer.block for peer in before.tunnel.peers} <= {peer.block for peer in after.tunnel.peers}
     has_new_dead_peer = not after.balancing.dead_peers <= before.balancing.dead_peers
     has_lost_block = not before.services.blocks <= after.services.blocks
     has_moved = (before.tunnel.range, before.tunnel.own) != (after.tunnel.range, after.tunnel.own)

@@ -157,6 +157,7 @@ class Kernel:
         self._dropped_in_table = 0  # the part of dropped_calls that the installed counters show
         self._range = ""
         self._contents: object = None  # of the tables after the last change
+        self._generation: int | None = None  # that of nftables, unless another program has changed it since the check
         self._link: object = None  # the result of _describe_link after the last change
 
     def apply(self, plan: KernelPlan, state: HostState) -> None:
@@ -166,13 +167,18 @@ class Kernel:
             state: observed before the plan's containers were last known to run.
         """
         before, self._plan = self._plan, None
-        if plan.tunnel.range != self._range or not self._has_service_table():
-            self._balancing = None
+        if plan.tunnel.range != self._range:
+            before = self._balancing = None
         self._range = plan.tunnel.range
-        # A firewall reload removes the rule. New tables reset the counters, so that the drops since then do not count.
-        was_reloaded = _set_accept_rule(self._range)
-        if before is None or was_reloaded or not self._has_tables():
-            before = self._ruleset = None
+        generation = nftables.generation()
+        if before is None or generation is None or generation != self._generation:
+            self._generation = generation
+            if not self._has_service_table():
+                self._balancing = None
+            # A firewall reload removes the rule. New tables reset the counters, so the drops since then do not count.
+            was_reloaded = _set_accept_rule(self._range)
+            if before is None or was_reloaded or not self._has_tables():
+                before = self._ruleset = None
         self._set_rules(rules.ruleset(plan))
         self._balance(before, plan)
 
@@ -198,11 +204,16 @@ class Kernel:
         self._balance(before, plan)
         self._plan = plan
 
+    def _commit(self, transaction: str) -> None:
+        _run("nft -f -", transaction)
+        if self._generation is not None:
+            self._generation += 1
+
     def _set_rules(self, wanted: rules.Ruleset) -> None:
         installed = self._ruleset
         if installed == wanted:
             return
-        _run("nft -f -", rules.transaction(installed, wanted))
+        self._commit(rules.transaction(installed, wanted))
         self._contents = nftables.contents()
         if not nftables.has_guard():  # otherwise the damage would count as what was installed
             raise OSError("another program has removed the new rules at once")
@@ -247,7 +258,7 @@ class Kernel:
         if not before:
             start, self._slot_counts = service_table.empty_table(self._range), set()
         remaining_s = None if wanted.valid_until_s is None else wanted.valid_until_s - time.time()
-        _run("nft -f -", "".join([start, *difference.commands(self._slot_counts), service_table.validity(remaining_s)]))
+        self._commit("".join([start, *difference.commands(self._slot_counts), service_table.validity(remaining_s)]))
         self._slot_counts |= difference.sizes
         return difference.removed_destinations
 
@@ -267,6 +278,7 @@ class Kernel:
         # Legacy iptables sends no events. Drops that a repair of the rule will end are not the firewall's fault.
         must_check_rule = has_drops or _has_legacy_iptables()
         if must_check_rule and _accept_rule_commands(self._range):
+            self._generation = None
             return True
         if has_drops:
             self.dropped_calls += new_drops

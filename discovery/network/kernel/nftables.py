@@ -22,7 +22,7 @@ _TABLE: Final = 1  # every object has the name of its table in this attribute
 _OBJ_NAME, _OBJ_DATA, _COUNTER_PACKETS = 2, 4, 2
 _IP, _BRIDGE, _IP6 = 2, 7, 10
 _NLM_F_REQUEST: Final = 1
-_HEADER: Final = struct.Struct("!BxH")  # struct nfgenmsg: family, subsystem
+_HEADER: Final = struct.Struct("!BxH")  # struct nfgenmsg: family, and subsystem or generation
 _BATCH: Final = _HEADER.pack(socket.AF_UNSPEC, _DELTABLE >> 8)
 _OWN_TABLE: Final = netlink.attribute(_TABLE, TABLE.encode() + b"\0")
 _SERVICE_TABLE: Final = netlink.attribute(_TABLE, service_table.TABLE.encode() + b"\0")
@@ -55,6 +55,14 @@ def has_guard() -> bool:
     """Return whether the rules exist that keep strangers out of the tunnel. Raises OSError."""
     chains = {netlink.text(_attributes(rule)[_RULE_CHAIN]) for rule in _dump(_GETRULE, _IP, _OWN_TABLE)}
     return chains >= GUARD_CHAINS and any(_dump(_GETRULE, _IP6, _OWN_TABLE))
+
+
+def generation() -> int | None:
+    """Return the number of the last transaction on any table, or ``None`` without the overlay's. Raises OSError."""
+    for payload in _dump(_GETTABLE, _IP, _OWN_TABLE):
+        _, number = _HEADER.unpack_from(payload)
+        return int(number)
+    return None
 
 
 def contents() -> set[object]:

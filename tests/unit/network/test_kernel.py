@@ -34,6 +34,7 @@ class Programs:
     def __init__(self):
         self.kernel = control.Kernel()
         self.contents = "rules"
+        self.generation = None  # without one, each change checks the tables
         self.outputs = {FORWARDING: "[]", FIREWALL: f"-A FORWARD {ACCEPT}\n"}
         self.count(offered=0, passed=0)
         self.state = HostState()
@@ -70,6 +71,7 @@ def programs(monkeypatch):
     monkeypatch.setattr(nftables, "delete_service_table", lambda: None)
     monkeypatch.setattr(conntrack, "forget_stale_flows", lambda plan, reached: programs.run(FORGET_FLOWS, reached))
     monkeypatch.setattr(nftables, "contents", lambda: programs.contents)
+    monkeypatch.setattr(nftables, "generation", lambda: programs.generation)
     monkeypatch.setattr(nftables, "has_guard", lambda: bool(programs.contents))
     return programs
 
@@ -92,6 +94,14 @@ def test_only_what_the_plan_changes_is_applied(programs):
 
     peer = OverlayHost("n2", "10.0.0.2", "10.210.2.0/24")
     assert SET_LINK in programs.apply(KernelPlan(replace(TUNNEL, peers=(peer,))))
+
+
+def test_flows_are_read_when_a_peer_leaves_but_not_when_its_agent_fails(programs):
+    peer = OverlayHost("n2", "10.0.0.2", "10.210.2.0/24")
+    programs.apply(KernelPlan(replace(TUNNEL, peers=(peer,))))
+
+    assert FORGET_FLOWS not in programs.apply(KernelPlan(replace(TUNNEL, peers=(replace(peer, alive=False),))))
+    assert FORGET_FLOWS in programs.apply(KernelPlan(TUNNEL))
 
 
 def test_reload_of_the_firewall_is_repaired(programs):
@@ -167,6 +177,8 @@ def test_drops_during_a_reload_ask_for_a_repair_and_do_not_count(programs):
 
 
 def test_only_legacy_iptables_is_polled(programs, monkeypatch):
+    programs.generation = 1
+    programs.apply()
     programs.apply()
     programs.outputs[FIREWALL] = ""
     assert not programs.kernel.poll()
@@ -174,6 +186,7 @@ def test_only_legacy_iptables_is_polled(programs, monkeypatch):
     monkeypatch.setattr(control, "_find", lambda program: "/nowhere/xtables-legacy-multi")
 
     assert programs.kernel.poll()
+    assert f"iptables -w 5 -I FORWARD {ACCEPT}" in programs.apply()
 
 
 def test_rules_stay_while_the_tunnel_cannot_be_closed(monkeypatch):
