@@ -2,27 +2,20 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
-import socket
 
-import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 
 from discovery import conditions, limits
 from discovery.command import PutToken
 from discovery.conditions import Condition
-from discovery.containers.model.doubts import DoubtReport
 from discovery.containers.tracker import telemetry
 from discovery.containers.tracker.telemetry import Telemetry
 from discovery.feed.frames import Sample
-from discovery.node import tracker_reports
-from discovery.node.tracker_reports import TrackerReports
 from discovery.security import tokens
 from harness.api.registry import MemoryRegistry
 from harness.api.server import serving
-from harness.waiting import until
 
 ENGINE = Condition("engine", "cannot reach the engine of the container secret-plan", "start it")
 ANY = st.builds(Condition, st.just("a"), st.text(max_size=600), st.text(), st.sampled_from(["problem", "advice"]))
@@ -138,24 +131,3 @@ def test_invalid_labels_are_advice_and_a_refusal_by_the_registry_is_a_problem():
     assert "daemon's log" in invalid.remedy
     assert invalid.kind == "advice"
     assert invalid.what == "has not registered the container shop-1 and 1 more: discovery.port must be a number"
-
-
-async def test_daemon_has_the_latest_report_of_its_tracker_and_notices_silence(tmp_path_factory):
-    clock, path = Clock(), tmp_path_factory.mktemp("s") / "news"
-    doubts = []
-    reports = TrackerReports(str(path), doubts.append, clock)
-    receiving = asyncio.create_task(reports.run())
-    await until(path.exists)
-    assert reports.conditions() == (tracker_reports.STARTING,)
-
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as tracker:
-        tracker.sendto(b"not JSON", str(path))
-        tracker.sendto(msgspec.json.encode(DoubtReport(((("default", "web", "c"), "queue"),))), str(path))
-        tracker.sendto(msgspec.json.encode([ENGINE]), str(path))
-    await until(lambda: reports.conditions() == (ENGINE,))
-    assert doubts == [{("default", "web", "c"): "queue"}]
-
-    clock.now += tracker_reports.SILENT_S_MAX
-    assert reports.conditions() == (tracker_reports.SILENT,)
-    receiving.cancel()
-    await asyncio.wait([receiving])

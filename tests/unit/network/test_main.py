@@ -1,7 +1,6 @@
-"""The overlay process, between a fake engine and a fake kernel."""
+"""The container process with the network, between a fake daemon, a fake engine and a fake kernel."""
 
 import asyncio
-import contextlib
 import signal
 import socket
 from functools import partial
@@ -12,10 +11,11 @@ from unittest.mock import AsyncMock
 import pytest
 
 from discovery import limits
-from discovery.config.schema import Containers
 from discovery.containers.model import overlay_files
+from discovery.containers.model.messages import Peers, Status
 from discovery.containers.model.overlay_files import Backend, BalancedService, Membership, Report, Services
-from discovery.containers.tracker.tasks import TrackerTasks
+from discovery.containers.model.settings import TrackerSettings
+from discovery.containers.tracker import main as tracker
 from discovery.network.kernel import changes, probes
 from discovery.network.model import ledger
 from discovery.network.model.host import HostState, Link
@@ -23,6 +23,7 @@ from discovery.network.process import engines, main
 from discovery.reserved_keys.overlay_blocks import OverlayHost, OverlayHosts
 from discovery.system.state_file import StateFile
 from harness.containers.samples import ID, inspection
+from harness.fakes.container_daemon import FakeDaemon
 from harness.fakes.container_engine import FakeEngine
 from harness.waiting import until
 
@@ -32,7 +33,7 @@ ADDRESS = "10.210.1.2"
 
 
 class FakeKernel:
-    """A stand-in for the module ``kernel`` and for its class."""
+    """A stand-in for the module ``control`` and for its class."""
 
     def __init__(self):
         self.links = [
@@ -104,16 +105,36 @@ class Host:
         self.directory = directory
         self.now = 1000
         self.kernel = FakeKernel()
-        self.tasks = TrackerTasks()
+        self.daemon = FakeDaemon(directory)
+        self.stop = asyncio.Event()
+        self.process = None
         self.engine = FakeEngine(directory / "engine.sock")
         self.engine.containers[ID] = inspection()
         self.engine.overrides["/networks"] = [{"Name": "bridge", "Driver": "bridge"}]
-        self.membership = StateFile(directory / overlay_files.MEMBERSHIP, Membership())
-        self.membership.save(Membership(OWN), durable=False)
+        membership = Membership(OWN, OverlayHosts(RANGE, (OWN,)))
+        StateFile(directory / overlay_files.MEMBERSHIP, Membership()).save(membership, durable=False)
+        self.daemon.link.send(Services())
+
+    def greet(self, url=None, **options):
+        engines = (url or self.engine.tcp_url,)
+        self.daemon.greet(TrackerSettings(engines, (), OWN.name, overlay=RANGE, agent=OWN.name, **options))
 
     def start(self, url=None, **options):
-        settings = Containers(engines=(url or self.engine.tcp_url,), overlay=RANGE, **options)
-        self.tasks.spawn("test_main", main.Overlay(settings, self.directory, self.tasks).run())
+        self.greet(url, **options)
+        self.stop.clear()
+        self.process = asyncio.create_task(tracker.serve(self.directory, self.stop, self._make_network))
+
+    def _make_network(self, *arguments):
+        self.overlay = main.Overlay(self.directory, *arguments)
+        return self.overlay
+
+    async def end(self):
+        self.stop.set()
+        if self.process is not None:
+            await self.process
+
+    def set_hosts(self, *hosts):
+        self.daemon.link.send(Peers.of(OverlayHosts(RANGE, hosts)))
 
     def report(self):
         return StateFile(self.directory / overlay_files.REPORT, Report()).value
@@ -154,7 +175,7 @@ async def host(tmp_path, monkeypatch):
         return False
 
     host = Host(tmp_path)
-    monkeypatch.setattr(main, "kernel", host.kernel)
+    monkeypatch.setattr(main, "control", host.kernel)
     monkeypatch.setattr(main, "time", SimpleNamespace(monotonic=lambda: host.now, time=lambda: host.now))
     monkeypatch.setattr(probes, "responds", responds)
     monkeypatch.setattr(changes, "followers", host.kernel.followers)
@@ -162,13 +183,11 @@ async def host(tmp_path, monkeypatch):
         monkeypatch.setattr(main, name, 0.005)
     monkeypatch.setattr(engines, "RETRY_S", 0.005)
     monkeypatch.setattr(probes, "INTERVAL_S", 0.005)
-    async with host.engine:
+    monkeypatch.setattr(tracker, "ADOPTION_S_MAX", 0)
+    async with host.engine, host.daemon.serving():
         other_tasks = asyncio.all_tasks()
-        with contextlib.closing(host.tasks):
-            failure = asyncio.create_task(host.tasks.wait_for_failure())
-            yield host
-            assert not failure.done(), failure.exception()
-            failure.cancel()
+        yield host
+        await host.end()
         canceled = [task for task in asyncio.all_tasks() - other_tasks if task.cancelling()]
         await asyncio.gather(*canceled, return_exceptions=True)
 
@@ -192,9 +211,18 @@ async def test_address_is_saved_installed_and_reported(running):
     assert running.kernel.plans[-1].translations() == {(ADDRESS, "172.17.0.2")}
 
 
-async def test_unchanged_report_shows_that_the_process_lives(running):
-    await running.full_round()
-    await until(StateFile(running.directory / overlay_files.REPORT, Report()).refresh)
+async def test_daemon_gets_the_report_and_the_registration_with_the_cluster_address(running):
+    [record] = await until(lambda: list(running.daemon.registry.store.all_instances()))
+
+    assert dict(record.spec.meta)["container.cluster_address"] == ADDRESS
+    assert running.daemon.received[Report] == Report(OWN.block)
+
+
+async def test_unchanged_status_shows_that_the_process_lives(host, monkeypatch):
+    monkeypatch.setattr(tracker, "REPORT_INTERVAL_S", 0.005)
+    host.start()
+    for _ in range(2):
+        assert await until(lambda: host.daemon.received.pop(Status, None)) == Status()
 
 
 async def test_idle_host_neither_reads_nor_changes_the_kernel(running):
@@ -214,7 +242,7 @@ async def test_measured_mtu_of_a_path_is_installed(running, monkeypatch):
     monkeypatch.setattr(probes, "measure", AsyncMock(return_value=1330))
     peer = OverlayHost("n2", "10.0.0.2", "10.210.2.0/24")
 
-    running.membership.save(Membership(OWN, OverlayHosts(RANGE, (peer,))))
+    running.set_hosts(OWN, peer)
 
     await until(lambda: running.kernel.plans[-1].tunnel.path_mtus == {peer.block: 1330})
 
@@ -246,7 +274,7 @@ async def test_changes_do_not_wait_for_the_periodic_check(host, monkeypatch):
     await host.engine.emit("die", ID)
     await until(lambda: not host.kernel.plans[-1].targets and host.address() is None)
 
-    host.membership.save(Membership(OWN, is_refused=True))
+    host.overlay._membership._set(Membership(OWN, is_refused=True))
     await until(lambda: not host.report().block)
     assert not host.kernel.has_tunnel
 
@@ -339,11 +367,11 @@ async def test_dropped_calls_are_reported_for_a_while(running):
 async def test_problems_of_the_tunnel_are_reported(running):
     silent = OverlayHost("silent-peer", "10.0.0.2", "10.210.2.0/24")
     public = OverlayHost("public-peer", "198.51.100.3", "10.210.3.0/24")
-    running.membership.save(Membership(OWN, OverlayHosts(RANGE, (silent, public))))
+    running.set_hosts(OWN, silent, public)
     await running.condition("silent-peer")
     await running.condition("public-peer")
 
-    running.membership.save(Membership(public))
+    running.set_hosts(OverlayHost(OWN.name, public.address, OWN.block))
     await until(lambda: not running.report().block)
     await running.condition(public.address)
 
@@ -390,13 +418,11 @@ async def test_exit_that_the_engine_has_not_reported_ends_the_mapping(running, m
 
 @pytest.mark.parametrize("event", ["signal", "edit"])
 async def test_process_leaves_the_tunnel_when_it_stops_or_restarts(host, event):
-    edited = asyncio.Event()
     signals, sender = socket.socketpair()
-    config = SimpleNamespace(containers=Containers(overlay=RANGE))
-    settings = SimpleNamespace(config=config, directory=host.directory, is_outdated=edited.is_set)
-    triggers = {"edit": edited.set, "signal": partial(sender.send, bytes([signal.SIGTERM]))}
+    host.greet()
+    triggers = {"edit": partial(host.greet, compose=True), "signal": partial(sender.send, bytes([signal.SIGTERM]))}
     with signals, sender:
-        process = asyncio.create_task(main.serve(settings, signals))
+        process = asyncio.create_task(main.serve(host.directory, signals))
         await until(lambda: host.report().block)
 
         triggers[event]()
@@ -417,28 +443,23 @@ async def test_process_leaves_the_tunnel_when_it_stops_or_restarts(host, event):
         (signal.SIGTERM, signal.SIGHUP, False),
     ],
 )
-def test_request_to_stop_wins_over_a_restart(monkeypatch, caplog, first, while_ending, starts_again):
-    async def run_overlay():
+def test_request_to_stop_wins_over_a_restart(monkeypatch, first, while_ending, starts_again):
+    async def serve(directory, stop, make_network):
         if first != "edit":
             signal.raise_signal(first)
-        try:
-            await asyncio.Event().wait()
-        finally:
-            if while_ending:
-                signal.raise_signal(while_ending)
+            await stop.wait()
+        if while_ending:
+            signal.raise_signal(while_ending)
 
-    caplog.set_level("ERROR", "discovery.containers")  # restores the level that the process sets
-    monkeypatch.setattr(main, "Overlay", lambda *_: SimpleNamespace(run=run_overlay))
-    config = SimpleNamespace(containers=None)
-    settings = SimpleNamespace(config=config, directory=None, is_outdated=lambda: first == "edit")
+    monkeypatch.setattr(tracker, "serve", serve)
 
-    assert main.run(settings) == starts_again
+    assert main.run(None) == starts_again
 
 
 def want_service(host, version, address, **fields):
     service = BalancedService("default", "vm", {"80/tcp": (Backend(address, 1, "a"),)})
     services = Services(version, 7, host.now, by_address={"10.210.255.1": service}, **fields)
-    StateFile(host.directory / overlay_files.SERVICES, Services()).save(services, durable=False)
+    host.daemon.link.send(services)
 
 
 async def test_change_of_a_service_touches_only_its_slots(host):
@@ -469,7 +490,7 @@ async def test_refused_service_table_is_reported_and_not_acknowledged(host):
 
 async def test_silent_peer_is_reported_but_dead_only_if_the_cluster_misses_it_too(host):
     peer = OverlayHost("n2", "10.0.0.2", "10.210.2.0/24")
-    host.membership.save(Membership(OWN, OverlayHosts(RANGE, (OWN, peer))), durable=False)
+    host.set_hosts(OWN, peer)
     want_service(host, 1, "10.210.2.2")
     host.start()
     await until(lambda: host.report().silent_peers == ("n2",))

@@ -1,4 +1,4 @@
-"""The leader's records and a host's file of service addresses, on one registry in memory."""
+"""The leader's records and a host's service addresses, on one registry in memory."""
 
 import asyncio
 from types import SimpleNamespace
@@ -34,8 +34,22 @@ A, B = "10.210.2.2", "10.210.3.2"
 DAY_S = 86_400
 
 
+class DirectLink:
+    """A link whose other side is the test."""
+
+    def __init__(self):
+        self.sent = {Services: Services()}
+        self.handlers = {}
+
+    def on(self, kind, handler):
+        self.handlers[kind] = handler
+
+    def send(self, record):
+        self.sent[type(record)] = record
+
+
 class Cluster:
-    """The host h1, which is also the leader. Its overlay process installs every file unless a test stops it."""
+    """The host h1, which is also the leader. Its overlay process installs all that it gets unless a test stops it."""
 
     def __init__(self, directory, monkeypatch):
         self.now = 1_800_000_000.0
@@ -56,7 +70,8 @@ class Cluster:
             self.registry.apply(Put(NODES + f"h{number}", msgspec.json.encode(node)))
             self.registry.apply(Put(liveness_key(f"h{number}"), b""))
         self.allocator = AddressAllocator(self.registry)
-        self.installer = AddressInstaller(self.config, self.registry, lambda: None)
+        self.link = DirectLink()
+        self.installer = AddressInstaller(self.config, self.registry, self.link, lambda: None)
 
     def _next_version(self):
         self.version += 1
@@ -67,7 +82,9 @@ class Cluster:
 
     def restart_daemon(self):
         self.registry.waiting.catalog_listeners.remove(self.installer)
-        self.installer = AddressInstaller(self.config, self.registry, lambda: None)
+        StateFile(self.directory / overlay_files.SERVICES, Services()).save(self.sent(), durable=False)
+        StateFile(self.directory / overlay_files.REPORT, Report()).save(self.report, durable=False)
+        self.installer = AddressInstaller(self.config, self.registry, self.link, lambda: None)
 
     async def settle(self, seconds=0):
         """Let time pass, in steps in which the leader, the daemon and the overlay process each do their work."""
@@ -77,17 +94,16 @@ class Cluster:
             for _ in range(2):
                 await self.installer.step()
                 if self.has_overlay_process:
-                    file = self.file()
-                    report = replace(self.report, services_version=file.version, services_revision=file.revision)
-                    StateFile(self.directory / overlay_files.REPORT, Report()).save(report, durable=False)
-                self.installer.read_report()
+                    sent = self.sent()
+                    self.report = replace(self.report, services_version=sent.version, services_revision=sent.revision)
+                    self.link.handlers[Report](self.report)
             await self.installer.step()
 
-    def file(self):
-        return StateFile(self.directory / overlay_files.SERVICES, Services()).value
+    def sent(self):
+        return self.link.sent[Services]
 
     def backends(self, address=FIRST):
-        return [backend.address for backend in self.file().by_address[address].ports.get("80/tcp", ())]
+        return [backend.address for backend in self.sent().by_address[address].ports.get("80/tcp", ())]
 
     def record(self, service="web"):
         return service_addresses.find(self.registry.store.key, "default", service)
@@ -154,7 +170,7 @@ async def test_nothing_is_written_without_service_addresses(cluster, reason):
     await cluster.settle(60)
 
     assert cluster.registry.actors == []
-    assert not (cluster.directory / overlay_files.SERVICES).exists()
+    assert cluster.sent().by_address == {}
 
 
 async def test_turning_the_setting_on_covers_the_existing_services(cluster):
@@ -204,7 +220,7 @@ async def test_unused_address_is_released_and_not_given_to_the_next_service(web)
     web.remove("a")
     await web.settle(40 * DAY_S)
     assert web.record() is None
-    assert web.file().by_address == {}
+    assert web.sent().by_address == {}
 
     web.register("billing")
     await web.settle()
@@ -416,7 +432,7 @@ async def test_container_of_a_failed_host_is_dropped_before_its_address_can_be_r
         web.expire("a")
     await web.settle(UNCONFIRMED_S_MAX - 10)
     assert web.backends() == [A]
-    assert is_recent(web.file().confirmed_s, web.now + 400)
+    assert is_recent(web.sent().confirmed_s, web.now + 400)
     if restarts:
         web.restart_daemon()
 
@@ -445,7 +461,7 @@ async def test_daemon_that_was_down_for_long_keeps_no_instance(web):
     assert web.backends() == []
 
 
-async def test_store_that_is_still_loading_does_not_change_the_file(web):
+async def test_store_that_is_still_loading_does_not_change_the_slots(web):
     web.restart_daemon()
     web.registry.unready = [Problem("lag", "replaying the log", ALL)]
     web.remove("a")
@@ -491,22 +507,22 @@ async def test_balancing_outlasts_a_short_loss_of_the_quorum_but_not_a_long_one(
     await web.settle(1000)
     web.registry.has_leader = lambda: False
     await web.settle(400)
-    assert is_recent(web.file().confirmed_s, web.now)
+    assert is_recent(web.sent().confirmed_s, web.now)
     assert web.installer.is_balancing
 
     await web.settle(CONFIRMED_S_MAX - 400 + 2 * TROUBLE_S_MAX)
 
-    assert not is_recent(web.file().confirmed_s, web.now)
+    assert not is_recent(web.sent().confirmed_s, web.now)
     assert not web.installer.is_balancing
     assert list(web.installer.conditions()) == [address_installer.UNCONFIRMED]
 
 
-async def test_idle_host_rarely_writes_its_file(web):
-    version = web.file().version
+async def test_idle_host_rarely_sends_its_services(web):
+    version = web.sent().version
 
     await web.settle(address_installer.CONFIRM_INTERVAL_S - 1)
 
-    assert web.file().version == version
+    assert web.sent().version == version
 
 
 async def test_running_installer_follows_a_change_by_itself(web):

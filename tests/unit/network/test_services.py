@@ -4,16 +4,9 @@ import random
 import re
 from ipaddress import IPv4Network
 
-import msgspec
 import pytest
 
-from discovery.containers.model.overlay_files import (
-    CONFIRMED_S_MAX,
-    Backend,
-    BalancedService,
-    Services,
-    ServicesDecoder,
-)
+from discovery.containers.model.overlay_files import CONFIRMED_S_MAX, Backend, BalancedService, Services
 from discovery.network.kernel.service_table import Difference
 from discovery.network.model.host import HostState, Link
 from discovery.network.model.plan import Tunnel
@@ -48,18 +41,6 @@ def test_malformed_entry_gets_no_slot(port, address):
     _, balancing = plan({"10.210.255.1": BalancedService("default", "web", {port: (Backend(address, 1, "a"),)})})
 
     assert balancing.slots == {"10.210.255.1": {}}
-
-
-def test_decoder_returns_the_same_objects_for_unchanged_services():
-    web, db = BalancedService("default", "web"), BalancedService("default", "db")
-    changed = Services(2, history="h", by_address={"10.210.255.1": web, "10.210.255.2": web})
-    decode = ServicesDecoder()
-    before = decode(msgspec.json.encode(Services(1, by_address={"10.210.255.1": web, "10.210.255.2": db, "gone": db})))
-
-    after = decode(msgspec.json.encode(changed))
-
-    assert after == changed
-    assert after.by_address["10.210.255.1"] is before.by_address["10.210.255.1"]
 
 
 def random_service(rng):

@@ -14,8 +14,8 @@ from discovery.config import loader
 from discovery.config.schema import Config, with_value
 from discovery.dns.zone.settings import DnsSettings
 from discovery.errors import ConfigError
+from discovery.frontend.container_settings import tracker_settings
 from discovery.frontend.own_host import describe_agent
-from discovery.security import tokens
 from discovery.supervisor import launch
 from discovery.supervisor import sockets as listeners
 from discovery.supervisor.launch import NodeSettings
@@ -152,27 +152,32 @@ def test_no_agent_runs_without_engines(make_launcher: Any) -> None:
     assert make_launcher().helpers() == {}
 
 
+def settings_of_tracker(launcher: launch.Launcher) -> Any:
+    return tracker_settings(msgspec.json.decode(launcher.node(99)[0][2], type=NodeSettings))
+
+
 def test_agent_uses_the_local_node_and_its_id(make_launcher: Any) -> None:
     launcher = make_launcher(containers_engine=("unix:///run/d.sock",), id="n7", http_advertise="http://10.0.0.7:8500")
     (arguments, fds) = launcher.helpers()["agent"]
     assert (arguments[0], fds) == ("discovery.containers", ())
-    settings = json.loads(arguments[2])
-    assert settings["engines"] == ["unix:///run/d.sock"]
-    assert settings["servers"] == [f"http://{listeners.bound_address(launcher.sockets.http[0])}"]
-    assert (settings["host"], settings["host_address"]) == ("n7", "10.0.0.7")
+    assert json.loads(arguments[2])["report_socket"] == json.loads(launcher.node(99)[0][2])["tracker_socket"]
+    settings = settings_of_tracker(launcher)
+    assert settings.engines == ("unix:///run/d.sock",)
+    assert (settings.host, settings.host_address) == ("n7", "10.0.0.7")
 
 
-def test_agent_uses_the_local_token_if_tokens_are_required(make_launcher: Any) -> None:
-    launcher = make_launcher(containers_engine=("unix:///run/d.sock",), http_anonymous="none")
-    assert launcher.agent().token_file == f"{launcher.config.data_dir}/{tokens.FILE}"
-    assert make_launcher(containers_engine=("unix:///run/d.sock",)).agent().token_file == ""
+def test_no_agent_runs_beside_the_overlay_process(make_launcher: Any) -> None:
+    launcher = make_launcher(containers_engine=("unix:///run/d.sock",))
+    launcher.config = with_value(launcher.config, "containers.overlay", "10.210.0.0/16")
+
+    assert launcher.helpers() == {}
 
 
 def test_agent_gets_a_host_address_only_if_one_is_configured(make_launcher: Any) -> None:
     engine = {"containers_engine": ("unix:///run/d.sock",)}
-    assert make_launcher(**engine).agent().host_address == ""
-    assert make_launcher(**engine, dns_advertise="10.0.0.9").agent().host_address == "10.0.0.9"
-    assert make_launcher(**engine, containers_host_address="10.0.0.8").agent().host_address == "10.0.0.8"
+    assert settings_of_tracker(make_launcher(**engine)).host_address == ""
+    assert settings_of_tracker(make_launcher(**engine, dns_advertise="10.0.0.9")).host_address == "10.0.0.9"
+    assert settings_of_tracker(make_launcher(**engine, containers_host_address="10.0.0.8")).host_address == "10.0.0.8"
 
 
 def test_command_lines_leave_out_defaults_and_lose_no_setting(make_launcher: Any) -> None:
@@ -207,13 +212,3 @@ def test_command_line_names_the_data_directory_and_the_api_even_if_they_are_the_
     config = json.loads(launcher.node(99)[0][2])["config"]
 
     assert config == {"data_dir": Config().data_dir, "http": {"listen": ["127.0.0.1:8500"]}}
-
-
-@pytest.mark.parametrize(("http_cert", "trusted"), [("node.pem", "ca.pem"), ("web.pem", "web.pem"), ("", "")])
-def test_tracker_trusts_the_certificate_of_its_daemon(make_launcher: Any, monkeypatch, http_cert, trusted) -> None:
-    monkeypatch.delenv("DISCOVERY_CA_FILE", raising=False)
-    launcher = make_launcher()
-    for key, value in {"tls.cert": "node.pem", "tls.ca": "ca.pem", "http.cert": http_cert}.items():
-        launcher.config = with_value(launcher.config, key, value)
-
-    assert launcher.agent().ca_file == trusted

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 
+import msgspec
 import pytest
 
 from discovery.access import host_tokens
@@ -14,8 +15,8 @@ from discovery.client.async_http import AsyncClient
 from discovery.client.http import Client
 from discovery.command import Delete, PutToken
 from discovery.containers.model.overlay_files import MEMBERSHIP, Membership
-from discovery.containers.tracker import overlay_membership
-from discovery.reserved_keys.overlay_blocks import KEY
+from discovery.network.process import membership as overlay_membership
+from discovery.reserved_keys.overlay_blocks import KEY, OverlayHosts
 from discovery.security import tokens
 from discovery.system.state_file import StateFile
 from harness.api.server import serving
@@ -49,6 +50,13 @@ def claim(clients, name, **fields):
 async def blocks(clients):
     response = await clients["operator"].send("GET", "/api/v1/overlay")
     return {host["name"]: host["block"] for host in response.value["hosts"]}
+
+
+async def update(membership, clients):
+    """Give a membership the present view, as its daemon does."""
+    response = await clients["w1"].send("GET", "/api/v1/overlay")
+    membership.offer(msgspec.convert(response.value, OverlayHosts))
+    await membership.update()
 
 
 async def test_concurrent_claims_get_distinct_blocks_until_the_range_is_full(clients):
@@ -90,8 +98,8 @@ async def test_tracker_claims_its_saved_block_again_and_withdraws_if_it_is_taken
     monkeypatch.setattr(overlay_membership, "SPREAD_S", 0)
 
     async def run_tracker():
-        membership = overlay_membership.OverlayMembership(clients["w1"], tmp_path, "w1", RANGE)
-        await membership.update()
+        membership = overlay_membership.OverlayMembership(clients["w1"], tmp_path, "w1", RANGE, lambda: None)
+        await update(membership, clients)
         return [condition.name for condition in membership.conditions()]
 
     await claim(clients, "w2")
@@ -126,22 +134,22 @@ async def test_range_that_overlaps_a_bridge_of_any_member_is_refused(clients, br
 
 async def test_later_overlap_is_reported_and_the_host_keeps_its_block(clients, registry, tmp_path, monkeypatch):
     monkeypatch.setattr(overlay_membership, "SPREAD_S", 0)
-    membership = overlay_membership.OverlayMembership(clients["w1"], tmp_path, "w1", RANGE)
-    await membership.update()
+    membership = overlay_membership.OverlayMembership(clients["w1"], tmp_path, "w1", RANGE, lambda: None)
+    await update(membership, clients)
 
     await report_bridges(clients, RANGE)
-    await membership.update()
+    await update(membership, clients)
     [condition] = membership.conditions()
     assert condition.name == "overlay_overlap"
     assert f"{RANGE} of w3" in condition.what
 
     registry.apply(Delete(KEY))  # as after a restore
-    await membership.update()
+    await update(membership, clients)
     assert await blocks(clients) == {"w1": "10.210.0.0/24"}
     assert not StateFile(tmp_path / MEMBERSHIP, Membership()).value.is_refused
 
     await report_bridges(clients, "10.210.2.0/24")
-    await membership.update()
+    await update(membership, clients)
     assert not membership.conditions()
 
 

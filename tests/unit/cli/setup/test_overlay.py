@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import os
-
 import pytest
 
 from discovery.access.join_token import JoinToken
 from discovery.cli.setup import join_tokens, overlay
 from discovery.cli.setup.layout import Layout
-from discovery.overlay.settings import SettingsFile
+from discovery.config import loader
 from harness.cluster.cli import run_cli
 
 
@@ -29,22 +27,17 @@ def test_whole_printed_command_is_accepted_as_a_token():
     assert join_tokens.parse(command) == token
 
 
-def test_process_follows_only_valid_changes_of_its_settings(tmp_path):
+def test_process_refuses_to_run_once_the_overlay_is_removed_from_the_file(tmp_path):
     layout = Layout(tmp_path, tmp_path)
     layout.config.write_text("[containers]\ncompose = false\n")
     overlay.configure(layout, overlay.OverlayOptions("10.210.0.0/16", allows_public=True))
-    settings, text = SettingsFile(layout.config), layout.config.read_text()
-    assert settings.config.containers.overlay_public
-
-    edits = {text + "= =": False, text + "# a comment": False, text.replace("false", "true"): True}
-    for second, (edited, is_outdated) in enumerate(edits.items()):
-        layout.config.write_text(edited)
-        os.utime(layout.config, (second, second))
-        assert settings.is_outdated() == is_outdated
+    assert loader.load_with_errors(layout.config, {}, {})[0].containers.overlay_public
 
     overlay.configure(layout, overlay.OverlayOptions())
-    assert "does not set containers.overlay" in SettingsFile(layout.config).error
-    assert not SettingsFile(layout.config).config.containers.overlay_public
+
+    assert not loader.load_with_errors(layout.config, {}, {})[0].containers.overlay_public
+    result = run_cli("overlay", "run", f"--config={layout.config}", code=2)
+    assert "does not set containers.overlay" in " ".join(result.output.split())
 
 
 @pytest.mark.parametrize(

@@ -9,8 +9,8 @@ from discovery import limits
 from discovery.containers.model import address
 from discovery.containers.model.container import Container, Network, parse_inspection
 from discovery.containers.model.desired import Options, desired_state
+from discovery.containers.model.host_names import EngineProjects, HostNames, merged
 from discovery.containers.model.private_projects import callers_of, services_of
-from discovery.containers.model.projects_file import EngineProjects, HostProjects, merged
 from discovery.containers.model.selection import Sources
 from discovery.model import is_name
 from discovery.traffic.container_names import NO_PROJECT, UNKNOWN_PROJECT
@@ -131,7 +131,7 @@ def test_latest_owner_of_an_address_is_its_caller():
 
 def test_query_from_a_host_with_podman_has_no_known_project():
     docker, podman = (EngineProjects(callers=callers_of([], {}, is_podman=each)) for each in (False, True))
-    projects = HostProjects({"podman": podman, "docker": docker})
+    projects = HostNames({"podman": podman, "docker": docker})
 
     assert projects.callers(["podman", "docker"]) == {FROM_HOST: UNKNOWN_PROJECT}
     assert projects.callers(["docker"]) == {FROM_HOST: NO_PROJECT}

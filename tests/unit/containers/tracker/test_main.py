@@ -17,10 +17,12 @@ from discovery.cli.daemon.track import default_host
 from discovery.cli.root import group
 from discovery.containers.model.settings import TrackerSettings
 from discovery.containers.model.settings_rules import validate_settings
+from discovery.containers.tracker import main
 from discovery.containers.tracker.main import Tracker
 from harness.api.registry import MemoryRegistry
 from harness.api.server import serving
 from harness.containers.samples import ID, inspection
+from harness.fakes.container_daemon import FakeDaemon
 from harness.fakes.container_engine import FakeEngine
 from harness.waiting import until
 
@@ -36,11 +38,12 @@ async def running_agent(tmp_path: Path) -> AsyncIterator[Tracker]:
         ready = asyncio.Event()
         settings = TrackerSettings((engine.url,), ("http://127.0.0.1:1",), "h1", listen="127.0.0.1:0")
         agent = Tracker(settings, ready.set)
-        task = asyncio.create_task(agent.run())
+        stop = asyncio.Event()
+        task = asyncio.create_task(agent.run(stop))
         async with asyncio.timeout(30):
             await ready.wait()
         yield agent
-        os.kill(os.getpid(), signal.SIGTERM)
+        stop.set()
         async with asyncio.timeout(30):
             await task
 
@@ -72,27 +75,26 @@ async def test_tracker_of_a_daemon_registers_before_it_obeys_an_early_stop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("discovery.containers.tracker.main.ADOPTION_S_MAX", 60)
-    registry = MemoryRegistry()
-    async with FakeEngine(tmp_path / "engine.sock") as engine, serving(registry) as api:
+    async with FakeEngine(tmp_path / "engine.sock") as engine, FakeDaemon(tmp_path).serving() as daemon:
         engine.containers[ID] = inspection(State={"Status": "running", "Pid": os.getpid(), "StartedAt": "1"})
-        server = f"http://127.0.0.1:{api.port}"
-        tracker = Tracker(TrackerSettings((engine.url,), (server,), "h1", report_socket=str(tmp_path / "reports")))
+        daemon.greet(TrackerSettings((engine.url,), (), "h1"))
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})  # as during its imports
         signal.raise_signal(signal.SIGTERM)
 
-        await tracker.run()
+        await main.serve(tmp_path, main._stop_on_signals())
 
-    assert len(list(registry.store.all_instances())) == 1
+    assert len(list(daemon.registry.store.all_instances())) == 1
 
 
 async def test_tracker_without_containers_notices_that_the_registry_is_back(tmp_path):
     async with FakeEngine(tmp_path / "engine.sock") as engine, serving(MemoryRegistry()) as api:
         tracker = Tracker(TrackerSettings((engine.url,), (f"http://127.0.0.1:{api.port}",), "h1", listen="127.0.0.1:0"))
         tracker._telemetry.registry_unreachable("timed out")
-        task = asyncio.create_task(tracker.run())
+        stop = asyncio.Event()
+        task = asyncio.create_task(tracker.run(stop))
         await until(lambda: tracker._swept_engines and tracker.listen_address)
         metrics = await get(tracker, "/metrics")
-        signal.raise_signal(signal.SIGTERM)
+        stop.set()
         await task
 
     assert "discovery_containers_registry_up 1.0" in metrics
@@ -105,7 +107,7 @@ async def test_background_task_exception_terminates_agent(tmp_path: Path) -> Non
     agent = Tracker(TrackerSettings((f"unix://{tmp_path}/none",), ("http://127.0.0.1:1",), "h1"))
     agent._tasks.spawn("test", fail())
     with pytest.raises(ExceptionGroup):
-        await asyncio.wait_for(agent.run(), 30)
+        await asyncio.wait_for(agent.run(asyncio.Event()), 30)
 
 
 @pytest.mark.parametrize(
