@@ -114,6 +114,12 @@ class PrivateContainer(msgspec.Struct, frozen=True):
         """Return whether a caller is in the container's project and on one of its networks."""
         return caller.project == self.group.project and not set(caller.networks).isdisjoint(self.group.networks)
 
+    def opens_every_port(self, caller: CallerGroup | None, openings: Iterable[Opening]) -> Verdict | None:
+        """Return why a caller reaches every port, or ``None``. The kernel's rules and ``explain`` both follow this."""
+        if caller is not None and self.has_member(caller):
+            return "member"
+        return "opened" if self.is_open_to(EVERY if caller is None else caller.project, openings) else None
+
     def to_meta(self) -> dict[str, str]:
         """Return the metadata from which ``discovery explain`` tells who may call. Long lists are cut short."""
         lists = {_NETWORKS: self.group.networks, _SHARED_PORTS: self.shared_ports, _OPEN_TO: self.open_to}
@@ -146,10 +152,8 @@ def decide(
         caller: ``None`` for a container outside the projects, and for any caller on a host without private projects.
     """
     group = caller if isinstance(caller, CallerGroup) else None
-    if group is not None and target.has_member(group):
-        return "member"
-    if target.is_open_to(EVERY if group is None else group.project, openings):
-        return "opened"
+    if verdict := target.opens_every_port(group, openings):
+        return verdict
     if port in target.shared_ports:
         return "shared_port"
     if caller == "host":

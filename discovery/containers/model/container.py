@@ -174,6 +174,25 @@ class Container(msgspec.Struct, frozen=True):
         return f"{format_exit(exit_code, oom=oom)}; container {self.name or self.short_id}"
 
 
+class Inspected(msgspec.Struct, frozen=True):
+    """A running container, with the networks of its engine by name.
+
+    Args:
+        default_gateway: that of its default route, if it has several networks and that matters.
+    """
+
+    container: Container
+    networks: Mapping[str, EngineNetwork]
+    is_podman: bool = False
+    default_gateway: str = ""
+
+    def network(self, name: str) -> EngineNetwork | None:
+        """Return one of the container's networks. Podman lists its default network under Docker's name for that."""
+        if self.is_podman and name == "podman" and name not in self.networks:
+            name = "bridge"
+        return self.networks.get(name)
+
+
 def with_shared_network(chain: Sequence[Container]) -> Container:
     """Return the first container with the network of the last. Each shares the network of the next.
 

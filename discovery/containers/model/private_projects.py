@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from discovery import limits
 from discovery.containers.model import compose
-from discovery.containers.model.container import Container, Network
+from discovery.containers.model.container import Container, EngineNetwork, Inspected, Network
 from discovery.containers.model.desired import Options, default_hostname
 from discovery.containers.model.project_names import is_on_network_with_names
 from discovery.containers.model.selection import select_services
@@ -66,23 +66,32 @@ def _names(container: Container) -> set[str]:
     return set(filter(_DNS_NAME.fullmatch, lasting))
 
 
-def callers_of(
-    running: Collection[Container], subnets: Mapping[str, Iterable[str]], *, is_podman: bool
-) -> dict[str, CallerGroup]:
-    """Return the group of each source of queries.
+def group_of(inspected: Inspected) -> CallerGroup | None:
+    """Return the identity of a container as a caller, for DNS and for the rules. It is ``None`` outside projects."""
+    member = compose.service_of(inspected.container.labels)
+    if member is None:
+        return None
+    allowing_calls = []
+    for attached in inspected.container.networks:
+        network = inspected.network(attached.name)
+        if network is not None and network.has_icc:
+            allowing_calls.append(attached)
+    return CallerGroup(member[0], network_names(allowing_calls))
 
-    Args:
-        subnets: those of each existing network.
-    """
-    callers = dict.fromkeys(subnets.get(DEFAULT_NETWORK, ()), NO_PROJECT)
+
+def query_sources(
+    running: Collection[Container], networks: Mapping[str, EngineNetwork], *, is_podman: bool
+) -> dict[str, CallerGroup]:
+    """Return the group of each source of queries."""
+    default = networks.get(DEFAULT_NETWORK)
+    callers = dict.fromkeys(default.subnets if default else (), NO_PROJECT)
     callers[FROM_HOST] = UNKNOWN_PROJECT if is_podman else NO_PROJECT  # Podman forwards from the host's address
     for container in sorted(running, key=lambda each: each.started_at):  # the last owner of an address has it
         if container.network_owner:
             continue
-        member = compose.service_of(container.labels)
-        group = CallerGroup(member[0], network_names(container.networks)) if member else NO_PROJECT
+        group = group_of(Inspected(container, networks, is_podman))
         for network in container.networks:
-            if member or network.name != DEFAULT_NETWORK:
+            if group or network.name != DEFAULT_NETWORK:
                 addresses = filter(None, (network.ipv4, network.ipv6))
-                callers.update(dict.fromkeys(addresses, group))
+                callers.update(dict.fromkeys(addresses, group or NO_PROJECT))
     return callers

@@ -31,6 +31,7 @@ from discovery.containers.model.selection import Sources
 from discovery.containers.model.settings import TrackerSettings
 from discovery.containers.tracker.daemon import Daemon
 from discovery.containers.tracker.hangs import HangWatch
+from discovery.containers.tracker.inventory import Inventory
 from discovery.containers.tracker.name_watcher import NameBoard, NameWatcher
 from discovery.containers.tracker.reconciler import Reconciler, backoff_s, describe_error
 from discovery.containers.tracker.registrar import REGISTRY_ERRORS
@@ -139,16 +140,17 @@ class Tracker:
 
     def _create_watcher(self, url: str, options: desired.Options) -> EngineWatcher:
         network = self._network
-        resolver = ResolverWatcher(self._settings.dns_listen, self._settings.host_address)
-        self._resolvers.append(resolver)
-        has_rules = network.has_rules if network else lambda container: True
-        names = [] if self._board is None else [NameWatcher(self._board, options, has_rules)]
+        follows_all = self._board is not None
+        inventory = Inventory(url, options.sources, self._telemetry, self._tasks, follows_all=follows_all)
         sink = network.sink if network else self._reconciler
-        watcher = EngineWatcher(
-            url, sink, options, self._telemetry, self._tasks, self._on_resync, observers=[resolver, *names]
-        )
-        if network:
-            network.follow(watcher, names[0].wake)
+        watcher = EngineWatcher(inventory, sink, options, self._telemetry, self._tasks, self._on_resync)
+        if self._board is not None:
+            settings = self._settings
+            self._resolvers.append(ResolverWatcher(inventory, self._tasks, settings.dns_listen, settings.host_address))
+            names = NameWatcher(inventory, self._board, options, network.has_rules if network else lambda _: True)
+            self._tasks.spawn("names", names.run())
+            if network:
+                network.follow(watcher, names.wake)
         return watcher
 
     async def run(self, stop: asyncio.Event) -> None:
@@ -168,7 +170,7 @@ class Tracker:
 
     async def _run_tasks(self, stop: asyncio.Event) -> None:
         async with asyncio.TaskGroup() as group:
-            tasks = [group.create_task(watcher.run()) for watcher in self._watchers]
+            tasks = [group.create_task(watcher.inventory.run()) for watcher in self._watchers]
             tasks.append(group.create_task(self._reconciler.run_heartbeats()))
             tasks.append(group.create_task(self._sweep()))
             tasks.append(group.create_task(self._sweep_predecessors()))
@@ -190,7 +192,7 @@ class Tracker:
         Otherwise, restarts of the daemon in quick succession would leave nobody to renew their leases.
         """
         while asyncio.get_running_loop().time() < deadline:
-            has_adopted = all(watcher.synced for watcher in self._watchers) and self._reconciler.is_idle
+            has_adopted = all(watcher.inventory.synced for watcher in self._watchers) and self._reconciler.is_idle
             has_no_engine = self._telemetry.unreachable_engines == len(self._watchers)
             if has_adopted or has_no_engine:
                 return
@@ -231,7 +233,7 @@ class Tracker:
 
     def _on_resync(self) -> None:
         self._resynced.set()
-        if not self._ready_reported and all(watcher.synced for watcher in self._watchers):
+        if not self._ready_reported and all(watcher.inventory.synced for watcher in self._watchers):
             self._ready_reported = True
             self._ready()
 
@@ -243,8 +245,8 @@ class Tracker:
         swept: set[str] = set()
         failures = 0
         while True:
-            synced = [watcher for watcher in self._watchers if watcher.synced]
-            paths = [watcher.engine.path for watcher in synced]
+            synced = [watcher for watcher in self._watchers if watcher.inventory.synced]
+            paths = [watcher.inventory.engine.path for watcher in synced]
             if not set(paths) - swept:
                 await self._wait_for_next_sweep(swept)
                 continue
@@ -263,12 +265,12 @@ class Tracker:
 
     async def _sweep_predecessors(self) -> None:
         """Deregister exited containers that a previous tracker registered under another host name."""
-        watchers = {watcher.engine.path: watcher for watcher in self._watchers}
+        watchers = {watcher.inventory.engine.path: watcher for watcher in self._watchers}
         failures = 0
         while True:
             previous = await self._reconciler.predecessors.get()
             try:
-                await self._reconciler.sweep_predecessor(previous, watchers[previous.own_engine].is_running)
+                await self._reconciler.sweep_predecessor(previous, watchers[previous.own_engine].inventory.is_running)
                 failures = 0
             except REGISTRY_ERRORS as error:
                 failures += 1
@@ -299,7 +301,7 @@ class Tracker:
         """Return 200 and a status summary. An unavailable engine is not a reason to restart the tracker."""
         engines = {
             # The JSON keys are fixed: "listed" means resynced at least once, "living" counts running containers.
-            watcher.engine.path: {"listed": watcher.synced, "living": len(watcher.running)}
+            watcher.inventory.engine.path: {"listed": watcher.inventory.synced, "living": len(watcher.running)}
             for watcher in self._watchers
         }
         return web.json_response(

@@ -8,20 +8,16 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
 from discovery.containers.model import host_names, private_projects, project_names
-from discovery.containers.model.container import Container
+from discovery.containers.model.container import Container, EngineNetwork
 from discovery.containers.model.desired import Options
 from discovery.containers.model.host_names import EngineProjects, HostNames
-from discovery.containers.tracker.engine import Engine, EngineUnavailable, Event
+from discovery.containers.tracker.inventory import Inventory, Reader
 from discovery.system.tasks import wait_for_event
 from discovery.traffic.projects import ContainerService
 
 REMOVED_S: Final = 60.0  # how long a removed container keeps its names for a successor
 RETRY_S: Final = 5.0
 PAUSE_S: Final = 0.05  # between two updates, because events come in bursts
-_ACTIONS: Final = frozenset(
-    {"create", "start", "die", "died", "rename", "destroy", "remove"}
-    | {"network connect", "network disconnect", "network destroy", "network remove"}
-)
 
 
 class NameBoard:
@@ -39,99 +35,81 @@ class NameBoard:
             self._send(names)
 
 
-class NameWatcher:
+class NameWatcher(Reader):
     """The names of one engine.
 
     Args:
         has_rules: returns whether a container's calls would pass. Its first lookup waits until it is reported.
     """
 
-    def __init__(self, board: NameBoard, options: Options, has_rules: Callable[[Container], bool]) -> None:
+    def __init__(
+        self, inventory: Inventory, board: NameBoard, options: Options, has_rules: Callable[[Container], bool]
+    ) -> None:
+        self._inventory = inventory
         self._board = board
         self._has_rules = has_rules
         self._options = options
-        self._containers: dict[str, Container] = {}
+        self._containers: dict[str, Container] = {}  # including those that were removed a moment ago
         self._removed_at: dict[str, float] = {}
-        self._outdated: set[str] = set()
-        self._started_at = time.monotonic()
         self._wake = asyncio.Event()
+        inventory.readers.append(self)
 
-    def on_event(self, event: Event) -> None:
-        """Inspect a container again if its names may have changed."""
-        if event.action in _ACTIONS:
-            self._outdated.add(event.id)
-            self._wake.set()
+    def on_networks(self) -> None:
+        self.wake()
 
     def wake(self) -> None:
         """Look again which containers have their rules."""
-        self._wake.set()
+        if self._inventory.is_complete:
+            self._wake.set()
 
-    async def run(self, engine: Engine, *, is_podman: bool) -> None:
-        """Keep the names current during one connection to the engine. Raises :class:`EngineUnavailable`."""
-        listed = await engine.list_containers()
-        self._outdated.update(self._containers, (entry.id for entry in listed))
+    async def run(self) -> None:
+        """Keep the names current until canceled."""
+        url = self._inventory.engine.url
         # A saved name may belong to a container that was removed just before this process started.
-        inherited = self._board.names.project_names.get(engine.url, {})
-        inherited_services = self._board.names.services([engine.url])
-        subnets: Mapping[str, Iterable[str]] | None = None
+        inherited = self._board.names.project_names.get(url, {})
+        inherited_services = self._board.names.services([url])
+        started_at = time.monotonic()
+        await self._wake.wait()
         while True:
             self._wake.clear()
-            if self._outdated:
-                subnets = None
-            for id in list(self._outdated):
-                await self._inspect(engine, id)
-            self._forget_removed()
-
-            if subnets is None:
-                subnets = await self._subnets(engine)
-            containers = self._containers.values()
+            self._follow_containers()
+            networks = self._networks()
+            subnets = {name: network.subnets for name, network in networks.items()}
+            containers, is_podman = self._containers.values(), self._inventory.is_podman
             names = project_names.callers_by_name(containers, subnets, self._options, is_podman=is_podman)
-            if time.monotonic() - self._started_at >= REMOVED_S:
+            if time.monotonic() - started_at >= REMOVED_S:
                 inherited, inherited_services = {}, ()
             for name, callers in inherited.items():
                 names[name] = sorted({*callers, *names.get(name, ())})
-            projects = self._describe_projects(subnets, inherited_services, is_podman=is_podman)
-            self._board.update(engine.url, projects, names)
+            self._board.update(url, self._describe_projects(networks, inherited_services), names)
 
             await asyncio.sleep(PAUSE_S)
-            has_pending_work = self._outdated or self._removed_at or inherited or inherited_services
-            if not await wait_for_event(self._wake, RETRY_S if has_pending_work else REMOVED_S):
-                subnets = None
+            has_pending_work = self._removed_at or inherited or inherited_services
+            await wait_for_event(self._wake, RETRY_S if has_pending_work else None)
 
-    async def _inspect(self, engine: Engine, id: str) -> None:
-        self._outdated.discard(id)
-        try:
-            container = await engine.inspect(id)
-        except EngineUnavailable:
-            self._outdated.add(id)
-            await engine.ping()  # if the whole engine is gone, the saved names must stay
-            return
-        if container is not None:
-            self._containers[id] = container
-        elif id in self._containers:
-            self._removed_at.setdefault(id, time.monotonic())
-
-    def _forget_removed(self) -> None:
-        for id, removed_at in list(self._removed_at.items()):
-            if time.monotonic() - removed_at >= REMOVED_S:
+    def _follow_containers(self) -> None:
+        now = time.monotonic()
+        self._containers |= self._inventory.containers
+        removed = self._containers.keys() - self._inventory.containers.keys()
+        self._removed_at = {id: self._removed_at.get(id, now) for id in removed}
+        for id in removed:
+            if now - self._removed_at[id] >= REMOVED_S:
                 del self._containers[id], self._removed_at[id]
 
-    async def _subnets(self, engine: Engine) -> Mapping[str, Iterable[str]]:
-        try:
-            networks = await engine.list_networks()
-        except EngineUnavailable:
-            await engine.ping()  # a socket proxy may allow only containers and events
-            return project_names.subnets_in_use(self._containers.values())
-        return {name: network.subnets for name, network in networks.items()}
+    def _networks(self) -> Mapping[str, EngineNetwork]:
+        if not self._inventory.networks_error:
+            return self._inventory.networks
+        in_use = project_names.subnets_in_use(self._containers.values())
+        return {name: EngineNetwork("", subnets=tuple(subnets)) for name, subnets in in_use.items()}
 
     def _describe_projects(
-        self, subnets: Mapping[str, Iterable[str]], inherited: Iterable[ContainerService], *, is_podman: bool
+        self, networks: Mapping[str, EngineNetwork], inherited: Iterable[ContainerService]
     ) -> EngineProjects:
         if not self._options.sources.private_projects:
             return EngineProjects()
         services = list(inherited)
         for container in self._containers.values():
             services += private_projects.services_of(container, self._options)
-        running = [each for id, each in self._containers.items() if each.alive and id not in self._removed_at]
-        callers = private_projects.callers_of(list(filter(self._has_rules, running)), subnets, is_podman=is_podman)
+        running = [each for each in self._inventory.containers.values() if each.alive and self._has_rules(each)]
+        callers = private_projects.query_sources(running, networks, is_podman=self._inventory.is_podman)
         return EngineProjects(host_names.merged(services), callers)

@@ -2,22 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
-from collections.abc import Iterable, Iterator, Sequence
-from typing import Final
+from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from discovery.config.addresses import WILDCARDS, is_loopback, listen_address
 from discovery.config.upstreams import DNS_PORT
 from discovery.containers.model import resolvers
-from discovery.containers.tracker.engine import Engine, EngineUnavailable, Event
+from discovery.containers.tracker.engine import EngineUnavailable, Event
+from discovery.containers.tracker.inventory import Inventory, Reader
+from discovery.containers.tracker.tasks import TrackerTasks
 from discovery.system import netlink
-from discovery.system.tasks import wait_for_event
-
-SETTLE_S: Final = 3.0  # lets registrations go first, and spares the engine the work for most short jobs
-RETRY_S: Final = 60.0
-_CONNECT: Final = "network connect"
-_ACTIONS: Final = frozenset({"start", "restart", "rename", "die", "died", "destroy", "remove", _CONNECT})
 
 
 def own_addresses(dns_listen: Iterable[str], host_address: str) -> set[str]:
@@ -31,77 +25,57 @@ def own_addresses(dns_listen: Iterable[str], host_address: str) -> set[str]:
     return own
 
 
-class ResolverWatcher:
-    """The flaws of one engine's running containers. It examines each container once after its start.
+class ResolverWatcher(Reader):
+    """The flaws of one engine's running containers.
 
     Args:
         dns_listen: the daemon's DNS addresses. Nothing is examined unless containers can use one.
         host_address: another address that leads to a wildcard listener, such as that of a published port.
     """
 
-    def __init__(self, dns_listen: Sequence[str], host_address: str) -> None:
+    def __init__(self, inventory: Inventory, tasks: TrackerTasks, dns_listen: Sequence[str], host_address: str) -> None:
+        self._inventory = inventory
+        self._tasks = tasks
         self._dns_listen = dns_listen
         self._host_address = host_address
-        self._serves_containers = bool(own_addresses(dns_listen, host_address))
-        self._examined: set[str] = set()
-        self._flaws: dict[str, tuple[str, resolvers.Flaw]] = {}
+        self._flaws: list[tuple[str, resolvers.Flaw]] | None = []  # None while they are outdated
         self._connected_at: dict[str, float] = {}
-        self._wake = asyncio.Event()
+        if own_addresses(dns_listen, host_address):
+            inventory.readers.append(self)
 
-    def flaws(self) -> Iterator[tuple[str, resolvers.Flaw]]:
-        """Yield the name and the flaw of each container that has one."""
-        yield from self._flaws.values()
+    def flaws(self) -> list[tuple[str, resolvers.Flaw]]:
+        """Return the name and the flaw of each container that has one."""
+        if self._flaws is None:
+            self._flaws = list(self._examine())
+        return self._flaws
+
+    async def before_first_resync(self, ids: Collection[str]) -> None:
+        if self._inventory.is_podman:  # an inspection does not show when a container joined a network
+            self._tasks.spawn("resolvers", self._read_past_events())
+
+    async def _read_past_events(self) -> None:
+        with contextlib.suppress(EngineUnavailable):
+            async for event in self._inventory.engine.past_network_events():
+                self.on_event(event)
+        self._flaws = None
 
     def on_event(self, event: Event) -> None:
-        """Forget what is known about a container that has changed."""
-        if not self._serves_containers or event.action not in _ACTIONS:
-            return
-        if event.action == _CONNECT:
+        if event.action == "network connect" and self._inventory.is_podman:
             self._connected_at[event.id] = max(event.at, self._connected_at.get(event.id, 0.0))
-        self._examined.discard(event.id)
-        self._flaws.pop(event.id, None)
-        self._wake.set()
 
-    async def run(self, engine: Engine, *, is_podman: bool) -> None:
-        """Keep the flaws current during one connection to the engine. A failure here must not end that connection."""
-        if not self._serves_containers:
-            await asyncio.Event().wait()  # until canceled
-        self._examined.clear()
-        if is_podman:  # an inspection does not show when a container joined a network
-            with contextlib.suppress(EngineUnavailable):
-                async for event in engine.past_network_events():
-                    self.on_event(event)
-        while True:
-            await asyncio.sleep(SETTLE_S)
-            self._wake.clear()
-            with contextlib.suppress(EngineUnavailable):
-                await self._examine_all(engine, is_podman=is_podman)
-            await wait_for_event(self._wake, RETRY_S)
+    def on_resync(self) -> None:
+        self._connected_at = {id: at for id, at in self._connected_at.items() if id in self._inventory.seen}
 
-    async def _examine_all(self, engine: Engine, *, is_podman: bool) -> None:
-        known = {*self._examined, *self._flaws, *self._connected_at}
-        running = {entry.id for entry in await engine.list_containers() if entry.active}
-        for id in known - running:
-            self._examined.discard(id)
-            self._flaws.pop(id, None)
-            self._connected_at.pop(id, None)
-        for id in running - self._examined:
-            self._examined.add(id)  # first, so that an event during the examination causes another
-            try:
-                await self._examine(engine, id, is_podman=is_podman)
-            except EngineUnavailable:
-                self._examined.discard(id)
+    def on_networks(self) -> None:
+        self._flaws = None
 
-    async def _examine(self, engine: Engine, id: str, *, is_podman: bool) -> None:
-        self._flaws.pop(id, None)
-        container = await engine.inspect(id)
-        if container is None or not resolvers.needs_names(container):
-            return
-        if resolvers.keeps_network_resolver(container, engine.release):
-            return
-        if is_podman and container.has_started_before(self._connected_at.get(id, 0.0)):
-            self._flaws[id] = (container.name, "connected")
-            return
+    def _examine(self) -> Iterator[tuple[str, resolvers.Flaw]]:
+        release = self._inventory.engine.release
         own = own_addresses(self._dns_listen, self._host_address)
-        if flaw := resolvers.flaw_of_options(container, engine.release, own):
-            self._flaws[id] = (container.name, flaw)
+        for container in self._inventory.containers.values():
+            if not resolvers.needs_names(container) or resolvers.keeps_network_resolver(container, release):
+                continue
+            if container.has_started_before(self._connected_at.get(container.id, 0.0)):
+                yield container.name, "connected"
+            elif flaw := resolvers.flaw_of_options(container, release, own):
+                yield container.name, flaw

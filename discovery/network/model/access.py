@@ -23,7 +23,7 @@ from discovery.network.model.targets import Caller, Target
 from discovery.reserved_keys.overlay_blocks import OverlayHost
 from discovery.reserved_keys.service_addresses import block_of
 from discovery.syntax.inputs import IPV4
-from discovery.traffic.projects import EVERY, CallerGroup, GroupAddress, Opening
+from discovery.traffic.projects import CallerGroup, GroupAddress, Opening
 
 UNIDENTIFIED, OUTSIDER, HOST = 0, 1, 255
 _GROUP_START: Final = "{"  # of an ID in the ledger; that of a container is hexadecimal
@@ -78,16 +78,15 @@ def plan_access(
 
     @cache
     def reached_by(group: CallerGroup | None) -> frozenset[str]:
-        project = EVERY if group is None else group.project
         addresses: set[str] = set()
         for target in targets:
-            if target.private is None:
-                continue
-            is_member = group is not None and target.private.has_member(group)
-            if is_member or target.private.is_open_to(project, openings):
+            if target.private is not None and target.private.opens_every_port(group, openings):
                 addresses.update(each.address for each in target.attachments)
         return frozenset(addresses)
 
+    # A group that reaches nothing is listed too, to be refused at once. An unlisted one may be new, so its calls wait.
+    if all(target.private is None for target in targets):
+        peers = ()  # no rule asks who calls
     remote = {}
     for peer in peers:
         fixed = {source(peer, position) for position in (UNIDENTIFIED, OUTSIDER, HOST)}

@@ -2,41 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 import msgspec
 
 from discovery.containers.model import compose
 from discovery.containers.model.address import Endpoint, resolve_endpoint
-from discovery.containers.model.container import Binding, Container, EngineNetwork
+from discovery.containers.model.container import Binding, Container, Inspected
 from discovery.containers.model.desired import Key, Options
 from discovery.containers.model.labels import ServiceSpec
-from discovery.containers.model.private_projects import network_names
+from discovery.containers.model.private_projects import group_of
 from discovery.containers.model.selection import select_services
 from discovery.model import Port
 from discovery.network.model.host import Link, bridge_to
 from discovery.reserved_keys.agents import is_loopback
 from discovery.traffic.projects import CallerGroup, PrivateContainer
-
-
-class Inspected(msgspec.Struct, frozen=True):
-    """A running container, with the networks of its engine by name.
-
-    Args:
-        default_gateway: that of its default route, if it has several networks and that matters.
-    """
-
-    container: Container
-    networks: Mapping[str, EngineNetwork]
-    is_podman: bool = False
-    default_gateway: str = ""
-
-    def network(self, name: str) -> EngineNetwork | None:
-        """Return one of the container's networks. Podman lists its default network under Docker's name for that."""
-        if self.is_podman and name == "podman" and name not in self.networks:
-            name = "bridge"
-        return self.networks.get(name)
 
 
 class Attachment(msgspec.Struct, frozen=True):
@@ -118,13 +99,14 @@ def private_container(inspected: Inspected, specs: Sequence[ServiceSpec]) -> Pri
     """Return who may call a container with these services if its project is private, or ``None`` if it is in none."""
     container = inspected.container
     member = compose.service_of(container.labels)
-    if member is None:
+    group = group_of(inspected)
+    if member is None or group is None:
         return None
     labeled = [port for spec in specs if spec.has_labeled_ports for port in spec.ports]
     shared = [*labeled, *_published_ports(container)]
     declared = [*shared, *(port for spec in specs for port in _open_ports(container, spec))]
     open_to = sorted({project for spec in specs for project in spec.open_to})
-    return PrivateContainer(member[1], _group(inspected, member[0]), _texts(declared), _texts(shared), tuple(open_to))
+    return PrivateContainer(member[1], group, _texts(declared), _texts(shared), tuple(open_to))
 
 
 def callers_of(inspected: Inspected, bridges: list[Link]) -> Iterator[tuple[Caller, CallerGroup | None]]:
@@ -132,22 +114,12 @@ def callers_of(inspected: Inspected, bridges: list[Link]) -> Iterator[tuple[Call
     container = inspected.container
     if container.network_owner:  # its calls are those of the owner
         return
-    member = compose.service_of(container.labels)
-    group = None if member is None else _group(inspected, member[0])
+    group = group_of(inspected)
     for attached in container.networks:
         network = inspected.network(attached.name)
         is_routed_bridge = network is not None and network.driver == "bridge" and not network.is_internal
         if is_routed_bridge and (bridge := bridge_to(bridges, attached.ipv4)):
             yield Caller(bridge, attached.ipv4), group
-
-
-def _group(inspected: Inspected, project: str) -> CallerGroup:
-    allowing_calls = []
-    for attached in inspected.container.networks:
-        network = inspected.network(attached.name)
-        if network is not None and network.has_icc:
-            allowing_calls.append(attached)
-    return CallerGroup(project, network_names(allowing_calls))
 
 
 def _texts(ports: Sequence[Port]) -> tuple[str, ...]:

@@ -25,7 +25,7 @@ from msgspec.structs import replace
 from discovery import __version__, conditions, limits
 from discovery.conditions import Condition
 from discovery.containers.model import overlay_files
-from discovery.containers.model.container import Container
+from discovery.containers.model.container import Container, Inspected
 from discovery.containers.model.desired import Options
 from discovery.containers.model.messages import Peers
 from discovery.containers.model.overlay_files import ClusterAddress, Report, Services
@@ -40,7 +40,7 @@ from discovery.network.kernel.rules import ALLOWED_MARK
 from discovery.network.model import access, ledger, services
 from discovery.network.model.host import HostState, Link
 from discovery.network.model.plan import KernelPlan, Tunnel, closed_bridges, plan_tunnel
-from discovery.network.model.targets import Caller, Inspected, Target, callers_of, target_of
+from discovery.network.model.targets import Caller, Target, callers_of, target_of
 from discovery.network.process.cluster_addresses import ClusterAddresses
 from discovery.network.process.engines import LocalEngine
 from discovery.network.process.membership import OverlayMembership
@@ -80,7 +80,6 @@ class Overlay:
         self._settings = settings = daemon.greeting.result().settings
         self._options = options
         self._link = daemon.link
-        self._tasks = tasks
         self._woken = asyncio.Event()
         self._must_observe = False
         self._engines: list[LocalEngine] = []
@@ -127,7 +126,7 @@ class Overlay:
 
     def follow(self, watcher: EngineWatcher, on_rules: Callable[[], None]) -> None:
         """Give an engine's containers their rules, and call ``on_rules`` when more of them have those."""
-        self._engines.append(LocalEngine(watcher, self._tasks, self._on_host_change))
+        self._engines.append(LocalEngine(watcher, self._on_host_change))
         self._on_rules.append(on_rules)
 
     def has_rules(self, container: Container) -> bool:
@@ -207,7 +206,7 @@ class Overlay:
         self._state = await asyncio.to_thread(control.observe)
         if self._state.bridges != bridges_before:  # a new one may be internal
             for engine in self._engines:
-                engine.refresh()
+                engine.inventory.refresh_networks()
 
     async def _install(self, tunnel: Tunnel, state: HostState, raised: list[Condition]) -> Report:
         """Give the containers their cluster addresses, put those into the kernel, and return the report."""

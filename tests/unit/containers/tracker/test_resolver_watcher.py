@@ -4,9 +4,11 @@ import asyncio
 
 import pytest
 
-from discovery.containers.tracker import resolver_watcher
-from discovery.containers.tracker.engine import Engine
+from discovery.containers.model.selection import Sources
+from discovery.containers.tracker.inventory import Inventory
 from discovery.containers.tracker.resolver_watcher import ResolverWatcher
+from discovery.containers.tracker.tasks import TrackerTasks
+from discovery.containers.tracker.telemetry import Telemetry
 from harness.containers.samples import inspection
 from harness.fakes.container_engine import FakeEngine
 from harness.waiting import until
@@ -15,8 +17,7 @@ OWN = "10.0.0.2"
 
 
 @pytest.fixture
-async def fake(tmp_path, monkeypatch):
-    monkeypatch.setattr(resolver_watcher, "SETTLE_S", 0)
+async def fake(tmp_path):
     async with FakeEngine(tmp_path / "engine.sock") as fake:
         yield fake
 
@@ -25,13 +26,14 @@ async def test_options_are_judged_without_reading_a_containers_files(fake):
     options = {"plain": {}, "own": {"Dns": [OWN]}, "other": {"Dns": ["192.0.2.1"]}, "search": {"DnsSearch": ["test"]}}
     for name, host_config in options.items():
         fake.containers[name] = inspection(Id=name, Name=name, HostConfig=host_config)
-    watcher = ResolverWatcher([f"{OWN}:53"], OWN)
+    tasks = TrackerTasks()
+    inventory = Inventory(fake.url, Sources(), Telemetry(), tasks, follows_all=True)
+    watcher = ResolverWatcher(inventory, tasks, [f"{OWN}:53"], OWN)
 
-    async with Engine(fake.url) as engine:
-        await engine.version()
-        task = asyncio.create_task(watcher.run(engine, is_podman=False))
-        await until(lambda: all(f"/containers/{name}/json" in fake.requests for name in options))
-        await until(lambda: len(list(watcher.flaws())) == 2)
-        task.cancel()
+    task = asyncio.create_task(inventory.run())
+    await until(lambda: inventory.is_complete and len(watcher.flaws()) == 2)
+    task.cancel()
+    await asyncio.gather(task, return_exceptions=True)
+    tasks.close()
 
     assert dict(watcher.flaws()) == {"other": "servers", "search": "search"}

@@ -18,7 +18,7 @@ import pytest
 from discovery.containers.linux import pidfd
 from discovery.containers.model.desired import Claim, Options
 from discovery.containers.model.selection import Sources
-from discovery.containers.tracker import engine, reconciler, watcher
+from discovery.containers.tracker import engine, exits, inventory, reconciler
 from discovery.containers.tracker.plan import NO_CAUSE, Cause
 from discovery.containers.tracker.tasks import TrackerTasks
 from discovery.containers.tracker.telemetry import Telemetry
@@ -64,7 +64,8 @@ class WatcherEnv:
         """Replace the watcher before it is started."""
         fake: Any = self.reconciler
         options = Options("h1", sources=Sources(**sources))
-        self.watcher = EngineWatcher(url, fake, options, self.telemetry, self.tasks, self._on_resync)
+        followed = inventory.Inventory(url, options.sources, self.telemetry, self.tasks, follows_all=False)
+        self.watcher = EngineWatcher(followed, fake, options, self.telemetry, self.tasks, self._on_resync)
 
     def _on_resync(self) -> None:
         self.resyncs += 1
@@ -84,8 +85,8 @@ class WatcherEnv:
 
     async def start(self) -> None:
         """Start the watcher and wait for its first resync."""
-        self.task = asyncio.create_task(self.watcher.run())
-        await self.until(lambda: self.watcher.synced and self.events("engine_up"))
+        self.task = asyncio.create_task(self.watcher.inventory.run())
+        await self.until(lambda: self.watcher.inventory.synced and self.events("engine_up"))
 
     async def until(self, condition: Callable[[], Any]) -> None:
         """Wait for ``condition``, or raise the error that ended the watcher."""
@@ -146,7 +147,7 @@ async def test_pidfd_detects_exit_that_engine_does_not_report(env: WatcherEnv) -
     env.processes[0].wait()
     await env.wait_for_state("container_died: exit")
     resyncs = env.resyncs
-    env.watcher._resync_requested.set()
+    env.watcher.inventory._resync_requested.set()
     await env.engine.emit("rename", ID)
     await env.until(lambda: env.resyncs > resyncs)
     assert env.reconciler.states[ID].startswith("container_died")
@@ -162,7 +163,7 @@ async def test_exited_container_stays_dead_when_its_pid_is_reused(
     await env.wait_for_state("container_died")
     other, watch = env.process(), pidfd.ProcessWatch
     monkeypatch.setattr(pidfd, "ProcessWatch", lambda pid, on_exit: watch(other.pid, on_exit))
-    await env.watcher._resync()
+    await env.watcher.inventory._resync()
     assert env.reconciler.states[ID].startswith("container_died")
 
 
@@ -176,7 +177,7 @@ async def test_exit_is_detected_while_engine_hangs(env: WatcherEnv) -> None:
 
 
 async def test_oom_event_during_exit_state_poll_is_reported(env: WatcherEnv, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watcher, "EXIT_STATE_TIMEOUT_S", 30.0)
+    monkeypatch.setattr(exits, "EXIT_STATE_TIMEOUT_S", 30.0)
     monkeypatch.setattr(pidfd, "CGROUP_ROOT", Path(os.devnull))  # as if the cgroup had already been removed
     env.add_container()
     await env.start()
@@ -184,7 +185,7 @@ async def test_oom_event_during_exit_state_poll_is_reported(env: WatcherEnv, mon
     env.processes[0].wait()
     await env.until(lambda: env.engine.requests.count(f"/containers/{ID}/json") > 5)
     await env.engine.emit("oom", ID)
-    await env.until(lambda: ID in env.watcher._oom)
+    await env.until(lambda: ID in env.watcher._exits._oom)
     env.change(Status="exited", Pid=0, ExitCode=137)
     await env.wait_for_state("container_died")
     assert "exit 137, OOM killed" in env.reconciler.states[ID]
@@ -219,7 +220,7 @@ async def test_restarted_container_gets_new_pidfd(env: WatcherEnv) -> None:
 async def test_hung_engine_is_reported_and_containers_stay_registered(
     env: WatcherEnv, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(watcher, "PING_INTERVAL_S", 0.05)
+    monkeypatch.setattr(inventory, "PING_INTERVAL_S", 0.05)
     monkeypatch.setattr(engine, "REQUEST_TIMEOUT_S", 0.3)
     monkeypatch.setattr(reconciler, "retry_delay_s", lambda failures: 0.1)
     env.add_container()
@@ -326,7 +327,7 @@ async def test_network_event_during_first_inspection_is_not_lost(
     await env.until(lambda: f"/containers/{ID}/json" in env.engine.requests)
     env.engine.containers[ID]["NetworkSettings"] = {"Networks": {"x": {"IPAddress": "10.9.0.1"}}}
     await env.engine.emit("connect", "network-id", kind="network", container=ID)
-    await env.until(lambda: ID in env.watcher._reinspect)
+    await env.until(lambda: ID in env.watcher.inventory._reinspect)
     env.engine.inspections_released.set()
     await env.until(lambda: env.reconciler.addresses.get(ID) == ["10.9.0.1"])
 
@@ -390,13 +391,13 @@ async def test_failed_inspection_affects_no_other_container(env: WatcherEnv) -> 
     await env.start()
     assert env.reconciler.states == {other: "ready"}
     env.engine.error_statuses = {f"/containers/{other}/json": 500}
-    await env.watcher._resync()
+    await env.watcher.inventory._resync()
     assert env.reconciler.states == {ID: "ready", other: "ready"}
 
 
 async def test_failed_inspection_is_retried_soon(env: WatcherEnv, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watcher, "INSPECT_RETRY_S", 0.05)
-    monkeypatch.setattr(watcher, "PING_INTERVAL_S", 0.05)
+    monkeypatch.setattr(inventory, "INSPECT_RETRY_S", 0.05)
+    monkeypatch.setattr(inventory, "PING_INTERVAL_S", 0.05)
     env.add_container()
     env.engine.error_statuses[f"/containers/{ID}/json"] = 500
     await env.start()
@@ -426,7 +427,7 @@ async def test_engine_error_status_is_retried_as_unavailable(env: WatcherEnv, pa
     """A proxy in front of the socket can return 403."""
     env.add_container()
     env.engine.error_statuses[path] = 403
-    env.task = asyncio.create_task(env.watcher.run())
+    env.task = asyncio.create_task(env.watcher.inventory.run())
     await env.until(lambda: len(env.events("engine_away")) > 1)
     env.engine.error_statuses.clear()
     await env.wait_for_state("ready")
@@ -443,7 +444,7 @@ async def test_malformed_engine_response_is_retried_as_unavailable(env: WatcherE
     """A rootless socket belongs to an ordinary user, who must not be able to crash the agent for all engines."""
     env.add_container()
     env.engine.overrides[path] = body
-    env.task = asyncio.create_task(env.watcher.run())
+    env.task = asyncio.create_task(env.watcher.inventory.run())
     await env.until(lambda: len(env.events("engine_away")) > 1)
     env.engine.overrides.clear()
     await env.wait_for_state("ready")
@@ -471,7 +472,7 @@ async def test_malformed_event_lines_are_skipped(env: WatcherEnv) -> None:
 async def test_missing_socket_is_retried(tmp_path: Path) -> None:
     setup = WatcherEnv(tmp_path / "engine.sock")
     setup.add_container()
-    setup.task = asyncio.create_task(setup.watcher.run())
+    setup.task = asyncio.create_task(setup.watcher.inventory.run())
     await setup.until(lambda: setup.events("engine_away"))
     async with setup.engine:
         await setup.wait_for_state("ready")
@@ -505,7 +506,7 @@ async def test_exit_of_unrelated_process_with_same_pid_is_ignored(relayed: Watch
     await relayed.start()
     relayed.processes[0].kill()
     relayed.processes[0].wait()
-    await relayed.watcher._resync()
+    await relayed.watcher.inventory._resync()
     assert not relayed.watcher._exited
     assert relayed.reconciler.states == {ID: "ready"}
 
@@ -513,7 +514,7 @@ async def test_exit_of_unrelated_process_with_same_pid_is_ignored(relayed: Watch
 async def test_one_pid_in_its_cgroup_exposes_container_without_process(
     relayed: WatcherEnv, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(watcher, "INSPECT_RETRY_S", 0.01)
+    monkeypatch.setattr(inventory, "INSPECT_RETRY_S", 0.01)
     monkeypatch.setattr(pidfd, "is_in_container_cgroup", lambda pid, id: id == OTHER)
     relayed.add_container(pid=MISSING_PID)
     await relayed.start()
@@ -548,8 +549,8 @@ async def test_engine_is_followed_over_tcp(env: WatcherEnv) -> None:
 async def test_containers_are_listed_before_and_after_late_event_headers(
     env: WatcherEnv, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(watcher, "SUBSCRIBE_WAIT_S", 0.01, raising=False)
-    monkeypatch.setattr(watcher, "INSPECT_RETRY_S", 0.01)
+    monkeypatch.setattr(inventory, "SUBSCRIBE_WAIT_S", 0.01, raising=False)
+    monkeypatch.setattr(inventory, "INSPECT_RETRY_S", 0.01)
     env.engine.subscriptions_released.clear()
     env.add_container()
     await env.start()
@@ -567,7 +568,7 @@ async def test_socket_permission_warning_names_the_remedy(
     env.engine.path.chmod(mode)
     env.engine.error_statuses["/version"] = 403  # root can connect whatever the mode is
     monkeypatch.setattr(os, "access", lambda *_, **__: False)
-    env.task = asyncio.create_task(env.watcher.run())
+    env.task = asyncio.create_task(env.watcher.inventory.run())
     await env.until(lambda: env.events("engine_away"))
     status = env.engine.path.stat()
     assert remedy.format(gid=status.st_gid, uid=status.st_uid) in env.events("engine_away")[0]["detail"]
@@ -588,11 +589,11 @@ async def test_reason_for_skipping_is_logged_once_and_forgotten_with_the_contain
     env.add_container()
     env.engine.containers[ID]["Config"]["Labels"] = labels
     await env.start()
-    await env.watcher._resync()
+    await env.watcher.inventory._resync()
     assert caplog.text.count(f"skipping container web-1: {reason}") == 1
     assert not env.reconciler.addresses
     del env.engine.containers[ID]
-    await env.watcher._resync()
+    await env.watcher.inventory._resync()
     assert not env.telemetry._notices
 
 

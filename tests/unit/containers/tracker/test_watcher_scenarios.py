@@ -12,32 +12,41 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.containers.linux import pidfd
+from discovery.containers.model.container import EngineNetwork, Network
 from discovery.containers.model.desired import Options
+from discovery.containers.model.host_names import HostNames
+from discovery.containers.model.releases import Release
 from discovery.containers.model.selection import Sources
-from discovery.containers.tracker import watcher
+from discovery.containers.tracker import exits, inventory, watcher
 from discovery.containers.tracker.engine import EngineUnavailable, Event, Summary
+from discovery.containers.tracker.name_watcher import NameBoard, NameWatcher
 from discovery.containers.tracker.plan import DIED
+from discovery.containers.tracker.resolver_watcher import ResolverWatcher
 from discovery.containers.tracker.tasks import TrackerTasks
 from discovery.containers.tracker.telemetry import ID_TAKEN, INVALID_LABELS, REJECTED_BY_REGISTRY, Telemetry
+from discovery.network.process.engines import LocalEngine
 from discovery.traffic.removals import STOP_REQUESTED
 from harness.containers.samples import ID, container
 from harness.sim.scripted import VirtualTime
 
 WEB = container()
 OTHER = "f" * 64
-RESYNC_S = watcher.RESYNC_INTERVAL_S + 1
+RESYNC_S = inventory.RESYNC_INTERVAL_S + 1
 
 
 class ScriptedEngine(contextlib.nullcontext):
     """An engine in memory. ``delays_s`` and ``failing`` are keyed by the request's name or the container's id."""
 
     path = "/run/d.sock"
+    url = f"unix://{path}"
+    release = Release("Docker", "28.0.0")
     is_socket = True
 
     def __init__(self):
         super().__init__()
         self.name = "Engine"
         self.containers = {ID: WEB}
+        self.networks = {"bridge": EngineNetwork("bridge", subnets=("172.17.0.0/16",))}
         self.stream = asyncio.Queue()
         self.delays_s = {}
         self.failing = set()
@@ -64,6 +73,9 @@ class ScriptedEngine(contextlib.nullcontext):
     def was_stopped_by_user(self, id):
         return self.answer("stopped", self.stopped_by_user)
 
+    def list_networks(self):
+        return self.answer("networks", dict(self.networks))
+
     def list_containers(self):
         listed = [Summary(each.id, each.name, each.labels, each.alive) for each in self.containers.values()]
         return self.answer("list", listed)
@@ -78,9 +90,9 @@ class ScriptedEngine(contextlib.nullcontext):
 
 
 class Host(VirtualTime):
-    """The real watcher. This class is its kernel, its sink and its observer."""
+    """The real watcher. This class is its kernel and its sink."""
 
-    def __init__(self, monkeypatch, registrator=False, **options):
+    def __init__(self, monkeypatch, registrator=False, follows_all=False):
         super().__init__()
         self.loop.expected_error = EngineUnavailable
         self.tasks = self.loop.run(TrackerTasks)
@@ -100,20 +112,16 @@ class Host(VirtualTime):
         self.statuses = []  # of the container ID, without repetitions
         self.causes = []
         self.reported_stops = []
-        self.observed = []
         self.resyncs = []
         self.telemetry = Telemetry()
-        self.watcher = watcher.EngineWatcher(
-            "unix:///run/d.sock",
-            self,
-            Options("h1", sources=Sources(registrator=registrator)),
-            self.telemetry,
-            self.tasks,
-            lambda: self.resyncs.append(self.world.now),
-            observers=[self],
-            **options,
+        self.options = Options("h1", sources=Sources(registrator=registrator))
+        self.inventory = inventory.Inventory(
+            ScriptedEngine.url, self.options.sources, self.telemetry, self.tasks, follows_all=follows_all
         )
-        self.engine = self.watcher.engine = ScriptedEngine()
+        self.watcher = watcher.EngineWatcher(
+            self.inventory, self, self.options, self.telemetry, self.tasks, lambda: self.resyncs.append(self.world.now)
+        )
+        self.engine = self.inventory.engine = ScriptedEngine()
 
     def open_pidfd(self, pid, on_exit):
         if self.open_error is not None:
@@ -133,15 +141,8 @@ class Host(VirtualTime):
     async def report_stop(self, id):
         self.reported_stops.append(id)
 
-    async def run(self, engine, is_podman):
-        self.observed.append("podman" if is_podman else "docker")
-        await asyncio.Event().wait()
-
-    def on_event(self, event):
-        self.observed.append(event.action)
-
     def start(self):
-        self.spawn(self.watcher.run())
+        self.spawn(self.inventory.run())
 
     def change(self, id=ID, **fields):
         self.engine.containers[id] = replace(self.engine.containers.get(id, WEB), id=id, **fields)
@@ -291,7 +292,7 @@ def test_removal_after_the_kernels_oom_kill_is_no_stop(host):
 
 
 def test_only_the_latest_kills_are_remembered(host, monkeypatch):
-    monkeypatch.setattr(watcher, "CRASHES_MAX", 2)
+    monkeypatch.setattr(exits, "CRASHES_MAX", 2)
     host.start()
     for action in ("kill", "destroy"):
         for id in "abc":
@@ -388,7 +389,7 @@ def test_container_may_be_running_unless_the_engine_denies_it(host):
     host.change("stopped", status="exited")
     host.engine.failing = {"unknown"}
     for id, expected in {ID: True, "unknown": True, "stopped": False, "missing": False}.items():
-        assert host.finish(host.spawn(host.watcher.is_running(id))) is expected
+        assert host.finish(host.spawn(host.inventory.is_running(id))) is expected
 
 
 # Pidfds
@@ -461,7 +462,7 @@ def test_container_that_disappears_before_the_probe_is_ignored(host):
     host.start()
     host.engine.containers.clear()
     host.wait(0.2)
-    assert host.watcher.synced
+    assert host.inventory.synced
     assert host.statuses == []
 
 
@@ -482,7 +483,6 @@ def test_event_inspects_its_container_and_those_that_share_its_network(host, act
     host.engine.requests.clear()
     host.emit(action, attributes=None)
     assert sorted(host.engine.requests) == [ID, "guest"]
-    assert host.observed == ["docker", action]
 
 
 def test_irrelevant_events_cause_no_request(host):
@@ -496,7 +496,6 @@ def test_irrelevant_events_cause_no_request(host):
     host.wait(1)
     assert host.engine.requests == []
     assert host.metric("engine_events_total") == 3
-    assert host.observed[0] == "podman"
 
 
 def test_events_during_an_inspection_cause_one_more(host):
@@ -567,10 +566,10 @@ def test_resync_limits_its_inspections_and_skips_stopped_and_unlabeled_container
         host.change(id)
         host.engine.delays_s[id] = 0.1
     host.start()
-    assert len(host.engine.delays_s.keys() & host.engine.requests) == watcher.CONCURRENT_INSPECTIONS_MAX
-    assert not host.watcher.synced
+    assert len(host.engine.delays_s.keys() & host.engine.requests) == inventory.CONCURRENT_INSPECTIONS_MAX
+    assert not host.inventory.synced
     host.wait(1)
-    assert host.watcher.synced
+    assert host.inventory.synced
     assert host.metric("living") == 10
     assert {ID, OTHER}.isdisjoint(host.engine.requests)
 
@@ -583,7 +582,8 @@ def test_resync_finds_a_missed_removal_and_keeps_nothing_of_the_container(host):
     host.wait(RESYNC_S)
     assert host.statuses[-1] == DIED
     assert host.causes[0].detail.startswith(WEB.describe_exit(None, oom=True))
-    assert ID not in repr(vars(host.watcher))
+    for part in (host.inventory, *host.inventory.readers):
+        assert ID not in repr(vars(part))
 
 
 # The connection
@@ -618,7 +618,7 @@ def test_ping_finds_a_hung_engine(host):
 def test_engine_that_fails_during_the_first_resync_is_not_synced(host):
     host.engine.failing = {ID, "ping"}
     host.start()
-    assert not host.watcher.synced
+    assert not host.inventory.synced
 
 
 def test_late_event_stream_causes_a_second_resync(host):
@@ -631,17 +631,6 @@ def test_late_event_stream_causes_a_second_resync(host):
 
 
 # Claims and notices
-
-
-def test_claim_does_not_wait_for_its_check_if_checks_are_off(monkeypatch):
-    host = Host(monkeypatch, registrator=True, runs_checks=False)
-    host.engine.containers[ID] = container(
-        Config={"Labels": {"discovery.address": "127.0.0.1", "SERVICE_NAME": "web", "SERVICE_CHECK_TCP": "true"}},
-        NetworkSettings={"Ports": {"80/tcp": [{"HostIp": "127.0.0.1", "HostPort": "8080"}]}},
-    )
-    host.start()
-    host.loop.unwind()
-    assert host.statuses == ["ready"]
 
 
 def test_reason_for_skipping_a_labeled_container_is_logged(host, caplog):
@@ -679,3 +668,98 @@ def test_unlabeled_container_is_logged_once_until_it_is_removed(host, caplog):
         host.emit("start", OTHER, attributes={"name": "plain"})
         assert caplog.text.count("plain") == count
         host.wait(RESYNC_S)
+
+
+# The readers of a daemon's inventory
+
+SHOP = Network("shop", "172.18.0.2", prefix_length=16, aliases=("redis",))
+
+
+@pytest.fixture
+def full(monkeypatch):
+    """A host with every reader of the inventory."""
+    host = Host(monkeypatch, follows_all=True)
+    host.is_local = False
+    host.engine.networks["shop"] = EngineNetwork("bridge", subnets=("172.18.0.0/16",))
+    monkeypatch.setattr("discovery.network.process.engines._is_foreign", lambda *_: False)
+    host.board = NameBoard(HostNames(), lambda names: None)
+    host.resolvers = ResolverWatcher(host.inventory, host.tasks, ["10.0.0.2:53"], "")
+    host.local = LocalEngine(host.watcher, lambda: None)
+    host.spawn(NameWatcher(host.inventory, host.board, host.options, lambda container: True).run())
+    yield host
+    assert not host.spawn(host.tasks.wait_for_failure()).done()
+    host.loop.unwind()
+
+
+def project_names(host):
+    return host.board.names.project_names[host.engine.url]
+
+
+def test_start_costs_one_inspection_and_one_listing_for_all_readers(full):
+    full.start()
+    full.wait(5)
+    full.engine.requests.clear()
+
+    full.change(OTHER, networks=(SHOP,), name_servers=("192.0.2.1",))
+    full.emit("start", OTHER)
+    full.wait(4)
+
+    assert [request for request in full.engine.requests if request != "ping"] == [OTHER, "networks"]
+    assert project_names(full)["redis"] == ["172.18.0.0/16"]
+    assert full.resolvers.flaws() == [(WEB.name, "servers")]
+    assert {each.container.id for each in full.local.containers()} == {ID, OTHER}
+
+
+def test_health_result_lists_no_networks(full):
+    full.start()
+    full.engine.requests.clear()
+
+    full.change(health="unhealthy")
+    full.emit("health_status: unhealthy")
+    full.wait(1)
+
+    assert full.engine.requests == [ID]
+
+
+def test_stopped_and_unlabeled_containers_delay_no_registration_and_are_inspected_once(full):
+    full.change("stopped", status="exited", networks=(SHOP,))
+    full.change("plain", labels={})
+    full.engine.delays_s = {"stopped": 2}
+    full.start()
+    assert full.inventory.synced
+    assert full.board.names == HostNames()
+
+    full.wait(2 * RESYNC_S)
+
+    assert "redis" in project_names(full)
+    assert list(full.watcher.running) == [ID]
+    assert full.engine.requests.count("stopped") == 1
+    assert full.engine.requests.count("plain") == 1
+
+
+def test_container_gets_no_rules_from_a_listing_that_began_before_its_start(full):
+    full.start()
+    full.engine.delays_s = {"networks": 1}
+    full.emit("network destroy", "old", attributes=None)
+    full.wait(0.5)
+    full.change(OTHER)
+    full.emit("start", OTHER)
+
+    full.wait(0.7)
+    assert [each.container.id for each in full.local.containers()] == [ID]
+    full.wait(1)
+    assert len(list(full.local.containers())) == 2
+
+
+def test_names_come_from_addresses_while_networks_cannot_be_listed(full):
+    full.change(networks=(SHOP,))
+    full.engine.failing = {"networks"}
+    full.start()
+    full.wait(20)
+    assert project_names(full)["redis"] == ["172.18.0.0/16"]
+    assert "cannot list its networks" in next(full.local.conditions()).what
+    assert full.engine.requests.count("networks") < 8
+
+    full.engine.failing = set()
+    full.wait(RESYNC_S)
+    assert list(full.local.conditions()) == []
