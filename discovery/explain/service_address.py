@@ -51,6 +51,8 @@ def diagnose(facts: Facts) -> Iterator[Finding]:
     yield from _about_silent_peers(facts)
     if facts.service is None or not facts.may_get_service_address:
         return
+    if _lacks_overlay(facts) and not (facts.service["service_address"] or facts.service_address):
+        return  # the setting is on by default, also in a cluster without containers
 
     blocked = _unreachable(facts)
     reason = _obstacle(facts, facts.service)

@@ -35,8 +35,9 @@ def call_once_registered(host, container, name):
 
 def test_call_by_name_reaches_the_container_on_the_other_host(tmp_path):
     with hosts_with_engines(tmp_path, {"n1": docker_on(1), "worker": docker_on(1)}) as (n1, worker):
-        _, join_edge = join_commands(n1.set_up("discovery init --containers --overlay"))
+        _, join_edge = join_commands(n1.set_up("discovery init --containers"))
         worker.set_up(join_edge)
+        n1.run("discovery settings --no-service-addresses")
         web, billing = start(n1, "web"), start(worker, "billing")
         assert web.address() == billing.address()
 
@@ -65,9 +66,8 @@ def resolve_on(host, container, name):
 @pytest.mark.long
 def test_caller_that_resolved_once_follows_a_recreated_provider(tmp_path):
     with hosts_with_engines(tmp_path, {"n1": docker_on(1), "worker": docker_on(1)}) as (n1, worker):
-        _, join_edge = join_commands(n1.set_up("discovery init --containers --overlay"))
+        _, join_edge = join_commands(n1.set_up("discovery init --container-network"))
         worker.set_up(join_edge)
-        n1.run("discovery settings --service-addresses")
         caller = start(worker, "caller")
         first = start(n1, "web", "first")
 

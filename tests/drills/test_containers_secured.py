@@ -1,4 +1,4 @@
-"""Docker and Podman on the hosts of a cluster that ``init`` and ``join`` have set up with ``--containers``."""
+"""Docker and Podman on the hosts of a cluster that ``init`` and ``join`` have set up, without the network."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ def hosts(tmp_path_factory) -> Iterator[list[Host]]:
     engines = {"n1": docker_on(1), "n2": podman, "n3": podman, "worker": docker_on(4)}
     with hosts_with_engines(tmp_path_factory.mktemp("hosts"), engines) as hosts:
         n1, n2, n3, worker = hosts
-        join_node, join_edge = join_commands(n1.set_up("discovery init --containers"))
-        n2.set_up(join_node)
-        n3.set_up(join_node)
-        worker.set_up(join_edge)
+        join_node, join_edge = join_commands(n1.set_up_tracking("discovery init --containers"))
+        n2.set_up_tracking(join_node)
+        n3.set_up_tracking(join_node)
+        worker.set_up_tracking(join_edge)
         yield hosts
 
 
@@ -150,13 +150,14 @@ def test_setup_prints_the_setting_of_its_engine_and_a_warning(hosts):
     assert "equals root access" in n1.output
 
 
-def test_tutorial_starts_and_kills_a_container(hosts, require_tool):
+def test_tutorial_starts_and_kills_a_container(tmp_path, require_tool):
     require_tool("dig", "bind9-dnsutils")
-    n1 = hosts[0]
-    n1.engine.import_image("busybox:latest")
+    with hosts_with_engines(tmp_path, {"n1": docker_on(1)}) as [n1]:
+        n1.set_up("discovery init")
+        n1.engine.import_image("busybox:latest")
 
-    with contextlib.closing(Reader([n1.machine])) as reader:
-        reader.follow(steps((ROOT / "docs/tutorial.md").read_text(), "7. Start and kill a container"))
+        with contextlib.closing(Reader([n1.machine])) as reader:
+            reader.follow(steps((ROOT / "docs/tutorial.md").read_text(), "7. Start and kill a container"))
 
 
 @pytest.mark.long
@@ -350,13 +351,15 @@ def test_repeated_commands_add_containers_and_limit_an_edge_to_its_namespaces(tm
     with hosts_with_engines(tmp_path, {"n1": docker_on(1), "worker": docker_on(2)}) as hosts:
         n1, worker = hosts
         _, plain_join = join_commands(n1.set_up("discovery init"))
-        assert "repeat this command with --containers" in n1.output
+        assert "repeat this command with --container-network" in n1.output
         assert "discovery tokens join --edge --containers" in worker.set_up(plain_join)
 
         refused = worker.machine.shell(f"{plain_join} --containers")
         assert refused.returncode == 2
         assert "does not let an edge register containers" in refused.stderr
 
+        for host in hosts:
+            host.add_engine()
         n1.set_up("discovery init --containers")
         worker.set_up(n1.run("discovery tokens join --edge --containers --namespace shop,billing"))
         web, cart = n1.start_container("web"), worker.start_container("cart", namespace="shop")

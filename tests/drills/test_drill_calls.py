@@ -136,8 +136,9 @@ def container_scripts():
 
 def test_client_that_resolves_once_survives_a_container_only_with_a_service_address(tmp_path):
     with hosts_with_engines(tmp_path, {"n1": docker_on(1), "worker": docker_on(1)}) as (host, worker):
-        _, join_edge = join_commands(host.set_up("discovery init --containers --overlay"))
+        _, join_edge = join_commands(host.set_up("discovery init --container-network"))
         worker.set_up(join_edge)
+        host.run("discovery settings --no-service-addresses")
         scripts = container_scripts()
         scripts["provider"] = scripts["provider"].replace("-l discovery.address=published", "")
         commands = {name: worker.machine.argv(script) for name, script in scripts.items()}
@@ -161,7 +162,7 @@ def test_client_that_resolves_once_survives_a_container_only_with_a_service_addr
 
 def test_container_death_passes_only_while_the_tracker_works(tmp_path):
     with hosts_with_engines(tmp_path, {"worker": docker_on(1)}) as [host]:
-        host.set_up("discovery init --containers")
+        host.set_up_tracking("discovery init --containers")
         scripts = container_scripts()
         commands = {name: host.machine.argv(script) for name, script in scripts.items()}
         working = drill(host.machine, "container-death", "container", commands)

@@ -186,7 +186,7 @@ def test_no_caller_appears_in_the_servers_own_subnet(shop, is_multihomed):
     if is_multihomed:
         site.here.connect(site.web, "br1", "172.18.0.2")
         attachments = (Attachment("br0", "172.17.0.2"), Attachment("br1", "172.18.0.2"))
-        shop.target = replace(shop.target, attachments=attachments, is_multihomed=True)
+        shop.target = replace(shop.target, attachments=attachments)
     local, remote = (shop.start(host, BACK) for host in shop.hosts)
     shop.apply()
 

@@ -30,7 +30,7 @@ def test_node_stays_registered_across_restart_and_restore(tmp_path: Path) -> Non
             "edge_keys": False,
             "check_targets": "any",
             "suspects": True,
-            "service_addresses": False,
+            "service_addresses": True,
         }
         assert agents(node)["n1"]["status"] == "alive"
         before = liveness(node), node.request("GET", "/v1/catalog/nodes").json()

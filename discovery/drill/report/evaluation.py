@@ -66,8 +66,8 @@ LOAD_DEPENDENT: Final = frozenset(
     }
 )
 _ADDRESS_ADVICE: Final = (
-    "this is expected without a service address; to get one, run `discovery settings --service-addresses`, "
-    "and run the drill on a host with the overlay"
+    "this is expected without a service address; to get one, run the drill on a host with the container network, "
+    "with `discovery settings --service-addresses` on"
 )
 SPAN_S_MIN: Final = 0.05  # a shorter span is too short to evaluate at 100 queries a second
 

@@ -22,6 +22,7 @@ from discovery.store.failure_text import to_exception
 from harness.commands import registration
 
 START_MS = 1_700_000_000_000
+_WITHOUT_SERVICE_ADDRESSES = msgspec.structs.replace(NEW_CLUSTER, service_addresses=False)  # their tests turn them on
 _LEADER = MemberStatus(
     "n1", "127.0.0.1:8300", "http://127.0.0.1:8500", "leader", True, 0, 7, level=feature_levels.LEVEL, version="0.1"
 )
@@ -159,7 +160,7 @@ class MemoryRegistry:
         """Change the status of a member. A new member starts as a copy of the leader."""
         self._members[id] = msgspec.structs.replace(self._members.get(id, _LEADER), id=id, **fields)
 
-    def enable_agents(self, settings: ClusterSettings = NEW_CLUSTER) -> None:
+    def enable_agents(self, settings: ClusterSettings = _WITHOUT_SERVICE_ADDRESSES) -> None:
         """Store the cluster settings at the current feature level. By default, Consul IDs are then scoped to agents."""
         self.level = feature_levels.LEVEL
         assert isinstance(self.apply(Put(SETTINGS_KEY, msgspec.json.encode(settings))), Written)

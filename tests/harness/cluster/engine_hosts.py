@@ -36,6 +36,17 @@ class Host:
         self.output = self.run(command)
         return self.output
 
+    def add_engine(self) -> None:
+        """Name the engine in the configuration, so that ``--containers`` leaves the host without the network."""
+        settings = f'[containers]\nengines = ["unix://{self.engine.socket}"]'
+        self.run(f"echo '{settings}' >>/etc/discovery/discovery.toml")
+
+    def set_up_tracking(self, command: str) -> str:
+        """Run a command with ``--containers``, and let the host only register its containers."""
+        self.run(command.replace(" --containers", ""))
+        self.add_engine()
+        return self.set_up(command)
+
     def start_container(self, service: str, **labels: str) -> Container:
         labels = {f"discovery.{name}": value for name, value in {"service": service, **labels}.items()}
         return self.engine.run(service, labels=labels)

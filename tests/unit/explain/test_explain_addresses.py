@@ -53,13 +53,18 @@ def codes(explanation):
     return [finding["code"] for finding in explanation["findings"]]
 
 
+async def new_findings(site, before):
+    """Return those of ``status``, except the advice that every host without the container network gets."""
+    return [each for each in await site.status() if each not in before and "container network on" not in each["what"]]
+
+
 @pytest.mark.parametrize("setup", WORKING)
 async def test_working_setup_has_no_findings(site, setup):
     before = await site.status()
     await site.add(*WORKING[setup])
 
     assert codes(await site.explain("web")) == []
-    assert await site.status() == before
+    assert await new_findings(site, before) == []
 
 
 @pytest.mark.parametrize(("code", "hosts", "spec", "exit_code", "remedy"), BROKEN)
@@ -79,7 +84,7 @@ async def test_obstacle_is_reported_on_both_hosts_and_by_status(site, code, host
         assert there["severity"] == "warning"
         assert "such as h2" in there["message"]
 
-    [advice] = [finding for finding in await site.status() if finding not in before]
+    [advice] = await new_findings(site, before)
     assert advice["kind"] == "advice"
     assert remedy in advice["remedy"]
 
@@ -208,9 +213,11 @@ async def test_settings_rule_out_the_service_address(site, settings, code):
     assert f"service_address_{code}" in codes(await site.explain("web"))
 
 
-async def test_service_address_needs_the_overlay(site):
+async def test_cluster_without_the_overlay_warns_only_of_a_service_that_asks_for_an_address(site):
     await turn_on(site, TWO, PUBLISHED)
+    assert codes(await site.explain("web")) == []
 
+    await site.client.request("PUT", WEB, {"service_address": True})
     assert codes(await site.explain("web")) == ["service_address_no_overlay"]
 
 

@@ -155,6 +155,15 @@ async def test_host_without_private_projects_is_named_by_explain_and_status(site
     assert any("private projects, but not on h2" in each["what"] for each in await site.status())
 
 
+async def test_status_names_the_hosts_that_only_register_their_containers(site):
+    await site.add([host(1, DOCKER)])
+
+    [advice] = [each for each in await site.status() if "without the container network on h1" in each["what"]]
+
+    assert advice["kind"] == "advice"
+    assert "`discovery overlay add`" in advice["remedy"]
+
+
 async def test_private_service_gets_one_note_and_no_advice_about_ports(site):
     await site.run("settings", "--service-addresses")
     before = await site.status()

@@ -51,8 +51,22 @@ def test_public_addresses_need_consent():
     assert tunnel.peers == ()
     assert "--overlay-public" in condition.remedy
     assert plan_with("198.51.100.2", allows_public=True)[0].peers
-    assert obstacle(STATE, RANGE, "198.51.100.1", allows_public=False)
-    assert obstacle(STATE, RANGE, "198.51.100.1", allows_public=True) is None
+
+
+def test_public_host_has_the_network_but_no_peers_without_consent():
+    public = OverlayHost("n2", "198.51.100.1", "10.210.1.0/24")
+    state = HostState((Link("eth0", subnets={public.address: IPv4Network("198.51.100.0/24")}),))
+    assert obstacle(state, RANGE, public.address) is None
+
+    tunnel, raised = plan_tunnel(Membership(public, OverlayHosts(RANGE, (public,))), state, RANGE, False)
+    assert tunnel is not None
+    assert raised == []
+
+    with_peer = Membership(public, OverlayHosts(RANGE, (OWN, public)))
+    tunnel, [condition] = plan_tunnel(with_peer, state, RANGE, False)
+    assert tunnel.peers == ()
+    assert "198.51.100.1" in condition.what
+    assert plan_tunnel(with_peer, state, RANGE, True)[0].peers == (OWN,)
 
 
 @pytest.mark.parametrize("membership", [Membership(), Membership(OWN, is_refused=True)])
@@ -74,7 +88,7 @@ def test_host_without_a_block_has_no_tunnel(membership):
 )
 def test_range_must_not_overlap_a_route(destination, link, overlaps):
     state = with_route(destination, link)
-    assert bool(obstacle(state, RANGE, OWN.address, False)) == overlaps
+    assert bool(obstacle(state, RANGE, OWN.address)) == overlaps
 
 
 def test_internal_bridges_and_those_with_an_uplink_are_closed():
@@ -90,18 +104,18 @@ def test_internal_bridges_and_those_with_an_uplink_are_closed():
 
 def test_remedy_for_an_overlap_fits_a_host_that_is_set_up():
     state = with_route(RANGE)
-    assert "`discovery overlay add CIDR`" in obstacle(state, RANGE, OWN.address, False).remedy
-    assert "--overlay=CIDR" in obstacle(state, RANGE, OWN.address, False, is_new_host=True).remedy
+    assert "`discovery overlay add CIDR`" in obstacle(state, RANGE, OWN.address).remedy
+    assert "--overlay=CIDR" in obstacle(state, RANGE, OWN.address, is_new_host=True).remedy
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1", "0.0.0.0", "224.0.0.1", "fd00::1", "n1.example"])
 def test_own_address_must_be_one_that_peers_reach(address):
-    assert "set-address" in obstacle(STATE, RANGE, address, allows_public=True).remedy
-    assert "--address" in obstacle(STATE, RANGE, address, allows_public=True, is_new_host=True).remedy
+    assert "set-address" in obstacle(STATE, RANGE, address).remedy
+    assert "--address" in obstacle(STATE, RANGE, address, is_new_host=True).remedy
 
 
 def test_empty_range_is_not_checked():
-    assert obstacle(STATE, "", OWN.address, allows_public=False) is None
+    assert obstacle(STATE, "", OWN.address) is None
 
 
 def test_block_of_another_range_gives_no_tunnel():
@@ -109,14 +123,6 @@ def test_block_of_another_range_gives_no_tunnel():
 
 
 def test_obstacle_prevents_the_tunnel():
-    public = Membership(OverlayHost("n1", "198.51.100.1", OWN.block))
-    tunnel, [condition] = plan_tunnel(public, STATE, RANGE, allows_public=False)
-    assert tunnel is None
-    assert "198.51.100.1" in condition.what
-
-    tunnel, _ = plan_tunnel(public, STATE, RANGE, allows_public=True)
-    assert tunnel is not None
-
     tunnel, [condition] = plan_tunnel(Membership(OWN), with_route("10.210.9.0/24"), RANGE, False)
     assert tunnel is None
     assert "10.210.9.0/24" in condition.what
@@ -137,7 +143,7 @@ def test_default_route_is_no_reason_for_advice(destination):
 
 def test_attached_network_around_the_range_stops_setup_but_closes_no_tunnel():
     state = HostState((*STATE.links, Link("tun0", subnets={"10.1.2.3": IPv4Network("10.0.0.0/8")})))
-    assert "--overlay=CIDR" in obstacle(state, RANGE, OWN.address, False, is_new_host=True).remedy
+    assert "--overlay=CIDR" in obstacle(state, RANGE, OWN.address, is_new_host=True).remedy
 
     tunnel, [condition] = plan_tunnel(Membership(OWN), state, RANGE, False)
 

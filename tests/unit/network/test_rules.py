@@ -44,6 +44,8 @@ def test_tables_have_the_peers_and_the_open_ports():
         "targets": ["172.17.0.2"],
         "translations": ["10.210.1.2 . 172.17.0.2"],
         "ports": ["10.210.1.2 . tcp . 80"],
+        "shared_ports": ["172.17.0.2 . tcp . 80"],
+        "remote_callers": ["10.210.2.255 : goto from_host"],
         "neighbors": ['"br0" . 10.210.1.2'],
         "by_bridge": ['"br0" . 10.210.1.2 : 172.17.0.2'],
         "by_address": ["10.210.1.2 : 172.17.0.2"],
@@ -55,7 +57,7 @@ def test_port_on_a_second_network_leads_there():
     found = elements(Target(attachments, WEB.ports | {(53, "udp"): "172.18.0.2"}))
     assert found["by_address"] == ["10.210.1.2 : 172.17.0.2"]
     assert found["by_port"] == ["10.210.1.2 . udp . 53 : 172.18.0.2"]
-    assert found["by_bridge"] == ['"br0" . 10.210.1.2 : 172.17.0.2', '"br1" . 10.210.1.2 : 172.18.0.2']
+    assert found["by_bridge"] == ['"br0" . 10.210.1.2 : 172.17.0.2', '"br1" . 10.210.1.2 : 172.17.0.2']
     assert found["translations"] == ["10.210.1.2 . 172.17.0.2", "10.210.1.2 . 172.18.0.2"]
     assert found["targets"] == ["172.17.0.2", "172.18.0.2"]
 
@@ -65,9 +67,8 @@ def test_bridge_without_icc_has_no_neighbors():
     assert elements(WEB).keys() - found.keys() == {"neighbors", "by_bridge"}
 
 
-@pytest.mark.parametrize("kind", ["multihomed", "unisolated"])
-def test_special_target_is_listed(kind):
-    assert elements(replace(WEB, **{f"is_{kind}": True})) == elements(WEB) | {kind: ["10.210.1.2"]}
+def test_unisolated_target_is_listed():
+    assert elements(replace(WEB, is_unisolated=True)) == elements(WEB) | {"unisolated": ["10.210.1.2"]}
 
 
 def test_name_of_a_bridge_is_neither_syntax_nor_a_wildcard():
@@ -89,7 +90,9 @@ def test_change_names_only_the_elements_that_differ():
 
     assert rules.transaction(before, after).splitlines() == [
         "delete element ip discovery_overlay ports { 10.210.1.2 . tcp . 80 }",
+        "delete element ip discovery_overlay shared_ports { 172.17.0.2 . tcp . 80 }",
         "add element ip discovery_overlay ports { 10.210.1.2 . tcp . 81 }",
+        "add element ip discovery_overlay shared_ports { 172.17.0.2 . tcp . 81 }",
     ]
 
 

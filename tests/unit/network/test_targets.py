@@ -138,11 +138,6 @@ def test_ports_of_a_container_on_two_networks_lead_to_the_first():
     assert [each.bridge for each in found.attachments] == ["br17", "br18"]
 
 
-def test_any_second_network_makes_a_container_multihomed():
-    assert target(container(("bridge", "closed"))).is_multihomed
-    assert not target(container()).is_multihomed
-
-
 def test_port_that_is_also_published_beyond_loopback_is_open():
     published = {"81/tcp": (Binding("127.0.0.1", 8081), Binding("10.0.0.1", 8081))}
     assert (81, "tcp") in target(container(published=published)).ports

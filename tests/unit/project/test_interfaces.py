@@ -21,7 +21,7 @@ SOURCES = {
     ("metric",): interfaces.metrics,
 }
 LAST = list(RELEASES)[-1]
-REMOVED = {"command discovery agent"}
+REMOVED = {"command discovery agent", "command discovery overlay add: --no-container-network"}
 """What this version has removed since then. The changelog gives the upgrade step for each."""
 members = cache(interfaces.members)
 
@@ -43,7 +43,7 @@ def test_released_interfaces_still_exist(kinds):
             missing.append(name)
         elif lost := set(parts) - current[name]:
             missing.append(f"{name}: {' '.join(sorted(lost))}")
-    assert missing == []
+    assert set(missing) - REMOVED == set()
 
 
 def split(words):

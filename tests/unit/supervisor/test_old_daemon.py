@@ -63,3 +63,27 @@ def test_package_stops_only_while_an_older_daemon_runs(tmp_path, release, progra
     assert while_running.returncode == is_refused
     assert (REFUSAL in while_running.stderr) == is_refused
     assert after_stop.returncode == 0
+
+
+@pytest.mark.parametrize(
+    ("settings", "is_refused"),
+    [
+        ('overlay = "10.210.0.0/16"', True),
+        ('overlay = "10.210.0.0/16"\nprivate_projects = false', True),
+        ('overlay = "10.210.0.0/16"\nprivate_projects = true', False),
+        ('overlay = ""\noverlay_public = false', False),
+    ],
+)
+def test_package_stops_on_a_host_with_the_overlay_alone(tmp_path, settings, is_refused):
+    config = tmp_path / "my cluster.toml"
+    config.write_text(f"[containers]\n{settings}\n")
+    drop_in = tmp_path / "discovery-overlay.service.d/host.conf"
+    drop_in.parent.mkdir()
+    drop_in.write_text(f'[Service]\nExecStart=\nExecStart=/usr/bin/discovery overlay run --config "{config}"\n')
+    script = runpy.run_path(str(ROOT / "packaging/bundle.py"))["preinst"]().decode()
+    script = script.replace("/opt/discovery", str(tmp_path)).replace("/etc/systemd/system", str(tmp_path))
+
+    result = subprocess.run(["sh", "-c", script, "preinst", "upgrade"], capture_output=True, text=True, check=False)
+
+    assert result.returncode == is_refused
+    assert ("`discovery overlay add --container-network`" in result.stderr) == is_refused

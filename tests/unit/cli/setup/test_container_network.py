@@ -3,22 +3,25 @@
 from __future__ import annotations
 
 import contextlib
+import os
 from types import SimpleNamespace
 
 import pytest
 
 from discovery.access.join_token import JoinToken
-from discovery.cli.setup import adoption, container_network, join_tokens, overlay
-from discovery.cli.setup.container_network import NetworkOptions
+from discovery.cli.setup import adoption, commands, container_network, join_tokens, overlay, steps
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import Layout
+from discovery.cli.setup.overlay import OverlayOptions
 from discovery.config.loader import load
 from discovery.containers.model.selection import Sources
+from discovery.errors import ConfigError
 from discovery.traffic.projects import Opening
 from harness.cluster.cli import run_cli
 from harness.containers.samples import container
 
 RANGE = "10.210.0.0/16"
+PUBLIC = "198.51.100.1"
 PLAIN = Sources(compose=True)
 PRIVATE = Sources(compose=True, private_projects=True)
 STAGING = Sources(compose=True, private_projects=True, environment="staging")
@@ -58,17 +61,6 @@ def test_environment_lists_the_new_names_of_labeled_containers_too():
     assert listed == [["db.shop", "db.staging--shop"], ["web.default", "web.staging--default"]]
 
 
-def test_going_back_lists_what_opens():
-    assert rows([DB], PRIVATE, PLAIN) == [["db.shop", "5432/tcp"]]
-
-
-def test_adoption_names_the_hosts_on_which_the_project_itself_loses_access():
-    lines = adoption.effects([DB], PLAIN, PRIVATE, (), ["e2"])
-
-    assert "own containers on e2" in lines[-3]
-    assert lines[-1].strip() == "discovery overlay open shop --to '*'"
-
-
 def test_nothing_is_listed_without_an_effect():
     assert adoption.effects([LABELED], PLAIN, PRIVATE, ()) == []
     assert adoption.effects([DB], STAGING, STAGING, ()) == []
@@ -77,11 +69,9 @@ def test_nothing_is_listed_without_an_effect():
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ("--environment=staging", "add --container-network"),
-        ("--no-environment", "add --container-network"),
-        ("--container-network --environment=", "such as staging"),
-        ("--container-network --environment=a--b", "such as staging"),
-        ("--container-network --environment=a --no-environment", "not both"),
+        ("--environment=", "such as staging"),
+        ("--environment=a--b", "such as staging"),
+        ("--environment=a --no-environment", "not both"),
     ],
 )
 @pytest.mark.parametrize("command", ["init", "overlay add"])
@@ -91,29 +81,79 @@ def test_invalid_environment_changes_nothing(tmp_path, command, options, message
     assert list(tmp_path.iterdir()) == []
 
 
-def test_environment_stays_until_it_is_changed_or_the_network_ends(tmp_path):
+def test_environment_and_private_projects_stay_until_they_are_changed(tmp_path):
     layout = Layout(tmp_path, tmp_path)
     layout.config.write_text("")
 
-    def after(network):
-        overlay.configure(layout, overlay.OverlayOptions(RANGE, network=network))
+    def after(cidr, environment=None):
+        overlay.configure(layout, OverlayOptions(cidr, environment=environment))
         containers = load(layout.config, {}, {}).containers
         return containers.private_projects, containers.environment
 
-    assert after(NetworkOptions(environment="staging")) == (True, "staging")
-    assert after(None) == (True, "staging")
-    assert after(NetworkOptions()) == (True, "staging")
-    assert after(NetworkOptions(environment="")) == (True, "")
-    assert after(NetworkOptions(environment="test")) == (True, "test")
-    assert after(NetworkOptions(is_on=False)) == (False, "")
+    assert after(RANGE) == (True, "")
+    assert after(RANGE, "staging") == (True, "staging")
+    assert after("") == (True, "staging")
+    assert after(RANGE) == (True, "staging")
+    assert after(RANGE, "") == (True, "")
+
+
+def test_overlay_alone_is_refused_with_the_command_that_adopts_the_network(tmp_path):
+    file = tmp_path / "discovery.toml"
+    file.write_text(f'[containers]\noverlay = "{RANGE}"\n')
+
+    with pytest.raises(ConfigError, match="`discovery overlay add --container-network`"):
+        load(file, {}, {})
+
+
+@pytest.fixture
+def engine(tmp_path, monkeypatch):
+    """The URL of an engine that runs as root, for a command that runs as root."""
+    socket = SimpleNamespace(stat=lambda: SimpleNamespace(st_uid=0))
+    monkeypatch.setattr(overlay.containers, "sockets_of", lambda urls: [socket for url in urls if "unix" in url])
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    monkeypatch.setattr(commands, "_engines", lambda values, *_: [value or "unix:///docker.sock" for value in values])
+    return "unix:///docker.sock"
+
+
+def settings(tmp_path, **flags):
+    return commands._settings(tmp_path, data_dir=tmp_path, systemd=False, timeout_s=1, **flags)
+
+
+@pytest.mark.parametrize(
+    "flags", [{"containers": [""]}, {"overlay": ""}, {"container_network": True}, {"environment": "staging"}], ids=str
+)
+def test_each_container_option_gives_a_new_host_the_network(tmp_path, engine, flags):
+    options = steps._for_address(settings(tmp_path, **flags), PUBLIC)
+    assert options.engines == [engine]
+    assert options.overlay is not None
+
+
+@pytest.mark.parametrize(
+    ("user", "url", "address"),
+    [(1000, "", "10.0.0.1"), (0, "tcp://10.0.0.2:2375", "10.0.0.1"), (0, "", "127.0.0.1"), (0, "", "fd00::1")],
+)
+def test_host_that_cannot_run_the_rules_only_tracks_unless_it_asks_for_them(
+    tmp_path, engine, monkeypatch, user, url, address
+):
+    monkeypatch.setattr(os, "geteuid", lambda: user)
+
+    assert steps._for_address(settings(tmp_path, containers=[url]), address).overlay is None
+    assert steps._for_address(settings(tmp_path, containers=[url], container_network=True), address).overlay
+
+
+def test_host_that_tracks_keeps_that_until_it_asks_for_the_network(tmp_path, engine):
+    daemon = SimpleNamespace(config=SimpleNamespace(containers=SimpleNamespace(engines=[engine])))
+
+    assert steps._for_running_host(settings(tmp_path, containers=[""]), daemon).overlay is None
+    assert steps._for_running_host(settings(tmp_path, container_network=True), daemon).overlay
 
 
 @pytest.mark.parametrize(("cidr", "flags"), [(RANGE, ""), ("10.99.0.0/16", " --overlay=10.99.0.0/16")])
-def test_printed_command_shows_the_network_and_the_environment(monkeypatch, cidr, flags):
-    monkeypatch.setattr(join_tokens.options, "read", lambda *_: {"range": cidr, "hosts": [{"address": "10.0.0.1"}]})
+def test_printed_command_has_the_network_and_the_environment_but_opens_no_public_tunnel(monkeypatch, cidr, flags):
+    monkeypatch.setattr(join_tokens.options, "read", lambda *_: {"range": cidr, "hosts": [{"address": PUBLIC}]})
     token = JoinToken("edge", ("https://10.0.0.1:8500",), "ab", "name.secret", containers=True)
 
-    command = join_tokens.command(token, True, join_tokens.overlay_flags(None, True, "staging"))
+    command = join_tokens.command(token, True, join_tokens.overlay_flags(None, "staging"))
 
     assert command.endswith(f" --edge --systemd --container-network{flags} --environment=staging")
     assert join_tokens.parse(command) == token
@@ -155,7 +195,7 @@ def test_only_the_first_node_turns_on_service_addresses_and_only_once(tmp_path, 
     daemon.layout.config.write_text("")
 
     for _ in range(2):
-        overlay.configure(daemon.layout, overlay.OverlayOptions(RANGE, network=NetworkOptions()))
+        overlay.configure(daemon.layout, OverlayOptions(RANGE))
         container_network.finish(daemon)
 
     assert bodies == [{"service_addresses": True}] * writes

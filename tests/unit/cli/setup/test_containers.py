@@ -11,7 +11,16 @@ from unittest.mock import AsyncMock
 import pytest
 
 from discovery.access.join_token import JoinToken
-from discovery.cli.setup import containers, engine_setting, join_tokens, name_servers, preflight, runners, toml_edit
+from discovery.cli.setup import (
+    containers,
+    engine_setting,
+    join_tokens,
+    name_servers,
+    overlay,
+    preflight,
+    runners,
+    toml_edit,
+)
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import Layout
 from discovery.config.loader import load
@@ -24,7 +33,7 @@ from harness.fakes.container_engine import FakeEngine
 DOCKER = "unix:///run/docker.sock"
 PODMAN = "unix:///run/podman/podman.sock"
 OWN = "10.0.0.4"
-DETACHED = SimpleNamespace(share_sockets=lambda sockets: False)
+DETACHED = SimpleNamespace(share_sockets=lambda sockets, has_network: False)
 
 
 @pytest.fixture
@@ -213,7 +222,8 @@ async def test_overlay_that_is_added_later_asks_for_dockers_mark(layout, engine)
 
     assert await printed() == ""
 
-    layout.config.write_text(toml_edit.put(layout.config.read_text(), "containers", "overlay", "10.210.0.0/16"))
+    layout.data_dir.mkdir()
+    overlay.configure(layout, overlay.OverlayOptions("10.210.0.0/16"))
 
     assert "bridge-accept-fwmark" in await printed()
     [what] = await asyncio.to_thread(advice, layout)

@@ -11,13 +11,9 @@ from discovery.config import loader
 from harness.cluster.cli import run_cli
 
 
-@pytest.mark.parametrize(
-    ("option", "message"),
-    [("--overlay=8.8.0.0/16", "must be a private IPv4 network"), ("--overlay-public", "needs --overlay")],
-)
-def test_invalid_option_changes_nothing(tmp_path, option, message):
-    result = run_cli("init", f"--config-dir={tmp_path}/etc", f"--data-dir={tmp_path}/lib", option, code=2)
-    assert message in result.output
+def test_invalid_range_changes_nothing(tmp_path):
+    result = run_cli("init", f"--config-dir={tmp_path}/etc", f"--data-dir={tmp_path}/l", "--overlay=8.8.0.0/16", code=2)
+    assert "must be a private IPv4 network" in result.output
     assert list(tmp_path.iterdir()) == []
 
 
