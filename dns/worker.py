@@ -54,8 +54,9 @@ from discovery.dns.transport.loop import READ, Loop
 from discovery.dns.transport.tcp import TcpServer
 from discovery.dns.transport.udp import Server, UdpSocket
 from discovery.dns.zone import static_file
-from discovery.dns.zone.catalog import Origin, Zone
+from discovery.dns.zone.origin import Origin
 from discovery.dns.zone.settings import DnsSettings
+from discovery.dns.zone.zone import Zone
 from discovery.errors import ConfigError
 from discovery.feed import frames
 from discovery.system import liveness, process, shared_range, syscalls

@@ -3,7 +3,7 @@
 Consul nodes, prepared queries, the cluster settings, the state of site syncs and service addresses are keys in the
 store. Workers receive each as a *pseudo-instance*: an instance in the namespace ``""``, whose ID is the key. That of an
 agent has its :class:`discovery.traffic.hosts.Host` as JSON in the field ``host``. That of
-a service address has its record there.
+a service address has its record there. A worker decodes them to the types of :mod:`.records`.
 """
 
 from __future__ import annotations
@@ -78,7 +78,6 @@ class _Query(msgspec.Struct):
 
 
 _node_decoder: Final = msgspec.json.Decoder(_Node)
-_host_decoder: Final = msgspec.json.Decoder(Host)
 
 
 def marks_site(key: str) -> bool:
@@ -150,11 +149,6 @@ def _encode_host(node: _Node) -> str:
 def own_host_instance(host: Host) -> model.Instance:
     """Return the pseudo-instance :data:`OWN_HOST`."""
     return model.Instance(*OWN_HOST, (), host=msgspec.json.encode(host).decode())
-
-
-def host_of(spec: model.Instance | None) -> Host | None:
-    """Return the host that a pseudo-instance describes, if any."""
-    return _host_decoder.decode(spec.host) if spec is not None and spec.host else None
 
 
 def mirrored_node(mirror: model.Mirror) -> model.Instance:

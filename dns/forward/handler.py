@@ -20,8 +20,6 @@ from collections.abc import Callable, Container, Sequence
 from pathlib import Path
 from typing import Final
 
-from msgspec.structs import replace
-
 from discovery.config.upstreams import (
     InvalidTarget,
     is_cname_only,
@@ -30,8 +28,9 @@ from discovery.config.upstreams import (
     resolv_conf,
     split,
 )
-from discovery.dns.forward import policy, project_names, short_names
+from discovery.dns.forward import policy, short_names
 from discovery.dns.forward.cache import CacheKey, ForwardCache
+from discovery.dns.forward.container_names import ContainerNameHandler
 from discovery.dns.forward.forwarder import Forwarder
 from discovery.dns.forward.message import PATH_ID_BYTES, read_path
 from discovery.dns.forward.policy import SITE, ForwardPolicy, Routes
@@ -39,18 +38,19 @@ from discovery.dns.forward.sockets import SocketTransport
 from discovery.dns.forward.upstreams import Pool, Upstream
 from discovery.dns.lookup.answer import is_in_zone
 from discovery.dns.protocol import codes, name
-from discovery.dns.protocol.message import CD, HEADER_BYTES, RA, RD, Query, QueryRejected, error_response, parse_query
+from discovery.dns.protocol.message import CD, RA, RD, Query, QueryRejected, error_response, parse_query
 from discovery.dns.protocol.name import Labels
 from discovery.dns.protocol.sections import Response, RRSet
 from discovery.dns.server.cache import cache_key, common_form
 from discovery.dns.server.deferred import Send
 from discovery.dns.server.edns_options import packed_address
-from discovery.dns.server.responder import Responder, WaitingQuery
+from discovery.dns.server.responder import Responder
 from discovery.dns.server.site_clients import SiteClients
 from discovery.dns.transport.loop import Loop
 from discovery.dns.transport.mmsg import SLOTS
 from discovery.dns.zone import reverse
-from discovery.dns.zone.catalog import Origin, Zone
+from discovery.dns.zone.origin import Origin
+from discovery.dns.zone.zone import Zone
 from discovery.feed import frames
 from discovery.naming import private_names
 from discovery.system import file_changes
@@ -58,8 +58,7 @@ from discovery.system import file_changes
 logger: Final = logging.getLogger(__name__)
 
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
-_RCODE_AT: Final = 1  # both offsets are relative to the end of the ID
-_NAME_AT: Final = HEADER_BYTES - 2
+_RCODE_AT: Final = 1  # relative to the end of the ID
 
 
 class ForwardHandler:
@@ -92,10 +91,8 @@ class ForwardHandler:
         self.responder = responder
         self.refused = 0
         self._clock = clock
-        self._zone = zone
         self._gets_zones = gets_zones
-        self._hosts_version = 0
-        self._newcomers = project_names.Newcomers()
+        self._names = ContainerNameHandler(responder, zone, clock, self._target, self._forward)
         random = secrets.SystemRandom().getrandbits
         self._listen = listen
         self._chains: deque[tuple[tuple[Labels, int], Response]] = deque(maxlen=SLOTS)  # of the current batch
@@ -127,17 +124,10 @@ class ForwardHandler:
         reply = forwarder.cache.get_encoded(body, bytes_max, self._clock())
         if reply is None:
             return None
-        if reply[_RCODE_AT] & 0xF == codes.NXDOMAIN and self._may_be_short_name(body):
+        if reply[_RCODE_AT] & 0xF == codes.NXDOMAIN and self._names.may_be_short_name(body):
             return None  # the response depends on the client and the registry
         forwarder.cache_hits += 1
         return reply
-
-    def _may_be_short_name(self, body: bytes) -> bool:
-        zone = self._zone()
-        if zone is None or not zone.hosts.have_containers:
-            return False
-        labels, _ = name.read(body, _NAME_AT)
-        return short_names.complete(zone, labels) is not None
 
     def set_clients(self, clients: Sequence[str]) -> None:
         """Replace the CIDR ranges that may use forwarding."""
@@ -216,77 +206,12 @@ class ForwardHandler:
             return None
         has_forward_zone = self._routes.zone(target) not in (None, (), SITE)
         if not response.answer and not has_forward_zone and self._gets_zones(query.client):
-            reply = self._answer_project_name(query, packet, host, send)
+            reply = self._names.answer_project_name(query, packet, host, send)
             if reply is None and short_names.precedes_upstreams(target):
-                reply = self._answer_short_name(query, packet, host, send)
+                reply = self._names.answer_short_name(query, packet, host, send)
             if reply is not None:
                 return reply
         return self._forward(query, packet, response, target, host, send)
-
-    def _answer_project_name(self, query: Query, packet: bytes, host: str, send: Send) -> bytes | None:
-        """Respond to a name that a private project decides, or else return ``None``."""
-        zone = self._zone()
-        if zone is None or not zone.hosts.private_environments or self.responder.catalog is None:
-            return None
-        if self._newcomers.must_wait(zone.hosts, query.labels, host, self._clock()) and self.responder.may_wait:
-            return self._hold(query, packet, host, send)
-        meaning = project_names.meaning(zone, query.labels, query.rtype, host)
-        if meaning is None:
-            return None
-        if meaning.labels is not None:
-            reply = self._answer_as(meaning.labels, query, packet, host, send)
-            if reply is not None:
-                return reply
-        # Docker 20.10 asks the next name server after a denial that is not authoritative.
-        is_denial = meaning.rcode == codes.NXDOMAIN
-        return self.responder.encode(query, Response(rcode=meaning.rcode, authoritative=is_denial))
-
-    def _hold(self, query: Query, packet: bytes, host: str, send: Send) -> bytes:
-        self.responder.general_queries -= 1  # it is counted when it is repeated
-        self.responder.waiting_queries.append(WaitingQuery(packet, host, send, query.idle_s))
-        return b""
-
-    def _answer_short_name(self, query: Query, packet: bytes, host: str, send: Send) -> bytes | None:
-        """Respond as to the full name, or return ``None`` if the name is not completed or is left to the upstreams.
-
-        The response is never cached, because its addresses depend on the client.
-        """
-        may_be_outside_name = not short_names.has_search_domain(query.labels)
-        if may_be_outside_name and query.rtype not in short_names.TYPES:
-            return None
-        if self.responder.catalog is None and (self.responder.settings.subnets_host or not may_be_outside_name):
-            # musl would prefer a denial to the answer of its other name server.
-            not_ready = Response(rcode=codes.SERVFAIL, authoritative=False, ede=codes.EDE_NOT_READY)
-            return self.responder.encode(query, not_ready)
-        zone = self._zone()
-        if zone is None:
-            return None
-        labels = short_names.complete(zone, query.labels)
-        if labels is None:
-            return None
-        if may_be_outside_name and zone.hosts.of_caller(host) is None:
-            return None
-        reply = self._answer_as(labels, query, packet, host, send, short_names.denial(zone.hosts, query.labels, host))
-        if reply is None and short_names.needs_final_denial(zone, labels, host):
-            return self.responder.encode(query, Response(rcode=codes.NXDOMAIN))
-        return reply
-
-    def _answer_as(
-        self, labels: Labels, query: Query, packet: bytes, host: str, send: Send, denial: int | None = None
-    ) -> bytes | None:
-        """Respond as to a full name, or with the RCODE ``denial``. Return ``None`` if that name does not exist."""
-        completed = replace(query, labels=labels)  # its question, which owns the records, keeps the short name
-        response = self.responder.resolve_locally(completed)
-        if response.is_provisional and self.responder.may_wait:
-            return self._hold(query, packet, host, send)
-        if response.rcode == codes.NXDOMAIN:
-            return None
-        if denial is not None:
-            return self.responder.encode(query, Response(rcode=denial, authoritative=False, ede=codes.EDE_BLOCKED))
-        target = self._target(completed, response)
-        if target is None:
-            return self.responder.encode(completed, response)
-        return self._forward(completed, packet, response, target, host, send)
 
     def _forward(self, query: Query, packet: bytes, local: Response, target: Labels, host: str, send: Send) -> bytes:
         """Return the response, or ``b""`` if ``send`` will receive it."""
@@ -298,7 +223,7 @@ class ForwardHandler:
         def finish(response: Response) -> bytes:
             is_unknown_outside = response.rcode == codes.NXDOMAIN and not (local.answer or response.answer)
             if is_unknown_outside and self._gets_zones(query.client):
-                reply = self._answer_short_name(query, packet, host, send)
+                reply = self._names.answer_short_name(query, packet, host, send)
                 if reply is not None:
                     return reply
             if zone == SITE and response.rcode == codes.SERVFAIL and _is_denial(local):
@@ -328,15 +253,11 @@ class ForwardHandler:
         needs_registry = local.answer or reverse.is_reverse(target) or short_names.precedes_upstreams(target)
         if (
             not needs_registry
-            and not self._may_be_of_project(target)
+            and not self._names.may_be_of_project(target)
             and not policy.has_cname_loop(target, immediate.answer)
         ):
             self._cache_encoded(query, key, now)
         return finish(immediate)
-
-    def _may_be_of_project(self, labels: Labels) -> bool:
-        zone = self._zone()
-        return zone is not None and project_names.may_be_of_project(zone.hosts, labels)
 
     def _cache_encoded(self, query: Query, key: CacheKey, now: float) -> None:
         """Encode the cached response for later queries with the same bytes. Those also have the RD bit."""
@@ -352,11 +273,8 @@ class ForwardHandler:
 
     def tick(self) -> float:
         """Run the timers that are due. Return the seconds until the next one."""
-        zone = self._zone()
-        if zone is not None and zone.hosts.private_environments and zone.hosts.version != self._hosts_version:
-            self._hosts_version = zone.hosts.version
-            self._newcomers.forget_identified(zone.hosts)
-            self.clear_replies()  # a project may have taken a name
+        if self._names.follow_projects():
+            self.clear_replies()
         return self.forwarder.tick(self._clock())
 
     def reload(self) -> None:

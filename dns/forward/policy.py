@@ -20,8 +20,8 @@ from discovery.dns.protocol.name import Labels
 from discovery.dns.protocol.sections import Response, RRSet
 from discovery.dns.server.site_clients import ClientList
 from discovery.dns.zone import reverse
-from discovery.dns.zone.catalog import Origin, key_of
 from discovery.dns.zone.instance import address_rdata
+from discovery.dns.zone.origin import Origin, key_of
 from discovery.naming import private_names
 
 LOCALHOST: Final = (b"localhost",)

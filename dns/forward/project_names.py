@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from discovery.dns.forward import policy, short_names
 from discovery.dns.protocol import codes
 from discovery.dns.protocol.name import Labels
-from discovery.dns.zone.catalog import Zone
+from discovery.dns.zone.zone import Zone
 from discovery.traffic import reach
 from discovery.traffic.container_names import NO_PROJECT, UNKNOWN_PROJECT, ContainerNames
 from discovery.traffic.hosts import FROM_HOST, Host, Hosts
@@ -142,6 +142,7 @@ class Newcomers:
 
     def __init__(self) -> None:
         self._since_s: dict[str, float] = {}
+        self._first_seen_s: dict[str, float] = {}
 
     def must_wait(self, hosts: Hosts, labels: Labels, client: str, now_s: float) -> bool:
         """Return whether to hold a query. A machine that is no container waits only once in a while."""
@@ -162,7 +163,23 @@ class Newcomers:
             self._since_s[client] = now_s
         return now_s - self._since_s[client] < WAIT_S_MAX
 
+    def lacks_rules(self, hosts: Hosts, client: str, now_s: float) -> bool:
+        """Return whether to hold back addresses from a client, whose calls would not pass yet.
+
+        The answer is right either way. So a machine that is no container waits only once, and nobody waits while the
+        container process is silent.
+        """
+        own = hosts.own
+        if own is None or not own.caller_projects or hosts.of_caller(client) is not own:
+            return False
+        if _group_of(hosts, own, client) is not None:
+            return False
+        if len(self._first_seen_s) >= _WAITING_MAX:
+            self._first_seen_s.clear()
+        return now_s - self._first_seen_s.setdefault(client, now_s) < WAIT_S_MAX
+
     def forget_identified(self, hosts: Hosts) -> None:
         """Let the next owner of each known address wait again."""
         for client in hosts.own.caller_projects if hosts.own is not None else ():
             self._since_s.pop(client, None)
+            self._first_seen_s.pop(client, None)

@@ -17,7 +17,7 @@ from typing import Final
 from discovery.dns.forward import policy
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.name import Labels
-from discovery.dns.zone.catalog import Zone
+from discovery.dns.zone.zone import Zone
 from discovery.naming.private_names import SHORT_NAMES_DOMAIN
 from discovery.traffic import reach
 from discovery.traffic.hosts import FROM_HOST, Hosts

@@ -39,17 +39,16 @@ from discovery.dns.zone.build import IndexIncomplete
 from discovery.dns.zone.catalog import (
     ADDRESS_TYPES,
     HINFO_RFC8482,
-    NEGATIVE_TTL_S,
     SPEC_VERSION,
     VERSION_TTL_S,
     Catalog,
-    Origin,
     has_failover_instances,
     has_namespace,
     ptr_target,
 )
 from discovery.dns.zone.instance import address_rdata, rdata, srv_rdata
 from discovery.dns.zone.mirrors import SiteRoster, may_fail_over
+from discovery.dns.zone.origin import NEGATIVE_TTL_S, Origin
 from discovery.dns.zone.service import DNSSD_PROTOCOLS, VIRTUAL_PRIORITY, VIRTUAL_WEIGHT, ServiceRoster
 from discovery.dns.zone.service_addresses import NO_OFFER
 

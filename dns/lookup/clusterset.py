@@ -25,9 +25,10 @@ from discovery.dns.lookup.records import (
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.name import Labels
 from discovery.dns.protocol.sections import RRSet
-from discovery.dns.zone.catalog import ADDRESS_TYPES, Catalog, InstanceFilter, Origin, find_at
+from discovery.dns.zone.catalog import ADDRESS_TYPES, Catalog, InstanceFilter, find_at
 from discovery.dns.zone.instance import Addresses, PublishedInstance
 from discovery.dns.zone.mirrors import AllSites, fitting_target
+from discovery.dns.zone.origin import Origin
 from discovery.dns.zone.priority import PriorityRoundRobin
 from discovery.dns.zone.rotation import T, stride
 from discovery.dns.zone.service import ServiceRoster

@@ -15,8 +15,9 @@ from discovery import limits
 from discovery.dns.lookup.records import LookupResult, address_records
 from discovery.dns.protocol import name
 from discovery.dns.protocol.name import Labels
-from discovery.dns.zone.catalog import CONSUL_NODES, Catalog, Origin
+from discovery.dns.zone.catalog import CONSUL_NODES, Catalog
 from discovery.dns.zone.instance import Addresses, HostGroup, PublishedInstance
+from discovery.dns.zone.origin import Origin
 from discovery.dns.zone.service import ServiceRoster
 from discovery.feed import consul_keys
 from discovery.model import Instance

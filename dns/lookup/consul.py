@@ -25,9 +25,10 @@ from discovery.dns.lookup.records import NODATA, NXDOMAIN, LookupResult, address
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.name import Labels
 from discovery.dns.protocol.sections import RRSet
-from discovery.dns.zone.catalog import CONSUL_LABELS, CONSUL_NODES, Catalog, Origin, key_of
+from discovery.dns.zone.catalog import CONSUL_NODES, Catalog
 from discovery.dns.zone.instance import PublishedInstance, rdata
 from discovery.dns.zone.mirrors import SiteRoster, node_label
+from discovery.dns.zone.origin import CONSUL_LABELS, Origin, key_of
 from discovery.dns.zone.selector import Pool
 from discovery.dns.zone.service import ServiceRoster
 from discovery.dns.zone.tag_index import PASSING, PASSING_TAG, Criteria, InstanceGroup, lower_tags

@@ -19,8 +19,9 @@ from discovery.dns.lookup.records import NODATA, NXDOMAIN, LookupResult, additio
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.name import ParsedName
 from discovery.dns.protocol.sections import RRSet
-from discovery.dns.zone.catalog import Catalog, Origin
+from discovery.dns.zone.catalog import Catalog
 from discovery.dns.zone.instance import HostGroup, PublishedInstance, rdata, srv_rdata
+from discovery.dns.zone.origin import Origin
 from discovery.dns.zone.service import VIRTUAL_PRIORITY, VIRTUAL_WEIGHT, ServiceRoster, ServiceType
 
 TYPES_LABEL: Final = b"_services"

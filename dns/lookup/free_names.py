@@ -15,8 +15,9 @@ from discovery.dns.protocol import codes
 from discovery.dns.protocol.name import Kind, Labels, ParsedName, to_wire
 from discovery.dns.protocol.sections import Response, RRSet
 from discovery.dns.zone.aliases import ServiceKey
-from discovery.dns.zone.catalog import NEGATIVE_TTL_S, Catalog, Origin, key_of
+from discovery.dns.zone.catalog import Catalog
 from discovery.dns.zone.instance import rdata
+from discovery.dns.zone.origin import NEGATIVE_TTL_S, Origin, key_of
 from discovery.naming.static_records import RecordSet
 from discovery.naming.zones import RESERVED_LABELS, ancestors, forward_zones, is_within
 

@@ -24,10 +24,11 @@ from discovery.dns.protocol import codes, presentation
 from discovery.dns.protocol.name import BadName, Labels, from_text, from_wire, to_text
 from discovery.dns.protocol.sections import Response, RRSet
 from discovery.dns.zone.audience import Audience, audience_of
-from discovery.dns.zone.catalog import CONSUL_SWITCH, InstanceFilter, Origin, key_of
+from discovery.dns.zone.catalog import CONSUL_SWITCH, InstanceFilter
 from discovery.dns.zone.environment import seen_in
 from discovery.dns.zone.instance import packed
 from discovery.dns.zone.mirrors import AllSites, SiteRoster, may_fail_over, node_label
+from discovery.dns.zone.origin import Origin, key_of
 from discovery.dns.zone.ptr_index import relative_name
 from discovery.dns.zone.reverse import Prefix, PtrNames
 from discovery.dns.zone.service import ServiceRoster, ServiceType, is_published

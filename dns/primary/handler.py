@@ -31,7 +31,8 @@ from discovery.dns.protocol.tsig import Signer
 from discovery.dns.server.deferred import DeferredHandler, Send, handle_stream_message
 from discovery.dns.server.responder import Responder
 from discovery.dns.transport.tcp import Connection, ReplyChannel
-from discovery.dns.zone.catalog import Origin, Zone
+from discovery.dns.zone.origin import Origin
+from discovery.dns.zone.zone import Zone
 from discovery.security.tsig_keyfile import InvalidKeyFile, Key, load
 from discovery.system import file_changes
 

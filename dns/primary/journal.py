@@ -17,9 +17,10 @@ import msgspec
 
 from discovery import limits
 from discovery.dns.zone import packing
-from discovery.dns.zone.catalog import Origin, Zone
 from discovery.dns.zone.instance import PublishedInstance
+from discovery.dns.zone.origin import Origin
 from discovery.dns.zone.service import ServiceRoster, ServiceType, is_published
+from discovery.dns.zone.zone import Zone
 from discovery.model import Instance, Service
 from discovery.naming import sites
 

@@ -15,8 +15,8 @@ from discovery.dns.lookup import cname_chain
 from discovery.dns.primary import records
 from discovery.dns.primary.journal import ServiceKey, ServiceState
 from discovery.dns.protocol import name
-from discovery.dns.zone.catalog import Origin, key_of
 from discovery.dns.zone.instance import NO_ADDRESSES, Addresses, PublishedInstance
+from discovery.dns.zone.origin import Origin, key_of
 from discovery.model import host_name
 from discovery.naming.zones import AliasIndex, ancestors, is_within
 

@@ -19,7 +19,7 @@ from discovery.config import upstreams
 from discovery.dns.protocol import codes, tsig
 from discovery.dns.protocol.message import HEADER_BYTES
 from discovery.dns.transport.loop import READ, Loop
-from discovery.dns.zone.catalog import Origin
+from discovery.dns.zone.origin import Origin
 from discovery.retry.backoff import retry_delay_s
 from discovery.security.tsig_keyfile import Key
 

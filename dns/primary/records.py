@@ -22,10 +22,12 @@ from discovery.dns.lookup.records import additional_addresses
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.name import Kind, Labels, ParsedName
 from discovery.dns.protocol.sections import RRSet
-from discovery.dns.zone.catalog import ADDRESS_TYPES, Origin, Zone
+from discovery.dns.zone.catalog import ADDRESS_TYPES
 from discovery.dns.zone.instance import Addresses, HostGroup, PublishedInstance, rdata
+from discovery.dns.zone.origin import Origin
 from discovery.dns.zone.service import DNSSD_PROTOCOLS, ServiceRoster, ServiceType
 from discovery.dns.zone.settings import DnsSettings
+from discovery.dns.zone.zone import Zone
 from discovery.model import Service
 from discovery.naming.zones import is_within
 from discovery.traffic import marks, selection

@@ -17,8 +17,8 @@ from discovery.dns.primary.journal import Delta, JournaledZone, Row, ServiceKey,
 from discovery.dns.protocol import codes, message
 from discovery.dns.protocol.message import Query
 from discovery.dns.protocol.sections import Response, RRSet
-from discovery.dns.zone.catalog import Origin
 from discovery.dns.zone.instance import Addresses
+from discovery.dns.zone.origin import Origin
 from discovery.dns.zone.service import ServiceRoster, ServiceType
 
 MESSAGE_BYTES: Final = 16 * 1024  # approximate; compression pointers cannot reach further (RFC 1035 section 4.1.4)

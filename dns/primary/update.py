@@ -31,8 +31,8 @@ from discovery.dns.lookup.answer import resolve
 from discovery.dns.lookup.resolver import Source, StoreCatalog
 from discovery.dns.protocol import codes, name, presentation
 from discovery.dns.protocol.name import Kind, Labels, ParsedName
-from discovery.dns.zone.catalog import Origin
 from discovery.dns.zone.instance import packed
+from discovery.dns.zone.origin import Origin
 from discovery.model import OWN_SERVICE, Instance, InstanceRecord, Port, Protocol, host_name, is_host_name
 from discovery.naming import sites
 

@@ -35,7 +35,7 @@ class Response(msgspec.Struct):
         roster: the zone's roster of a service, if the response depends on only one. Other responses are not cached.
         negative: whether the authority section holds the SOA, so that the response depends on the zone's serial.
         is_free_name: whether the name is an alias or static. A wildcard has any number of those.
-        is_provisional: a service address is about to change the response, so the query should wait.
+        is_provisional: the query should wait, for a service address or for the rules of its container.
         truncated: whether to set TC regardless of size, because an upstream did or the client must retry over TCP.
     """
 

@@ -126,7 +126,7 @@ class _Waiting(NamedTuple):
 class IndexWaiter:
     """A deferred handler that builds indexes in time slices, and responds in order to the queries that need them.
 
-    It also repeats the queries that wait for a service address. The zone limits that wait.
+    It also repeats the queries whose response is provisional, which none is for long.
 
     Args:
         responder: from now on it postpones a query instead of building a large index during it.

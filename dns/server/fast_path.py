@@ -25,8 +25,9 @@ from discovery.dns.protocol.message import Query
 from discovery.dns.protocol.name import LABEL_BYTES_MAX, NAME_BYTES_MAX, NS_LABELS, TAG_LABEL, Kind, parse
 from discovery.dns.server.cache import ROTATIONS_MAX, TAGGED, ResponseCache, cookie_reserve, set_size
 from discovery.dns.server.nxdomain_cache import NxdomainCache
-from discovery.dns.zone.catalog import ADDRESS_SIZES, NEGATIVE_TTL_S, Catalog, Origin, has_namespace
+from discovery.dns.zone.catalog import ADDRESS_SIZES, Catalog, has_namespace
 from discovery.dns.zone.instance import ENTIRE_SERVICE, Addresses, Dependency, PublishedInstance
+from discovery.dns.zone.origin import NEGATIVE_TTL_S, Origin
 from discovery.dns.zone.plan import AnswerPlan, Group
 from discovery.dns.zone.selector import Pool
 from discovery.dns.zone.service import ServiceRoster

@@ -22,7 +22,8 @@ from discovery import limits
 from discovery.dns.protocol import codes
 from discovery.dns.server.responder import Responder
 from discovery.dns.transport.loop import READ, WRITE, Loop
-from discovery.dns.zone.catalog import Origin, Zone
+from discovery.dns.zone.origin import Origin
+from discovery.dns.zone.zone import Zone
 from discovery.feed import frames
 from discovery.model import Instance, Service
 

@@ -18,11 +18,12 @@ from discovery.dns.protocol.sections import Response
 from discovery.dns.server.edns_options import packed_address
 from discovery.dns.server.responder import Responder
 from discovery.dns.transport.mmsg import Slots
-from discovery.dns.zone.audience import Audience, audience_of
-from discovery.dns.zone.catalog import Catalog, Zone
+from discovery.dns.zone.audience import Audience, address_text, audience_of
+from discovery.dns.zone.catalog import Catalog
 from discovery.dns.zone.environment import seen_in
 from discovery.dns.zone.networks import AudienceRosters, CommittedCatalog, NetworkCatalog
 from discovery.dns.zone.settings import DnsSettings
+from discovery.dns.zone.zone import Zone
 
 _V4_BYTES: Final = 4
 _TAG_BYTES: Final = 2
@@ -70,6 +71,7 @@ class NetworkResponder(Responder):
         self._by_audience.clear()
         self._by_tag.clear()
         self._bridges_by_tag.clear()
+        self._newcomer_tags.clear()
         self._has_many_audiences = False
 
     def _needs_tags(self) -> bool:
@@ -98,6 +100,9 @@ class NetworkResponder(Responder):
         if len(self._tags) >= limits.DNS_ASKERS_MAX:  # the number of client addresses to remember
             self._tags.clear()
         audience = audience_of(client, zone.networks.match(client), zone.hosts, zone.undelivered)
+        may_be_new = client and zone.hosts.private_environments
+        if may_be_new and self.lacks_rules is not None and self.lacks_rules(zone.hosts, address_text(client)):
+            audience = audience._replace(lacks_rules=True)
         if audience not in self._by_audience:
             tag = len(self._by_tag).to_bytes(_TAG_BYTES)
             self._by_audience[audience] = tag
@@ -105,8 +110,10 @@ class NetworkResponder(Responder):
                 self._by_tag[tag] = zone
             else:
                 kind = NetworkCatalog if audience.hidden is None else CommittedCatalog
-                catalog = kind(zone, audience._replace(environment=None), self._rosters)
+                catalog = kind(zone, audience._replace(environment=None, lacks_rules=False), self._rosters)
                 self._by_tag[tag] = seen_in(audience.environment, catalog)
+            if audience.lacks_rules:
+                self._newcomer_tags.add(tag)
             if audience.environment is not None:
                 self._nxdomain_cache.exempt_tags.add(tag)
             if audience.bridges_of_own_daemon is not None:
@@ -114,7 +121,8 @@ class NetworkResponder(Responder):
             self._has_many_audiences = len(self._by_tag) > limits.DNS_AUDIENCES_MAX
 
         tag = self._by_audience[audience]
-        self._tags[key] = tag
+        if not audience.lacks_rules:  # that ends with time
+            self._tags[key] = tag
         return tag
 
     def bridges_of_own_daemon(self, client: bytes) -> tuple[str, ...] | None:

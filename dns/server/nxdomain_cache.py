@@ -22,7 +22,8 @@ from discovery.dns.protocol import message
 from discovery.dns.protocol.name import NS_LABELS
 from discovery.dns.server.cache import SERIAL_FROM_END, ResponseCache
 from discovery.dns.zone.build import IndexIncomplete
-from discovery.dns.zone.catalog import Catalog, Zone
+from discovery.dns.zone.catalog import Catalog
+from discovery.dns.zone.zone import Zone
 
 ENTRIES_MAX: Final = 16_384  # of each kind; an entry takes about 400 bytes, and never more than 1 KiB
 _SAMPLE_ONE_IN: Final = 32

@@ -26,6 +26,8 @@ from collections.abc import Callable, Container, Iterable, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
+from msgspec.structs import replace
+
 from discovery import limits
 from discovery.dns.lookup.answer import resolve, try_resolve
 from discovery.dns.lookup.selected import Planned
@@ -44,6 +46,7 @@ from discovery.dns.zone.instance import ENTIRE_SERVICE, rdata
 from discovery.dns.zone.plan import Group
 from discovery.dns.zone.service import ServiceRoster
 from discovery.dns.zone.settings import DnsSettings
+from discovery.traffic.hosts import Hosts
 
 logger: Final = logging.getLogger(__name__)
 
@@ -104,9 +107,10 @@ class Responder:
         options: builds the EDNS options of responses.
         errors: queries that caused an internal error.
         should_forward: if set, decides whether to leave a query to the forwarder instead of responding.
+        lacks_rules: if set, decides whether a client is a new container, whose answers are provisional.
         may_postpone: whether a query that needs an incomplete index gets no response, instead of completing it.
         postponed: what each such query, without its ID, waits for. See :mod:`discovery.dns.server.deferred`.
-        waiting_queries: the queries that wait for a service address. Deferred handlers add them while :attr:`may_wait`.
+        waiting_queries: the queries with a provisional response. Deferred handlers add them while :attr:`may_wait`.
         ra_flag: ``RA`` if forwarding is enabled, else 0.
         on_rejected: returns the response to a message that the parser rejected with an RCODE.
     """
@@ -131,6 +135,8 @@ class Responder:
         self.errors = 0
 
         self.should_forward: Callable[[Query, Response], bool] | None = None
+        self.lacks_rules: Callable[[Hosts, str], bool] | None = None
+        self._newcomer_tags: Final[set[bytes]] = set()  # the cache tags of such clients
         self.may_postpone = False
         self.postponed: Final[dict[bytes, Build]] = {}
         self.waiting_queries: list[WaitingQuery] = []
@@ -430,7 +436,7 @@ class Responder:
         return reply
 
     def _from_fast_path(self, body: bytes, end: int) -> bytes | None:
-        if not end or self.catalog is None:
+        if not end or self.catalog is None or self._key_prefix in self._newcomer_tags:
             return None
         if body[_UDP_SIZE] in self._large_sizes:
             reply = self._from_cache((self._key_prefix + body, self._sender_bytes_max(body)))
@@ -638,9 +644,11 @@ class Responder:
             return self._resolve_chaos(query)
         if self.catalog is None:
             return Response(rcode=codes.SERVFAIL, authoritative=False, ede=codes.EDE_NOT_READY)
-        if may_postpone:
-            return try_resolve(self.catalog, query.labels, query.rtype)
-        return resolve(self.catalog, query.labels, query.rtype)
+        look_up = try_resolve if may_postpone else resolve
+        response = look_up(self.catalog, query.labels, query.rtype)
+        if self._key_prefix in self._newcomer_tags and response.answer:
+            return replace(response, is_provisional=True, roster=None)  # without a roster, it is not cached
+        return response
 
     def _resolve_chaos(self, query: Query) -> Response:
         text = self._chaos.get(query.labels, "")

@@ -28,6 +28,7 @@ class Audience(NamedTuple):
         environment: that of their host, if it has one.
         bridges_of_own_daemon: the container bridges of their host, if it is another one and has a name server for its
             containers, or else ``None``. Containers on the host's network need no bridge.
+        lacks_rules: whether they are new containers of this host, whose calls would not pass yet.
     """
 
     network: str | None = None
@@ -37,6 +38,7 @@ class Audience(NamedTuple):
     balancer: Balancer = ""
     environment: Environment | None = None
     bridges_of_own_daemon: tuple[str, ...] | None = None
+    lacks_rules: bool = False
 
     def sees(self, spec: Instance) -> Instance | None:
         """Like :func:`discovery.traffic.hosts.seen_from`. The instance keeps its name, even if an address gave it."""
@@ -51,7 +53,7 @@ class Audience(NamedTuple):
 def audience_of(client: bytes, network: str | None, hosts: Hosts, undelivered: Undelivered | None = None) -> Audience:
     """Return the audience of a client, given its packed IP address, which may be empty, and its network."""
     host_matters = hosts.have_viewpoints or hosts.have_undelivered
-    host = hosts.of_caller(_address_text(client)) if client and host_matters else None
+    host = hosts.of_caller(address_text(client)) if client and host_matters else None
     is_elsewhere = host is None or host is not hosts.own
     hidden = undelivered if hosts.have_undelivered and is_elsewhere else None
     if host is None or not hosts.have_viewpoints:
@@ -64,6 +66,7 @@ def audience_of(client: bytes, network: str | None, hosts: Hosts, undelivered: U
     return Audience(network, hosts.viewpoint(host), position, hidden, hosts.balancer(host), environment, bridges)
 
 
-def _address_text(client: bytes) -> str:
+def address_text(client: bytes) -> str:
+    """Format a packed address, without an IPv4 mapping."""
     address = ipaddress.ip_address(client)
     return str(address.ipv4_mapped or address) if isinstance(address, ipaddress.IPv6Address) else str(address)

@@ -8,11 +8,13 @@ from typing import Final
 
 from discovery import limits
 from discovery.dns.zone.audience import Audience
-from discovery.dns.zone.catalog import InstanceFilter, Origin, Zone, has_failover_instances, rosters_by_site
+from discovery.dns.zone.catalog import InstanceFilter, has_failover_instances, rosters_by_site
+from discovery.dns.zone.origin import Origin
 from discovery.dns.zone.ptr_index import relative_name
 from discovery.dns.zone.reverse import Prefix, PtrNames
 from discovery.dns.zone.service import ServiceRoster, ServiceType, is_published
 from discovery.dns.zone.service_addresses import Offers, TableOffers
+from discovery.dns.zone.zone import Zone
 
 _ROSTER_INSTANCES: Final = 2  # a roster without instances takes about as much memory as this many
 

@@ -10,9 +10,9 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from discovery.dns.zone.catalog import Zone
 from discovery.dns.zone.packed import PACKED_UPDATES_MAX
 from discovery.dns.zone.settings import DnsSettings
+from discovery.dns.zone.zone import Zone
 from discovery.model import InstanceRecord, Policy, Service, ServiceRecord
 from harness.bench.dns_peers import Server
 from harness.bench.dns_sample import INSTANCES, QUERIES, SERVICES, SUFFIX, address

@@ -12,8 +12,9 @@ import dnslib
 
 from discovery.dns.server import network_responder
 from discovery.dns.server.responder import Responder
-from discovery.dns.zone.catalog import Origin, Zone
+from discovery.dns.zone.origin import Origin
 from discovery.dns.zone.settings import DnsSettings
+from discovery.dns.zone.zone import Zone
 from discovery.feed import consul_keys
 from discovery.model import Instance, InstanceRecord, KeyRecord, Port, Service, ServiceRecord
 from discovery.naming import sites, static_records

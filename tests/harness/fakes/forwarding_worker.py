@@ -10,7 +10,7 @@ import pytest
 
 from discovery.dns.forward import handler
 from discovery.dns.server.admission import Admission, AdmittingServer
-from discovery.dns.server.deferred import DeferringServer
+from discovery.dns.server.deferred import DeferringServer, IndexWaiter
 from discovery.dns.server.network_responder import NetworkResponder
 from discovery.dns.server.site_clients import ClientList
 from discovery.dns.zone.settings import DnsSettings
@@ -65,7 +65,8 @@ class Server:
     def ask(self, name: str, client: str = CONTAINER, rtype: str = "A") -> str:
         """Return the data of the last record, or else the RCODE, or ``held`` if the query waits."""
         self.handler.tick()
-        server = DeferringServer(self.handler)
+        waiter = IndexWaiter(self.responder, self.handler, lambda: self.now_s) if self.responder.may_postpone else None
+        server = DeferringServer(waiter or self.handler)
         server.sock = cast(Any, self)
         batch = [(query_packet(name, rtype, rd=True), (client, 5353))]
         self.replies = AdmittingServer(server, self.admission).serve(batch)

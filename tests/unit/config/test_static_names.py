@@ -17,7 +17,7 @@ import pytest
 from discovery import limits
 from discovery.config import loader, record_files, static_names
 from discovery.dns.protocol import presentation
-from discovery.dns.zone.catalog import key_of
+from discovery.dns.zone.origin import key_of
 from discovery.errors import ConfigError
 from discovery.naming import static_records
 from discovery.naming.static_records import StaticRecords

@@ -17,8 +17,8 @@ import pytest
 from discovery import limits
 from discovery.dns.protocol import codes
 from discovery.dns.server.responder import Responder
-from discovery.dns.zone.catalog import Zone
 from discovery.dns.zone.settings import DnsSettings
+from discovery.dns.zone.zone import Zone
 from discovery.model import Service
 from harness.fakes.dns_case import Registry, content, instance, responder
 

@@ -7,8 +7,9 @@ import time
 import pytest
 
 from discovery.dns import worker
-from discovery.dns.zone.catalog import Origin, Zone
+from discovery.dns.zone.origin import Origin
 from discovery.dns.zone.settings import DnsSettings
+from discovery.dns.zone.zone import Zone
 from harness.fakes.dns_case import instance
 
 

@@ -15,7 +15,7 @@ from discovery.dns.server.feed_client import FeedClient
 from discovery.dns.server.responder import Responder
 from discovery.dns.transport.loop import Loop
 from discovery.dns.zone import service
-from discovery.dns.zone.catalog import Origin
+from discovery.dns.zone.origin import Origin
 from discovery.dns.zone.settings import DnsSettings
 from discovery.feed import frames
 from discovery.feed.server import FeedHub

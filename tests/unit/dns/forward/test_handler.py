@@ -16,7 +16,7 @@ from discovery.dns.protocol import codes
 from discovery.dns.server.responder import Responder
 from discovery.dns.transport.loop import Loop
 from discovery.dns.transport.mmsg import decode_sender
-from discovery.dns.zone.catalog import Origin
+from discovery.dns.zone.origin import Origin
 from discovery.dns.zone.settings import DnsSettings
 from harness.fakes.dns_case import Registry, query_packet, responder
 

@@ -12,8 +12,8 @@ from discovery.dns.protocol import codes, message, name
 from discovery.dns.protocol.name import Labels
 from discovery.dns.server.edns_options import packed_address
 from discovery.dns.server.responder import Responder
-from discovery.dns.zone.catalog import Zone
 from discovery.dns.zone.settings import FORWARD_CLIENTS, DnsSettings
+from discovery.dns.zone.zone import Zone
 from discovery.model import Service
 from harness.fakes.dns_case import Registry, instance, query_packet
 

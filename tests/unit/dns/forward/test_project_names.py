@@ -197,6 +197,51 @@ def test_caller_that_stays_unknown_waits_once_and_gets_no_bare_name(server):
     assert server.ask("db", NEWCOMER) == "held"
 
 
+FULL = "db.shop.svc.cluster.local"
+WAYS_IN = [("db", SHOP_DB), ("db.shop", SHOP_DB), ("db.default", DEFAULT_DB), (FULL, SHOP_DB), (f"a.{FULL}", SHOP_DB)]
+
+
+@pytest.mark.parametrize(("name", "address"), WAYS_IN)
+def test_new_container_gets_no_address_before_it_is_reported(server, name, address):
+    assert server.ask(name, SHOP) == address  # fills the caches
+    assert server.ask(name, NEWCOMER) == "held"
+    server.now_s += WAIT_S_MAX - 0.1
+    assert server.ask(name, NEWCOMER) == "held"
+    assert server.ask(name, SHOP) == address
+
+    set_own(server, WEB, callers=CALLERS | {NEWCOMER: BACK})
+
+    assert server.ask(name, NEWCOMER) == address
+
+
+def test_machine_that_is_no_container_waits_once_for_a_full_name(server):
+    assert server.ask(FULL, NEWCOMER) == "held"
+
+    server.now_s += WAIT_S_MAX
+    assert server.ask(FULL, NEWCOMER) == SHOP_DB
+
+    server.now_s += WAIT_AGAIN_S
+    set_own(server, WEB, of_shop("cache"))
+    assert server.ask(FULL, NEWCOMER) == SHOP_DB
+
+
+def test_next_owner_of_an_address_waits_for_a_full_name_again(server):
+    assert server.ask(FULL, NEWCOMER) == "held"
+    set_own(server, WEB, callers=CALLERS | {NEWCOMER: BACK})
+    assert server.ask(FULL, NEWCOMER) == SHOP_DB
+
+    server.now_s += WAIT_S_MAX
+    set_own(server, WEB)
+
+    assert server.ask(FULL, NEWCOMER) == "held"
+
+
+def test_full_name_does_not_wait_for_a_silent_container_process(server):
+    set_own(server, WEB, callers={})
+
+    assert server.ask(FULL, SHOP) == SHOP_DB
+
+
 def test_service_does_not_hide_the_delegation_of_a_domain(server):
     server.ask("db", SHOP, "DS")
 

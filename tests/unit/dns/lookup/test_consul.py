@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.protocol.name import to_text
 from discovery.dns.server.responder import Responder
-from discovery.dns.zone.catalog import Zone
 from discovery.dns.zone.settings import DnsSettings
 from discovery.dns.zone.tag_index import Criteria
+from discovery.dns.zone.zone import Zone
 from discovery.feed.consul_keys import dns_instance
 from discovery.model import Instance, Port, Service
 from discovery.reserved_keys import consul_names, core_keys

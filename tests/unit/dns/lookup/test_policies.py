@@ -19,9 +19,9 @@ from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.protocol.cookies import Cookies
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone import build, plan, selector, service
-from discovery.dns.zone.catalog import Zone
 from discovery.dns.zone.packed import PACKED_UPDATES_MAX
 from discovery.dns.zone.settings import DnsSettings
+from discovery.dns.zone.zone import Zone
 from discovery.model import Instance, Policy, Service, host_name
 from discovery.traffic import selection
 from discovery.traffic.selection import TIERS, Position, select

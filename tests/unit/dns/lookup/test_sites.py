@@ -16,8 +16,9 @@ from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.server.network_responder import NetworkResponder
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone import service
-from discovery.dns.zone.catalog import Origin, Zone
+from discovery.dns.zone.origin import Origin
 from discovery.dns.zone.settings import DnsSettings
+from discovery.dns.zone.zone import Zone
 from discovery.errors import InvalidInput
 from discovery.feed import consul_keys
 from discovery.model import Instance, Mirror, MirroredCheck, Policy, Service

@@ -15,8 +15,9 @@ from discovery.dns.protocol import name
 from discovery.dns.server import cache
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone import selector
-from discovery.dns.zone.catalog import Origin, Zone
+from discovery.dns.zone.origin import Origin
 from discovery.dns.zone.settings import DnsSettings
+from discovery.dns.zone.zone import Zone
 from discovery.model import Policy, Service
 from discovery.reserved_keys import consul_names
 from harness.fakes.dns_case import ZONE, Case, Registry, check, instance, query_packet, responder

@@ -18,7 +18,7 @@ from discovery.dns.protocol import codes, tsig
 from discovery.dns.server.deferred import DeferringServer
 from discovery.dns.transport.loop import Loop
 from discovery.dns.transport.tcp import TcpServer
-from discovery.dns.zone.catalog import Origin
+from discovery.dns.zone.origin import Origin
 from discovery.dns.zone.settings import DnsSettings
 from discovery.security.tsig_keyfile import Key
 from harness.fakes.dns_case import Registry, instance, query_packet, responder

@@ -16,7 +16,7 @@ from discovery.dns.primary.journal import JournaledZone, JournalOverrun
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.message import TC, TCP_BYTES_MAX, parse_query
 from discovery.dns.protocol.sections import RRSet
-from discovery.dns.zone.catalog import Origin
+from discovery.dns.zone.origin import Origin
 from discovery.dns.zone.settings import DnsSettings
 from discovery.model import Instance, Policy, Port, Service
 from harness.fakes.dns_case import Registry, instance, query_packet

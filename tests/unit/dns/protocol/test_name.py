@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from discovery.dns.lookup.answer import is_in_zone
 from discovery.dns.protocol import name
 from discovery.dns.protocol.name import BadName, Kind, ParsedName
-from discovery.dns.zone.catalog import Origin
+from discovery.dns.zone.origin import Origin
 from discovery.dns.zone.settings import DnsSettings
 from discovery.model import Instance, is_label
 

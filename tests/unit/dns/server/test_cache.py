@@ -12,9 +12,10 @@ from discovery.dns.protocol import message
 from discovery.dns.server import cache
 from discovery.dns.server.cache import ResponseCache
 from discovery.dns.server.responder import Responder
-from discovery.dns.zone.catalog import Origin, Zone
+from discovery.dns.zone.origin import Origin
 from discovery.dns.zone.service import ServiceRoster
 from discovery.dns.zone.settings import DnsSettings
+from discovery.dns.zone.zone import Zone
 from discovery.model import Service
 from harness.fakes.dns_case import Registry, content, instance, query_packet, responder
 from harness.scale import scaled

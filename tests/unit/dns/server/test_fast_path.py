@@ -20,8 +20,8 @@ from discovery.dns.protocol import edns as edns_module
 from discovery.dns.protocol.name import Kind, parse
 from discovery.dns.server import fast_path, nxdomain_cache
 from discovery.dns.server.responder import Responder
-from discovery.dns.zone.catalog import Zone
 from discovery.dns.zone.settings import DnsSettings
+from discovery.dns.zone.zone import Zone
 from discovery.model import Instance, Port, Service
 from harness.fakes.dns_case import Registry, instance, query_packet, responder
 from harness.fakes.dns_slots import Slots

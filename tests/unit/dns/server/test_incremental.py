@@ -8,8 +8,8 @@ from collections.abc import Iterator
 import pytest
 
 from discovery.dns.server.network_responder import NetworkResponder
-from discovery.dns.zone.catalog import Zone
 from discovery.dns.zone.settings import DnsSettings
+from discovery.dns.zone.zone import Zone
 from discovery.feed import consul_keys
 from discovery.model import Instance, Service
 from harness.fakes.dns_case import Registry, content, instance, query_packet, responder

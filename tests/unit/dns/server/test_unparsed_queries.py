@@ -20,9 +20,9 @@ from discovery.dns.server.network_responder import NetworkResponder
 from discovery.dns.server.rate_limit import RateLimitedServer, RateLimiter
 from discovery.dns.server.responder import Responder
 from discovery.dns.transport.loop import Loop
-from discovery.dns.zone.catalog import Zone
 from discovery.dns.zone.instance import address_rdata, rdata
 from discovery.dns.zone.settings import DnsSettings
+from discovery.dns.zone.zone import Zone
 from discovery.model import Service
 from harness.fakes.dns_case import Registry, instance, query_packet
 

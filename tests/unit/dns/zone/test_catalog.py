@@ -12,8 +12,10 @@ from discovery.dns.lookup.answer import resolve
 from discovery.dns.lookup.resolver import StoreCatalog
 from discovery.dns.protocol import codes, name, presentation
 from discovery.dns.protocol.sections import RRSet
-from discovery.dns.zone.catalog import Catalog, Origin, Zone
+from discovery.dns.zone.catalog import Catalog
+from discovery.dns.zone.origin import Origin
 from discovery.dns.zone.settings import DnsSettings
+from discovery.dns.zone.zone import Zone
 from discovery.model import Instance, Port, Service
 from harness.fakes.dns_case import Registry, instance
 from harness.scale import scaled

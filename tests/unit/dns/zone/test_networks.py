@@ -18,8 +18,8 @@ from discovery.dns.protocol.message import parse_query
 from discovery.dns.server.edns_options import packed_address
 from discovery.dns.server.network_responder import NetworkResponder
 from discovery.dns.server.responder import Responder
-from discovery.dns.zone.catalog import Zone
 from discovery.dns.zone.settings import DnsSettings
+from discovery.dns.zone.zone import Zone
 from discovery.model import Instance, Port, Service, is_label
 from discovery.traffic.networks import Networks, subnet_name, visible_addresses
 from harness.fakes.dns_case import Registry, content, instance, query_packet

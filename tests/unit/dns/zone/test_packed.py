@@ -20,11 +20,13 @@ from discovery.dns.protocol import codes, name
 from discovery.dns.server.network_responder import NetworkResponder
 from discovery.dns.zone import packing, ptr_index, service
 from discovery.dns.zone.audience import Audience
-from discovery.dns.zone.catalog import Catalog, Origin, Zone
+from discovery.dns.zone.catalog import Catalog
 from discovery.dns.zone.networks import AudienceRosters, NetworkCatalog
+from discovery.dns.zone.origin import Origin
 from discovery.dns.zone.service import ServiceRoster
 from discovery.dns.zone.settings import DnsSettings
 from discovery.dns.zone.tag_index import Criteria
+from discovery.dns.zone.zone import Zone
 from discovery.model import Check, Checks, Instance, Port, Service
 from harness.fakes.dns_case import ZONE, Registry, content, instance, query_packet
 from harness.scale import scaled
