@@ -181,7 +181,7 @@ async def host(tmp_path, monkeypatch):
     monkeypatch.setattr(changes, "followers", host.kernel.followers)
     for name in ("CHECK_INTERVAL_S", "RETRY_S"):
         monkeypatch.setattr(main, name, 0.005)
-    monkeypatch.setattr(engines, "RETRY_S", 0.005)
+    monkeypatch.setattr("discovery.containers.tracker.inventory.INSPECT_RETRY_S", 0.005)
     monkeypatch.setattr(probes, "INTERVAL_S", 0.005)
     monkeypatch.setattr(tracker, "ADOPTION_S_MAX", 0)
     async with host.engine, host.daemon.serving():

@@ -7,10 +7,10 @@ from msgspec.structs import replace
 
 from discovery import limits
 from discovery.containers.model import address
-from discovery.containers.model.container import Container, Network, parse_inspection
+from discovery.containers.model.container import Container, EngineNetwork, Network, parse_inspection
 from discovery.containers.model.desired import Options, desired_state
 from discovery.containers.model.host_names import EngineProjects, HostNames, merged
-from discovery.containers.model.private_projects import callers_of, services_of
+from discovery.containers.model.private_projects import query_sources, services_of
 from discovery.containers.model.selection import Sources
 from discovery.model import is_name
 from discovery.traffic.container_names import NO_PROJECT, UNKNOWN_PROJECT
@@ -20,6 +20,7 @@ from discovery.traffic.projects import CallerGroup, ContainerService
 PRIVATE = Options("h1", address.Options(), sources=Sources(compose=True, private_projects=True))
 STAGING = replace(PRIVATE, sources=replace(PRIVATE.sources, environment="staging"))
 COMPOSE = "com.docker.compose."
+NETWORKS = {"bridge": EngineNetwork("bridge", subnets=("172.17.0.0/16",)), "shop_default": EngineNetwork("bridge")}
 
 
 def container(project="shop", name="shop-db-1", aliases=("db",), ip="172.18.0.2", labels=None, **fields):
@@ -94,14 +95,14 @@ def test_project_calls_a_labeled_container_at_its_own_address():
 def test_member_on_the_default_network_calls_as_its_project():
     member = replace(container(), networks=(Network("bridge", "172.17.0.2"),))
 
-    assert callers_of([member], {"bridge": ["172.17.0.0/16"]}, is_podman=False)["172.17.0.2"].project == "shop"
+    assert query_sources([member], NETWORKS, is_podman=False)["172.17.0.2"].project == "shop"
 
 
 def test_one_off_container_has_no_name_but_calls_as_its_project():
     one_off = container(labels={f"{COMPOSE}oneoff": "True"})
 
     assert list(services_of(one_off, PRIVATE)) == []
-    assert callers_of([one_off], {}, is_podman=False)["172.18.0.2"] == CallerGroup("shop", ("shop_default",))
+    assert query_sources([one_off], NETWORKS, is_podman=False)["172.18.0.2"] == CallerGroup("shop", ("shop_default",))
 
 
 def test_labeled_service_is_listed_only_in_an_environment():
@@ -124,13 +125,13 @@ def test_latest_owner_of_an_address_is_its_caller():
     stranger = container("", started_at="2026-01-02T00:00:00Z")
     guest = container("blog", started_at="2026-01-03T00:00:00Z", network_mode="container:vpn")
 
-    callers = callers_of([guest, stranger, container()], {"bridge": ["172.17.0.0/16"]}, is_podman=False)
+    callers = query_sources([guest, stranger, container()], NETWORKS, is_podman=False)
 
     assert callers == dict.fromkeys(("172.18.0.2", "172.17.0.0/16", FROM_HOST), NO_PROJECT)
 
 
 def test_query_from_a_host_with_podman_has_no_known_project():
-    docker, podman = (EngineProjects(callers=callers_of([], {}, is_podman=each)) for each in (False, True))
+    docker, podman = (EngineProjects(callers=query_sources([], {}, is_podman=each)) for each in (False, True))
     projects = HostNames({"podman": podman, "docker": docker})
 
     assert projects.callers(["podman", "docker"]) == {FROM_HOST: UNKNOWN_PROJECT}
@@ -151,3 +152,9 @@ def test_only_mounts_for_data_count_as_volumes(mount, has_volume):
     response = {"Id": "a", "Mounts": [mount], "Config": {"Volumes": {"/var/lib/postgresql/data": {}}}}
 
     assert parse_inspection("engine", response).has_volume == has_volume
+
+
+def test_network_without_calls_between_containers_gives_no_names():
+    networks = {"shop_default": EngineNetwork("bridge", has_icc=False)}
+
+    assert query_sources([container()], networks, is_podman=False)["172.18.0.2"] == CallerGroup("shop")
