@@ -29,6 +29,13 @@ from discovery.system.socket_keeper import Keeper
 MessageHandler = Callable[[dict[str, Any]], None]
 
 
+class _ObsoleteHelper(Child):
+    """A helper that this version lacks. The old node process needs it, but nothing can start it again."""
+
+    def on_exit(self, status: int, now: float, restart: bool) -> float | None:
+        return super().on_exit(status, now, restart=False)
+
+
 class Children:
     """The node process, the DNS workers and the helpers.
 
@@ -148,16 +155,17 @@ class Children:
         old_helpers = dict(handover.helpers)
         for helper in self.helpers:
             helper.adopt(old_helpers.pop(helper.name, 0))
-        # helpers that this version lacks; they are not reaped yet, so their pids are valid
-        for pid in old_helpers.values():
-            os.kill(pid, upgrade.STOP_SIGNAL)
         if old_helpers and self._launch.config.containers.overlay:
             self._replace_overlay_process()
         for child in (self.node, *self.helpers):
             if child.popen is not None:
                 spawn = self._spawn_node if child is self.node else partial(self._spawn_helper, child)
                 self.successors[child] = Successor(child.name, spawn, self._selector)
-        return upgrade.Rollout(upgrade.Switch(self.node, self.successors), replaced, self._start_successor)
+        obsolete = [_ObsoleteHelper(name, self._start_helper) for name in old_helpers]
+        for helper in obsolete:
+            helper.adopt(old_helpers[helper.name])
+        self.helpers.extend(obsolete)
+        return upgrade.Rollout(upgrade.Switch(self.node, self.successors, obsolete), replaced, self._start_successor)
 
     def _replace_overlay_process(self) -> None:
         """Make the overlay's process load the installed version now, because that takes over from the tracker.

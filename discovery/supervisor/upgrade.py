@@ -238,13 +238,15 @@ class Switch:
 
     Args:
         successors: by the child that each replaces.
+        obsolete: the helpers that get no successor.
     """
 
-    def __init__(self, node: Child, successors: Mapping[Child, Successor]) -> None:
+    def __init__(self, node: Child, successors: Mapping[Child, Successor], obsolete: Sequence[Child]) -> None:
         self._node = node
+        self._obsolete = obsolete
         self._helpers = [child for child in successors if child is not node]
         self._successors = list(successors.values())
-        self._old_pids = {child.pid for child in successors}
+        self._old_pids = {child.pid for child in (*successors, *obsolete)}
         self._load_by: float | None = time.monotonic() + LOAD_TIMEOUT_S
         self._stop = _Stop()
 
@@ -263,7 +265,7 @@ class Switch:
                 return False
 
         self._load_by = None
-        for child in (*self._helpers, self._node):
+        for child in (*self._obsolete, *self._helpers, self._node):
             if child.pid in self._old_pids:
                 self._schedule_helpers(None)  # an old node process may reject the requests of a new helper
                 self._stop.advance(child, NODE_STOP_TIMEOUT_S if child is self._node else WORKER_STOP_TIMEOUT_S)
