@@ -1,4 +1,4 @@
-"""Add to each claim the cluster address that is installed for its container. No I/O.
+"""Add to each claim the cluster address that is installed for its container.
 
 The claims of a new container wait for its rules, so that no caller caches the container's bridge address. If those
 take too long, it is registered without a cluster address. An exit never waits.
@@ -6,8 +6,8 @@ take too long, it is registered without a cluster address. An exit never waits.
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Mapping, Sequence
+import asyncio
+from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple, cast
 
 from msgspec.structs import replace
@@ -25,7 +25,6 @@ HOLD_S: Final = 5.0
 class _Wanted(NamedTuple):
     claims: Sequence[Claim]
     cause: Cause
-    held_until_s: float
 
 
 class ClusterAddresses:
@@ -35,55 +34,58 @@ class ClusterAddresses:
         entries: those that the previous process has installed, by container.
     """
 
-    def __init__(
-        self, sink: ClaimSink, entries: Mapping[str, ClusterAddress], clock: Callable[[], float] = time.monotonic
-    ) -> None:
+    def __init__(self, sink: ClaimSink, entries: Mapping[str, ClusterAddress]) -> None:
         self._sink = sink
-        self._clock = clock
         self._entries = entries
         self._wanted: dict[str, _Wanted] = {}
-        self._held: set[str] = set()
+        self._holds: dict[str, asyncio.TimerHandle] = {}  # they end by themselves, because `nft` may hang
 
     def set_claims(self, container: str, claims: Sequence[Claim], cause: Cause) -> None:
         previous = self._wanted.pop(container, None)
         if not claims:
-            self._held.discard(container)
+            self._end_hold(container)
             self._sink.set_claims(container, claims, cause)
             return
-        held_until_s = self._clock() + HOLD_S
-        if previous is not None:
-            is_same_run = previous.claims[0].started_at == claims[0].started_at
-            if is_same_run:
-                held_until_s = previous.held_until_s
-            else:
-                self._sink.set_claims(container, (), cause)  # those of the previous run must not wait
-        self._wanted[container] = _Wanted(claims, cause, held_until_s)
+        self._wanted[container] = _Wanted(claims, cause)
+        if previous is None:
+            self._hold(container)
+        elif previous.claims[0].started_at != claims[0].started_at:
+            self._sink.set_claims(container, (), cause)  # those of the previous run must not wait
+            self._hold(container)
         self._publish(container)
 
     async def report_stop(self, container: str) -> None:
         await self._sink.report_stop(container)
 
     def update(self, entries: Mapping[str, ClusterAddress]) -> None:
-        """Pass on the claims whose cluster address has changed, or that have waited long enough."""
+        """Pass on the claims whose cluster address has changed."""
         before, self._entries = self._entries, entries
-        due = self._held | {id for id in self._wanted if before.get(id) != entries.get(id)}
-        for container in due:
-            wanted = self._wanted[container]
-            if _is_of_run(before.get(container), wanted.claims):
+        for container in [id for id in self._wanted if before.get(id) != entries.get(id)]:
+            if _is_of_run(before.get(container), self._wanted[container].claims):
                 # The rules may be the first to see an exit. The bridge address must not be registered meanwhile.
-                self._wanted[container] = wanted._replace(held_until_s=self._clock() + HOLD_S)
+                self._hold(container)
             self._publish(container)
 
+    def _hold(self, container: str) -> None:
+        self._end_hold(container)
+        self._holds[container] = asyncio.get_running_loop().call_later(HOLD_S, self._stop_waiting, container)
+
+    def _end_hold(self, container: str) -> None:
+        if timer := self._holds.pop(container, None):
+            timer.cancel()
+
+    def _stop_waiting(self, container: str) -> None:
+        self._end_hold(container)
+        self._publish(container)
+
     def _publish(self, container: str) -> None:
-        claims, cause, held_until_s = self._wanted[container]
+        claims, cause = self._wanted[container]
         entry = self._entries.get(container)
-        self._held.discard(container)
         if entry is not None and _is_of_run(entry, claims):
+            self._end_hold(container)
             claims = [_with_address(claim, entry) for claim in claims]
-        elif self._clock() < held_until_s:
-            self._held.add(container)
-            return
-        self._sink.set_claims(container, claims, cause)
+        if container not in self._holds:
+            self._sink.set_claims(container, claims, cause)
 
 
 def _is_of_run(entry: ClusterAddress | None, claims: Sequence[Claim]) -> bool:

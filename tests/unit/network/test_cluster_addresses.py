@@ -8,6 +8,8 @@ from discovery.containers.model.desired import Claim
 from discovery.containers.model.overlay_files import ClusterAddress
 from discovery.containers.tracker.plan import Cause
 from discovery.network.process.cluster_addresses import HOLD_S, ClusterAddresses
+from harness.sim.container_host import Process
+from harness.sim.network import World
 
 KEY = ("default", "web", "c1")
 MAPPED = ClusterAddress("first", "10.210.0.2", ("53/udp", "80/tcp"), (KEY,))
@@ -18,17 +20,22 @@ class Tracker:
     """Records the metadata of each claim that reaches the reconciler."""
 
     def __init__(self, entries):
-        self.now_s, self.registered = 0.0, []
-        self.addresses = ClusterAddresses(self, entries, lambda: self.now_s)
+        self.world, self.registered = World(0), []
+        self.loop = Process(self.world)
+        self.addresses = ClusterAddresses(self, entries)
+
+    def wait(self, seconds):
+        self.world.run_until(self.world.now + seconds)
 
     def set_claims(self, container, claims, cause):
         self.registered += [claim.body["meta"] for claim in claims]
 
     def see(self, started_at="first"):
-        self.addresses.set_claims("c1", [Claim(KEY, "c1", "web", started_at, {"meta": {}}, "ready")], Cause())
+        claim = Claim(KEY, "c1", "web", started_at, {"meta": {}}, "ready")
+        self.loop.run(self.addresses.set_claims, "c1", [claim], Cause())
 
     def report(self, entry):
-        self.addresses.update({"c1": entry})
+        self.loop.run(self.addresses.update, {"c1": entry} if entry else {})
 
 
 @pytest.fixture
@@ -54,8 +61,7 @@ def test_restarted_container_does_not_get_the_mapping_of_its_previous_run(tracke
     tracker.see("second")
     assert tracker.registered == []
 
-    tracker.now_s += HOLD_S
-    tracker.report(MAPPED)
+    tracker.wait(HOLD_S + 1)
     assert tracker.registered == [{}]
 
 
@@ -63,17 +69,27 @@ def test_container_that_dies_while_it_waits_is_never_registered(tracker):
     tracker.see()
     tracker.addresses.set_claims("c1", (), Cause())
     tracker.report(MAPPED)
+    tracker.wait(HOLD_S + 1)
     assert tracker.registered == []
 
 
 def test_dying_container_does_not_fall_back_on_its_bridge_address(tracker):
     tracker.see()
     tracker.report(MAPPED)
-    tracker.now_s += HOLD_S
+    tracker.wait(HOLD_S + 1)
 
-    tracker.addresses.update({})
+    tracker.report(None)
     assert {} not in tracker.registered
 
-    tracker.now_s += HOLD_S
-    tracker.addresses.update({})
+    tracker.wait(HOLD_S + 1)
     assert tracker.registered[-1] == {}
+
+
+def test_container_is_registered_in_time_while_a_change_of_the_rules_hangs(tracker):
+    for _ in range(2):  # a further inspection does not extend the wait
+        tracker.see()
+        tracker.wait(0.6 * HOLD_S)
+    assert tracker.registered == [{}]
+
+    tracker.report(MAPPED)
+    assert tracker.registered == [{}, META]
