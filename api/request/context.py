@@ -348,7 +348,7 @@ class Call:
     @property
     def actor(self) -> str:
         """The client's address, token name and edge. A local client has the address of its host."""
-        forwarded, peer = self.forwarded, self.request.remote or ""
+        forwarded, peer = self.forwarded, self.request.remote or "127.0.0.1"  # a Unix socket has no address
         if forwarded is None:
             return actors.request_actor(self.app.agent.address if is_loopback(peer) else peer, self.access.name)
         edge = peer if forwarded.agent == self.app.agent.name else forwarded.agent

@@ -82,6 +82,7 @@ class ContainerLink:
         self._serving = asyncio.Lock()
         self._tracker_settings = tracker_settings(settings)
         self._silence: asyncio.TimerHandle | None = None  # while the callers count
+        self._has_own_names = False  # whether the connected process has sent them, and not its predecessor
         self._directory = Path(settings.tracker_socket).parent
         if self._has_overlay:  # its unit sees no other directory of the daemon, and outlives the supervisor's
             self._directory = self._data_dir / overlay_files.DIRECTORY
@@ -117,6 +118,7 @@ class ContainerLink:
 
     def _on_names(self, names: HostNames) -> None:
         self._names = names
+        self._has_own_names = True
         self._note_life()
         self._is_unsaved.set()
         self._on_names_change()
@@ -124,10 +126,11 @@ class ContainerLink:
     def _on_status(self, status: Status) -> None:
         self._reported = status.conditions
         self._reported_at = self._clock()
-        was_silent = self._silence is None
-        self._note_life()
-        if was_silent:
-            self._on_names_change()
+        if self._has_own_names:
+            was_silent = self._silence is None
+            self._note_life()
+            if was_silent:
+                self._on_names_change()
         self._on_report()
 
     async def run(self, serve_api: Callable[[socket.socket], Awaitable[None]]) -> None:
@@ -174,6 +177,7 @@ class ContainerLink:
             self.link.send(Greeting(self._tracker_settings, token, self._names.without_callers()))
             await self.link.serve(reader, writer)
             self._reported = (STARTING,)
+            self._has_own_names = False
 
     async def _replace_unlinked_process(self) -> None:
         """Make an overlay process of the previous release load the installed version. It would register nothing."""

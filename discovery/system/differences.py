@@ -37,8 +37,8 @@ def difference(before: T | None, after: T) -> Difference[T]:
 def patched(before: T | None, change: Difference[T]) -> T:
     """Return the record after a change. The entries that have not changed stay the same objects."""
     fields = {}
-    for field, keys in change.removed.items():
+    for field in change.removed.keys() & change.changed.__struct_fields__:  # a later release may have more
         fields[field] = getattr(before, field) | getattr(change.changed, field)
-        for key in keys:
+        for key in change.removed[field]:
             del fields[field][key]
     return replace(change.changed, **fields)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
@@ -12,6 +13,8 @@ from discovery.client.async_http import AsyncClient
 from discovery.client.servers import to_list
 from discovery.containers.link import API_SOCKET, LINK_SOCKET, Link
 from discovery.containers.model.messages import Doubts, Greeting, Status
+
+logger: Final = logging.getLogger(__name__)
 
 RECONNECT_S: Final = 0.1
 RECONNECT_S_MAX: Final = 1.0  # after a minute without a daemon
@@ -27,7 +30,7 @@ class Daemon:
     Attributes:
         client: uses its API through a socket, so it needs neither the daemon's certificates nor its files.
         greeting: the first one. The process starts from it.
-        on_greeting: called for any other later one, which means that the daemon has restarted.
+        on_greeting: called for each later one, which means that the daemon has restarted.
         is_greeted: whether the daemon is connected now.
     """
 
@@ -47,10 +50,10 @@ class Daemon:
         self.is_greeted = True
         if not self.greeting.done():
             self.greeting.set_result(greeting)
-        elif greeting.settings != self.greeting.result().settings:
+            return
+        self.on_greeting()
+        if greeting.settings != self.greeting.result().settings:
             self._on_new_settings()
-        else:
-            self.on_greeting()
 
     async def run(self) -> None:
         """Stay connected until canceled."""
@@ -60,6 +63,10 @@ class Daemon:
             with contextlib.suppress(OSError):
                 await self.link.serve(*await asyncio.open_unix_connection(self._path))
                 failures = 0
+            if failures == _PROMPT_ATTEMPTS:
+                logger.warning(
+                    "cannot reach the daemon; start it, or run `discovery upgrade` if it is an older release"
+                )
             # These two say how things are now, so a daemon that returns must not get old ones.
             self.is_greeted = False
             self.link.withdraw(Status)

@@ -26,12 +26,14 @@ class NameBoard:
     def __init__(self, saved: HostNames, send: Callable[[HostNames], None]) -> None:
         self.names = saved
         self._send = send
+        self._has_sent = False  # until then, the daemon has the callers of the previous process
 
     def update(self, url: str, projects: EngineProjects, project_names: dict[str, list[str]]) -> None:
         """Replace the names of an engine."""
         names = HostNames(self.names.projects | {url: projects}, self.names.project_names | {url: project_names})
-        if names != self.names:
+        if names != self.names or not self._has_sent:
             self.names = names
+            self._has_sent = True
             self._send(names)
 
 

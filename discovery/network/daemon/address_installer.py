@@ -84,6 +84,7 @@ class AddressInstaller:
         # The rules outlast a restart, so what was last reported about them holds until the process connects.
         self._report = StateFile(directory / overlay_files.REPORT, Report()).value
         self._has_new_peers = True
+        self._peers_sent_s = -math.inf
         self._plan = AddressPlan(self._file.value, self._range)
         self._is_planning = False  # not before the store is current: it may be older than the file
         self._has_unsent_slots = False
@@ -177,8 +178,10 @@ class AddressInstaller:
 
     def _send_peers(self) -> None:
         # The removal of a failed host changes no key of the overlay.
-        if self._registry.store.history and (self._has_new_peers or self._failed):
+        may_have_lost_peers = bool(self._failed) and time.monotonic() - self._peers_sent_s >= TICK_S
+        if self._registry.store.history and (self._has_new_peers or may_have_lost_peers):
             self._has_new_peers = False
+            self._peers_sent_s = time.monotonic()
             reader = OverlayReader(self._registry.store, self._agents, self._registry.is_member)
             self._link.send(Peers.of(reader.view()))
 

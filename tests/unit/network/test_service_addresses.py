@@ -11,6 +11,7 @@ from discovery import limits
 from discovery.command import Delete, Deregister, Evict, Put, SetHold, SetService
 from discovery.config.schema import Config, Containers
 from discovery.containers.model import overlay_files
+from discovery.containers.model.messages import Peers
 from discovery.containers.model.overlay_files import CONFIRMED_S_MAX, UNCONFIRMED_S_MAX, Report, Services, is_recent
 from discovery.errors import Unavailable
 from discovery.model import Instance, Policy, Port, Service
@@ -523,6 +524,19 @@ async def test_idle_host_rarely_sends_its_services(web):
     await web.settle(address_installer.CONFIRM_INTERVAL_S - 1)
 
     assert web.sent().version == version
+
+
+async def test_failed_host_does_not_make_every_change_list_the_peers(web):
+    web.fail("h3")
+    await web.settle()
+    peers = web.link.sent[Peers]
+
+    web.start("b", "h2", B)
+    await web.settle()
+    assert web.link.sent[Peers] is peers
+
+    await web.settle(2 * address_installer.TICK_S)
+    assert web.link.sent[Peers] is not peers
 
 
 async def test_running_installer_follows_a_change_by_itself(web):
