@@ -10,8 +10,8 @@ from collections import Counter
 
 import pytest
 
-from harness.cluster.container_site import LEASE_TTL_S, TIMEOUT_S
-from harness.cluster.debian_hosts import DOCKER_28, PODMAN, code_blocks
+from harness.cluster.container_site import LEASE_TTL_S, TIMEOUT_S, Site
+from harness.cluster.debian_hosts import DOCKER_28, PODMAN, code_blocks, set_up_tracking
 from harness.containers import workloads
 from harness.containers.platform import packaged_hosts, set_up
 from harness.containers.workloads import ERROR, GLIBC, MUSL, NGINX, NO_ADDRESS, REDIS, call, steady_calls
@@ -167,7 +167,9 @@ class TestWithoutOverlay(Faults):
     @classmethod
     def cluster(cls, tmp_path_factory):
         with packaged_hosts(tmp_path_factory.mktemp("plain"), LAYERS) as hosts:
-            set_up("discovery init --systemd --containers", hosts[:1], hosts[1:])
+            printed = set_up_tracking(hosts[:1], hosts[1:])
+            for host in hosts:
+                Site(host.engine, hosts).apply_engine_setting(host, printed[host.name])
             yield hosts
 
     def test_address_of_another_hosts_bridge_is_withheld(self, hosts):
@@ -306,6 +308,7 @@ class TestWithOverlay(Faults):
         n1, n2, _ = hosts
         unprotected = "--opt com.docker.network.bridge.gateway_mode_ipv4=nat-unprotected"
         n1.output(f"docker network create --subnet 10.77.1.0/24 {unprotected} routed")
+        n1.output("discovery service set web --no-service-address")
         start(n1, "web", "--network routed --env PORTS='80 81'")
         wait_for_calls([n2], "web")
         assert "web" not in call(n2, "caller", "web", port=81)

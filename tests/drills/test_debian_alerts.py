@@ -28,7 +28,8 @@ def hosts(tmp_path: Path) -> Iterator[list[Host]]:
         for host in booted:
             host.install()
             host.import_busybox(host.engine)
-        set_up("discovery init --systemd --containers", booted[:1], booted[1:])
+        set_up("discovery init --systemd --container-network", booted[:1], booted[1:])
+        booted[0].output("discovery settings --no-service-addresses")  # so a name resolves only while a container runs
         yield booted
 
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from harness.cluster.container_site import LEASE_TTL_S, TIMEOUT_S, Site, lookup
-from harness.cluster.debian_hosts import BUSYBOX, ENGINES, Host, debian_hosts, set_up_cluster
+from harness.cluster.debian_hosts import BUSYBOX, ENGINES, Host, debian_hosts, set_up_tracking
 from harness.waiting import eventually, throughout
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
@@ -34,7 +34,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         for host in hosts:
             host.install()
             host.import_busybox()
-        set_up_cluster(hosts[:2], hosts[2:], "--containers")
+        set_up_tracking(hosts[:2], hosts[2:])
         yield Site("docker", hosts)
 
 

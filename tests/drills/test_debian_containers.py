@@ -1,7 +1,4 @@
-"""`--containers` with Docker 26 and Podman 5, on Debian hosts that boot with systemd.
-
-The whole setup is `init`, the `join` commands that it prints, and the engine setting that they print.
-"""
+"""Tracking alone with Docker 26 and Podman 5, and the setup of container hosts, on Debian hosts that boot."""
 
 from __future__ import annotations
 
@@ -23,6 +20,7 @@ from harness.cluster.debian_hosts import (
     code_blocks,
     debian_hosts,
     set_up_cluster,
+    set_up_tracking,
 )
 from harness.cluster.releases import PREVIOUS
 from harness.cluster.setup_hosts import join_commands
@@ -46,7 +44,7 @@ def shared_site(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPat
         for host in hosts:
             host.install()
             host.import_busybox(engine)
-        printed = set_up_cluster(hosts[:3], hosts[3:], "--containers")
+        printed = set_up_tracking(hosts[:3], hosts[3:])
         for host in hosts:
             assert "equals root access" in printed[host.name]
             site.apply_engine_setting(host, printed[host.name])
@@ -264,8 +262,8 @@ def test_init_names_a_program_that_the_unit_cannot_read(tmp_path: Path) -> None:
 def test_uninstalling_takes_the_socket_of_podman_from_the_group(tmp_path: Path) -> None:
     with debian_hosts(tmp_path, ["n1"], [PODMAN]) as (host,):
         host.install()
-        host.output("discovery init --systemd --containers")
-        assert host.output("stat --format %G /run/podman/podman.sock").strip() == "discovery"
+        host.output("discovery init --systemd --container-network")
+        assert host.output("stat --format %G /run/podman/podman.sock").strip() == "discovery-podman"
 
         for script in code_blocks("install.md", "Uninstall")[1:]:
             host.shell(script)
@@ -278,7 +276,7 @@ def test_stopped_docker_stays_stopped(tmp_path):
     with debian_hosts(tmp_path, ["n1"], [ENGINES]) as (host,):
         host.install()
         host.import_busybox()
-        host.output("discovery init --systemd --containers --overlay")
+        host.output("discovery init --systemd --container-network")
         host.output(f"docker run --detach --restart always --label discovery.service=web {BUSYBOX} httpd -f")
         eventually(lambda: lookup(host, "web"), TIMEOUT_S, "the registration")
 

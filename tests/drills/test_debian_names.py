@@ -1,6 +1,6 @@
 """Names resolve in every container: with musl and glibc, on each engine and kind of network, and during restarts.
 
-The whole setup is `init`, the `join` commands that it prints, and what those commands print. Every host runs ufw.
+The clusters only track their containers, and apply what `init` and `join` print. Every host runs ufw.
 """
 
 from __future__ import annotations
@@ -27,10 +27,9 @@ from harness.cluster.debian_hosts import (
     Host,
     code_blocks,
     debian_hosts,
-    set_up_cluster,
+    set_up_tracking,
 )
 from harness.cluster.hosts import NETWORK, run
-from harness.cluster.setup_hosts import join_commands
 from harness.containers.workloads import ERROR, GLIBC, MUSL, NO_ADDRESS, call, import_images, start, steady_calls
 from harness.waiting import eventually
 
@@ -96,7 +95,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
             host.output(f"ufw allow from {NETWORK}.0/24; ufw allow {PORT}:{PORT + 1}/tcp; ufw --force enable")
             host.output(f"ufw route allow proto tcp to any port 80,{PORT}:{PORT + 1}")  # for the calls, not for DNS
         hosts[2].output("systemctl disable --now podman.socket; rm -f /run/podman/podman.sock")  # it has both engines
-        printed = set_up_cluster(hosts, options="--containers")
+        printed = set_up_tracking(hosts)
         first_status = {host.name: host.shell("discovery status").stdout for host in hosts}
         for host in hosts:
             follow_instructions(host, printed[host.name])
@@ -321,9 +320,9 @@ def test_lone_node_and_edge_on_public_addresses(tmp_path: Path) -> None:
             run("ip", "address", "add", "198.51.100.254/24", "dev", "br0")
         two_workers = "[Service]\nEnvironment=DISCOVERY_DNS_WORKERS=2\n"  # only one of them gets the waiting queries
         node.write("/etc/systemd/system/discovery.service.d/workers.conf", two_workers)
-        printed = node.output(f"discovery init --systemd --containers --address {node.address}")
-        follow_instructions(node, printed)
-        follow_instructions(edge, edge.output(join_commands(printed)[1]))
+        printed = set_up_tracking([node], [edge], f"--address {node.address}")
+        for host in hosts:
+            follow_instructions(host, printed[host.name])
         for host in hosts:
             start_callers(host)
             start_service(host, f"web-{host.name}", hosts)

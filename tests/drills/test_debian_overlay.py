@@ -12,6 +12,8 @@ from discovery import limits
 from harness.cluster.container_site import TIMEOUT_S, Site, lookup, open_firewall
 from harness.cluster.debian_hosts import DOCKER_28, ENGINES, NETWORK_TOOLS, PODMAN, code_blocks, debian_hosts
 from harness.cluster.setup_hosts import join_commands
+from harness.containers.platform import units_with_the_engine
+from harness.containers.projects import cluster_addresses
 from harness.containers.workloads import ERROR, MUSL, call, import_images, start, steady_calls
 from harness.waiting import eventually
 
@@ -44,6 +46,7 @@ def cluster(tmp_path_factory):
         for host in hosts:
             host.install()
         set_up(hosts, code_blocks(GUIDE, "Call a container on another host")[0])
+        hosts[0].output("discovery settings --no-service-addresses")  # these tests are about cluster addresses
         yield hosts
 
 
@@ -69,6 +72,7 @@ def wait_for_calls(hosts):
 
 
 def address_of(host, service):
+    """Return the address of a service's only container, as a caller on a host gets it."""
     eventually(lambda: lookup(host, service), TIMEOUT_S, service)
     [address] = call(host, f"on-{host.name}", service, protocol="lookup")
     return address
@@ -129,8 +133,9 @@ def test_who_reaches_what(hosts, number):
     assert answer(here, plain, caller="internal").startswith(ERROR)
 
 
-def test_only_the_overlay_has_the_capability_and_it_sees_no_token(hosts):
+def test_only_the_overlay_has_the_capability_and_the_engine_and_it_sees_no_token_file(hosts):
     for host in hosts:
+        assert units_with_the_engine(host) == ["discovery-overlay"]
         assert "net_admin" not in host.output("systemctl show --property=CapabilityBoundingSet discovery")
         root = "/proc/$(systemctl show --value --property=MainPID discovery-overlay)/root"
         assert host.output(f"ls {root}/var/lib/discovery").split() == ["overlay"]
@@ -154,8 +159,9 @@ def test_cached_answer_reaches_no_heir_while_a_unit_is_stopped(hosts, unit):
     if unit == "discovery":
         wait_for_answer(edge, cached, REFUSED)
     else:
-        wait_for_answer(node, f"heir-{unit}", f"heir-{unit}")
         wait_for_problem(hosts, "n1 has an overlay process that does not respond")
+        eventually(lambda: not lookup(edge, "on-n1"), TIMEOUT_S, "the expiry")
+        assert answer(edge, survivor) == "on-n1"
     node.output(f"systemctl start {unit}")
     wait_for_answer(edge, f"heir-{unit}", f"heir-{unit}")
 
@@ -190,19 +196,27 @@ def test_blocked_tunnel_is_a_condition_and_the_printed_rule_opens_it(hosts):
     eventually(lambda: node.output("discovery status"), TIMEOUT_S, "a healthy cluster")
 
 
-def test_missing_program_and_overlapping_route_close_the_tunnel_until_they_are_corrected(hosts):
-    _, edge = hosts
-    for fault, problem, repair in (
-        ("mv /usr/sbin/nft /root", "lacks the program nft", "mv /root/nft /usr/sbin"),
-        ("ip route add 10.210.9.0/24 dev eth0", "overlaps its route", "ip route delete 10.210.9.0/24"),
-    ):
-        edge.output(f"{fault}; systemctl restart discovery-overlay")
-        wait_for_problem(hosts, f"worker.* {problem}")
-        assert "discovery0" not in edge.output("ip link")
-        assert problem in edge.shell("discovery overlay add").stderr
+def test_missing_program_is_a_condition_and_keeps_the_last_rules(hosts):
+    node, edge = hosts
+    with steady_calls(node, "on-worker") as results:
+        edge.output("mv /usr/sbin/nft /root; systemctl restart discovery-overlay")
+        wait_for_problem(hosts, "worker.* lacks the program nft")
+        assert "lacks the program nft" in edge.shell("discovery overlay add").stderr
+        edge.output("mv /root/nft /usr/sbin")
+        eventually(lambda: node.output("discovery status"), TIMEOUT_S, "a healthy cluster")
 
-        edge.output(repair)
-        wait_for_calls(hosts)
+    assert set(results) == {"on-worker"}
+
+
+def test_overlapping_route_closes_the_tunnel_until_it_is_deleted(hosts):
+    _, edge = hosts
+    edge.output("ip route add 10.210.9.0/24 dev eth0; systemctl restart discovery-overlay")
+    wait_for_problem(hosts, "worker.* overlaps its route")
+    assert "discovery0" not in edge.output("ip link")
+    assert "overlaps its route" in edge.shell("discovery overlay add").stderr
+
+    edge.output("ip route delete 10.210.9.0/24")
+    wait_for_calls(hosts)
 
 
 def test_wider_route_of_a_vpn_fails_no_call(hosts):
@@ -404,10 +418,8 @@ def test_addition_on_a_cut_off_edge_names_the_cause(hosts):
     assert "no contact with a node" in result.stderr
 
 
-def test_cut_off_edge_leaves_without_a_restart(hosts):
+def test_cut_off_edge_leaves_and_its_daemon_takes_over_the_engine(hosts):
     node, edge = hosts
-    show_pid = "systemctl show --value --property=MainPID discovery"
-    pid = edge.output(show_pid)
     with cut_off(edge, node):
         eventually(lambda: edge.shell("curl --fail 127.0.0.1:8500/readyz").returncode, TIMEOUT_S, "the outage")
         assert "could not tell the cluster" in edge.shell("discovery overlay remove").stderr
@@ -416,20 +428,19 @@ def test_cut_off_edge_leaves_without_a_restart(hosts):
     edge.output("discovery overlay add")
 
     wait_for_calls(hosts)
-    assert edge.output(show_pid) == pid
+    assert units_with_the_engine(edge) == ["discovery-overlay"]
 
 
-def test_interrupted_removal_is_completed_without_a_restart(hosts):
+def test_interrupted_removal_is_completed(hosts):
     _, edge = hosts
-    show_pid = "systemctl show --value --property=MainPID discovery"
-    pid = edge.output(show_pid)
     until_configured = """until grep -q 'overlay = ""' /etc/discovery/discovery.toml; do sleep 0.1; done"""
     edge.output(f"discovery overlay remove & {until_configured}; kill -KILL $!")
 
     edge.output("discovery overlay remove")
 
     assert list(blocks(edge)) == ["n1"]
-    assert edge.output(show_pid) == pid
+    start(edge, "tracked", service="tracked")
+    wait_for_answer(edge, "tracked", "tracked")
     edge.output("discovery overlay add")
 
 
@@ -486,26 +497,21 @@ def test_podman_and_its_api_get_the_setting_while_containers_run(hosts):
     wait_for_calls(hosts)
 
 
-def test_host_adopts_the_container_network_and_goes_back(hosts):
+def test_host_enters_an_environment_only_with_consent_and_goes_back(hosts):
     node, _ = hosts
     labels = ("project=shop", "service=db", "container-number=1")
     start(node, "shop-db", " ".join(f"--label com.docker.compose.{label}" for label in labels))
     before = node.output(f"cat {CONFIG}; discovery settings")
-    adopt = "discovery overlay add --container-network --environment staging"
+    enter = "discovery overlay add --environment staging"
 
-    for command in (adopt, adopt.replace("overlay add", "init --systemd")):
-        declined = node.shell(on_terminal(command), "n\n")
-        assert re.search(r"db\.shop +80/tcp", declined.stdout)
-        assert "on-n1.staging--default" in declined.stdout
+    for command in (enter, enter.replace("overlay add", "init --systemd")):
+        assert "on-n1.staging--default" in node.shell(on_terminal(command), "n\n").stdout
         assert node.output(f"cat {CONFIG}; discovery settings") == before
 
-    assert "Compose projects are private" in node.output(f"{adopt} --yes")
-    assert json.loads(node.output("discovery settings --json"))["service_addresses"]
+    assert "Service addresses are off" in node.output(f"{enter} --yes")
     eventually(lambda: "db" in node.output("discovery services --namespace staging--shop"), TIMEOUT_S, "the new name")
-    node.output("discovery settings --no-service-addresses")
-    assert "Service addresses are off" in node.output(adopt)
 
-    node.output("discovery overlay add --no-container-network --yes; docker rm --force shop-db")
+    node.output("discovery overlay add --no-environment --yes; docker rm --force shop-db")
     wait_for_calls(hosts)
 
 
@@ -529,7 +535,25 @@ def test_example_of_the_readme(tmp_path):
         assert hostname.strip() == container[:12]
 
 
-def test_public_address_is_refused_and_wireguard_works(tmp_path):
+def test_host_with_a_public_address_connects_only_its_own_containers(tmp_path):
+    with debian_hosts(tmp_path, list(LAYERS), LAYERS) as hosts:
+        node, edge = hosts
+        for host in hosts:
+            host.install()
+        node.address = "198.51.100.1"
+        node.output(f"ip address add {node.address}/24 dev eth0")
+        edge.output(f"ip route add {node.address} dev eth0")
+
+        set_up(hosts, f"discovery init --systemd --container-network --address {node.address}")
+
+        wait_for_problem(hosts, "n1 keeps its tunnel to other hosts closed")
+        wait_for_answer(node, "on-n1", "on-n1")
+        [address] = cluster_addresses(node, "on-n1", "default")
+        assert answer(node, address) == "on-n1"
+        assert answer(edge, address).startswith(ERROR)
+
+
+def test_wireguard_connects_hosts_with_public_addresses(tmp_path):
     with debian_hosts(tmp_path, list(LAYERS), LAYERS) as hosts:
         node, edge = hosts
         keys = [host.output("wg genkey | tee key; wg pubkey <key").split() for host in hosts]
@@ -541,10 +565,6 @@ def test_public_address_is_refused_and_wireguard_works(tmp_path):
                 text = text.replace(".2:", ".1:").replace(".2/32", ".1/32").replace(".1/24", ".2/24")
             text = text.replace("OWN_PRIVATE_KEY", keys[own][0]).replace("PEER_PUBLIC_KEY", keys[1 - own][1])
             host.write("/etc/wireguard/wg0.conf", text, 0o600)
-
-        refused = node.shell("discovery init --systemd --containers --overlay --address 198.51.100.1")
-        assert "neither encrypted nor authenticated" in refused.stderr
-        node.output("test ! -e /etc/discovery/discovery.toml")
 
         [commands] = code_blocks(GUIDE, "Over WireGuard")
         edge.output(commands.splitlines()[0])

@@ -20,7 +20,7 @@ LAYERS = dict.fromkeys(("n1", "worker", "other"), (DOCKER_28, NETWORK_TOOLS))
 @pytest.fixture(scope="module")
 def hosts(tmp_path_factory):
     with packaged_hosts(tmp_path_factory.mktemp("guide"), LAYERS) as hosts:
-        set_up("discovery init --systemd --containers --overlay", hosts[:1], hosts[1:])
+        set_up("discovery init --systemd --container-network", hosts[:1], hosts[1:])
         for host in hosts:
             host.import_busybox()
             start(host, "caller")

@@ -49,7 +49,7 @@ def stop_tracking(host):
     host.output(f"{host.engine} rm --force {host.engine}")
     start(host, "plain")
 
-    host.output(f"""sed -i -e '/^engines = /d' -e 's/, "{host.address}:53"//' {CONFIG}""")
+    host.output(f"""sed -i -e '/^\\[containers]/,/^$/d' -e 's/, "{host.address}:53"//' {CONFIG}""")
     host.output(restart)
 
 

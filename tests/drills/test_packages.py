@@ -29,6 +29,7 @@ from harness.cluster.debian_hosts import (
     code_blocks,
     debian_hosts,
     set_up_cluster,
+    set_up_tracking,
 )
 from harness.cluster.dns_query import query_dns
 from harness.cluster.nodes import request, running_node
@@ -193,7 +194,7 @@ def test_package_gives_a_cluster_that_serves_through_an_upgrade_and_keeps_its_da
         for host in hosts:
             follow(host, "install.md", "Install the package", "/previous")
             assert host.output("find /usr -name 'python*' -path '*bin/*'") == ""
-        set_up_cluster(hosts[:3], [worker], "--containers")
+        set_up_tracking(hosts[:3], [worker])
         check_security(hosts)
         check_tracking(hosts, worker, "podman")
         for host in n1, worker:
@@ -241,7 +242,7 @@ def test_archive_gives_a_cluster_on_debian_12_that_serves_through_an_upgrade(tmp
             )
             follow_in_directory(host, "install.md", "Install the archive", "/previous")
             eventually(lambda: host.output("docker info"), TIMEOUT_S, "Docker")  # noqa: B023
-        set_up_cluster(hosts[:3], hosts[3:], "--containers")
+        set_up_tracking(hosts[:3], hosts[3:])
         check_security(hosts)
         check_tracking(hosts, hosts[3], "docker")
 
@@ -302,7 +303,7 @@ def test_refused_upgrade_leaves_every_process_its_files(tmp_path: Path) -> None:
 def test_package_restarts_the_overlay_and_removes_its_rules(tmp_path: Path) -> None:
     with booted(tmp_path, ["n1"], PLAIN) as (host,):
         follow(host, "install.md", "Install the package")
-        host.output("discovery init --systemd --containers --overlay")
+        host.output("discovery init --systemd --container-network")
         process, link = "systemctl show --property=MainPID discovery-overlay", "cat /sys/class/net/discovery0/ifindex"
         old_process, old_link = host.output(process), host.output(link)
 
@@ -323,7 +324,7 @@ class TestPolicyRcD:
     def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Host]:
         with booted(tmp_path_factory.mktemp("hosts"), ["n1"], PLAIN) as (host,):
             follow(host, "install.md", "Install the package", "/previous")
-            host.output("discovery init --systemd --containers --overlay")
+            host.output("discovery init --systemd --container-network")
             host.output(REGISTER)
             # Only the names of these units matter here, so they need no registry to synchronize.
             idle = "[Service]\nEnvironmentFile=\nExecStart=\nExecStart=sleep 100000\n"

@@ -70,7 +70,7 @@ def test_restarts_of_the_daemon_add_no_mount_with_docker_20_10(tmp_path):
             eventually(lambda: "services: exporter" in host.output("discovery status"), TIMEOUT_S, "the advice")
 
         before = count_mounts()
-        host.output("discovery init --systemd --containers --overlay")
+        host.output("discovery init --systemd --container-network")
         wait_for_examination()
         assert count_mounts() == before
 
@@ -95,7 +95,7 @@ def test_podman_4_3_keeps_the_names_of_a_network(tmp_path):
     with installed(tmp_path, ["n1"], PODMAN_BOOKWORM) as (host,):
         # To filter a cgroup's devices, this crun raises RLIMIT_MEMLOCK, which a test host may not do.
         host.write("/etc/containers/containers.conf.d/cgroups.conf", '[containers]\ncgroups = "disabled"\n')
-        printed = host.output("discovery init --systemd --containers --overlay")
+        printed = host.output("discovery init --systemd --container-network")
         assert "dns_servers" not in printed
         assert "Podman 4.3.1 has no setting for all containers" in printed
         assert "cannot resolve the names of its own network" in printed

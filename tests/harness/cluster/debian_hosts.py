@@ -51,6 +51,7 @@ PLAIN_BOOKWORM: Final = ("plain-bookworm", "bookworm")
 GATEWAY: Final = f"{NETWORK}.254"
 OUTSIDE_NAME, OUTSIDE_ADDRESS = "www.example.com", "192.0.2.80"
 BUSYBOX: Final = "busybox:1.37"
+SOCKETS: Final = {"docker": "/run/docker.sock", "podman": "/run/podman/podman.sock"}
 TIMEOUT_S: Final = 300.0
 
 # Runs as PID 1 of the new namespaces, in the host's folder. It follows systemd's "Container Interface".
@@ -335,6 +336,22 @@ def set_up_cluster(nodes: Sequence[Host], edges: Sequence[Host] = (), options: s
     join_node, join_edge = join_commands(outputs[nodes[0].name])
     outputs |= {node.name: node.output(join_node) for node in nodes[1:]}
     return outputs | {edge.name: edge.output(join_edge) for edge in edges}
+
+
+def set_up_tracking(nodes: Sequence[Host], edges: Sequence[Host] = (), options: str = "") -> dict[str, str]:
+    """Like :func:`set_up_cluster`, for hosts that register their containers without the container network."""
+
+    def track(host: Host, command: str) -> str:
+        # A host that already has an engine in its configuration keeps tracking alone.
+        host.output(command.replace(" --containers", ""))
+        engines = f'\n[containers]\nengines = ["unix://{SOCKETS[host.engine]}"]\n'
+        host.output("cat >>/etc/discovery/discovery.toml", engines)
+        return host.output(command)
+
+    outputs = {nodes[0].name: track(nodes[0], f"discovery init --systemd --containers {options}")}
+    join_node, join_edge = join_commands(outputs[nodes[0].name])
+    outputs |= {node.name: track(node, join_node) for node in nodes[1:]}
+    return outputs | {edge.name: track(edge, join_edge) for edge in edges}
 
 
 @contextlib.contextmanager

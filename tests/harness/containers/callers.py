@@ -303,8 +303,7 @@ def stage(folder: Path) -> Iterator[Stage]:
     """Boot three hosts, and set them up as nodes with the manual's commands."""
     with packaged_hosts(folder, LAYERS) as hosts:
         created = Stage(hosts)
-        set_up("discovery init --systemd --containers --overlay", hosts)
-        hosts[0].output("discovery settings --service-addresses")
+        set_up("discovery init --systemd --container-network", hosts)
         hosts[0].output(f"discovery service set {WITHOUT_ADDRESS} --no-service-address")
         for host in hosts:
             workloads.import_images(host, [workloads.REPLICA])

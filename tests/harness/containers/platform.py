@@ -13,7 +13,7 @@ from pathlib import Path
 
 from harness.cluster.build import cache
 from harness.cluster.container_site import TIMEOUT_S, Site
-from harness.cluster.debian_hosts import WITH_PYTHON, Host, boot_all, code_blocks, copy_source, debian_hosts
+from harness.cluster.debian_hosts import SOCKETS, WITH_PYTHON, Host, boot_all, code_blocks, copy_source, debian_hosts
 from harness.cluster.hosts import run
 from harness.cluster.releases import RELEASES
 from harness.cluster.requirements import require
@@ -83,3 +83,15 @@ def run_setup(host: Host, command: str) -> str:
     [engine_command] = re.findall(r"(?m)^ +(discovery setup-engine.*)$", printed)
     host.output(engine_command)
     return printed
+
+
+def units_with_the_engine(host: Host) -> list[str]:
+    """Return the units whose main process has a user and groups that may use the socket of the host's engine."""
+    units = []
+    for unit in ("discovery", "discovery-overlay"):
+        status = host.output(f"cat /proc/{host.show('MainPID', unit)}/status")
+        [groups] = re.findall(r"(?m)^Groups:(.*)$", status)
+        as_unit = f"setpriv --reuid discovery --regid discovery --groups {','.join(groups.split())}"
+        if host.output(f"{as_unit} find {SOCKETS[host.engine]} -writable || :"):
+            units.append(unit)
+    return units

@@ -40,7 +40,7 @@ class Container(NamedTuple):
 
     def output(self, script: str) -> str:
         """Run a shell script in the container. Raises :class:`OSError` if it fails."""
-        return self.host.output(f"docker exec {self.id} sh -ec {shlex.quote(script)}").strip()
+        return self.host.output(f"{self.host.engine} exec {self.id} sh -ec {shlex.quote(script)}").strip()
 
     def call(self, name: str, port: int = PORT, protocol: Protocol = "http", count: int = 1) -> Counter[str]:
         return workloads.call(self.host, self.id, name, port=port, protocol=protocol, count=count)
