@@ -452,7 +452,8 @@ def test_call_takes_one_entry_of_the_connection_table(site):
 
     with site.here.inside():  # the range and the hosts' addresses, without the multicast of new bridges
         flows = list(conntrack._flows(IPv4Network("10.0.0.0/8"), b""))
-    assert 200 < len(flows) <= 200 + 2 * len(links.SOURCE_PORTS)
+    ports = len(links.SOURCE_PORTS) + 1  # newer kernels also use the end of the range
+    assert 200 < len(flows) <= 200 + 2 * ports
 
 
 def test_tunnel_passes_a_firewall_that_admits_only_tracked_packets(site):

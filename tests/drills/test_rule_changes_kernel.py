@@ -5,23 +5,26 @@ from __future__ import annotations
 import contextlib
 import random
 import re
+import socket
 
 import pytest
 from msgspec.structs import replace
 
-from discovery.network.kernel import control, rules
+from discovery.network.kernel import conntrack, control, rules
 from discovery.network.model.access import plan_access
 from discovery.network.model.plan import ANY_PORT, Balancing, KernelPlan, ServiceRules, Tunnel
 from discovery.network.model.targets import Attachment, Caller, Target
 from discovery.reserved_keys.overlay_blocks import OverlayHost
 from discovery.traffic.projects import EVERY, CallerGroup, GroupAddress, Opening, PrivateContainer
 from harness.cluster.hosts import hosts
-from harness.containers.overlay_site import RANGE, WEB, Host, target
+from harness.containers.bridges import exchange
+from harness.containers.overlay_site import RANGE, WEB, Host, overlay_site, target
 
 CHANGES = 12
 GROUPS = [CallerGroup("shop", ("front",)), CallerGroup("shop", ("back",)), CallerGroup("blog", ("default",))]
 OPENINGS = [Opening("shop", "blog"), Opening("blog", "shop"), Opening("web.blog", EVERY)]
 PORTS = [(80, "tcp"), (80, "udp"), (81, "tcp")]
+SERVICE_BLOCKS = ["10.210.200.0/24", "10.210.201.0/24"]
 SERVICE_ADDRESSES = ["10.210.200.2", "10.210.201.2"]
 
 
@@ -66,7 +69,7 @@ def random_plan(rng, own):
     slots = {address: random_slots(rng) for address in SERVICE_ADDRESSES}
     slots[rng.choice(SERVICE_ADDRESSES)][ANY_PORT] = ("10.210.1.3",)
     services = ServiceRules(
-        blocks=frozenset(some(rng, ["10.210.200.0/24", "10.210.201.0/24"])),
+        blocks=frozenset(some(rng, SERVICE_BLOCKS)),
         inner_subnets=(RANGE,),
         translations=frozenset((rng.choice(SERVICE_ADDRESSES), caller.address) for caller in callers),
     )
@@ -130,3 +133,31 @@ def test_firewall_is_read_only_after_another_program_has_changed_it(two_hosts, m
     host.shell("iptables -F FORWARD")
     host.apply()
     assert "--ctorigdst" in host.output("iptables -S FORWARD")
+
+
+@pytest.mark.parametrize("has_restarted", [False, True])
+def test_flows_are_searched_only_for_services_that_the_host_has_called(
+    require_root, require_tool, monkeypatch, has_restarted
+):
+    called, uncalled = SERVICE_ADDRESSES
+    other = "10.210.0.3"
+
+    def balancing(for_called, for_uncalled):
+        return Balancing({called: {(80, "udp"): (for_called,)}, uncalled: {(80, "udp"): (for_uncalled,)}})
+
+    with overlay_site(require_tool) as site:
+        site.here.start("other", "br0", "172.17.0.3")
+        site.here.apply(targets={WEB: target(), other: target("172.17.0.3")})
+        site.there.apply(services=ServiceRules(frozenset(SERVICE_BLOCKS), (RANGE,)), balancing=balancing(WEB, WEB))
+        sender = site.remote.open_socket(socket.SOCK_DGRAM)
+        assert exchange(sender, called, 80, b"x") == "web"
+        if has_restarted:
+            site.there.kernel = control.Kernel()
+            site.there.apply()
+
+        with monkeypatch.context() as patch:
+            patch.setattr(conntrack, "_flows", lambda *arguments: pytest.fail("the flows were searched"))
+            site.there.apply(balancing=balancing(WEB, other))
+        site.there.apply(balancing=balancing(other, other))
+
+        assert exchange(sender, called, 80, b"x") == "other"

@@ -55,17 +55,21 @@ class Flow(NamedTuple):
     movable_port: tuple[int, str] | None = None
 
 
-def forget_stale_flows(plan: KernelPlan, reached: Collection[str] | None) -> None:
+def forget_stale_flows(plan: KernelPlan, reached: Collection[str] | None) -> set[str]:
     """Delete the flows into the range that the plan would translate differently. Raises OSError.
 
     Args:
         reached: look only at the flows that lead to these addresses, or with ``None`` at all.
+
+    Returns:
+        The called addresses of the flows that it has looked at.
     """
     if reached is None or len(reached) > _FILTERS_MAX:
-        _forget(plan, b"")
-        return
+        return _forget(plan, b"")
+    called = set()
     for address in reached:
-        _forget(plan, _reply_filter(_SOURCE, address))
+        called |= _forget(plan, _reply_filter(_SOURCE, address))
+    return called
 
 
 def forget_unidentified_flows(plan: KernelPlan) -> None:
@@ -98,16 +102,17 @@ def _reply_filter(end: int, address: str) -> bytes:
     return netlink.attribute(_REPLY | _NESTED, addresses) + netlink.attribute(_FILTER | _NESTED, flags)
 
 
-def _forget(plan: KernelPlan, dump_filter: bytes) -> None:
+def _forget(plan: KernelPlan, dump_filter: bytes) -> set[str]:
     flows = list(_flows(IPv4Network(plan.tunnel.range), dump_filter))
     if not flows:
-        return
+        return set()
     is_stale = cache(staleness(plan))
     for original, flow in flows:
         if is_stale(flow):
             body = _IPV4 + netlink.attribute(_ORIGINAL | _NESTED, original)
             with contextlib.suppress(FileNotFoundError):  # it has just expired
                 netlink.change(NETLINK_NETFILTER, netlink.message(_CT_DELETE, body))
+    return {flow.called for _, flow in flows}
 
 
 def staleness(plan: KernelPlan) -> Callable[[Flow], bool]:

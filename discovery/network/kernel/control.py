@@ -154,6 +154,7 @@ class Kernel:
         self._ruleset: rules.Ruleset | None = None
         self._balancing: Balancing | None = None
         self._slot_counts: set[int] = set()  # those that have a chain
+        self._called_earlier: set[str] = set()  # the addresses of flows that may be older than the table of services
         self._dropped_in_table = 0  # the part of dropped_calls that the installed counters show
         self._range = ""
         self._contents: object = None  # of the tables after the last change
@@ -226,12 +227,12 @@ class Kernel:
         from_slots = self._set_slots(plan.balancing)
         from_rules = None if before is None else conntrack.removed_destinations(before, plan)
         if from_slots is None or from_rules is None:
-            conntrack.forget_stale_flows(plan, None)
+            self._called_earlier = conntrack.forget_stale_flows(plan, None)
         elif from_slots or from_rules:
             conntrack.forget_stale_flows(plan, from_slots | from_rules)
 
     def _set_slots(self, wanted: Balancing) -> set[str] | None:
-        """Return the destinations that have lost slots, or ``None`` if the previous slots are unknown."""
+        """Return the destinations that have lost slots and may have flows. ``None`` stands for any."""
         installed = self._balancing
         if installed == wanted:
             return set()
@@ -246,9 +247,13 @@ class Kernel:
             return set()
         self.service_error = ""
         self._balancing = wanted
-        return removed if installed is not None else None
+        if installed is None or (installed.slots and not wanted.slots):  # the table is new, or gone
+            return None
+        # Even for a filtered dump, the kernel visits every tracked flow.
+        called = (address for address in removed if address in self._called_earlier or nftables.was_called(address))
+        return {destination for address in called for destination in removed[address]}
 
-    def _change_slots(self, installed: Balancing | None, wanted: Balancing) -> set[str]:
+    def _change_slots(self, installed: Balancing | None, wanted: Balancing) -> dict[str, set[str]]:
         before = {} if installed is None else installed.slots
         difference = service_table.Difference(before, wanted.slots)
         if not wanted.slots:

@@ -18,6 +18,7 @@ _BATCH_BEGIN, _BATCH_END = 0x10, 0x11
 _GETTABLE, _DELTABLE, _GETCHAIN, _GETRULE, _DELRULE = 0xA01, 0xA02, 0xA04, 0xA07, 0xA08  # linux/netfilter/nf_tables.h
 _GETSET, _GETSETELEM, _NEWGEN, _GETOBJ = 0xA0A, 0xA0D, 0xA0F, 0xA13
 _RULE_CHAIN, _SET_NAME, _SET_ELEMENTS = 2, 2, 3
+_LIST_ELEMENT, _ELEMENT_KEY, _DATA_VALUE = 1, 1, 1
 _TABLE: Final = 1  # every object has the name of its table in this attribute
 _OBJ_NAME, _OBJ_DATA, _COUNTER_PACKETS = 2, 4, 2
 _IP, _BRIDGE, _IP6 = 2, 7, 10
@@ -49,6 +50,19 @@ def concerns(kind: int, payload: bytes) -> bool:
 def count_service_rules() -> int:
     """Return the number of rules in the table of services. Listing it with ``nft`` can take seconds. Raises OSError."""
     return sum(1 for _ in _dump(_GETRULE, _IP, _SERVICE_TABLE))
+
+
+def was_called(service_address: str) -> bool:
+    """Return whether the table of services has translated a call to an address. Raises OSError."""
+    nested = netlink.attribute(_DATA_VALUE, socket.inet_aton(service_address))
+    for kind in (_ELEMENT_KEY, _LIST_ELEMENT, _SET_ELEMENTS):
+        nested = netlink.attribute(kind, nested)
+    body = _HEADER.pack(_IP, 0) + _SERVICE_TABLE + netlink.attribute(_SET_NAME, b"called\0") + nested
+    try:
+        netlink.change(NETLINK_NETFILTER, netlink.message(_GETSETELEM, body))
+    except FileNotFoundError:
+        return False
+    return True
 
 
 def has_guard() -> bool:

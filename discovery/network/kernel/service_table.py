@@ -6,6 +6,7 @@ chains, so a change costs the same however many there are. What stays untranslat
 The map ``sizes`` leads from a port with three slots to the chain ``pick_3``. That goes to one of ``slot_0`` to
 ``slot_2`` at random, which each have a map. nftables 0.9.8 would refuse one map with the slot in its key.
 The maps whose names begin with ``any_`` do the same for the other ports of private containers.
+The set ``called`` has the service addresses that may have flows. The others change without a search for those.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ _IN: Final = f"ip {TABLE}"
 _KEY: Final = "ip daddr . meta l4proto . th dport"
 _KEY_TYPE: Final = "ipv4_addr . inet_proto . inet_service"
 _FIXED_RULES: Final = 5
+_RULES_PER_SIZE: Final = 2
 _RULES_PER_SLOT: Final = 2
 
 _EMPTY_TABLE: Final = Template("""\
@@ -30,6 +32,7 @@ add table ip $table
 delete table ip $table
 table ip $table {
     set valid { type inet_proto; flags timeout; }
+    set called { type ipv4_addr; flags dynamic; }
     map sizes { type $key_type : verdict; }
     map any_sizes { type ipv4_addr : verdict; }
 
@@ -59,7 +62,7 @@ def empty_table(cidr: str) -> str:
 
 def rule_count(sizes: set[int]) -> int:
     """Return the number of rules in a table that has the chains for some numbers of slots."""
-    return _FIXED_RULES + len(sizes) + _RULES_PER_SLOT * max(sizes, default=0)
+    return _FIXED_RULES + _RULES_PER_SIZE * len(sizes) + _RULES_PER_SLOT * max(sizes, default=0)
 
 
 def validity(remaining_s: float | None) -> str:
@@ -77,12 +80,12 @@ class Difference:
 
     Attributes:
         sizes: the numbers of slots that it needs a chain for.
-        removed_destinations: those that no longer get the calls to some port.
+        removed_destinations: for a service address, those that no longer get the calls to some port.
     """
 
     def __init__(self, before: Mapping[str, Slots], after: Mapping[str, Slots]) -> None:
         self.sizes: set[int] = set()
-        self.removed_destinations: set[str] = set()
+        self.removed_destinations: dict[str, set[str]] = defaultdict(set)
         self._deleted: dict[str, list[str]] = defaultdict(list)  # by the name of the map
         self._added: dict[str, list[str]] = defaultdict(list)
         changed = [address for address, slots in after.items() if before.get(address) is not slots]
@@ -92,7 +95,8 @@ class Difference:
                 number, protocol = port
                 maps, key = ("any_", address) if port == ANY_PORT else ("", f"{address} . {protocol} . {number}")
                 self._compare(maps, key, old.get(port, ()), new.get(port, ()))
-                self.removed_destinations |= set(destinations(old, port)).difference(destinations(new, port))
+                if removed := set(destinations(old, port)).difference(destinations(new, port)):
+                    self.removed_destinations[address] |= removed
 
     def _compare(self, maps: str, key: str, old: tuple[str, ...], new: tuple[str, ...]) -> None:
         """Note the changes of one key, in the maps whose names begin with ``maps``."""
@@ -121,6 +125,7 @@ class Difference:
         for size in sorted(self.sizes - installed_sizes):
             choices = ", ".join(f"{slot} : goto slot_{slot}" for slot in range(size))
             yield f"add chain {_IN} pick_{size}\n"
+            yield f"add rule {_IN} pick_{size} add @called {{ ip daddr }}\n"
             yield f"add rule {_IN} pick_{size} numgen random mod {size} vmap {{ {choices} }}\n"
         for verb, elements_by_map in (("delete", self._deleted), ("add", self._added)):
             for name, elements in elements_by_map.items():
