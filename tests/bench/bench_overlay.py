@@ -4,6 +4,7 @@ The row ``connection`` compares three paths between containers of two hosts: the
 overlay. The last two have a pair of hosts of their own, so that our rules cost them nothing. The rounds alternate
 between the paths. The row ``idle`` compares the CPU time and memory of an idle edge with those of an earlier release.
 The row ``service`` measures a service address beside a cluster address, and the cost of 10,000 services.
+The row ``changes`` measures the CPU time of a change under load. It needs no package, and takes about four minutes.
 
     bench_overlay.py                              print the tables
     bench_overlay.py idle                         run only this row
@@ -21,6 +22,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from harness.bench.changing_edge import changing_edge
 from harness.bench.idle_edge import IdleEdge
 from harness.bench.report import Range, Report
 from harness.bench.runner import parse_options, progress, publishing
@@ -36,15 +38,18 @@ PORTS = IDENTITY_PORT, STREAM_PORT, ECHO_PORT = 80, 5201, 5202
 OURS, PUBLISHED, SWARM = "Cluster address", "Published port", "Swarm's overlay"
 TABLE = "One TCP connection between containers of two hosts"
 COLUMNS = ("Path", "Throughput", "Relative to Swarm", "Round trip", "Round trips per second, relative to Swarm")
-IDLE_CPU_MAX = 1.1
+IDLE_CPU_MAX, IDLE_MEMORY_MAX = 1.0, 0.85
 SETTLE_S, MINUTE_S, IDLE_MINUTES = 20, 60, 3
 ALL = "All"
-IDLE_TABLE = "An idle edge with the overlay and two containers"
+IDLE_TABLE = "An idle edge with the container network and two containers"
 IDLE_COLUMNS = ("Process", "CPU time per minute", f"CPU time of {PREVIOUS}", "Memory", f"Memory of {PREVIOUS}")
 SERVICES, SERVICES_CPU_MAX, CHANGE_S_MAX, CHANGES = 10_000, 1.2, 0.2, 30
 CHANGE_PAUSE_S = 1  # so that each change meets an idle host
 SERVICE_TABLE = "A service address beside a cluster address"
 SERVICE_COLUMNS = ("Measurement", "Cluster address", "Service address", "Speed relative to the cluster address")
+FLOWS, FEW_SERVICES, MANY_SERVICES, COST_RATIO_MAX = 60_000, 200, 15_000, 2
+COST_TABLE = "The CPU time of an edge for one change"
+COST_COLUMNS = ("Change", "Load", "CPU time", "Ratio", "Goal")
 API = """
 import http.client, json, socket, ssl, sys, time
 token, node = sys.argv[1:]
@@ -151,7 +156,7 @@ def connect(server: Host, client: Host, name: str, options: str, network: str = 
 
 
 def set_up_routes(n1: Host, n2: Host, manager: Host, worker: Host) -> dict[str, Route]:
-    set_up("discovery init --systemd --containers --overlay", [n1], [n2])
+    set_up("discovery init --systemd --container-network", [n1], [n2])
     manager.output(f"docker swarm init --advertise-addr {manager.address}")
     token = manager.output("docker swarm join-token --quiet worker").strip()
     worker.output(f"docker swarm join --token {token} {manager.address}")
@@ -198,6 +203,11 @@ def compare_paths(page: Path | None) -> None:
         measure(set_up_routes(*hosts), report)
 
 
+def report_goal(report: Report, title: str, result: Range, maximum: float) -> None:
+    report.check_goal(title, result, maximum)
+    report.headline({"Measurement": title, "Result": str(result), "Goal": f"at most {maximum}"})
+
+
 def with_total(figures: dict[str, float]) -> dict[str, float]:
     return {**figures, ALL: sum(figures.values())}
 
@@ -236,10 +246,10 @@ def measure_idle(current: IdleEdge, released: IdleEdge, report: Report) -> None:
         report.row(IDLE_TABLE, *cells)
         report.headline(dict(zip(IDLE_COLUMNS, cells, strict=True)))
 
-    ratio = Range.of_ratios([used[ALL] for used in current_rounds], [used[ALL] for used in released_rounds])
-    title = f"CPU time of all processes, relative to {PREVIOUS}"
-    report.check_goal(title, ratio, IDLE_CPU_MAX)
-    report.headline({"Measurement": title, "Result": str(ratio), "Goal": f"at most {IDLE_CPU_MAX}"})
+    cpu_ratio = Range.of_ratios([used[ALL] for used in current_rounds], [used[ALL] for used in released_rounds])
+    report_goal(report, f"CPU time of all processes, relative to {PREVIOUS}", cpu_ratio, IDLE_CPU_MAX)
+    memory_ratio = Range.of_ratios([current_mib[ALL]], [released_mib[ALL]])
+    report_goal(report, f"Memory of all processes, relative to {PREVIOUS}", memory_ratio, IDLE_MEMORY_MAX)
 
 
 def compare_idle_edges(page: Path | None) -> None:
@@ -268,9 +278,7 @@ def measure_idle_services(balancing: IdleEdge, plain: IdleEdge, report: Report) 
     )
     ratio = Range.of_ratios(with_addresses, without)
     progress("idle edge", str(rounds))
-    title = "CPU time of an idle edge, relative to no service addresses"
-    report.check_goal(title, ratio, SERVICES_CPU_MAX)
-    report.headline({"Measurement": title, "Result": str(ratio), "Goal": f"at most {SERVICES_CPU_MAX}"})
+    report_goal(report, "CPU time of an idle edge, relative to no service addresses", ratio, SERVICES_CPU_MAX)
     memory = [sum(edge.pss_mib().values()) for edge in (balancing, plain)]
     report.headline(
         {"Measurement": "Its memory", "Result": "{:.0f} MiB, against {:.0f} MiB".format(*memory), "Goal": ""}
@@ -282,9 +290,7 @@ def measure_change(node: Host, edge: Host, report: Report) -> None:
     eventually(lambda: edge.output("getent hosts changing.default.svc.cluster.local"), TIMEOUT_S, "its address")
     seconds = Range.of([float(line) for line in call_api(edge, node, CHANGE).split()])
     progress("change", f"{seconds} s")
-    title = "Seconds until a change is in the kernel"
-    report.check_goal(title, seconds, CHANGE_S_MAX)
-    report.headline({"Measurement": title, "Result": str(seconds), "Goal": f"at most {CHANGE_S_MAX}"})
+    report_goal(report, "Seconds until a change is in the kernel", seconds, CHANGE_S_MAX)
 
 
 def measure_service_path(node: Host, edge: Host, report: Report) -> None:
@@ -316,7 +322,7 @@ def compare_service_addresses(page: Path | None) -> None:
         packaged_hosts(Path(folder, "plain"), layers) as (plain_node, plain_edge),
     ):
         edges = IdleEdge(node, edge), IdleEdge(plain_node, plain_edge)
-        node.output("discovery settings --service-addresses")
+        plain_node.output("discovery settings --no-service-addresses")
         for each in (node, plain_node):
             call_api(each, each, FILL)
         count_ports = "nft list map ip discovery_services sizes | grep -o goto | wc -l"
@@ -327,7 +333,47 @@ def compare_service_addresses(page: Path | None) -> None:
         measure_service_path(node, edge, report)
 
 
-ROWS = {"connection": compare_paths, "idle": compare_idle_edges, "service": compare_service_addresses}
+def report_costs(report: Report, change: str, load: str, small_s: float, large_s: float) -> None:
+    ratio = Range.of_ratios([large_s], [small_s])
+    report.check_goal(f"{change}, {load}", ratio, COST_RATIO_MAX)
+    cpu = f"{large_s * 1000:.0f} ms against {small_s * 1000:.0f} ms"
+    cells = (change, load, cpu, str(ratio), f"at most {COST_RATIO_MAX}")
+    report.table(COST_TABLE, *COST_COLUMNS)
+    report.row(COST_TABLE, *cells)
+    report.headline(dict(zip(COST_COLUMNS, cells, strict=True)))
+
+
+def compare_changes(page: Path | None) -> None:
+    report = Report()
+    with (
+        publishing("network changes", report, page),
+        tempfile.TemporaryDirectory() as folder,
+        changing_edge(Path(folder)) as edge,
+    ):
+        edge.grow_to(FEW_SERVICES)
+        changes = {
+            "An instance moves": edge.move_instance,
+            "A container starts and stops": edge.start_and_stop_container,
+        }
+        without_s = {title: edge.cost_s(change) for title, change in changes.items()}
+        with edge.tracking(FLOWS):
+            for title, change in changes.items():
+                load = f"{FLOWS:,} tracked connections against none"
+                report_costs(report, title, load, without_s[title], edge.cost_s(change))
+
+        few_s = edge.cost_s(edge.add_subnet_elsewhere)
+        edge.grow_to(MANY_SERVICES)
+        many_s = edge.cost_s(edge.add_subnet_elsewhere)
+        load = f"{MANY_SERVICES:,} services against {FEW_SERVICES}"
+        report_costs(report, "Another host gets a subnet", load, few_s, many_s)
+
+
+ROWS = {
+    "connection": compare_paths,
+    "idle": compare_idle_edges,
+    "service": compare_service_addresses,
+    "changes": compare_changes,
+}
 
 
 def main() -> None:

@@ -1,4 +1,4 @@
-"""Measure each process of an idle edge with ``--containers --overlay``, on a host that boots."""
+"""Measure each process of an idle edge with the container network, on a host that boots."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ PROCESSES: Final = {
     "edge": "Supervisor",
     "discovery.edge": "Edge",
     "discovery.dns.worker": "DNS worker",
-    "discovery.containers": "Container tracker",
-    "overlay": "Overlay",
+    "overlay": "Container process",
+    "discovery.containers": "Container process",  # 0.11.0 has a second one
 }
 """The name of each kind of process, by an argument that only this kind has."""
 _SERVICES: Final = ("web", "db")
@@ -29,7 +29,7 @@ class IdleEdge:
     def __init__(self, node: Host, edge: Host) -> None:
         self._node = node
         self._edge = edge
-        set_up("discovery init --systemd --containers --overlay", [node], [edge])
+        set_up("discovery init --systemd --container-network", [node], [edge])
         for service in _SERVICES:
             workloads.start(edge, service, service=service)
         self.wait_until_working()

@@ -49,10 +49,14 @@ class Machine:
         boot = [*network.prefix(number), *unshare, "bash", "-ec", _BOOT, "boot", name, str(folder)]
         self._process = subprocess.Popen(boot, stdin=subprocess.DEVNULL)  # noqa: S603
 
+    def first_process(self) -> int:
+        """Return the process that adopts the machine's detached ones, by its number outside the machine."""
+        eventually((self.folder / "booted").exists, TIMEOUT_S, f"the start of {self.name}")
+        return children(self._process.pid)[0]
+
     def argv(self, command: str, as_user: bool = False) -> list[str]:
         """Return the arguments that run a shell command in the machine's home directory."""
-        eventually((self.folder / "booted").exists, TIMEOUT_S, f"the start of {self.name}")
-        enter = ["nsenter", f"--target={children(self._process.pid)[0]}", "--mount", "--pid", "--net", "--uts"]
+        enter = ["nsenter", f"--target={self.first_process()}", "--mount", "--pid", "--net", "--uts"]
         user = ["unshare", "--map-user=1000", "--map-group=1000"] if as_user else []
         return [*enter, *user, "bash", "-c", f"cd; {command}"]
 
