@@ -56,6 +56,36 @@ def test_call_by_name_reaches_the_container_on_the_other_host(tmp_path):
         assert "Connection refused" in call(billing, cached)
 
 
+@pytest.mark.long
+def test_edge_is_the_first_container_host_and_leaves_and_returns(tmp_path):
+    with hosts_with_engines(tmp_path, {"n1": docker_on(1), "worker": docker_on(1)}) as (n1, worker):
+        n1.set_up("discovery init")
+        web = start(worker, "web")
+
+        def cluster_addresses():
+            instances = json.loads(n1.run("discovery instances web --json"))["instances"]
+            return [each["meta"].get("container.cluster_address") for each in instances]
+
+        assert "Service addresses are off" not in worker.set_up(n1.run("discovery tokens join --edge --containers"))
+        eventually(lambda: cluster_addresses() == ["10.210.0.2"], TIMEOUT_S, "a cluster address")
+        events = json.loads(n1.run("discovery events web --json"))["events"]
+        assert [event["kind"] for event in events] == ["registered"]  # and not first without its cluster address
+
+        worker.run("discovery overlay remove")
+        assert cluster_addresses() == [None]
+        advice = "without the container network on worker"
+        eventually(lambda: any(advice in each["what"] for each in n1.findings()), TIMEOUT_S, "the advice")
+        assert "run `discovery overlay add`" in worker.set_up(n1.run("discovery tokens join --edge --containers"))
+
+        worker.run("discovery overlay add")
+        eventually(lambda: call(web, "web") == "web" and all(cluster_addresses()), TIMEOUT_S, "the network")
+
+        worker.run("sed -i /private_projects/d /etc/discovery/discovery.toml")
+        refused = worker.machine.shell("discovery upgrade --data-dir /var/lib/discovery")
+        assert refused.returncode == 1
+        assert "discovery overlay add --container-network" in refused.stderr
+
+
 def resolve_on(host, container, name):
     """Return the addresses that a container gets for a name."""
     full_name = f"{name}.default.svc.cluster.local"

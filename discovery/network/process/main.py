@@ -188,6 +188,8 @@ class Overlay:
             return await self._install(tunnel, state, raised)
         if state.tunnel is not None:
             await asyncio.to_thread(control.remove)
+        if membership.own is None and not self._membership.conditions():
+            return Report()  # the first block is on its way, so the registrations wait for their cluster addresses
         return self._without_tunnel(raised)
 
     async def _poll(self) -> bool:
