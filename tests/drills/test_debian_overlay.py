@@ -440,7 +440,7 @@ def test_interrupted_removal_is_completed(hosts):
 
     assert list(blocks(edge)) == ["n1"]
     start(edge, "tracked", service="tracked")
-    wait_for_answer(edge, "tracked", "tracked")
+    eventually(lambda: answer(edge, "tracked", caller="tracked") == "tracked", TIMEOUT_S, "the registration")
     edge.output("discovery overlay add")
 
 
