@@ -6,10 +6,10 @@ from collections.abc import Iterator, Sequence
 
 from discovery.cli.common import output
 from discovery.containers.model import compose
-from discovery.containers.model.container import Container
+from discovery.containers.model.container import Container, Inspected
 from discovery.containers.model.labels import DEFAULT_NAMESPACE
 from discovery.containers.model.selection import Sources, select_services
-from discovery.network.model.targets import Inspected, private_container
+from discovery.network.model.targets import private_container
 from discovery.traffic.projects import EVERY, Opening, PrivateContainer
 
 
