@@ -16,23 +16,25 @@ class SubnetUsers(Generic[K]):
 
     def __init__(self) -> None:
         self._areas: dict[K, set[str]] = {}
+        self._services: dict[str, set[K]] = {}  # by area
 
     def note(self, service: K, addresses: Iterable[str]) -> None:
         """Replace the addresses of a service."""
-        if areas := set(map(_area, addresses)):
-            self._areas[service] = areas
-        else:
-            self._areas.pop(service, None)
+        for area in self._areas.pop(service, ()):
+            self._services[area].remove(service)
+            if not self._services[area]:
+                del self._services[area]
+        for area in set(map(_area, addresses)):
+            self._areas.setdefault(service, set()).add(area)
+            self._services.setdefault(area, set()).add(service)
 
-    def affected(self, before: Iterable[str], after: Iterable[str]) -> list[K]:
+    def affected(self, before: Iterable[str], after: Iterable[str]) -> set[K]:
         """Return the services with an address in or near a subnet that only one of two lists has."""
         changed: set[str] = set()
         for subnet in map(IPv4Network, set(before) ^ set(after)):
             parts = subnet.subnets(new_prefix=max(subnet.prefixlen, _AREA_BITS))
             changed.update(_area(str(part.network_address)) for part in parts)
-        if not changed:
-            return []
-        return [service for service, areas in self._areas.items() if not changed.isdisjoint(areas)]
+        return {service for area in changed for service in self._services.get(area, ())}
 
 
 def _area(address: str) -> str:

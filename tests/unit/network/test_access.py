@@ -102,6 +102,12 @@ def test_peer_speaks_only_for_group_addresses_in_its_own_block():
     assert planned.remote == {"10.210.2.7": {"172.17.0.2"}, "10.210.2.1": set()}
 
 
+def test_host_without_private_containers_lists_no_remote_group():
+    peer = replace(PEER, group_addresses=(GroupAddress("10.210.2.7", BACK),))
+
+    assert access.plan_access(OWN, [peer], [], {}, ()).remote == {}
+
+
 def test_group_keeps_its_address_while_its_containers_restart():
     running, _ = ledger.assign(ledger.Ledger(), {}, {access.ledger_id(BACK): "", "a" * 64: "db"}, 0)
     stopped, _ = ledger.assign(running, {}, {}, 1)
