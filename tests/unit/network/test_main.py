@@ -371,9 +371,9 @@ async def test_problems_of_the_tunnel_are_reported(running):
     await running.condition("silent-peer")
     await running.condition("public-peer")
 
-    running.set_hosts(OverlayHost(OWN.name, public.address, OWN.block))
+    running.set_hosts(OverlayHost(OWN.name, "127.0.0.1", OWN.block))
     await until(lambda: not running.report().block)
-    await running.condition(public.address)
+    await running.condition("127.0.0.1")
 
 
 @pytest.mark.parametrize(("uid", "address", "conditions"), [(0, ADDRESS, []), (1000, "", ["advice"])])
@@ -407,8 +407,8 @@ async def test_unreachable_engine_is_reported_and_the_tunnel_stays(host, monkeyp
     monkeypatch.setattr(main, "ENGINE_WAIT_S", 0)
     host.kernel.has_tunnel = True
     host.start(f"unix://{host.directory}/missing.sock")
-    await host.condition("missing.sock")
-    assert host.report().block == OWN.block
+    await until(lambda: "missing.sock" in str(host.daemon.received.get(Status)))
+    assert await until(lambda: host.report().block) == OWN.block
 
 
 async def test_exit_that_the_engine_has_not_reported_ends_the_mapping(running, monkeypatch):
