@@ -147,7 +147,11 @@ class SimEngine:
         self.on_link()
         event = Event(action, run.id, run.labels)
         self._last_event_s = max(self._last_event_s, self._world.now + self._world.between(*_EVENT_DELAY_S))
-        self._world.at(self._last_event_s, lambda: [deliver(event) for deliver in self._subscribers])
+        self._world.at(self._last_event_s, lambda: self._deliver(event))
+
+    def _deliver(self, event: Event) -> None:
+        for subscriber in self._subscribers:
+            subscriber(event)
 
     def watch(self, pid: int, on_exit: Callable[[], None]) -> Any:
         """Stand in for a pidfd."""
@@ -157,7 +161,7 @@ class SimEngine:
         loop: Any = asyncio.get_running_loop()
 
         def notify() -> None:
-            loop.dispatch(lambda: notify in run.watchers and on_exit())
+            loop.dispatch(lambda: on_exit() if notify in run.watchers else None)
 
         def close() -> None:
             with contextlib.suppress(ValueError):
