@@ -276,7 +276,10 @@ def _search_flaw(key: str, domains: Sequence[object]) -> str:
 def _has_docker_flag(prefix: str) -> bool:
     """Return whether Docker's command line has a setting, or names another file. Then the usual file says nothing."""
     pid = _read(DOCKER_PID_FILE).strip()
-    arguments = _read(Path("/proc", pid, "cmdline")).split("\0") if pid else []
+    command_line = Path("/proc", pid, "cmdline")
+    if not pid or not command_line.exists():
+        return False
+    arguments = command_line.read_text(errors="replace").split("\0")  # not a user's file: it has null characters
     return any(argument.startswith((prefix, "--config-file")) for argument in arguments)
 
 

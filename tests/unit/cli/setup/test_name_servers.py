@@ -61,6 +61,7 @@ def test_docker_with_the_setting_on_its_command_line_gets_no_advice(files):
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as dockerd:
         dockerd.stdout.readline()
         name_servers.DOCKER_PID_FILE.write_text(str(dockerd.pid))
+        assert "--dns" in DOCKER.obstacle()
         assert advice(DOCKER) == ""
 
 
