@@ -21,7 +21,8 @@ from discovery.consul.fields import reject
 from discovery.registry import topics
 from discovery.registry.topics import Topic
 from discovery.reserved_keys import consul_names
-from discovery.reserved_keys.consul_records import EventRecord, ServiceRecord, decode, encode
+from discovery.reserved_keys.consul_records import EventRecord, ServiceRecord, encode
+from discovery.reserved_keys.core_keys import decode
 from discovery.store import Store
 from discovery.syntax.regexp import Regexp, RegexpError
 

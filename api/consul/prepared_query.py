@@ -47,7 +47,8 @@ from discovery.consul.reader import SERVER_SERVICE, CatalogReader, ServiceEntry
 from discovery.registry import topics
 from discovery.registry.topics import Topic
 from discovery.reserved_keys import consul_names, core_keys
-from discovery.reserved_keys.consul_records import LockRecord, QueryRecord, decode, encode, state_of
+from discovery.reserved_keys.consul_records import LockRecord, QueryRecord, encode, state_of
+from discovery.reserved_keys.core_keys import decode
 from discovery.reserved_keys.prepared_queries import TemplateError, failover_names, failover_sites, render_template
 from discovery.store import Store
 from discovery.syntax.regexp import Regexp, RegexpError

@@ -7,7 +7,6 @@ stranger could control in public DNS (``docs/reference/api.md``).
 
 from __future__ import annotations
 
-import ipaddress
 import re
 from collections.abc import Callable, Iterable
 from typing import Final
@@ -16,6 +15,7 @@ from aiohttp import hdrs
 from multidict import CIMultiDict, CIMultiDictProxy, istr
 
 from discovery.errors import Forbidden, TooManyRequests, UnsupportedMedia
+from discovery.syntax.inputs import is_ip
 
 Headers = CIMultiDict[str] | CIMultiDictProxy[str]
 
@@ -37,15 +37,6 @@ def host_of(authority: str) -> str | None:
     """Return the host of ``host[:port]`` in lower case without brackets, or ``None`` (RFC 3986 section 3.2)."""
     match = _AUTHORITY.fullmatch(authority)
     return (match[1] or match[2]).lower() if match else None
-
-
-def is_address(host: str) -> bool:
-    """Return whether ``host`` is an IPv4 or IPv6 literal."""
-    try:
-        ipaddress.ip_address(host)
-    except ValueError:
-        return False
-    return True
 
 
 def zone_patterns(zone: str, subdomains: Iterable[str]) -> set[str]:
@@ -151,7 +142,7 @@ class RequestGuard:
         host = host_of(authority)
         if host is None:
             return False
-        if is_address(host) or (_SINGLE_LABEL.fullmatch(host) and not authority.startswith("[")):
+        if is_ip(host) or (_SINGLE_LABEL.fullmatch(host) and not authority.startswith("[")):
             return True
         name = host.removesuffix(".")
         if name in self._names or name.endswith(self._suffixes):

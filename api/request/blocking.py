@@ -31,7 +31,6 @@ class LongPolls:
 
     def __init__(self) -> None:
         self.count = 0
-        self.refused = 0
         self._clients: dict[str, int] = {}
         self._calls: dict[Call, Callable[[], object] | None] = {}
 
@@ -50,7 +49,6 @@ class LongPolls:
         client_limit = (limits.FOLLOWERS_PER_CLIENT_MAX * connection.allowance, resources.CLIENT_WAITING_SHARE)
         spare = _SPARE_FEEDS if call.route == "feed" else 0
         if is_full or (client and resources.is_used_up(client_count - spare, *client_limit)):
-            self.refused += 1
             total_max = resources.share(limits.FOLLOWERS_MAX, resources.WAITING_SHARE)
             raise Overloaded(
                 f"too many blocking queries and watches: {self.count} on this node (limit {total_max}), "

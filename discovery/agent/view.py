@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -22,7 +22,7 @@ from discovery.agent import entries
 from discovery.agent.entries import Entry, Location
 from discovery.mappings import changed_keys
 from discovery.model import Change, ChangeSet, Instance, InstanceRecord, KeyRecord
-from discovery.registry.waiters import ChangeNotifier
+from discovery.registry.agent_directory import Source
 from discovery.reserved_keys import consul_names, consul_records, core_keys
 from discovery.reserved_keys.consul_records import CheckRecord
 from discovery.store import Store
@@ -32,18 +32,6 @@ FORMER_MAX: Final = 4096
 """The number of instances of which the view remembers that they differed from the store."""
 
 Service = tuple[str, str]
-
-
-class Source(Protocol):
-    """A node's registry or an edge's replica."""
-
-    @property
-    def store(self) -> Store:
-        """The local state."""
-
-    @property
-    def waiting(self) -> ChangeNotifier:
-        """The source of change notifications."""
 
 
 class _Difference(NamedTuple):

@@ -7,16 +7,17 @@ taken over its checks, and without a leader it could not write results anyway.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from discovery.lease.leadership import retrieve_exception
 from discovery.registry.leader_loop import LeaderLoop
 from discovery.reserved_keys import agents, core_keys
 from discovery.store import Store
+from discovery.store.tables import agent_records
 
 if TYPE_CHECKING:  # an edge uses this module too, and has no Raft
     from discovery.registry.service import Registry
@@ -85,9 +86,8 @@ class LiveNodes(LeaderLoop):
             return
         payload = msgspec.msgpack.encode(sorted(nodes))
         for node in nodes - {status.node}:
-            self._registry.consensus().request(node, KIND, payload, BROADCAST_INTERVAL_S).add_done_callback(
-                _ignore_error
-            )
+            response = self._registry.consensus().request(node, KIND, payload, BROADCAST_INTERVAL_S)
+            response.add_done_callback(retrieve_exception)  # the next broadcast retries
         self._update(nodes)
 
     def _on_broadcast(self, peer: str, payload: bytes) -> bytes:
@@ -103,25 +103,9 @@ class LiveNodes(LeaderLoop):
             self._changed()
 
 
-def _ignore_error(done: asyncio.Future[bytes]) -> None:
-    """Discard the error of a failed RPC. The next broadcast retries it."""
-    if not done.cancelled():
-        done.exception()
-
-
-class _Agent(msgspec.Struct):
-    """The field of an agent's record that the assignment uses."""
-
-    role: str = ""
-
-
 def is_edge(store: Store, name: str) -> bool:
     """Return whether an edge has registered as an agent under this name."""
-    record = store.key(core_keys.NODES + name)
-    try:
-        return record is not None and msgspec.json.decode(record.value, type=_Agent).role == "edge"
-    except (msgspec.MsgspecError, ValueError, RecursionError):
-        return False
+    return agent_records.role(store.key(core_keys.NODES + name)) == "edge"
 
 
 def is_alive(store: Store, name: str) -> bool:

@@ -30,13 +30,13 @@ from discovery.reserved_keys import agents, consul_names, core_keys, mirrored, s
 from discovery.reserved_keys.consul_records import (
     NodeRecord,
     ServiceRecord,
-    decode,
     instance_of,
     node_named,
     pointer_target,
     service_at,
     service_pointer,
 )
+from discovery.reserved_keys.core_keys import decode
 from discovery.reserved_keys.mirrored import MirroredNode
 from discovery.store import Store
 from discovery.store.tables.catalog import mirrored_node

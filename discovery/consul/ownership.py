@@ -18,7 +18,8 @@ from msgspec.structs import replace
 from discovery.consul.plan import BatchPlan, PlannedCatalog
 from discovery.model import KeyRecord
 from discovery.reserved_keys import consul_names, core_keys
-from discovery.reserved_keys.consul_records import CheckRecord, Owner, ServiceRecord, decode, encode
+from discovery.reserved_keys.consul_records import CheckRecord, Owner, ServiceRecord, encode
+from discovery.reserved_keys.core_keys import decode
 
 Action = Literal["keep_alive", "read", "disrupt"]
 """What a request does: pass, warn, or end maintenance; read; or anything that can take a service out of DNS."""

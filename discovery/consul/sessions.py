@@ -36,9 +36,9 @@ from discovery.reserved_keys.consul_records import (
     QueryRecord,
     SessionRecord,
     check_at,
-    decode,
     session_at,
 )
+from discovery.reserved_keys.core_keys import decode
 from discovery.store import Store
 from discovery.validation import key_rules
 

@@ -54,8 +54,6 @@ RETRY_S_MAX: Final = 1.0
 WARNING_INTERVAL_S: Final = 10.0
 _DRIFT_MAX: Final = 0.001  # how much slower than this host's clock the node's may run; NTP slews by half of that
 _CERTIFICATE_DATES: Final = re.compile("certificate (is not yet valid|has expired)")
-# OpenSSL's X509_V_ERR codes for an unknown issuer, a self-signed chain, and an issuer with only the name of a known one
-_UNKNOWN_CA_CODES: Final = frozenset({2, 7, 18, 19, 20, 21})
 _REFUSED_TOKEN: Final = Condition(
     "token",
     "has a token that the nodes refuse: it was revoked, or has expired",
@@ -533,7 +531,7 @@ def _check_level(level: int) -> None:
 def _is_unknown_ca(error: Exception) -> bool:
     if not isinstance(error, aiohttp.ClientConnectorCertificateError):
         return False
-    return getattr(error.certificate_error, "verify_code", None) in _UNKNOWN_CA_CODES
+    return getattr(error.certificate_error, "verify_code", None) in client_tls.UNKNOWN_CA_CODES
 
 
 async def _check_response(response: aiohttp.ClientResponse) -> None:

@@ -13,7 +13,6 @@ The result of a heartbeat is a number: the TTL in milliseconds, ``PERMANENT``, `
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from functools import partial
 from operator import itemgetter
@@ -31,8 +30,6 @@ from discovery.lease.lessor import Lessor
 from discovery.lease.remaining import RemainingTimes
 from discovery.model import InstanceRecord
 from discovery.store import Store
-
-logger: Final = logging.getLogger(__name__)
 
 PERMANENT: Final = 0  # the instance has no lease
 MISSING: Final = -1  # the instance or lease does not exist

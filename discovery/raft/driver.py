@@ -26,8 +26,9 @@ from collections.abc import Callable, Hashable, Iterable
 from typing import Final, Protocol
 
 from discovery.errors import CorruptData, DiskFull, InvalidInput
+from discovery.raft.core.engine import Engine
 from discovery.raft.protocol import messages
-from discovery.raft.protocol.types import EngineAPI, Job, Machine, Output, SnapshotStore, run_job
+from discovery.raft.protocol.types import Job, Machine, Output, SnapshotStore, run_job
 from discovery.system.abort import abort_process
 
 logger: Final = logging.getLogger(__name__)
@@ -111,7 +112,7 @@ class Driver:
 
     def __init__(
         self,
-        engine: EngineAPI,
+        engine: Engine,
         wal: WritableLog,
         snapshots: SnapshotStore,
         machine: Machine,
@@ -148,7 +149,6 @@ class Driver:
         self.after_pass: Callable[[], None] = _noop
         """Called after each pass and its sync."""
 
-        self.passes = 0
         self._disk_full = False
         self.disk_full_count = 0
         self.syncs = 0
@@ -280,7 +280,6 @@ class Driver:
         self._deliver_early(output)
         for job in output.jobs:
             self._start_job(job)
-        self.passes += 1
         now = self._clock()
         self.pass_s_max = max(self.pass_s_max, now - started_at)
 

@@ -12,7 +12,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ipaddress
-import logging
 import random
 import secrets
 import socket
@@ -42,8 +41,6 @@ from discovery.raft.transport.pool import Transport
 from discovery.raft.transport.rpc import Handler
 from discovery.security.cert_reloader import CertReloader
 from discovery.system.abort import abort_process
-
-logger: Final = logging.getLogger(__name__)
 
 
 class RaftConfig(msgspec.Struct, frozen=True):

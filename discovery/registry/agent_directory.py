@@ -21,7 +21,7 @@ _AGENT_ALIVE: Final = f"{ALIVE}/"  # a node check has an empty service
 
 
 class Source(Protocol):
-    """The part of :class:`discovery.registry.service.Registry` that the directory uses."""
+    """A node's registry or an edge's replica."""
 
     @property
     def store(self) -> Store:

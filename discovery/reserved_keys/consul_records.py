@@ -15,6 +15,7 @@ from discovery import limits
 from discovery.model import KeyRecord
 from discovery.reserved_keys import consul_names, core_keys
 from discovery.reserved_keys.agents import LIVENESS_CHECK, ClientPlace
+from discovery.reserved_keys.core_keys import decode
 from discovery.traffic import health
 from discovery.traffic.hosts import HostNetwork
 
@@ -245,14 +246,6 @@ _Record = TypeVar(
 )
 _Versioned = TypeVar("_Versioned", NodeRecord, CheckRecord, SessionRecord)
 encode: Final = msgspec.json.Encoder(order="deterministic").encode
-
-
-def decode(value: bytes, kind: type[_Record]) -> _Record | None:
-    """Decode a record, or return ``None`` if it is invalid. Clients of ``/api/v1`` can write anything to these keys."""
-    try:
-        return msgspec.json.decode(value, type=kind)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
-        return None
 
 
 def read(stored: KeyRecord, kind: type[_Versioned]) -> _Versioned | None:

@@ -1,4 +1,4 @@
-"""The keys in which the core keeps its state, how their names are built, and the record of a hold. No I/O.
+"""The keys in which the core keeps its state, how their names are built, and how their values are read. No I/O.
 
 The names are a stored format. They begin with ``consul/`` because every release protects that folder from other tokens
 than an operator's, and copies it to the edges.
@@ -7,7 +7,7 @@ than an operator's, and copies it to the edges.
 from __future__ import annotations
 
 import re
-from typing import Final
+from typing import Final, TypeVar
 
 import msgspec
 
@@ -28,6 +28,7 @@ _ESCAPE_SEQUENCE: Final = re.compile(r"%(25|2F|00|2E)")
 _WEIGHT_MAX: Final = 65_535
 _YEAR_9999_MS: Final = 253_402_300_799_000
 _decode_intent: Final = msgspec.json.Decoder(Intent).decode
+_Record = TypeVar("_Record")
 
 
 def covers_consul_kv(prefix: str) -> bool:
@@ -62,6 +63,14 @@ def key(prefix: str, *parts: str) -> str:
 def parts(key: str, prefix: str) -> list[str]:
     """Reverse :func:`key`."""
     return list(map(unescape, key.removeprefix(prefix).split("/")))
+
+
+def decode(value: bytes, kind: type[_Record]) -> _Record | None:
+    """Decode a record, or return ``None`` if it is invalid. Clients of ``/api/v1`` can write anything to a key."""
+    try:
+        return msgspec.json.decode(value, type=kind)
+    except (msgspec.MsgspecError, ValueError, RecursionError):
+        return None
 
 
 def read_intent(value: bytes) -> Intent:

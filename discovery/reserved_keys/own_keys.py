@@ -27,6 +27,7 @@ from discovery.reserved_keys import (
     sync_keys,
 )
 from discovery.reserved_keys.agents import StoredSettings
+from discovery.reserved_keys.core_keys import decode
 from discovery.reserved_keys.issuer_record import Issuer
 from discovery.reserved_keys.issuer_rules import protects_nothing
 from discovery.traffic.holds import Intent
@@ -64,18 +65,11 @@ class Entry(NamedTuple):
 # Validators
 
 
-def _decode(value: bytes, kind: type[Any]) -> Any:
-    try:
-        return msgspec.json.decode(value, type=kind)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
-        return None
-
-
 def _record(kind: type[msgspec.Struct], fits: Callable[[str, Any], bool] = lambda key, record: True) -> _Validator:
     """Return the validator of a JSON record. ``fits`` gets the key and the decoded record."""
 
     def is_valid(key: str, value: bytes) -> bool:
-        record, fields = _decode(value, kind), _decode(value, dict)
+        record, fields = decode(value, kind), decode(value, dict)
         if record is None or fields is None:
             return False
         has_unknown_field = not fields.keys() <= set(kind.__struct_fields__)  # a misspelled one would get its default
@@ -101,7 +95,7 @@ def _is_number(key: str, value: bytes) -> bool:
 
 
 def _is_object(key: str, value: bytes) -> bool:
-    return _decode(value, dict) is not None
+    return decode(value, dict) is not None
 
 
 def _is_hold(key: str, value: bytes) -> bool:

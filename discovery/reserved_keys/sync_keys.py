@@ -20,12 +20,13 @@ Settings cannot have a lease. Instead, the leader removes the claims and setting
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Annotated, Final, Literal, TypeVar
+from typing import Annotated, Final, Literal
 
 import msgspec
 
 from discovery import limits, model
 from discovery.naming import sites
+from discovery.reserved_keys.core_keys import decode
 
 ALL: Final = "sync/"
 KUBERNETES: Final = "kubernetes"
@@ -48,7 +49,6 @@ CLAIM: Final = "service"
 NO_REPLICA: Final = "no replica of the sync is connected"
 """The reason in a stale key that the leader has written for a site."""
 _YEAR_10000_S: Final = 253_402_300_800
-_T = TypeVar("_T")
 
 
 class Stale(msgspec.Struct, frozen=True):
@@ -184,11 +184,3 @@ def encode_claim(settings: ManagedSettings) -> bytes:
 def decode_claim(value: bytes) -> ManagedSettings | None:
     """Return the settings in a claim, or ``None`` if it holds none, like the empty claims of earlier versions."""
     return decode(value, ManagedSettings)
-
-
-def decode(value: bytes, kind: type[_T]) -> _T | None:
-    """Return the value of a key, or ``None`` if no sync wrote it."""
-    try:
-        return msgspec.json.decode(value, type=kind)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        return None

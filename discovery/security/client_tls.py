@@ -26,7 +26,8 @@ _CONTEXTS_MAX: Final = 32
 _RECHECK_S: Final = 1.0
 _NOT_YET_VALID: Final = 9  # X509_V_ERR_CERT_NOT_YET_VALID
 _EXPIRED: Final = 10  # X509_V_ERR_CERT_HAS_EXPIRED
-_UNTRUSTED: Final = frozenset({2, 7, 18, 19, 20, 21})  # X509_V_ERR_*: the issuer is unknown or did not sign it
+# OpenSSL's X509_V_ERR codes for an unknown issuer, a self-signed chain, and an issuer with only the name of a known one
+UNKNOWN_CA_CODES: Final = frozenset({2, 7, 18, 19, 20, 21})
 
 
 def read_token(file: str | Path, previous: str) -> str:
@@ -69,7 +70,7 @@ def describe_error(error: Exception) -> str:
             return "the server's certificate is not yet valid: its clock is ahead, or this host's clock is behind"
         if error.verify_code == _EXPIRED:
             return "the server's certificate has expired; run `discovery certs renew NODE` and replace its files"
-        if error.verify_code in _UNTRUSTED:
+        if error.verify_code in UNKNOWN_CA_CODES:
             return (
                 f"the server's certificate is not signed by a trusted CA ({error.verify_message}); "
                 f"pass the cluster's CA certificate with --ca-file or {CA_VARIABLE}"

@@ -191,11 +191,11 @@ def host_port(text: str, default_port: int | None = None) -> tuple[str, int]:
         number = port(digits, minimum=0)
     elif host.isdecimal():
         raise InvalidValue(f"is ambiguous: give a host too, such as 127.0.0.1:{host[:5]}")
-    elif re.search(r":[0-9]{2,5}\Z", host) and _is_ip(host.rpartition(":")[0]):
+    elif re.search(r":[0-9]{2,5}\Z", host) and is_ip(host.rpartition(":")[0]):
         raise InvalidValue("is ambiguous: put an IPv6 address in brackets, as [ADDRESS] or [ADDRESS]:PORT")
     if ":" in host:
         host = host[1:-1] if host.startswith("[") and host.endswith("]") else host
-        if not _is_ip(host):
+        if not is_ip(host):
             raise InvalidValue("must be HOST:PORT, with an IPv6 address in brackets")
     elif (host or number is None) and not _HOST_NAME.fullmatch(host := host.lower()):
         raise InvalidValue("must be HOST or HOST:PORT")
@@ -205,7 +205,8 @@ def host_port(text: str, default_port: int | None = None) -> tuple[str, int]:
     return host, number
 
 
-def _is_ip(text: str) -> bool:
+def is_ip(text: str) -> bool:
+    """Return whether text is an IPv4 or IPv6 literal."""
     try:
         ipaddress.ip_address(text)
     except ValueError:
@@ -235,7 +236,7 @@ def listen_address(text: str, default_port: int | None = None) -> str:
     """
     host, number = host_port(text, default_port)
     host = {"": "0.0.0.0", "localhost": "127.0.0.1"}.get(host, host)  # noqa: S104 -- the meaning of ":PORT"
-    if not _is_ip(host):
+    if not is_ip(host):
         raise InvalidValue(LISTEN_RULE)
     return join_host_port(host, number)
 

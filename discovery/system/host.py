@@ -70,14 +70,12 @@ def has_address(address: str) -> bool:
     return True
 
 
-def route_source(host: str, port: int, *, prefer_ipv4: bool = False) -> str | None:
+def route_source(host: str, port: int) -> str | None:
     """Return the local address used to reach a host, or ``None`` if there is no route. Blocks to resolve a name."""
     try:
         targets = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)
     except (OSError, UnicodeError):
         return None
-    if prefer_ipv4:
-        targets.sort(key=lambda target: target[0] != socket.AF_INET)
     for family, kind, protocol, _, target in targets:
         try:
             with socket.socket(family, kind, protocol) as sock:

@@ -19,7 +19,6 @@ from discovery.system import syscalls
 INTERVAL_S: Final = 1.0  # how often a child updates its slot
 _NAME: Final = "pulses"  # the same in all releases, as is the layout of the page
 _SLOT: Final = struct.Struct("=d")
-SLOTS: Final = mmap.PAGESIZE // _SLOT.size
 
 
 class LivenessTable:

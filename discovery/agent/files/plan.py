@@ -15,7 +15,7 @@ from discovery.agent import entries
 from discovery.agent.entries import Correction, Entry, Location, Name
 from discovery.agent.files.model import Definition, Directory
 from discovery.model import KeyRecord
-from discovery.reserved_keys import agents, consul_names, consul_records
+from discovery.reserved_keys import agents, consul_names, consul_records, core_keys
 from discovery.reserved_keys.consul_records import CheckRecord, ServiceRecord
 from discovery.store import Store
 
@@ -132,10 +132,10 @@ def registered_names(store: Store, agent: str) -> Iterator[list[Name]]:
 def _names(prefix: str, values: Iterable[KeyRecord], agent: str) -> Iterator[Name]:
     for stored in values:
         if prefix == consul_names.SERVICES:
-            service = consul_records.decode(stored.value, ServiceRecord)
+            service = core_keys.decode(stored.value, ServiceRecord)
             if service is not None and service.file_agent == agent:
                 yield Name("service", service.id)
         else:
-            check = consul_records.decode(stored.value, CheckRecord)
+            check = core_keys.decode(stored.value, CheckRecord)
             if check is not None and check.file_agent == agent:
                 yield Name("check", check.id)

@@ -82,7 +82,14 @@ _MEMBER_ONLY_MESSAGES: Final = (
 
 
 class Engine:
-    """The Raft state and event handlers of one node. See :class:`~discovery.raft.protocol.types.EngineAPI`."""
+    """The Raft state and event handlers of one node. The constructor blocks, and may raise CorruptData.
+
+    Args:
+        members: the initial configuration; tests may give ``peers`` instead. The snapshot and log take precedence.
+        level: the highest feature level that this node supports.
+        clock: returns monotonic seconds; all deadlines refer to it.
+        random: must be seeded differently in each process, because it also generates the process id in wire ids.
+    """
 
     def __init__(
         self,
@@ -239,7 +246,10 @@ class Engine:
         return core.next[core.nodes[peer]] > core.last_index  # nothing is left to send to the peer
 
     def connected(self, peer: str, incarnation: str = "") -> None:
-        """Queue a new connection to a node of this cluster. The configuration decides whether it is a member."""
+        """Queue a new connection to a node of this cluster. It must lose no message: a dropped frame ends it.
+
+        The node counts as a member only if ``incarnation``, that of its data directory, matches the configuration.
+        """
         self._inbox.append((self._on_connected, (peer, incarnation)))
 
     def empty_node_connected(self, peer: str, incarnation: str) -> None:
@@ -247,7 +257,7 @@ class Engine:
         self._inbox.append((self._on_empty_node_connected, (peer, incarnation)))
 
     def level_announced(self, peer: str, level: int) -> None:
-        """Record the highest feature level that a peer supports."""
+        """Record the highest feature level that a peer supports. A rise above the floor needs that of all members."""
         self._inbox.append((self._on_level_announced, (peer, level)))
 
     def removal_reported(self, index: int) -> None:
@@ -265,7 +275,14 @@ class Engine:
     def propose(
         self, token: Hashable, command: bytes, deadline: float, term: int | None = None, send_by: float = float("inf")
     ) -> None:
-        """Replicate a command. The result appears in ``Output.resolved``."""
+        """Replicate a command of at most COMMAND_BYTES_MAX. The result appears in ``Output.resolved`` under ``token``.
+
+        Args:
+            deadline: the ``clock`` time at which it fails with OutcomeUnknown, or NotApplied if that is certain.
+            send_by: the ``clock`` time after which it is no longer sent to a leader.
+            term: binds the command to this node's leadership of that term. It is never forwarded, and any change of
+                role or term fails it with NotApplied.
+        """
         self._proposals.submit(token, command, deadline, term, send_by)
         self._step_again = True
 
@@ -275,7 +292,7 @@ class Engine:
         self._step_again = True
 
     def read_index(self, token: Hashable, deadline: float) -> None:
-        """Start a linearizable read. The result appears in ``Output.readable``."""
+        """Start a linearizable read. It appears in ``Output.readable`` once all earlier writes are applied here."""
         self._reads.enqueue(token, deadline)
         self._step_again = True
 

@@ -2,7 +2,7 @@
 
 This replaces PySyncObj's ``__sendAppendEntries``, which sends an entire backlog at once, resends in-flight entries on
 each acknowledgment, and pickles long entries. A connection loses no message unless it ends (see
-``EngineAPI.connected``), so entries are resent only after a reset or a reconnect.
+``Engine.connected``), so entries are resent only after a reset or a reconnect.
 
 A *round* is a numbered heartbeat that confirms leadership (:mod:`.read_index`). Messages in ``outbox.early`` are sent
 without waiting for the leader's own log sync. Hazard numbers refer to ``docs/internals/raft.md``.

@@ -18,9 +18,14 @@ which is the event loop or the simulator, runs exactly this loop::
 If the write raises DiskFull, the driver calls ``engine.sync_failed`` instead of ``synced`` and drops ``output.late``.
 If it raises anything else, the driver ends the process at once.
 
-Events (:meth:`EngineAPI.receive`, ``connected``, ``disconnected``, ``propose``, ``confirm``, ``read_index``,
+Events (``receive``, ``connected``, ``disconnected``, ``propose``, ``confirm``, ``read_index``,
 ``job_done``) are only queued. They may arrive at any time, even during the sync, and each requires another pass. The
 exception is a response that a leader no longer needs for a majority, which ``receive`` records at once.
+
+The engine's ``before_round`` callback runs inside ``step`` or ``step_rounds`` before a round is acknowledged. Anything
+that it sends precedes the acknowledgment on the connection. Its ``send_now`` gets early messages that should not wait
+for the end of ``step``. The driver drops the messages of ``step_rounds`` to a peer whose connection has changed since
+the last ``step``.
 
 A *round* is a numbered heartbeat that confirms leadership. A *token* is the caller's handle for a result. An
 *incarnation* is the random id of a node's data directory. Hazard numbers refer to ``docs/internals/raft.md``.
@@ -36,7 +41,7 @@ import msgspec
 from discovery import feature_levels, limits
 from discovery.command import Meta
 from discovery.errors import DiskFull
-from discovery.raft.protocol.configuration import Change, Configuration, prepend_configuration, split_snapshot
+from discovery.raft.protocol.configuration import Configuration, prepend_configuration, split_snapshot
 from discovery.raft.protocol.messages import Entry, RaftMessage
 from discovery.raft.protocol.status import CertificateStatus as CertificateStatus
 from discovery.raft.protocol.status import DiskStatus as DiskStatus
@@ -335,106 +340,3 @@ class RaftSettings(msgspec.Struct, frozen=True):
     startup_retained_bytes: int = 1024 * 1024
     waiting_max: int = limits.PROPOSALS_WAITING_MAX
     waiting_bytes_max: int = limits.PROPOSALS_WAITING_BYTES_MAX
-
-
-class EngineAPI(Protocol):
-    """The engine's public methods.
-
-    Constructor::
-
-        Engine(*, node_id: str, peers: Sequence[str], wal: Log, snapshots: SnapshotStore, machine: Machine,
-               clock: Callable[[], float], wall_ms: Callable[[], int], random: random.Random,
-               settings: RaftSettings = RaftSettings(), incarnation: str = "", members: Configuration | None = None,
-               level: int = LEVEL)
-
-    The constructor loads the newest snapshot (blocking) and may raise CorruptData.
-
-    * ``members`` is the initial configuration; tests may give ``peers`` instead. The snapshot and log take precedence.
-    * ``level`` is the highest feature level that this node supports.
-    * ``clock`` returns monotonic seconds; all deadlines refer to it.
-    * ``random`` must be seeded differently in each process, because it also generates the process id in wire ids.
-
-    The ``before_round`` callback runs inside ``step`` or ``step_rounds`` before a round is acknowledged. Anything that
-    it sends precedes the acknowledgment on the connection. ``send_now`` gets early messages that should not wait for
-    the end of ``step``.
-    """
-
-    before_round: Callable[[], None] | None
-    send_now: Callable[[list[tuple[str, RaftMessage]]], None] | None
-
-    def receive(self, peer: str, message: RaftMessage) -> bool:
-        """Accept a message that arrived on the peer's current connection, and return whether it needs a pass."""
-
-    def connected(self, peer: str, incarnation: str = "") -> None:
-        """Report a new connection to a node of this cluster. It must lose no message: a dropped frame ends it.
-
-        The node counts as a member only if ``incarnation``, that of its data directory, matches the configuration.
-        """
-
-    def empty_node_connected(self, peer: str, incarnation: str) -> None:
-        """Report a connected node with an empty data directory. It may be a learner that the leader is waiting for."""
-
-    def level_announced(self, peer: str, level: int) -> None:
-        """Record the highest feature level that a node supports. A rise above the floor needs that of all members."""
-
-    def removal_reported(self, index: int) -> None:
-        """Record that other nodes applied a configuration at ``index`` that excludes this node."""
-
-    def change(self, token: Hashable, change: Change) -> None:
-        """Request a membership change (leader only). The new configuration appears in ``Output.resolved``."""
-
-    def members(self) -> tuple[Configuration, Configuration]:
-        """Return the active configuration and the applied one."""
-
-    def disconnected(self, peer: str, closed_by_peer: bool = True) -> None:
-        """Report a lost connection. If the peer closed it, its process may be dead."""
-
-    def propose(
-        self, token: Hashable, command: bytes, deadline: float, term: int | None = None, send_by: float = float("inf")
-    ) -> None:
-        """Replicate a command. The result appears in ``Output.resolved`` under ``token``.
-
-        Args:
-            token: identifies the result.
-            command: at most COMMAND_BYTES_MAX bytes.
-            deadline: the ``clock`` time at which it fails with OutcomeUnknown, or NotApplied if that is certain.
-            send_by: the ``clock`` time after which it is no longer sent to a leader.
-            term: binds the command to this node's leadership of that term. It is never forwarded, and any change of
-                role or term fails it with NotApplied.
-        """
-
-    def confirm(self, token: Hashable) -> None:
-        """Confirm leadership with a round that starts after this call. The result appears in ``Output.confirmed``."""
-
-    def read_index(self, token: Hashable, deadline: float) -> None:
-        """Start a linearizable read. It appears in ``Output.readable`` once all earlier writes are applied here."""
-
-    def transfer(self, peer: str) -> None:
-        """Transfer leadership to ``peer`` (leader only). The attempt times out after ``transfer_s``."""
-
-    def prepare_stop(self) -> None:
-        """Make the next pass write the commit index, and start a snapshot if that shortens the next start."""
-
-    def job_done(self, job: Job, result: Any) -> None:
-        """Report the result of a job: its return value, CorruptData or DiskFull."""
-
-    def step(self) -> Output:
-        """Run one pass. If it raises CorruptData or RuntimeError, the process must exit."""
-
-    def step_rounds(self) -> Output | None:
-        """Advance confirmation rounds during a sync. The output has only ``early``, ``confirmed`` and ``readable``.
-
-        Drop its messages to a peer whose connection has changed since the last :meth:`step`.
-        """
-
-    def synced(self) -> None:
-        """Report that the batch of the last output is durable."""
-
-    def sync_failed(self, cause: str) -> None:
-        """Report, instead of ``synced``, that nothing was written because the disk is full. ``cause`` is the error."""
-
-    def next_deadline(self) -> float:
-        """Return the ``clock`` time at which the next pass is due if no event arrives; ``inf`` means never."""
-
-    def status(self) -> EngineStatus:
-        """Return the Raft state of this node."""

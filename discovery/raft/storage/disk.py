@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from discovery.errors import DiskFull
+from discovery.system.atomic_file import sync_directory
 
 _DISK_FULL_REMEDIES: Final = {
     errno.ENOSPC: "Free space on its file system (see df -h and df -i)",
@@ -76,7 +77,7 @@ class RealDisk:
         missing = [directory for directory in (path, *path.parents) if not directory.exists()]
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
         for directory in missing:
-            _sync_path(directory.parent)
+            sync_directory(directory.parent)
         self._descriptors: dict[str, int] = {}
 
     def list(self) -> list[str]:
@@ -148,7 +149,7 @@ class RealDisk:
 
     def sync_dir(self) -> None:
         """Make creations, renames and removals durable."""
-        _sync_path(self.path)
+        sync_directory(self.path)
 
     def free_bytes(self) -> int:
         """Return the free space available to this user; 0 if there are no free inodes."""
@@ -181,11 +182,3 @@ class RealDisk:
         descriptor = self._descriptors.pop(name, None)
         if descriptor is not None:
             os.close(descriptor)
-
-
-def _sync_path(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

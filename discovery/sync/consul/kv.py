@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from discovery import limits
 from discovery.model import KeyRecord
-from discovery.reserved_keys import consul_names, kv_entry, sync_keys
+from discovery.reserved_keys import consul_names, core_keys, kv_entry, sync_keys
 from discovery.sync.consul import kv_plan
 from discovery.sync.consul.client import ConsulClient, Response
 from discovery.sync.consul.kv_plan import Action, Base, Value
@@ -198,7 +198,7 @@ class _Pass:
     def _read_bases(self, prefixes: tuple[str, ...]) -> dict[str, tuple[Base, int]]:
         bases = {}
         for item in self._registry.items(f"kv/{self._bases}", "items", prefix="true"):
-            base = sync_keys.decode(base64.b64decode(item["value_base64"]), Base)
+            base = core_keys.decode(base64.b64decode(item["value_base64"]), Base)
             if base is not None and base.key.startswith(prefixes):
                 bases[base.key] = base, item["revision"]
         return bases

@@ -15,7 +15,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from discovery.reserved_keys import sync_keys
+from discovery.reserved_keys import core_keys
 from discovery.sync.engine import takeover
 from discovery.sync.engine.model import Key
 from discovery.sync.engine.registry import PermanentError, TemporaryError
@@ -68,7 +68,7 @@ class TakeoverHistories:
         for name in changed:
             _, value = self._stored.get(name, (0, b""))
             self._unsaved.pop(name, None)
-            self._set(*name, sync_keys.decode(value, takeover.History))
+            self._set(*name, core_keys.decode(value, takeover.History))
         return changed
 
     def update(self, key: Key, records: Iterable[tuple[str, bytes | None, Sequence[takeover.Native]]]) -> None:

@@ -15,7 +15,7 @@ from typing import Any, Final
 import msgspec
 
 from discovery.client.protocol import Response
-from discovery.reserved_keys import sync_keys
+from discovery.reserved_keys import core_keys, sync_keys
 from discovery.sync.engine.model import Coverage, InstanceEvent, Key, SourceIdentity
 from discovery.sync.engine.registry import RegistryClient, decode_events
 
@@ -185,14 +185,14 @@ class Observer:
             elif key == sync_keys.stale_key(self._owner.sync):
                 self.stale = sync_keys.decode_stale(base64.b64decode(item["value_base64"])) or _UNDATED
             elif key == f"{self._owner.prefix}{sync_keys.SOURCE}":
-                self.source = sync_keys.decode(base64.b64decode(item["value_base64"]), SourceIdentity)
+                self.source = core_keys.decode(base64.b64decode(item["value_base64"]), SourceIdentity)
                 self.source_revision = item["revision"]
         self._set_replicas(self._state_keys.values())
 
     def _add_follower(self, lease: str, value: bytes) -> None:
         if (problem := sync_keys.connected_problem(value)) is not None:
             self.connected[lease] = problem
-        elif (parts := sync_keys.decode(value, frozenset[str])) is not None:
+        elif (parts := core_keys.decode(value, frozenset[str])) is not None:
             self.partial[lease] = parts
 
     def _set_replicas(self, items: Iterable[Any]) -> None:
@@ -200,7 +200,7 @@ class Observer:
         for item in items:
             owner, kind, name = sync_keys.split(item["key"])
             is_replica = (owner, kind) == (self._owner.name, sync_keys.REPLICA) and item["lease"]
-            if is_replica and (coverage := sync_keys.decode(base64.b64decode(item["value_base64"]), Coverage)):
+            if is_replica and (coverage := core_keys.decode(base64.b64decode(item["value_base64"]), Coverage)):
                 replicas[name] = coverage
         self.replicas = replicas
 

@@ -24,7 +24,7 @@ from typing import Final
 import msgspec
 
 from discovery.client.renewal import Renewal
-from discovery.reserved_keys import sync_keys
+from discovery.reserved_keys import core_keys, sync_keys
 from discovery.sync.engine.leases import ANNOUNCE_RETRY_S, Leases
 from discovery.sync.engine.model import RunSettings, SourceHealth, SourceIdentity, SourceUnavailable, excerpt
 from discovery.sync.engine.observer import Observer
@@ -78,7 +78,7 @@ def read_identity(registry: RegistryClient) -> SourceIdentity | None:
         response = registry.request("GET", path, allow=(404,))
     except (TemporaryError, PermanentError) as error:
         raise SourceUnavailable(f"cannot read the identity of the source from the registry: {error}") from error
-    return sync_keys.decode(response.body, SourceIdentity) if response.ok else None
+    return core_keys.decode(response.body, SourceIdentity) if response.ok else None
 
 
 class SourceClaim:
