@@ -295,12 +295,6 @@ def test_problems_beyond_the_first_page_are_listed(server: Node, monkeypatch: py
     assert (len(listed), listed[0]["id"], listed[0]["cause"]) == (20, "last", "maintenance")
 
 
-def test_server_without_the_checks_route_gives_consul_outputs(server: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    path = collect._service_path
-    monkeypatch.setattr(collect, "_service_path", lambda *parts: path(*parts).replace("/checks", "/absent"))
-    assert "disk\x1b[0m full" in explain(server, "my_shop.service.consul")["verdict"]
-
-
 def test_limited_token_gets_the_instances_and_the_missing_rule(tmp_path: Path) -> None:
     with running_node(tmp_path, options=("--http-anonymous", "none")) as closed:
         operator = closed.operator

@@ -152,7 +152,7 @@ def test_host_name_that_looks_like_an_interface_gets_a_warning() -> None:
 
 @pytest.mark.parametrize(
     ("command", "code"),
-    [("register web --address", 2), ("run web --address", 2), ("drain --address", 2), ("agent --host-address", 1)],
+    [("register web --address", 2), ("run web --address", 2), ("drain --address", 2), ("track --host-address", 1)],
 )
 def test_commands_stop_without_a_single_match(command: str, code: int) -> None:
     rest = {"run": ["--", "true"], "agent": ["--engine=unix:///nonexistent"]}.get(command.split()[0], [])
