@@ -1,7 +1,7 @@
 """The HTTP server: aiohttp's HTTP/1.1 protocol with connection limits, timeouts and problem+json errors.
 
 It uses aiohttp's low-level ``web.Server`` without an ``Application``: raw paths need our own router anyway, and a
-heartbeat costs a fifth less. It uses no private name of aiohttp (``docs/decisions/001-dependencies.md``).
+heartbeat costs a fifth less. It reads one private name of aiohttp (``docs/decisions/001-dependencies.md``).
 
 - A request head must be complete ``HTTP_HEADER_S_MAX`` after its first byte, or after the connection was opened. A body
   must be complete within ``HTTP_BODY_S_MAX``.
@@ -29,6 +29,7 @@ from ssl import SSLContext
 from typing import Any, Final, Literal, Protocol
 
 from aiohttp import StreamReader, hdrs, web
+from aiohttp.http import RawRequestMessage
 from aiohttp.http_exceptions import LineTooLong
 
 from discovery import limits
@@ -164,12 +165,15 @@ class Connection(web.RequestHandler):
         self.server.admit(self)
 
     def connection_lost(self, exc: BaseException | None) -> None:
-        """Unregister, and end any long poll."""
+        """Unregister, end any long poll, and release the parse errors that will never be answered."""
         self.server.unregister(self)
         self.server.lingering.pop(self, None)
         if self.long_poll is not None:
             self.long_poll.close()
         super().connection_lost(exc)
+        for message, _ in self._messages:  # aiohttp queues an error for each invalid packet during a request
+            if not isinstance(message, RawRequestMessage):
+                message.exc.__traceback__ = None  # the parser's frame refers to this error, the packet and self
 
     def eof_received(self) -> None:
         """Respond to a client that has only closed its sending side, before the transport closes."""

@@ -162,6 +162,22 @@ async def test_chunked_request_leaves_no_reference_cycle(
     await freed(lambda item: isinstance(item, server_module.Connection))
 
 
+@pytest.mark.parametrize("gives_up", [True, False], ids=["client closes", "timeout"])
+async def test_invalid_chunks_leave_no_reference_cycle(
+    client: Any, peer: socket.socket, freed: Any, monkeypatch: pytest.MonkeyPatch, gives_up: bool
+) -> None:
+    """aiohttp queues a parse error for each packet, and each error keeps its packet."""
+    monkeypatch.setattr(limits, "HTTP_BODY_S_MAX", 60 if gives_up else DEADLINE_S)
+    await connect(peer, client, CHUNKED)
+    for _ in range(3):
+        peer.sendall(b"zz\r\n")
+        await asyncio.sleep(0.01)
+    if not gives_up:
+        assert (await asyncio.to_thread(peer.recv, 65_536)).startswith(b"HTTP/1.1 408")
+    peer.close()
+    await freed(lambda item: isinstance(item, server_module.Connection))
+
+
 async def test_body_timeout_leaves_no_reference_cycle(
     client: Any, peer: socket.socket, freed: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
