@@ -141,9 +141,8 @@ async def keep_hold(registry: CatalogBackend, correction: Correction, agent: str
             service_plan.set_legacy_hold(catalog, service, hold)
         for check in correction.entry.checks:
             if check.id == SERVICE_MAINTENANCE + service.id:
-                check_plan.put_check(
-                    catalog, consul_records.maintenance_check(service, SERVICE_MAINTENANCE, check.notes)
-                )
+                maintenance = consul_records.maintenance_check(service, SERVICE_MAINTENANCE, check.notes)
+                check_plan.put_check(catalog, maintenance)
 
     await CatalogWriter(registry, actor).run(plan)
 
@@ -282,7 +281,7 @@ def _own_hold(
         return hold_of(record.spec.status)
     recorded = hold_of(holds.own(record.spec).status) if correction.is_inherited else None
     if registry.store.drain(record.spec):
-        return legacy_holds.of_restored_instance(registry.store, record, old, departure or recorded)
+        return legacy_holds.of_restored_instance(record, old, departure or recorded)
     return departure or recorded
 
 
@@ -400,9 +399,9 @@ def _restore_service(
     assert entry.instance is not None
     spec = entry.instance.spec
     departure = None if stored else _departure(catalog.plan.store, correction, spec)
-    if departure == "deregistered" or (
-        not stored and service_plan.is_deregistered(catalog, service.node, service.id, entry.created)
-    ):
+    if departure == "deregistered":
+        return "gone"
+    if not stored and service_plan.is_deregistered(catalog, service.node, service.id, entry.created):
         return "gone"
     checks = tuple(
         _placed(check, service.node, service, agent)

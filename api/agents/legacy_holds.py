@@ -16,7 +16,6 @@ from discovery.consul.planner import CatalogPlan
 from discovery.errors import PreconditionFailed
 from discovery.model import InstanceRecord
 from discovery.reserved_keys.consul_records import MAINTENANCE, is_operator_check
-from discovery.store import Store
 from discovery.traffic import health
 from discovery.traffic.health import Hold
 from discovery.traffic.holds import own, withholding
@@ -37,11 +36,9 @@ async def require_drain_to_last(call: Call, command: SetStatus) -> None:
 # Entries that an agent restores
 
 
-def of_restored_instance(
-    store: Store, record: InstanceRecord, stored: InstanceRecord | None, last_known: Hold | None
-) -> Hold | None:
-    """Return the hold to register a native instance with. A stored one wins, because an operator may have set it."""
-    if record.lease and store.drain(record.spec):
+def of_restored_instance(record: InstanceRecord, stored: InstanceRecord | None, last_known: Hold | None) -> Hold | None:
+    """Return the hold to register a native instance with, whose drain the store has kept. A stored hold wins."""
+    if record.lease:
         return None  # the store applies that drain by itself, and keeps the given status for its end
     stored_hold = health.hold_of(stored.spec.status) if stored else None
     return stored_hold or last_known

@@ -379,7 +379,9 @@ async def test_full_copy_has_no_deadline_while_worker_reads(feed, monkeypatch):
         for part in (1.5, 3.0):  # MB; more than the socket buffers hold
             now += limits.FEED_SYNC_S_MAX * 0.9
             while read < part * 1e6:
-                read += len(await loop.sock_recv(sock, 65_536))
+                data = await loop.sock_recv(sock, 65_536)
+                assert data, "the hub has closed the connection"
+                read += len(data)
             await until(lambda now=now: not connection.is_overdue(now + 1))
         assert connection.is_overdue(now + limits.FEED_SYNC_S_MAX)
 

@@ -10,8 +10,10 @@ from msgspec.structs import replace
 
 from discovery.agent import entries
 from discovery.agent.entries import Correction, Name
-from discovery.command import Deregister, Revoke, Stage, Switch
+from discovery.command import Deregister, Evict, Revoke, SetHold, Stage, Switch
+from discovery.feature_levels import HOLDS, LEVEL
 from discovery.reserved_keys.agents import FILE_CLIENT, liveness_key
+from discovery.traffic import holds
 from harness.api.legacy_holds import store_legacy_hold
 from harness.api.server import serving
 
@@ -57,6 +59,29 @@ async def test_legacy_hold_returns_with_its_entry(client: Any, registry: Any, na
     assert (await send(client, Correction("restore", name, "h1", 0, entry))).json == {"outcome": "done"}
 
     assert registry.store.instance(*location).spec.status == hold
+
+
+@pytest.mark.parametrize(("hold", "kind"), [("draining", "drain"), ("maintenance", "maintenance")])
+@pytest.mark.parametrize("expiry_level", [HOLDS - 1, LEVEL], ids=["before the upgrade", "after the upgrade"])
+async def test_legacy_hold_outlasts_the_lease_and_stays_the_operators(
+    client: Any, registry: Any, expiry_level: int, hold: Any, kind: Any
+) -> None:
+    """Restored as the client's own status, the hold would outlast the operator's command that ends it."""
+    edge = await client.add_edge("e1", "10.0.0.1")
+    await edge.request("PUT", NATIVE_PATH, {"address": "10.0.0.1", "status": "ready"})
+    store_legacy_hold(registry, "db", "db-0", hold)
+    entry = entries.read(registry.store, "e1", NATIVE)
+    registry.level = expiry_level
+    registry.apply(Evict(1, ((entry.lease, registry.store.lease(entry.lease).version, None),)))
+    registry.level = LEVEL
+
+    assert (await send(client, Correction("restore", NATIVE, "h1", 0, entry))).json == {"outcome": "done"}
+
+    restored = registry.store.instance(*entry.location).spec
+    assert restored.status == hold
+    assert holds.own(restored).status == "ready"
+    await registry.write(SetHold(*entry.location, kind, "end"))
+    assert registry.store.instance(*entry.location).spec.status == "ready"
 
 
 async def test_deregistration_wins_although_another_host_has_reused_the_id(client: Any, registry: Any) -> None:
