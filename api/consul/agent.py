@@ -196,9 +196,8 @@ async def _hand_over(request: ConsulRequest, id: str, sync: str) -> web.StreamRe
         nonlocal spec
         record = _service(request, catalog, id, "disrupt")
         name = call.caller.agent if record.node == consul_names.CLUSTER_NODE else record.node
-        spec = service_plan.hand_over(
-            catalog, record, catalog.node(name) or NodeRecord(name, call.caller.agent_address), sync
-        )
+        node = catalog.node(name) or NodeRecord(name, call.caller.agent_address)
+        spec = service_plan.hand_over(catalog, record, node, sync)
 
     await writer.request(operation)
     if spec is not None:
@@ -321,9 +320,8 @@ async def report(verb: str, request: ConsulRequest) -> web.StreamResponse:
         if check.node not in (consul_names.CLUSTER_NODE, request.call.caller.agent):
             if not request.call.caller.is_local:
                 service_plan.detach(catalog, check)
-            elif service_plan.is_on_failed_agent(
-                catalog, check
-            ):  # its client must register it here, as after a change of --id
+            elif service_plan.is_on_failed_agent(catalog, check):
+                # Its client must register it here, as after a change of --id.
                 _reject_unknown(request, "check", id)
         if fence is not None:
             _apply_fence(catalog, check, fence)
@@ -378,9 +376,8 @@ def _is_hosts_cluster_entry(request: ConsulRequest, entry: ServiceEntry) -> bool
     """
     if entry.record is None or entry.node.name != consul_names.CLUSTER_NODE:
         return False
-    return (
-        scope_for(request).of_host().find_service(BatchPlan(request.call.store), entry.id) == consul_names.CLUSTER_NODE
-    )
+    node = scope_for(request).of_host().find_service(BatchPlan(request.call.store), entry.id)
+    return node == consul_names.CLUSTER_NODE
 
 
 async def health_by_id(request: ConsulRequest) -> web.Response:

@@ -57,9 +57,8 @@ async def remove(call: Call) -> web.StreamResponse:
     if has_joined and id != registry.node_id:  # the leader does not revoke it on a repeat
         await registry.barrier()
         await host_removal.revoke(registry, token, call.actor)
-    return call.responses.build(
-        204, None, JSON, ALREADY_VISIBLE | ({host_removal.REVOKED: token} if has_joined else {})
-    )
+    revoked = {host_removal.REVOKED: token} if has_joined else {}
+    return call.responses.build(204, None, JSON, ALREADY_VISIBLE | revoked)
 
 
 def _is_edge(call: Call, id: str) -> bool:

@@ -138,9 +138,8 @@ class InstancePlan:
             spec = replace(spec, addresses=inherited_addresses(record, node) or spec.addresses)
         # An instance that was stored without its node gets it only if DNS can select it by that, and there is space.
         if spec.node or location in self.specs or (node and (node.meta or node.locality) and self._has_space):
-            spec = replace(
-                spec, node="" if record.node == consul_names.CLUSTER_NODE else record.node, local=record.local
-            )
+            name = "" if record.node == consul_names.CLUSTER_NODE else record.node
+            spec = replace(spec, node=name, local=record.local)
         if self._has_space or location in self.specs:
             spec = located(spec, record, node)
             spec = spec if stored is None else placement.keep(spec, stored.spec, same_client=True)
@@ -173,9 +172,8 @@ def _tagged_address(record: ServiceRecord, tag: str) -> str:
 
 def node_address(node: NodeRecord) -> str:
     """Return a node's address in canonical form, or an empty string if it is neither an IP address nor a host name."""
-    address = address_rules.canonical_host(
-        node.address.removeprefix("::ffff:") if "." in node.address else node.address
-    )
+    unmapped = node.address.removeprefix("::ffff:") if "." in node.address else node.address
+    address = address_rules.canonical_host(unmapped)
     return "" if not address or address_rules.host_rule(address) else address
 
 

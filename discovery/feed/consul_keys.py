@@ -2,8 +2,8 @@
 
 Consul nodes, prepared queries, the cluster settings, the state of site syncs and service addresses are keys in the
 store. Workers receive each as a *pseudo-instance*: an instance in the namespace ``""``, whose ID is the key. That of an
-agent has its :class:`discovery.traffic.hosts.Host` as JSON in the field ``host``. That of
-a service address has its record there.
+agent has its :class:`discovery.traffic.hosts.Host` as JSON in the field ``host``. That of a service address has its
+record there.
 """
 
 from __future__ import annotations

@@ -115,8 +115,8 @@ class SelfRegistration:
         await self._registry.barrier()
         existing = self._registry.store.instance(*self._name())
         agents = AgentDirectory.of(self._registry)
-        spec = self._instance
-        spec = placement.inherit(spec, agents, host_given=False, local_agent=spec.id, locality=self._locality)
+        own = self._instance
+        spec = placement.inherit(own, agents, host_given=False, local_agent=own.id, locality=self._locality)
         command = Register(
             instance=spec,
             status_given=True,

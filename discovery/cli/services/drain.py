@@ -479,5 +479,6 @@ def _is_in_scope(instance: Mapping[str, Any], namespace: str) -> bool:
 
 def _list(client: http.Client, path: str, narrowing: Mapping[str, object]) -> Iterator[Mapping[str, Any]]:
     """Yield the instances of a list, which the caller must still filter."""
-    for page in options.pages(lambda after: options.read(client, path, **narrowing, consistency="strong", after=after)):
+    query = {**narrowing, "consistency": "strong"}
+    for page in options.pages(lambda after: options.read(client, path, **query, after=after)):
         yield from page["instances"]

@@ -20,9 +20,8 @@ def validate_settings(settings: TrackerSettings) -> Sequence[str]:
     ]
     if not settings.engines:
         messages.append("no engine configured: pass --engine unix:///var/run/docker.sock")
-    if settings.host_address and (
-        rule := address_rules.address_rule(address_rules.canonical_address(settings.host_address))
-    ):
+    host_address = settings.host_address and address_rules.canonical_address(settings.host_address)
+    if host_address and (rule := address_rules.address_rule(host_address)):
         messages.append(f"the host address {rule} (got {settings.host_address!r})")
     if settings.listen and not _is_listen_address(settings.listen):
         messages.append(f"the listen address must be an IP address and a port (got {settings.listen!r})")

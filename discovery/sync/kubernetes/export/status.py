@@ -22,8 +22,8 @@ from discovery.sync.kubernetes.export.writer import Exporter
 
 STATUS_INTERVAL_S: Final = 0.5
 REPORT_INTERVAL_S: Final = 2.0
-LAYOUT: Final = 2  # replicas of the previous release would write other objects if this one announced less
 """The shortest time between two reports. Each is a write to the registry, and most registrations change the count."""
+LAYOUT: Final = 2  # replicas of the previous release would write other objects if this one announced less
 
 
 class ExportStatus:
