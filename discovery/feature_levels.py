@@ -131,11 +131,12 @@ class UnsupportedFeatureLevel(ConfigError):
 
 def is_below_floor(version: str) -> bool:
     """Return whether a version, such as ``0.12.0``, is older than :data:`FLOOR_RELEASE`."""
-    return _release_numbers(version) < _release_numbers(FLOOR_RELEASE)
+    numbers = _release_numbers(version)
+    return bool(numbers) and numbers < _release_numbers(FLOOR_RELEASE)
 
 
 def _release_numbers(version: str) -> list[int]:
-    return [int(number) for number in version.split(".")[:2]]
+    return [int(number) for number in version.split(".")[:2] if number.isdecimal()]
 
 
 def refusal(program: str) -> str:

@@ -9,7 +9,7 @@ from discovery import conditions
 from discovery.client.instance import Instance
 from discovery.explain import obstacles
 from discovery.explain.cluster.facts import ClusterFacts, Finding, conditions_in
-from discovery.explain.cluster.quorum import LAG_ENTRIES_MAX
+from discovery.explain.cluster.quorum import LAG_ENTRIES_MAX, is_refused
 from discovery.text import brief
 from discovery.traffic.name_servers import NameServer
 
@@ -53,13 +53,20 @@ def check_conditions(facts: ClusterFacts) -> Iterator[Finding]:
 
 
 def check_edges(facts: ClusterFacts) -> Iterator[Finding]:
-    """Report the edges that have failed, are awaited or lag."""
+    """Report the edges that are too old, have failed, are awaited or lag."""
     for agent in facts.agents:
         name = agent["name"]
         lag = agent["lag_revisions"] or 0
         if agent.get("in_maintenance") and agent["status"] != "alive":
             continue
-        if agent["role"] == "edge" and agent["status"] != "alive":
+        if agent["role"] == "edge" and is_refused(agent, facts):  # its heartbeats still pass, so it may be alive
+            what = f"runs {agent['version']}, which the nodes refuse, so it gets no changes and takes no writes"
+            remedy = (
+                "stop it, install the nodes' version, and start it (docs/upgrade.md, Stop all nodes). "
+                f"If its host is gone, run `discovery members remove {name}`"
+            )
+            yield Finding("problem", name, what, remedy)
+        elif agent["role"] == "edge" and agent["status"] != "alive":
             cause, remedy = _edge_failure(agent)
             remedy += f". If its host is gone, run `discovery members remove {name}`"
             what = f"{cause}, so the containers and Consul services of its host are out of DNS"

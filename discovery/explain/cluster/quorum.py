@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Final
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
 
 from discovery import conditions, feature_levels
 from discovery.conditions import DISK_REMEDY, RENEW_REMEDY
@@ -58,6 +58,12 @@ def check_floor(facts: ClusterFacts) -> Iterator[Finding]:
                 f"is older than {feature_levels.FLOOR_RELEASE}, so this version can neither check it nor work with it"
             )
             yield Finding("problem", member["id"], what, feature_levels.REMEDY)
+
+
+def is_refused(edge: Mapping[str, Any], facts: ClusterFacts) -> bool:
+    """Return whether nodes refuse an edge for its version. Those of the previous release do not."""
+    has_floor = any((member.get("level") or 0) > feature_levels.FLOOR for member in facts.members)
+    return has_floor and feature_levels.is_below_floor(edge.get("version", ""))
 
 
 def check_addresses(facts: ClusterFacts) -> Iterator[Finding]:
@@ -259,7 +265,10 @@ def check_replication_lag(facts: ClusterFacts) -> Iterator[Finding]:
 
 
 def check_versions(facts: ClusterFacts) -> Iterator[Finding]:
-    """Report an unfinished upgrade."""
+    """Report an unfinished upgrade, unless a member is too old for a rolling one."""
+    levels = {str(member["id"]): int(member.get("level") or 0) for member in facts.members}
+    if any(0 < level < feature_levels.FLOOR for level in levels.values()):
+        return
     versions = {str(member["id"]): str(member.get("version") or "") for member in facts.members}
     if len(set(filter(None, versions.values()))) > 1:
         what = "runs several versions: " + ", ".join(f"{id} {version}" for id, version in versions.items() if version)
@@ -267,10 +276,10 @@ def check_versions(facts: ClusterFacts) -> Iterator[Finding]:
         yield Finding("advice", "", what, remedy)
     elif version := max(versions.values(), default=""):
         edges = [agent for agent in facts.agents if agent["role"] == "edge" and agent["status"] == "alive"]
+        edges = [edge for edge in edges if not is_refused(edge, facts)]
         if others := [edge["name"] for edge in edges if edge.get("version", "") not in ("", version)]:
             what = f"has edges whose version is not that of the nodes ({version}): {brief(others)}"
             yield Finding("advice", "", what, "install that version on their hosts, and run `discovery upgrade` there")
-    levels = {str(member["id"]): int(member.get("level") or 0) for member in facts.members}
     highest = max(levels.values(), default=0)
     if facts.cluster.get("level") is not None and facts.cluster["level"] < highest:
         lagging = ", ".join(id for id, level in levels.items() if level < highest)
