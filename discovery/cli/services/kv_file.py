@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import itertools
 import json
 import re
 from collections.abc import Iterable, Iterator
@@ -43,7 +42,9 @@ def dump(entries: Iterable[Entry]) -> str:
 
 
 class Import:
-    """The valid entries of a file, which is read as ``consul kv import`` reads it. Raises :class:`InvalidExport`.
+    """The valid entries of a file. Raises :class:`InvalidExport`.
+
+    The file is read as ``consul kv import`` reads it, but is refused where that would garble a key or lose a value.
 
     Args:
         text: the content of the file.
@@ -81,16 +82,17 @@ class Import:
             raise InvalidExport("must be an object with key, flags and value")
         if unknown := item.keys() - _FIELDS:
             for name in _SCOPE_FIELDS:
-                if item.get(name, "") not in ("", "default"):
+                if item.get(name) not in (None, "", "default"):
                     raise InvalidExport(
                         f"{name} must be default; remove the field, and use --prefix to keep keys apart"
                     )
-            names = (name[:80] for name in unknown.difference(_SCOPE_FIELDS))
-            self._ignored.update(itertools.islice(names, _IGNORED_NAMES_MAX - len(self._ignored)))
+            names = [name[:80] for name in unknown.difference(_SCOPE_FIELDS)]
+            if names and "value" not in item:  # Consul would empty the key
+                raise InvalidExport(f"has no value, but the unknown field {min(names)!r}; is it misspelled?")
+            self._ignored.update(names[: _IGNORED_NAMES_MAX - len(self._ignored)])
         entry = _parse_entry(item, prefix)
         if not entry.key.isascii() and _SURROGATE.search(entry.key):
-            entry = entry._replace(key=_SURROGATE.sub("\ufffd", entry.key))
-            self._notes.setdefault("replaced invalid Unicode with U+FFFD", entry.key)
+            raise InvalidExport("key must be valid Unicode")
         _validate_consul(entry) if consul else _validate_native(entry)
         self._store(entry)
 
@@ -120,7 +122,8 @@ def _parse_list(text: str) -> list[Any]:
 
 def _fields(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     """Fold the case of field names, and keep the last value of each that is not null, as Consul does."""
-    return {name.casefold(): value for name, value in pairs if value is not None}
+    nulls = {name.casefold(): None for name, value in pairs if value is None}
+    return nulls | {name.casefold(): value for name, value in pairs if value is not None}
 
 
 def _integer(digits: str) -> float:

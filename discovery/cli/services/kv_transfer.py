@@ -144,7 +144,7 @@ def import_(file: str, consul: bool, prefix: str | None, overwrite: bool, as_jso
     """
     file = file if os.path.exists(file) else file.removeprefix("@")  # Consul's spelling is @FILE
     try:
-        text = user_files.read_text(file, stdin=True, max_bytes=limits.KV_IMPORT_BYTES_MAX, errors="surrogateescape")
+        text = user_files.read_text(file, stdin=True, max_bytes=limits.KV_IMPORT_BYTES_MAX)
         entries = kv_file.Import(text, prefix or "", consul)
     except user_files.InvalidFile as error:
         output.fail(str(error))

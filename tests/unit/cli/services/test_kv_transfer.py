@@ -39,6 +39,8 @@ def test_any_entries_survive_the_file_and_the_batches(seed: int) -> None:
         ("7", "entry 301: must be an object"),
         ('{"key": "x", "value": "not base64!"}', "entry 301 ('x'): value must be a string in base64"),
         ('{"key": "x", "value": 7}', "value must be a string"),
+        ('{"key": "x", "vaule": "b25l"}', "entry 301 ('x'): has no value, but the unknown field 'vaule'"),
+        ('{"key": "x\\ud800"}', "key must be valid Unicode"),
         ('{"key": "x", "namespace": "team"}', "namespace must be default"),
         ('{"key": "x"},', "invalid JSON"),
         ('{"key": "x"} {"key": "y"}', "invalid JSON"),
@@ -60,6 +62,12 @@ def test_import_writes_nothing_if_the_last_entry_is_invalid(cli, server, last: s
     assert message in result.stderr
 
 
+def test_import_refuses_a_file_in_windows_1252(cli, server) -> None:
+    result = cli("kv", "import", "--overwrite", "-", input='[\n{"key": "ü/ansi", "value": "MQ=="}]'.encode("cp1252"))
+    assert (result.exit_code, server.requests) == (1, [])
+    assert ":2: must be UTF-8" in result.stderr
+
+
 def test_import_accepts_a_windows_file_and_consuls_at_sign(cli, server, tmp_path) -> None:
     (tmp_path / "a.json").write_bytes(b'\xef\xbb\xbf [\r\n{"Key": "a", "Flags": 0, "Value": "/w=="}\r\n]\r\n')
     assert (
@@ -78,10 +86,10 @@ def test_import_reads_utf16(cli, server, encoding: str) -> None:
     ("data", "stored", "note"),
     [
         (b"null", [], ""),
-        (b'[{"key": "a", "valeu": "MQ==", "X": {"y": [1e999]}}]', [Entry("a", b"")], "unknown fields: 'valeu', 'x'"),
+        (b'[{"key": "a", "value": "MQ==", "X": {"y": [1e999]}}]', [Entry("a", b"1")], "unknown fields: 'x'"),
+        (b'[{"Key": "a/", "Value": null, "LockIndex": 0, "Namespace": null}]', [Entry("a/", b"")], "'lockindex'"),
         (b'[{"key": "a", "Key": "b", "value": "MQ==", "value": null}]', [Entry("b", b"1")], ""),
         (b'[{"key": "a", "value": "MQ=="}, {"key": "a", "value": "Mg=="}]', [Entry("a", b"2")], "the last of several"),
-        (b'[{"key": "a\xff\xe2\x82b\\ud800"}]', [Entry("a\ufffd\ufffd\ufffdb\ufffd", b"")], "invalid Unicode"),
         (b'[{"key": "a/", "flags": 3, "value": "M\\nR=\\r="}]', [Entry("a/", b"1", 3)], ""),
     ],
 )
