@@ -61,6 +61,8 @@ def suggestion(group: str, word: str, commands: Collection[str]) -> str:
     """Return a sentence about the commands that an unknown word may mean. If it resembles a read, they are reads."""
     if not group and word in _VERBS:
         return f"Put one of these after it: {', '.join(noun for noun in _NOUNS if command_for(noun, word))}."
+    if not group and word == "agent":
+        return "Did you mean 'track'? It registers containers. To run a host's agent, use 'serve' or 'edge'."
     verbs = ("list", "get", "show")
     similar = difflib.get_close_matches(word, sorted({*READS.intersection(commands), *verbs, "ls"}))
     similar = similar or difflib.get_close_matches(word, commands, cutoff=0.7)

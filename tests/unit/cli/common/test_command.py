@@ -160,7 +160,9 @@ def test_typo_in_a_read_never_suggests_a_write(path: str) -> None:
         assert writes.isdisjoint(re.findall(r"'([a-z-]+)'", error.value.format_message())), word
 
 
-@pytest.mark.parametrize(("line", "meant"), [("drian", "drain"), ("instanecs", "instances"), ("service lst", "list")])
+@pytest.mark.parametrize(
+    ("line", "meant"), [("drian", "drain"), ("instanecs", "instances"), ("service lst", "list"), ("agent", "track")]
+)
 def test_typo_suggests_the_command(cli, line: str, meant: str) -> None:
     assert f"Did you mean '{meant}'?" in cli(*line.split()).stderr
 
