@@ -348,6 +348,13 @@ def _check_ranges(config: Config, raw: RawConfig) -> None:
             raw.reject(key, f"must be {minimum}..{maximum}", value)
 
 
+def _check_service_ttl(config: Config, raw: RawConfig) -> None:
+    """Only warn, because an error would stop the upgrade of a host that runs with these values."""
+    ttl, service_ttl = config.dns.ttl, config.dns.service_ttl or 0
+    if "dns.service_ttl" in raw.origins and service_ttl > ttl:
+        raw.warnings.append(f"dns.service_ttl is {service_ttl} s, but dns.ttl limits it to {ttl} s; raise dns.ttl too")
+
+
 def _check_services_dir(config: Config, raw: RawConfig) -> None:
     if config.services_dir and not os.path.isdir(config.services_dir):
         raw.reject("services_dir", "must be an existing directory", config.services_dir)
@@ -601,6 +608,7 @@ _RULES: Final[tuple[Callable[[Config, RawConfig], None], ...]] = (
     _check_peer_certificate,
     _check_https_certificate,
     _check_ranges,
+    _check_service_ttl,
     _check_backup,
     _check_services_dir,
     _check_cidrs,

@@ -405,3 +405,15 @@ def test_edge_with_a_token_needs_the_scheme_of_another_host(tmp_path):
     file.write_text('[edge]\nfollow = ["localhost", "10.0.0.1"]\ntoken_file = "token"\n')
     with pytest.raises(ConfigError, match=r"must start with https://.*10\.0\.0\.1"):
         loader.load(file, {}, {})
+
+
+@pytest.mark.parametrize(
+    ("flags", "warnings"),
+    [
+        ({"dns_service_ttl": 30}, ["dns.service_ttl is 30 s, but dns.ttl limits it to 5 s; raise dns.ttl too"]),
+        ({"dns_service_ttl": 30, "dns_ttl": 30}, []),
+        ({"dns_ttl": 0}, []),
+    ],
+)
+def test_explicit_service_ttl_above_the_maximum_gets_a_warning(flags: dict[str, int], warnings: list[str]) -> None:
+    assert loader.load_with_warnings(None, {}, flags)[1] == warnings
