@@ -151,6 +151,8 @@ def require_success(response: Response, hint: str = "") -> Response:
             hint = hint or token_note() or (PERMISSION_HINT if b"have permission" in response.body else "")
         elif b"cannot verify the token" in response.body and refusal_note():
             hint = f"if this lasts, {refusal_note()}"
+        elif b'"no such path' in response.body or b'"is unknown' in response.body:  # commands send only what exists
+            hint = hint or "the server may be older than this command; `discovery status` shows its version"
         problem = None
         with contextlib.suppress(ValueError):
             problem = response.json()

@@ -65,3 +65,19 @@ def test_problem_prints_each_rule_once(detail: str) -> None:
 def test_problem_keeps_a_detail_that_says_more_than_its_fields() -> None:
     body = {"detail": "a must be even; b must be odd", "errors": [{"field": "a", "rule": "must be even"}]}
     assert format_problem(response(400, body)) == "a must be even; b must be odd (400 from http://n1)"
+
+
+@pytest.mark.parametrize(
+    ("command", "answer", "is_hinted"),
+    [
+        ("instances web", (400, {"errors": [{"field": "service_address", "rule": "is unknown; valid names…"}]}), True),
+        ("drain web a --dry-run", (404, {"detail": "no such path; See /docs for all paths"}), True),
+        ("kv get a", (404, {"detail": "no such key"}), False),
+        ("instances web", (400, {"errors": [{"field": "service", "rule": "is too long"}]}), False),
+    ],
+)
+def test_unknown_path_or_parameter_points_to_an_old_server(cli, server, command, answer, is_hinted) -> None:
+    server.respond_with(answer)
+    result = cli(*command.split())
+    assert result.exit_code == 1
+    assert ("may be older than this command" in result.stderr) == is_hinted
