@@ -326,11 +326,6 @@ class Raft:
         """The cluster id; empty before bootstrap."""
         return self._members.identity.cluster
 
-    @property
-    def driver(self) -> Driver | None:
-        """The driver, whose counters feed the metrics; ``None`` before bootstrap."""
-        return self._driver
-
     def waiting(self) -> str:
         """Describe what this node is waiting for, or return "" if it is operational. The text follows "waiting for"."""
         if self._members.removed:

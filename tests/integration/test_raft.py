@@ -329,7 +329,7 @@ async def test_requests_time_out_when_wal_write_hangs(tmp_path, monkeypatch):
             async with asyncio.timeout(5):
                 with pytest.raises(OutcomeUnknown):
                     await raft.propose(b"one", 0.1)
-                await until(lambda: raft.driver.pending_sync_s > RaftSettings().sync_rounds_s)
+                await until(lambda: raft._driver.pending_sync_s > RaftSettings().sync_rounds_s)
                 with pytest.raises(NotApplied):
                     await raft.confirm()
                 with pytest.raises(Unavailable):

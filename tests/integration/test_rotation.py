@@ -145,7 +145,7 @@ class Nodes(contextlib.AbstractAsyncContextManager):
 
     async def connected(self):
         pairs = list(itertools.permutations(self.rafts, 2))
-        await until(lambda: all(self.rafts[one].transport.is_connected(other) for one, other in pairs))
+        await until(lambda: all(other in self.rafts[one].transport._connections for one, other in pairs))
 
     def in_use(self, credential):
         """Return the ID of the credential, which all running nodes must agree on."""
@@ -231,7 +231,7 @@ async def test_stopped_node_is_named_and_its_removal_causes_a_second_rotation(tm
     async with three(tmp_path, secret_file=secret_file(tmp_path)) as nodes:
         await nodes.rotate("secret", stop_after="use")
         await nodes.stop("n3")
-        await until(lambda: not any(raft.transport.is_connected("n3") for raft in nodes.rafts.values()))
+        await until(lambda: not any("n3" in raft.transport._connections for raft in nodes.rafts.values()))
         (waiting,) = [item for item in (await nodes.step("secret")).waiting if item.host == "n3"]
         assert "discovery members remove n3" in waiting.remedy
         await nodes.retry(lambda id: nodes.rafts[id].admin.remove("n3"))

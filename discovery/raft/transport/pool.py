@@ -231,10 +231,6 @@ class Transport:
         if closed_futures:
             await asyncio.wait(closed_futures, timeout=1.0)
 
-    def is_connected(self, peer: str) -> bool:
-        """Return whether there is a connection to the peer."""
-        return peer in self._connections
-
     def send(self, peer: str, frames: list[bytes]) -> bool:
         """Send frames to ``peer``. Return False, and send nothing, if it is not connected."""
         connection = self._connections.get(peer)

@@ -316,7 +316,7 @@ async def test_heartbeat_fails_when_leader_is_reelected_before_round(member, mon
         term, core = lead.term, member.raft._engine._core
         core.step_down()
         core.election_deadline = 0.0
-        member.raft.driver.wake()
+        member.raft._driver.wake()
         await until(lambda: lead.ready and lead.term > term)
         return await confirm()
 
