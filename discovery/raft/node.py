@@ -12,7 +12,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ipaddress
-import logging
 import random
 import secrets
 import socket
@@ -42,8 +41,6 @@ from discovery.raft.transport.pool import Transport
 from discovery.raft.transport.rpc import Handler
 from discovery.security.cert_reloader import CertReloader
 from discovery.system.abort import abort_process
-
-logger: Final = logging.getLogger(__name__)
 
 
 class RaftConfig(msgspec.Struct, frozen=True):
@@ -328,11 +325,6 @@ class Raft:
     def cluster(self) -> str:
         """The cluster id; empty before bootstrap."""
         return self._members.identity.cluster
-
-    @property
-    def driver(self) -> Driver | None:
-        """The driver, whose counters feed the metrics; ``None`` before bootstrap."""
-        return self._driver
 
     def waiting(self) -> str:
         """Describe what this node is waiting for, or return "" if it is operational. The text follows "waiting for"."""
