@@ -19,7 +19,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from discovery import limits, model
+from discovery import feature_levels, limits, model
 from discovery.access.acl import INHERIT
 from discovery.config import cluster_secret, static_names, upstreams
 from discovery.config.addresses import (
@@ -574,7 +574,7 @@ def _check_node_only_options(config: Config, raw: RawConfig) -> None:
 # Containers and enumerated values
 
 OVERLAY_ALONE: Final = (
-    "is no longer supported without the container network. With version 0.11.0 installed, run "
+    f"is no longer supported without the container network. With version {feature_levels.FLOOR_RELEASE} installed, run "
     "`discovery overlay add --container-network`, which lists the ports that close and asks. "
     "To close them without that list, set containers.private_projects = true"
 )

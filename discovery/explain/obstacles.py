@@ -29,7 +29,7 @@ Obstacle = Literal[
     "internal_network",
     "environment",
 ]
-ADOPT: Final = "discovery overlay add --container-network"  # for a host of 0.11.0 with the overlay alone
+ADOPT: Final = "discovery overlay add --container-network"  # for the previous release's overlay alone
 SCATTERED_CAUSE: Final = "which is usually two databases under one name"
 SCATTERED_REMEDY: Final = (
     "unless they are replicas, give one project another name (`docker compose -p NAME`, which starts with new "

@@ -32,7 +32,7 @@ def overlay() -> None:
 
 @overlay.command()
 @click.argument("cidr", required=False, type=commands.overlay_range)
-@click.option("--container-network", is_flag=True, hidden=True, expose_value=False)  # 0.11.0 needs it
+@click.option("--container-network", is_flag=True, expose_value=False, help="Implied; as for `init` and `join`")
 @commands.environment_options
 @commands.overlay_public_option
 @options.yes

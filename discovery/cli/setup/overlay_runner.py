@@ -91,7 +91,7 @@ def upgrade(data_dir: Path) -> None:
     """Make a running overlay process switch to the installed version. Raises OSError or SetupError."""
     directory = data_dir / overlay_files.DIRECTORY
     if os.geteuid() == 0 and _has_units_of_previous_release(directory):
-        # On a host with only Podman, 0.11.0 wrote an empty list, which would erase the group of the new drop-in.
+        # With only Podman, the old drop-in has an empty list, which would erase the group of the new one.
         write(DROP_IN, DROP_IN.read_text("utf-8").replace("SupplementaryGroups=\n", ""), PUBLIC)
         has_podman = runners.PODMAN_DROP_IN.exists() and runners.PODMAN_SOCKET.exists()
         runners.share_with_unit([runners.PODMAN_SOCKET] if has_podman else [], has_network=True)

@@ -385,7 +385,7 @@ def _share_podman_socket() -> None:
     Either keeps a group that an operator has given it. A failure must not keep Podman's socket from starting.
     """
     run_command("systemd-sysusers", "--inline", f"g {PODMAN_GROUP} -")
-    groups = (0, grp.getgrnam(PODMAN_GROUP).gr_gid, _service_user().pw_gid)  # 0.11.0 used the last
+    groups = (0, grp.getgrnam(PODMAN_GROUP).gr_gid, _service_user().pw_gid)  # until an upgrade, the last
     paths = [str(path) for path in (PODMAN_SOCKET.parent, PODMAN_SOCKET) if path.stat().st_gid in groups]
     if not paths:
         return

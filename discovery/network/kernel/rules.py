@@ -355,7 +355,7 @@ def _chain_names(allowed: Access) -> dict[frozenset[str], str]:
 def _access_elements(plan: KernelPlan, chains: Mapping[frozenset[str], str]) -> Iterator[tuple[str, str]]:
     """Like :func:`_elements`, for private projects."""
     for peer in plan.tunnel.peers:
-        if peer.has_private_projects:  # one of 0.11.0 may have the overlay alone
+        if peer.has_private_projects:  # one of the previous release may have the overlay alone
             yield "private_blocks", str(IPv4Network(peer.block).network_address)
         yield "remote_callers", f"{access.source(peer, access.HOST)} : goto from_host"
     for source, reached in plan.access.remote.items():

@@ -1,6 +1,7 @@
 """Dumps through netlink, from a stand-in for the kernel."""
 
-from unittest.mock import MagicMock
+from contextlib import nullcontext
+from types import SimpleNamespace
 
 import pytest
 
@@ -10,9 +11,9 @@ ENTRY, DONE, INTERRUPTED = 16, 3, 0x10
 
 
 def respond(monkeypatch, *datagrams):
-    sock = MagicMock()
-    sock.__enter__.return_value.recv.side_effect = datagrams
-    monkeypatch.setattr(netlink.socket, "socket", lambda *arguments: sock)
+    remaining = iter(datagrams)
+    sock = SimpleNamespace(settimeout=lambda seconds: None, send=len, recv=lambda size: next(remaining))
+    monkeypatch.setattr(netlink.socket, "socket", lambda *arguments: nullcontext(sock))
 
 
 def test_interrupted_dump_is_repeated(monkeypatch):
