@@ -118,7 +118,6 @@ def test_node_and_edge_open_their_directories(site):
     record = read_if_exists(site.folder / "e1/host.json")
     (site.folder / "e1/members.json").unlink(missing_ok=True)  # so that the edge has only its own files
     node = site.node().start()
-    edge = start_edge(site, follow=f"http://{node.host}:{free_port()}")
 
     wait_for_level(site, node.wait_ready())
     wait_for_answers(site, node, expected["answers"])
@@ -130,6 +129,8 @@ def test_node_and_edge_open_their_directories(site):
     use_old_data(site, node, expected)
     check_log(node)
 
+    # Nobody renews the leases in the edge's record, so it starts only now.
+    edge = start_edge(site, follow=f"http://{node.host}:{free_port()}")
     assert changes(site, edge.wait_ready(), expected["edge_answers"] | expected["edge_services"]) == []
     if record:
         assert read_if_exists(edge.data / "host.json")["id"] == record["id"]
