@@ -155,7 +155,7 @@ def test_host_name_that_looks_like_an_interface_gets_a_warning() -> None:
     [("register web --address", 2), ("run web --address", 2), ("drain --address", 2), ("track --host-address", 1)],
 )
 def test_commands_stop_without_a_single_match(command: str, code: int) -> None:
-    rest = {"run": ["--", "true"], "agent": ["--engine=unix:///nonexistent"]}.get(command.split()[0], [])
+    rest = {"run": ["--", "true"], "track": ["--engine=unix:///nonexistent"]}.get(command.split()[0], [])
     name, *arguments = command.split()
     result = run_cli(name, "--server=http://127.0.0.1:1", *arguments, "bond0", *rest, code=code)
     assert "'bond0' matches several addresses" in result.stderr

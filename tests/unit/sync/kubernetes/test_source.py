@@ -137,7 +137,7 @@ def test_empty_namespace_waits_until_the_cluster_is_identified() -> None:
     cache.replace("services", "a", [])
     cache.replace("endpointslices", "a", [])
     assert source.identity() is None
-    assert source.cached(("a", "web"), 0) is None
+    assert source.cached(("a", "web")) is None
     cache.put(service("web", "a", uid="1"))
     assert "1" in source.identity().ids
-    assert source.cached(("a", "web"), 0) is not None
+    assert source.cached(("a", "web")) is not None
