@@ -136,7 +136,7 @@ def test_container_on_the_edge_resolves_containers_of_both_engines_until_they_ar
 
         container.kill()
         wait_until_everywhere(hosts, f"{service}.default", [])
-    verdict = "3 services are down; the cluster itself works\n"
+    verdict = "3 services are down; the cluster itself works, with"  # the advice to add the container network
     eventually(lambda: n1.run("discovery status").startswith(verdict), TIMEOUT_S, "a healthy cluster")
 
 

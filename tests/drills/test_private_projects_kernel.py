@@ -51,14 +51,14 @@ class Projects:
     def apply(self, *hosts):
         for host in hosts or self.hosts:
             peers = tuple(other.member for other in self.hosts if other is not host)
+            if not host.member.has_private_projects:  # as in the previous release, all its calls leave from its gateway
+                peers = tuple(replace(peer, has_private_projects=False) for peer in peers)
             tunnel = replace(host.plan.tunnel, peers=peers)
             targets = {WEB: self.target} if host is self.site.here else {}
             service = BalancedService("shop", "web", {ANY_PORT: (Backend(WEB, 1, "a"),)})
             wanted = Services(confirmed_s=time.time(), by_address={SERVICE: service})
             rules, balancing = Planner().plan(wanted, tunnel, host.observe(), targets, (), time.time())
-            access = None
-            if host.member.has_private_projects:
-                access = plan_access(host.member, peers, targets.values(), self.callers[host], self.openings)
+            access = plan_access(host.member, peers, targets.values(), self.callers[host], self.openings)
             host.apply(tunnel=tunnel, targets=targets, services=rules, balancing=balancing, access=access)
             assert host.kernel.service_error == ""
 

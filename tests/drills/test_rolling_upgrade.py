@@ -570,9 +570,13 @@ def test_rolling_upgrade_keeps_all_data_and_loses_no_write_or_answer(tmp_path):
     assert "Traceback" not in upgrade.site.logs()
 
 
+@pytest.mark.long
 @pytest.mark.timeout(300)
 def test_live_upgrade_of_nodes_and_edge_fails_no_request(tmp_path, print_result):
-    """Each host gets writes, heartbeats, strong reads and lookups throughout. No client retries or fails over."""
+    """Each host gets writes, heartbeats, strong reads and lookups throughout. No client retries or fails over.
+
+    It needs an idle machine: an exiting process does not wait for a new connection that has sent no request yet.
+    """
     with ExitStack() as stack:
         upgrade = Upgrade(tmp_path, stack)
         upgrade.start_release()

@@ -69,7 +69,9 @@ def test_product_uses_no_private_name_of_aiohttp() -> None:
     importers = {name for name, path in paths.items() if re.search(r"(import|from) aiohttp", text_of(path))}
     checked = {name: syntax_of(path) for name, path in paths.items() if name.startswith("api/") or name in importers}
     assert "api/http/server.py" in checked
-    assert [f"{name}: {violation}" for name in sorted(checked) for violation in violations(checked[name])] == []
+    found = [f"{name}: {violation}" for name in sorted(checked) for violation in violations(checked[name])]
+    # The one exception of decision 1: no public name frees the errors of invalid packets.
+    assert found == ["api/http/server.py: aiohttp.http", "api/http/server.py: _messages"]
 
 
 @pytest.mark.parametrize(
