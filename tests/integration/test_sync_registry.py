@@ -52,7 +52,7 @@ class FixedSource(Source):
     def has(self, key: Key) -> bool:
         return key in SERVICES
 
-    def cached(self, key: Key, level: int, timeout_s: float = 0) -> DesiredState:
+    def cached(self, key: Key, timeout_s: float = 0) -> DesiredState:
         return SERVICES[key]
 
     fetch = cached
