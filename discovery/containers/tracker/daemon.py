@@ -65,7 +65,7 @@ class Daemon:
                 failures = 0
             if failures == _PROMPT_ATTEMPTS:
                 logger.warning(
-                    "cannot reach the daemon; start it, or run `discovery upgrade` if it is an older release"
+                    "cannot reach the daemon; start it or, if it is an older release, run: discovery upgrade"
                 )
             # These two say how things are now, so a daemon that returns must not get old ones.
             self.is_greeted = False
