@@ -20,18 +20,20 @@ from discovery.containers import lock
 from discovery.containers.link import API_SOCKET, LINK_SOCKET, Link, short_path
 from discovery.containers.model import host_names, overlay_files
 from discovery.containers.model.host_names import HostNames, HostProjects, NamesByEngine
-from discovery.containers.model.messages import Doubts, Greeting, Status
+from discovery.containers.model.messages import Bye, Doubts, Greeting, Status
 from discovery.frontend.container_settings import tracker_settings
 from discovery.model import Doubt
 from discovery.security import LOCAL_TOKEN_FILE, client_tls
 from discovery.supervisor.launch import NodeSettings
 from discovery.system.state_file import StateFile
+from discovery.system.tasks import wait_for_event
 
 OnDoubts = Callable[[Mapping[tuple[str, str, str], Doubt]], None]
 
 SILENT_S_MAX: Final = 20.0
 CALLERS_S_MAX: Final = 5.0  # enough for a restart of the process
 CONNECT_S_MAX: Final = 1.5
+BYE_S_MAX: Final = 2.0
 RETRY_S: Final = 5.0
 STARTING: Final = Condition("tracker", "is starting its container tracker", "wait a few seconds", "advice")
 SILENT: Final = Condition(
@@ -80,6 +82,7 @@ class ContainerLink:
         self._reported_at = clock()
         self._connection: asyncio.StreamWriter | None = None
         self._serving = asyncio.Lock()
+        self._may_stop = asyncio.Event()
         self._tracker_settings = tracker_settings(settings)
         self._silence: asyncio.TimerHandle | None = None  # while the callers count
         self._has_own_names = False  # whether the connected process has sent them, and not its predecessor
@@ -91,6 +94,7 @@ class ContainerLink:
         self.link.on(HostNames, self._on_names)
         self.link.on(Status, self._on_status)
         self.link.on(Doubts, lambda message: on_doubts(dict(message.doubts)))
+        self.link.on(Bye, lambda _: self._may_stop.set())
 
     def conditions(self) -> Iterator[Condition]:
         """Yield the conditions of the container process."""
@@ -149,6 +153,13 @@ class ContainerLink:
                 if self._has_overlay:
                     group.create_task(self._replace_unlinked_process())
 
+    async def say_bye(self) -> None:
+        """Have the process renew its leases, so that they have their whole TTL for the time without this daemon."""
+        if self._serving.locked():
+            self._may_stop.clear()
+            self.link.send(Bye())
+            await wait_for_event(self._may_stop, BYE_S_MAX)
+
     async def _bind(self, stack: contextlib.ExitStack) -> tuple[socket.socket, socket.socket]:
         while True:
             try:
@@ -178,6 +189,7 @@ class ContainerLink:
             await self.link.serve(reader, writer)
             self._reported = (STARTING,)
             self._has_own_names = False
+            self._may_stop.set()
 
     async def _replace_unlinked_process(self) -> None:
         """Make an overlay process of the previous release load the installed version. It would register nothing."""

@@ -202,6 +202,7 @@ class Frontend:
 
     async def stop_accepting(self) -> None:
         """Stop accepting connections, disable keep-alive on open ones, and wake all blocking requests."""
+        await self._own.containers.say_bye()
         if self._runner is not None:
             for site in list(self._runner.sites):
                 await site.stop()

@@ -61,5 +61,9 @@ class Doubts(msgspec.Struct, frozen=True):
     doubts: tuple[tuple[tuple[str, str, str], Doubt], ...] = ()
 
 
-RECORDS: Final[tuple[type[msgspec.Struct], ...]] = (Greeting, Peers, Services, HostNames, Report, Doubts, Status)
+class Bye(msgspec.Struct, frozen=True):
+    """From the daemon: it is about to stop. From the process, in response: it has renewed its leases."""
+
+
+RECORDS: Final[tuple[type[msgspec.Struct], ...]] = (Greeting, Peers, Services, HostNames, Report, Doubts, Status, Bye)
 """Records that are due together travel in this order."""

@@ -19,8 +19,7 @@ from msgspec.structs import replace
 from discovery.checks.allowlist import Allowlist, Privileges
 from discovery.checks.probes import Prober
 from discovery.containers.model.desired import Claim, Key
-from discovery.containers.tracker.plan import Cause
-from discovery.containers.tracker.sink import ClaimSink
+from discovery.containers.tracker.plan import Cause, ClaimSink
 from discovery.containers.tracker.tasks import TrackerTasks
 from discovery.containers.tracker.telemetry import Telemetry
 from discovery.model import Check, is_host_name

@@ -17,9 +17,8 @@ from discovery.containers.linux import pidfd
 from discovery.containers.model.container import Container
 from discovery.containers.tracker.engine import EngineUnavailable, Event
 from discovery.containers.tracker.inventory import Inventory, Reader
-from discovery.containers.tracker.plan import DIED, Cause
+from discovery.containers.tracker.plan import DIED, Cause, ClaimSink
 from discovery.containers.tracker.reconciler import CRASHES_MAX
-from discovery.containers.tracker.sink import ClaimSink
 from discovery.containers.tracker.tasks import TrackerTasks
 from discovery.traffic.removals import CLEAN_EXIT_CODES, STOP_REQUESTED
 

@@ -26,17 +26,17 @@ from discovery.client.servers import to_list
 from discovery.containers.link import short_path
 from discovery.containers.model import address, desired, resolvers
 from discovery.containers.model.container import Container
-from discovery.containers.model.messages import Status
+from discovery.containers.model.messages import Bye, Status
 from discovery.containers.model.selection import Sources
 from discovery.containers.model.settings import TrackerSettings
 from discovery.containers.tracker.daemon import Daemon
 from discovery.containers.tracker.hangs import HangWatch
 from discovery.containers.tracker.inventory import Inventory
 from discovery.containers.tracker.name_watcher import NameBoard, NameWatcher
+from discovery.containers.tracker.plan import ClaimSink
 from discovery.containers.tracker.reconciler import Reconciler, backoff_s, describe_error
 from discovery.containers.tracker.registrar import REGISTRY_ERRORS
 from discovery.containers.tracker.resolver_watcher import ResolverWatcher
-from discovery.containers.tracker.sink import ClaimSink
 from discovery.containers.tracker.tasks import TrackerTasks
 from discovery.containers.tracker.telemetry import Telemetry
 from discovery.containers.tracker.watcher import EngineWatcher
@@ -81,6 +81,9 @@ class Network(Protocol):
 
     def conditions(self) -> Sequence[conditions.Condition]:
         """Return what is wrong with the network."""
+
+    async def finish(self) -> None:
+        """Wait for the change of the rules that is under way, and begin no other."""
 
 
 MakeNetwork = Callable[[Daemon, desired.Options, ClaimSink, TrackerTasks], Network]
@@ -128,6 +131,7 @@ class Tracker:
         self._board: NameBoard | None = None
         if daemon is not None:
             daemon.on_greeting = self._daemon_returned.set
+            daemon.link.on(Bye, lambda _: self._tasks.spawn("bye", self._answer_bye(daemon)))
             self._board = NameBoard(daemon.greeting.result().names, daemon.link.send)
             if make_network is not None:
                 self._network = make_network(daemon, options, self._reconciler, self._tasks)
@@ -183,8 +187,14 @@ class Tracker:
             await stop.wait()
             if self._daemon is not None and self._daemon.is_greeted:
                 await self._finish_adoption(adoption_deadline)
+            if self._network is not None:
+                await self._network.finish()  # the exit has to wait for `nft`, but the leases must not
             for task in tasks:
                 task.cancel()
+
+    async def _answer_bye(self, daemon: Daemon) -> None:
+        await self._reconciler.renew_last()
+        daemon.link.send(Bye())
 
     async def _finish_adoption(self, deadline: float) -> None:
         """Wait until the previous tracker's registrations are adopted, unless something prevents that.

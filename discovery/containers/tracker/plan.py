@@ -11,7 +11,7 @@ it by now, so the lease must not be renewed: a heartbeat tells a cut-off agent t
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, Protocol
 
 import msgspec
 
@@ -33,6 +33,16 @@ class Cause(msgspec.Struct, frozen=True):
 
 
 NO_CAUSE: Final = Cause()
+
+
+class ClaimSink(Protocol):
+    """A receiver of claims, such as the reconciler."""
+
+    def set_claims(self, container: str, claims: Sequence[Claim], cause: Cause) -> None:
+        """Replace a container's claims, without blocking."""
+
+    async def report_stop(self, container: str) -> None:
+        """Note that a container's exit was a requested stop."""
 
 
 class Registered(msgspec.Struct, frozen=True):

@@ -23,8 +23,7 @@ from discovery.containers.tracker.checker import ClaimChecker
 from discovery.containers.tracker.engine import EngineUnavailable, Event
 from discovery.containers.tracker.exits import ExitCauses
 from discovery.containers.tracker.inventory import CONCURRENT_INSPECTIONS_MAX, Inventory, Reader
-from discovery.containers.tracker.plan import Cause
-from discovery.containers.tracker.sink import ClaimSink
+from discovery.containers.tracker.plan import Cause, ClaimSink
 from discovery.containers.tracker.tasks import TrackerTasks
 from discovery.containers.tracker.telemetry import ID_TAKEN, INVALID_LABELS, REJECTED_BY_REGISTRY, Telemetry
 from discovery.errors import FieldError

@@ -15,8 +15,7 @@ from msgspec.structs import replace
 from discovery import limits
 from discovery.containers.model.desired import Claim
 from discovery.containers.model.overlay_files import ClusterAddress
-from discovery.containers.tracker.plan import Cause
-from discovery.containers.tracker.sink import ClaimSink
+from discovery.containers.tracker.plan import Cause, ClaimSink
 from discovery.traffic.reach import CLUSTER_ADDRESS, CLUSTER_PORTS, CLUSTER_PORTS_MAX
 
 HOLD_S: Final = 5.0

@@ -31,7 +31,7 @@ from discovery.containers.model.messages import Peers
 from discovery.containers.model.overlay_files import ClusterAddress, Report, Services
 from discovery.containers.tracker import main as tracker
 from discovery.containers.tracker.daemon import Daemon
-from discovery.containers.tracker.sink import ClaimSink
+from discovery.containers.tracker.plan import ClaimSink
 from discovery.containers.tracker.tasks import TrackerTasks
 from discovery.containers.tracker.watcher import EngineWatcher
 from discovery.network.kernel import changes, control
@@ -81,6 +81,7 @@ class Overlay:
         self._options = options
         self._link = daemon.link
         self._woken = asyncio.Event()
+        self._in_round = asyncio.Lock()
         self._must_observe = False
         self._engines: list[LocalEngine] = []
         self._on_rules: list[Callable[[], None]] = []
@@ -139,15 +140,21 @@ class Overlay:
         """Return what is wrong with the network."""
         return [*(self._report.conditions if self.has_started else ()), *self._membership.conditions()]
 
+    async def finish(self) -> None:
+        """Wait for the change of the rules that is under way, and begin no other."""
+        await self._in_round.acquire()
+
     async def _run(self) -> None:
         await self._wait_for_engines()
         self._must_observe = True
         while True:
             self._woken.clear()
             try:
-                report = await self._reconcile()
+                async with self._in_round:
+                    report = await self._reconcile()
             except OSError as error:
-                await self._handle_failure(error)
+                async with self._in_round:
+                    await self._handle_failure(error)
                 await asyncio.sleep(RETRY_S)  # a failed attempt causes events itself, so do not wait for those
                 self._must_observe = True
             else:
